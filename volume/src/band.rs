@@ -22,6 +22,14 @@ use crate::seams::Timestamp;
 /// Columns of the widest band.
 const COLUMNS_MAX: usize = (DATA_SHARDS_MAX + PARITY_SHARDS_MAX) as usize;
 
+/// Rows by which the columns of a [`Series`] may get ahead of the others. A guess: one lone write in 32 goes to other
+/// drives then, and a recovery reads no more than this in vain.
+const LEAD_ROWS_MAX: u32 = 32;
+
+/// Stripes of a [`Series`] for each row of its lead. A wider stripe starts below the lead, and the rows beside it are
+/// lost: so they are few beside what the series has written.
+const STRIPES_PER_LEAD_ROW: u32 = 8;
+
 /// Where a band is in its life. Freed bands are not kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -79,6 +87,21 @@ pub(crate) struct Writer {
     open: BTreeMap<StripeNumber, u32>,
     /// The row behind the last stripe that was written whole.
     whole: u32,
+    series: Option<Series>,
+    /// The last question to [`Self::lowest`], with its answer: it is asked four times for each stripe.
+    lowest: Cell<Option<((u8, ColumnSet), Corner)>>,
+}
+
+/// Row and column at which a stripe starts.
+type Corner = (u32, u8);
+
+/// Stripes of one width, each begun when all before it were closed: those of a host that waits for each answer. They
+/// stay on the same columns for a while, whose targets are awake and have warm caches
+/// (`docs/design/lone-writes.md`).
+#[derive(Clone, Copy)]
+struct Series {
+    last: Shape,
+    stripes: u32,
 }
 
 /// Rows and columns given to one stripe.
@@ -161,6 +184,8 @@ impl BandState {
                 next: 0,
                 open: BTreeMap::new(),
                 whole: 0,
+                series: None,
+                lowest: Cell::new(None),
             }),
             sent: Sent::new(band.geometry),
             rebuild: Cell::new(Rebuild::None),
@@ -253,8 +278,12 @@ impl Writer {
         skipped: ColumnSet,
     ) -> Reservation {
         let shards = w + self.geometry.m;
-        let (row, start) = self
-            .lowest(shards, skipped)
+        let series = self
+            .series
+            .filter(|series| self.open.is_empty() && (series.last.w, series.last.skipped) == (w, skipped));
+        let (row, start) = series
+            .and_then(|series| self.below(series, rows))
+            .or_else(|| self.lowest(shards, skipped))
             .expect("room was found on these columns");
         let room = self.room_from(row);
         assert!(rows <= room, "a stripe of {rows} rows was formed for {room}");
@@ -270,7 +299,23 @@ impl Writer {
         }
         self.next = (last + 1) % self.geometry.n();
         self.open.insert(number, row);
+        self.lowest.set(None);
+        self.series = Some(Series {
+            last: shape,
+            stripes: series.map_or(0, |series| series.stripes) + 1,
+        });
         Reservation { row, shape }
+    }
+
+    /// The place below the last stripe of `series`, if one of `rows` rows may go there.
+    fn below(&self, Series { last, stripes }: Series, rows: u32) -> Option<Corner> {
+        let shards = last.w + self.geometry.m;
+        // Where columns are left over, the next stripes would stand across a lead and lose the rows beside it.
+        let fills_rows = (self.geometry.n() - last.skipped.count()).is_multiple_of(shards);
+        let row = self.frontier[usize::from(last.start)];
+        let lead = row + rows - self.lowest(shards, last.skipped)?.0;
+        let lead_max = (stripes / STRIPES_PER_LEAD_ROW).min(LEAD_ROWS_MAX);
+        (fills_rows && lead <= lead_max && rows <= self.room_from(row)).then_some((row, last.start))
     }
 
     /// A stripe that ends before `row` was written whole.
@@ -305,7 +350,17 @@ impl Writer {
 
     /// The lowest row at which `shards` columns in cyclic order are free, and the first of them. Of equal
     /// rows the one next to the last stripe, so that stripes stand side by side.
-    fn lowest(&self, shards: u8, skipped: ColumnSet) -> Option<(u32, u8)> {
+    fn lowest(&self, shards: u8, skipped: ColumnSet) -> Option<Corner> {
+        let asked = (shards, skipped);
+        let corner = match self.lowest.get() {
+            Some((before, corner)) if before == asked => corner,
+            _ => self.search_lowest(shards, skipped)?,
+        };
+        self.lowest.set(Some((asked, corner)));
+        Some(corner)
+    }
+
+    fn search_lowest(&self, shards: u8, skipped: ColumnSet) -> Option<Corner> {
         let (mut columns, mut healthy) = ([(0, 0); 2 * COLUMNS_MAX], 0);
         for column in (self.next..self.geometry.n()).chain(0..self.next) {
             if !skipped.contains(column) {
@@ -373,6 +428,46 @@ pub(crate) mod tests {
         assert_eq!((second.row, second.shape.start), (0, 3));
         assert_eq!((third.row, third.shape.start), (2, 0));
         assert_eq!(writer.append_row(), 0);
+    }
+
+    /// So many stripes of one block, each closed before the next.
+    fn lone_stripes(writer: &mut Writer, count: u64, skipped: ColumnSet) -> Vec<Reservation> {
+        let write = |number| {
+            let place = writer.reserve(number, 1, 2, skipped);
+            writer.complete(place.row + 2);
+            writer.close(number);
+            place
+        };
+        (1..=count).map(StripeNumber).map(write).collect()
+    }
+
+    #[test]
+    fn lone_stripes_seldom_change_columns_and_fill_the_band_all_the_same() {
+        let band = open_band(ChunkSize::Mib8, 256);
+        let mut writer = band.writer.borrow_mut();
+        // 2048 rows of six columns, and six blocks a stripe.
+        let places = lone_stripes(&mut writer, 2048, ColumnSet::NONE);
+        let turns = places.chunk_by(|one, next| one.shape == next.shape).count();
+        assert!(turns < 128, "{turns}");
+        assert_eq!(writer.append_row(), 2048);
+    }
+
+    #[test]
+    fn a_wide_stripe_loses_little_beside_the_lone_ones_before_it() {
+        for count in 1..600 {
+            let band = open_band(ChunkSize::Mib8, 256);
+            let mut writer = band.writer.borrow_mut();
+            lone_stripes(&mut writer, count, ColumnSet::NONE);
+            let wide = writer.reserve(StripeNumber(count + 1), 4, 9, ColumnSet::NONE);
+            let lost = u64::from(wide.row) - count.next_multiple_of(2);
+            assert!(lost <= (count / 16).min(16), "{lost} rows after {count} stripes");
+        }
+    }
+
+    #[test]
+    fn lone_stripes_that_leave_columns_over_go_round() {
+        let places = lone_stripes(&mut band().writer.borrow_mut(), 100, ColumnSet::NONE.with(2));
+        assert!(places.windows(2).all(|pair| pair[0].shape != pair[1].shape));
     }
 
     #[test]

@@ -38,6 +38,32 @@ fn depth_makes_stripes_wide() {
     );
 }
 
+/// Later stripes then lie in lower rows than some that the root has already.
+#[test]
+fn lone_writes_are_recovered_whichever_columns_were_ahead_at_the_checkpoint() {
+    let mut most_behind = 0;
+    for before in (150..200).step_by(5) {
+        let mut fixture = fixture();
+        let mut highest = 0;
+        for number in 0..before + 30 {
+            if number == before {
+                fixture.checkpoint();
+            }
+            let lba = number % 40;
+            fixture.write(lba, &[number + 1]).unwrap();
+            let mapping = fixture.engine.0.map().lookup_cached(Lba(lba)).unwrap();
+            let row = mapping.entry().unwrap().row;
+            highest = highest.max(row);
+            most_behind = most_behind.max(highest - row);
+        }
+        fixture.set_health(1 + before as u32 % 3, Health::Dead);
+        fixture.set_health(4, Health::Dead);
+        fixture.fail_over();
+        fixture.check_all();
+    }
+    assert!((16..32).contains(&most_behind), "{most_behind}");
+}
+
 #[test]
 fn a_range_outside_is_refused() {
     let fixture = fixture();
