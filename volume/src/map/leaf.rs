@@ -289,6 +289,8 @@ pub(crate) struct Leaf {
     lba_width: u32,
     /// Of the fields of a record but its LBA.
     rest_width: usize,
+    /// Whether a record may be of more than one LBA.
+    has_ranges: bool,
 }
 
 impl Leaf {
@@ -315,12 +317,13 @@ impl Leaf {
             lba_lowest: lowest[LBA],
             lba_width: frame.widths[LBA].into(),
             rest_width: (LBA + 1..FIELDS).map(width).sum(),
+            has_ranges: (frame.widths[COUNT], lowest[COUNT]) != (0, 1),
             bytes,
         };
         if (width(LBA) + leaf.rest_width) * count > RECORD_BITS {
             return Err(FormatError::Field("width"));
         }
-        if lowest[W] > 0 && (frame.widths[COUNT], lowest[COUNT]) == (0, 1) {
+        if lowest[W] > 0 && !leaf.has_ranges {
             leaf.check_blocks()?;
         } else {
             leaf.check_records(&lowest)?;
@@ -378,6 +381,12 @@ impl Leaf {
     pub(crate) fn lba(&self, slot: usize) -> u64 {
         let at = LBAS_AT + slot * self.lba_width as usize;
         self.lba_lowest + bits::read(block(&self.bytes), at, self.lba_width)
+    }
+
+    /// Whether the record in `slot`, below [`Leaf::len`], may be of `lba` or a later one, by its LBA alone: the rest
+    /// of it lies in other cache lines, and most runs do not have the block that they are asked for.
+    pub(crate) fn may_reach(&self, slot: usize, lba: u64) -> bool {
+        self.has_ranges || self.lba(slot) >= lba
     }
 
     /// The record in `slot`, below [`Leaf::len`]. They are disjoint.

@@ -262,6 +262,7 @@ fn offer(page: &Page, slots: &mut Slots<'_>, first: u64, next: u64, from: u64, e
         return;
     };
     let at = first_past(leaf, from, first, next).saturating_sub(1);
+    let at = if leaf.may_reach(at, from) { at } else { at + 1 };
     for slot in (at..leaf.len()).take_while(|slot| leaf.lba(*slot) < end) {
         let item = leaf.item(slot);
         slots.offer(item.lba.max(from), item.end(), item.cell, item.settled);
@@ -270,7 +271,9 @@ fn offer(page: &Page, slots: &mut Slots<'_>, first: u64, next: u64, from: u64, e
 
 /// The version that a leaf has of `lba`; it has nothing below `first`, and the next one begins at `next`.
 pub(crate) fn version_at(leaf: &Leaf, lba: u64, first: u64, next: u64) -> Option<Sequence> {
-    let slot = first_past(leaf, lba, first, next).checked_sub(1)?;
+    let slot = first_past(leaf, lba, first, next)
+        .checked_sub(1)
+        .filter(|slot| leaf.may_reach(*slot, lba))?;
     let (end, sequence) = leaf.version(slot);
     (lba < end).then_some(sequence)
 }
