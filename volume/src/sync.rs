@@ -27,7 +27,8 @@ impl Notify {
     /// Something changed.
     pub(crate) fn notify(&self) {
         self.generation.set(self.generation.get().wrapping_add(1));
-        for waker in self.wakers.take() {
+        // Wakers only schedule: nobody comes back to the list from here.
+        for waker in self.wakers.borrow_mut().drain(..) {
             waker.wake();
         }
     }

@@ -4,15 +4,14 @@
 //! An abandoned stripe keeps its number open until each of its parts is in another stripe that is complete.
 
 use std::cell::Cell;
-use std::pin::{Pin, pin};
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::LazyLock;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use futures_util::future::{Either, select};
-use futures_util::stream::{FuturesUnordered, StreamExt};
 use weft_block::buffer::AlignedBuf;
 use weft_block::{BlockError, Device, Durability, Io};
 use weft_erasure::Codec;
@@ -207,13 +206,8 @@ impl Core {
     }
 
     /// Starts the writes of all shards.
-    fn send_shards(
-        &self,
-        band: &Rc<BandState>,
-        place: &Reservation,
-        shards: Vec<Vec<Bytes>>,
-    ) -> FuturesUnordered<ShardWrite> {
-        let writes = FuturesUnordered::new();
+    fn send_shards(&self, band: &Rc<BandState>, place: &Reservation, shards: Vec<Vec<Bytes>>) -> ShardWrites {
+        let mut writes = Vec::with_capacity(shards.len());
         for (column, shard) in place.shape.columns(band.geometry).zip(shards) {
             let Some(chunk) = band.chunk(column) else {
                 continue;
@@ -225,33 +219,25 @@ impl Core {
             band.sent.begin(column);
             writes.push(ShardWrite { column, chunk, io });
         }
-        writes
+        ShardWrites(writes)
     }
 
-    async fn fly(self: Rc<Self>, flight: Flight, mut writes: FuturesUnordered<ShardWrite>) {
+    async fn fly(self: Rc<Self>, flight: Flight, mut writes: ShardWrites) {
         let mut stall = pin!(patience(&*self.seams.env, self.settings.stall));
-        let mut waiting: Vec<(u8, DriveId)> = flight
-            .place
-            .shape
-            .columns(flight.band.geometry)
-            .filter_map(|column| Some((column, flight.band.chunk(column)?.drive)))
-            .collect();
         let complete = loop {
-            if waiting.is_empty() || planted(Bug::AcknowledgeBeforeDurable) && waiting.len() == 1 {
+            if writes.0.is_empty() || planted(Bug::AcknowledgeBeforeDurable) && writes.0.len() == 1 {
                 break true;
             }
             if self.is_over() {
                 break false;
             }
             match self.next_event(&mut writes, stall.as_mut()).await {
-                Event::Answer(Some((column, chunk, result))) => {
+                Event::Answer((column, chunk, result)) => {
                     let band = &flight.band;
                     band.sent.end(column, chunk, &result);
                     match result {
-                        Ok(()) => waiting.retain(|(other, _)| *other != column),
-                        Err(_) if planted(Bug::AcknowledgeDespiteError) => {
-                            waiting.retain(|(other, _)| *other != column);
-                        }
+                        Ok(()) => {}
+                        Err(_) if planted(Bug::AcknowledgeDespiteError) => {}
                         Err(error) => {
                             let drive = chunk.drive;
                             tracing::warn!(volume = %self.volume, %drive, stripe = %flight.number, %error, "shard not written");
@@ -264,17 +250,16 @@ impl Core {
                         }
                     }
                 }
-                Event::Answer(None) => break waiting.is_empty(),
                 Event::Changed => {
                     // Another stripe found out about a column that this one waits for: do not wait for the
                     // stall time again.
-                    if !waiting.iter().all(|(_, drive)| self.health.takes_writes(*drive)) {
+                    if !writes.drives().all(|drive| self.health.takes_writes(drive)) {
                         break false;
                     }
                 }
                 Event::Stalled => {
-                    for (_, drive) in &waiting {
-                        self.suspect(*drive);
+                    for drive in writes.drives() {
+                        self.suspect(drive);
                     }
                     break false;
                 }
@@ -282,7 +267,7 @@ impl Core {
         };
         let stream = self.stream(flight.purpose);
         stream.in_flight.set(stream.in_flight.get() - 1);
-        if !writes.is_empty() {
+        if !writes.0.is_empty() {
             self.drain(Rc::clone(&flight.band), writes);
         }
         if self.is_over() {
@@ -298,22 +283,28 @@ impl Core {
 
     async fn next_event(
         &self,
-        writes: &mut FuturesUnordered<ShardWrite>,
-        stall: impl Future<Output = ()> + Unpin,
+        writes: &mut ShardWrites,
+        mut stall: impl Future<Output = ()> + Unpin,
     ) -> Event {
-        let other = pin!(select(self.changed.changed(), stall));
-        match select(writes.next(), other).await {
-            Either::Left((answer, _)) => Event::Answer(answer),
-            Either::Right((Either::Left(_), _)) => Event::Changed,
-            Either::Right((Either::Right(_), _)) => Event::Stalled,
-        }
+        let mut changed = self.changed.changed();
+        poll_fn(|context| {
+            if let Poll::Ready(answer) = writes.poll_next(context) {
+                return Poll::Ready(Event::Answer(answer));
+            }
+            if changed.poll_unpin(context).is_ready() {
+                return Poll::Ready(Event::Changed);
+            }
+            stall.poll_unpin(context).map(|()| Event::Stalled)
+        })
+        .await
     }
 
     /// Keeps waiting for writes that nobody needs any more: the band is not freed before they are answered.
-    fn drain(&self, band: Rc<BandState>, mut writes: FuturesUnordered<ShardWrite>) {
+    fn drain(&self, band: Rc<BandState>, mut writes: ShardWrites) {
         let changed = Rc::clone(&self.changed);
         self.spawn(async move {
-            while let Some((column, chunk, result)) = writes.next().await {
+            while !writes.0.is_empty() {
+                let (column, chunk, result) = poll_fn(|context| writes.poll_next(context)).await;
                 band.sent.end(column, chunk, &result);
             }
             changed.notify();
@@ -472,19 +463,30 @@ struct ShardWrite {
     io: Io<()>,
 }
 
-impl Future for ShardWrite {
-    type Output = Answer;
+/// The writes of a stripe that have no answer yet. They are few: to ask each is cheaper than to learn which one woke us.
+struct ShardWrites(Vec<ShardWrite>);
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Answer> {
-        let result = ready!(self.io.poll_unpin(context));
-        Poll::Ready((self.column, self.chunk, result))
+impl ShardWrites {
+    fn drives(&self) -> impl Iterator<Item = DriveId> {
+        self.0.iter().map(|write| write.chunk.drive)
+    }
+
+    /// The next answer. Pending for ever where there are no writes.
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Answer> {
+        for (index, write) in self.0.iter_mut().enumerate() {
+            if let Poll::Ready(result) = write.io.poll_unpin(context) {
+                let write = self.0.remove(index);
+                return Poll::Ready((write.column, write.chunk, result));
+            }
+        }
+        Poll::Pending
     }
 }
 
 /// What a flight waits for.
 enum Event {
-    /// `None` when every column has answered.
-    Answer(Option<Answer>),
+    /// A column has answered.
+    Answer(Answer),
     /// Something about the engine or a drive.
     Changed,
     /// Some columns have taken too long.

@@ -14,7 +14,7 @@ mod fold;
 
 use std::sync::LazyLock;
 
-use crc_fast::{CrcAlgorithm, CrcParams, checksum, checksum_with_params};
+use crc_fast::{CrcParams, checksum_with_params, crc32_iscsi};
 use weft_proto::id::{Sequence, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba};
 
@@ -51,7 +51,7 @@ fn identity_crc(writer: VolumeId, lba: Lba, sequence: Sequence) -> u32 {
     identity[8..16].copy_from_slice(&lba.0.to_le_bytes());
     identity[16..24].copy_from_slice(&sequence.epoch.0.to_le_bytes());
     identity[24..].copy_from_slice(&sequence.counter.to_le_bytes());
-    checksum(CrcAlgorithm::Crc32Iscsi, &identity) as u32
+    crc32_iscsi(&identity)
 }
 
 /// The polynomial, without x^32. It is (x + 1) times a primitive one of degree 31, as Castagnoli's is, so it finds as

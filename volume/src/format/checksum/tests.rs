@@ -1,5 +1,6 @@
 use std::collections::HashMap;
 
+use crc_fast::{CrcAlgorithm, checksum};
 use weft_proto::id::Epoch;
 
 use super::*;
