@@ -47,6 +47,7 @@
 //! # Ok::<_, BlockError>(()) }).unwrap();
 //! ```
 
+pub mod batch;
 pub mod buffer;
 pub mod copy;
 pub mod drive;

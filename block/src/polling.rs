@@ -14,10 +14,14 @@
 //! [`keep_awake`] on it. Without the latter the former does nothing. Where everything comes from one [`Source`], that is
 //! told so, and can be asked itself: the event queue knows of an arrival later.
 
+mod look;
+
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
+
+pub use look::look;
 
 /// How long a data thread stays awake after the last activity, unless it is told otherwise. Some tens of microseconds:
 /// as long as the wake-up that it saves, which is what the best fixed time is at (competitive) worst twice the optimum.
@@ -98,6 +102,15 @@ pub fn is_polling() -> bool {
     ACTIVITY.with(|activity| activity.polling.get())
 }
 
+/// Whether this thread polls, and lately all that it was asked came from one [`Source`].
+#[must_use]
+pub fn serves_one() -> bool {
+    ACTIVITY.with(|activity| {
+        let (last, in_a_row) = activity.last.get();
+        activity.polling.get() && last != 0 && in_a_row >= ALONE
+    })
+}
+
 /// Where things arrive on a thread, such as a socket.
 #[derive(Debug)]
 pub struct Source(u64);
@@ -123,10 +136,7 @@ impl Source {
     /// Whether this thread polls, and lately nothing came from anywhere else.
     #[must_use]
     pub fn is_alone(&self) -> bool {
-        ACTIVITY.with(|activity| {
-            let (last, in_a_row) = activity.last.get();
-            activity.polling.get() && last == self.0 && in_a_row >= ALONE
-        })
+        serves_one() && ACTIVITY.with(|activity| activity.last.get().0 == self.0)
     }
 }
 
@@ -160,6 +170,8 @@ pub async fn keep_awake(span: Duration) {
         // The runtime looks at its event queue, without waiting, before it comes back here.
         tokio::task::yield_now().await;
         if fresh {
+            // What the arrival brought about is done only now, and may have taken all of the span.
+            until = Instant::now() + span;
             continue;
         }
         in_vain += 1;
@@ -277,12 +289,13 @@ mod tests {
                 assert!(!one.is_alone());
                 one.note_activity();
             }
-            assert!(one.is_alone() && !other.is_alone());
+            assert!(serves_one() && one.is_alone() && !other.is_alone());
         };
         comes();
         other.note_activity();
         comes();
-        note_activity();
+        (0..=ALONE).for_each(|_| note_activity());
+        assert!(!serves_one(), "these may be anybody's");
         comes();
         note_answer();
         assert!(one.is_alone());

@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
+use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -15,8 +16,9 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::watch;
+use tokio::task::yield_now;
 use tokio::time::Sleep;
-use weft_block::polling::note_answer;
+use weft_block::polling::{look, note_answer, serves_one};
 use weft_proto::tcp::Slices;
 
 use crate::qpair::{CloseReason, Command, HostQueue, QueueOptions};
@@ -30,6 +32,8 @@ pub(crate) struct Connection {
     queue: RefCell<HostQueue<Rc<Reply>>>,
     /// Of the driving task, while it waits.
     waker: Cell<Option<Waker>>,
+    /// [`Command::is_urgent`] of the last command.
+    is_urgent: Cell<bool>,
     closed: watch::Sender<Option<CloseReason>>,
 }
 
@@ -48,6 +52,7 @@ impl Connection {
         let connection = Rc::new(Self {
             queue: RefCell::new(HostQueue::new(options)),
             waker: Cell::new(None),
+            is_urgent: Cell::new(false),
             closed: watch::Sender::new(None),
         });
         tokio::task::spawn_local(drive(connection.clone(), stream));
@@ -63,6 +68,7 @@ impl Connection {
     pub(crate) fn submit_at(&self, command: Command, now: Instant) -> Answer {
         let (reply, answer) = Reply::new();
         let mut queue = self.queue.borrow_mut();
+        self.is_urgent.set(command.is_urgent);
         queue.submit(command, reply, now);
         if queue.closed().is_some() {
             deliver(&mut queue);
@@ -128,6 +134,12 @@ impl Connection {
         if more {
             cx.waker().wake_by_ref();
         }
+        // Probably the one host of this thread waits for just this answer.
+        socket.look_is_due = self.is_urgent.get() && queue.outstanding() == 1 && serves_one();
+        if socket.look_is_due {
+            // After the next look at the event queue.
+            let _ = pin!(yield_now()).poll(cx);
+        }
         Poll::Pending
     }
 }
@@ -146,6 +158,7 @@ async fn drive(connection: Rc<Connection>, mut stream: TcpStream) {
         writer,
         timer: Box::pin(tokio::time::sleep(std::time::Duration::ZERO)),
         timer_armed: false,
+        look_is_due: false,
     };
     poll_fn(|cx| connection.turn(cx, &mut socket)).await;
     let is_orderly = matches!(
@@ -166,6 +179,8 @@ struct Socket<'a> {
     writer: WriteHalf<'a>,
     timer: Pin<Box<Sleep>>,
     timer_armed: bool,
+    /// The next read does not wait for the event queue to say that there is something.
+    look_is_due: bool,
 }
 
 impl Socket<'_> {
@@ -199,10 +214,9 @@ impl Socket<'_> {
             if queue.closed().is_some() {
                 return false;
             }
-            let received = pin!(self.reader.read_buf(queue.receive_buffer())).poll(cx);
-            match received {
-                Poll::Ready(Ok(0)) => queue.handle_closed(CloseReason::PeerClosed),
-                Poll::Ready(Ok(_)) => {
+            match self.poll_receive(cx, queue) {
+                Poll::Ready(Ok(false)) => queue.handle_closed(CloseReason::PeerClosed),
+                Poll::Ready(Ok(true)) => {
                     note_answer();
                     queue.handle_received(Instant::now());
                 }
@@ -214,6 +228,23 @@ impl Socket<'_> {
             }
         }
         true
+    }
+
+    /// Receives what has come; `false` at the end of the stream. A buffer is taken only where there is something.
+    fn poll_receive(
+        &mut self,
+        cx: &mut Context<'_>,
+        queue: &mut HostQueue<Rc<Reply>>,
+    ) -> Poll<io::Result<bool>> {
+        let stream: &TcpStream = self.reader.as_ref();
+        if stream.poll_read_ready(cx)?.is_ready() {
+            let read = self.reader.read_buf(queue.receive_buffer());
+            return pin!(read).poll(cx).map_ok(|bytes| bytes > 0);
+        }
+        if std::mem::take(&mut self.look_is_due) && look(stream, queue.receive_buffer(), 1)? {
+            return Poll::Ready(Ok(true));
+        }
+        Poll::Pending
     }
 
     /// The timer is armed while commands are in flight and looks again when it fires, rather than being moved

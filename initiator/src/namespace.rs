@@ -18,6 +18,7 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
+use weft_block::batch::recent;
 use weft_block::{BlockDevice, DeviceInfo, Durability, Io};
 use weft_proto::nvme::command::{DSM_RANGES_MAX, DsmRange, submit};
 use weft_proto::nvme::identify::{IdentifyNamespace, rescap};
@@ -123,11 +124,13 @@ impl Namespace {
         } else {
             0
         };
-        let at = Instant::now();
         let command = Command {
             begin_by: self.begin_by.get().filter(|_| effect == Effect::Writes),
+            is_urgent: true,
             ..Command::new(sqe, payload)
         };
+        // Whether it is too late is never judged by an old look at the clock.
+        let at = command.begin_by.map_or_else(recent, |_| Instant::now());
         Started {
             answer: self.controller.submit_io(command, at),
             controller: self.controller.clone(),

@@ -185,8 +185,11 @@ impl<T> HostQueue<T> {
             self.completions.push_back((context, Err(CommandError::NotSent)));
             return;
         }
-        self.waiting.push_back((command, context));
-        self.start_waiting(now);
+        if self.waiting.is_empty() && self.has_slot() {
+            self.start(command, context, now);
+        } else {
+            self.waiting.push_back((command, context));
+        }
     }
 
     /// Where received bytes are appended; then [`HostQueue::handle_received`].
@@ -295,24 +298,28 @@ impl<T> HostQueue<T> {
         }
     }
 
+    /// Whether a command can be started.
+    fn has_slot(&self) -> bool {
+        matches!(self.state, State::Ready { .. }) && !self.free.is_empty()
+    }
+
     fn start_waiting(&mut self, now: Instant) {
-        if !matches!(self.state, State::Ready { .. }) {
-            return;
-        }
-        while let Some(&index) = self.free.last() {
-            let Some((command, context)) = self.waiting.pop_front() else {
-                return;
-            };
-            if command.begin_by.is_some_and(|by| now > by) {
-                self.completions.push_back((context, Err(CommandError::NotSent)));
-                continue;
-            }
-            self.free.pop();
-            self.start(index, command, context, now);
+        while self.has_slot()
+            && let Some((command, context)) = self.waiting.pop_front()
+        {
+            self.start(command, context, now);
         }
     }
 
-    fn start(&mut self, index: u16, command: Command, context: T, now: Instant) {
+    fn start(&mut self, command: Command, context: T, now: Instant) {
+        if command.begin_by.is_some_and(|by| now > by) {
+            self.completions.push_back((context, Err(CommandError::NotSent)));
+            return;
+        }
+        let index = self
+            .free
+            .pop()
+            .expect("a command is started when there is a slot");
         let slot = &mut self.slots[usize::from(index)];
         slot.generation = (slot.generation + 1) & 0xf;
         let cid = index | slot.generation << CID_SLOT_BITS;

@@ -12,20 +12,20 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use rustix::event::{self, PollFd, PollFlags, Timespec};
-use rustix::io::{Errno, ioctl_fionread};
-use rustix::net::{RecvFlags, recv};
+use rustix::io::ioctl_fionread;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
-use weft_block::polling::{Source, note_activity};
+use weft_block::batch::Batch;
+use weft_block::polling::{Source, look, note_activity};
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
@@ -50,9 +50,6 @@ const READS_PER_TURN: usize = 4;
 /// Looks at the socket of a host that is alone between two looks at the event queue, which everybody else on the thread
 /// waits for. Measured: 2 to 16 are the same to the host.
 const LOOKS: usize = 4;
-
-/// Bytes asked for by such a look: a command with two blocks of data, and what is around them.
-const LOOK_BYTES: usize = (8 << 10) + 128;
 
 /// Answers that wait for the socket before nothing more is started: a host that does not take its answers gets no
 /// more of them made.
@@ -301,10 +298,7 @@ impl Connection {
                 self.take_held_back(cx);
                 continue;
             }
-            // A read that does not fill the buffer says that there is no more: the next one asks only once there is.
-            // And pending has to mean an empty socket, not that the runtime wants somebody else to have a turn.
-            let read = unconstrained(self.stream.read_buf(self.framer.buffer(READ_BYTES)));
-            match pin!(read).poll(cx) {
+            match self.poll_receive(cx) {
                 Poll::Ready(Ok(0)) => {
                     self.read_closed = true;
                     return Ok(true);
@@ -347,19 +341,19 @@ impl Connection {
         self.source.is_alone() && self.running.is_empty() && self.qpair.transmits().is_empty()
     }
 
-    /// Receives what comes now, if anything does. The event queue would tell of it later: the kernel still works on the
-    /// arrival when the bytes can be had.
     fn look(&mut self) -> io::Result<bool> {
-        let buffer = self.framer.buffer(READ_BYTES);
-        let before = buffer.len();
-        buffer.resize(before + LOOK_BYTES, 0);
-        let received = (0..LOOKS)
-            .map(|_| recv(&self.stream, &mut buffer[before..], RecvFlags::DONTWAIT))
-            .find(|received| *received != Err(Errno::AGAIN));
-        let bytes = received.transpose()?.map_or(0, |(bytes, _)| bytes);
-        buffer.truncate(before + bytes);
-        // The end of the connection is left to the next read.
-        Ok(bytes > 0)
+        look(&self.stream, self.framer.buffer(READ_BYTES), LOOKS)
+    }
+
+    /// Receives what has come, and answers how many bytes that was. A buffer is taken only where there is something.
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        // A read that does not fill the buffer says that there is no more: the next one asks only once there is.
+        let receive = poll_fn(|cx| {
+            ready!(self.stream.poll_read_ready(cx))?;
+            pin!(self.stream.read_buf(self.framer.buffer(READ_BYTES))).poll(cx)
+        });
+        // Pending has to mean an empty socket, not that the runtime wants somebody else to have a turn.
+        pin!(unconstrained(receive)).poll(cx)
     }
 
     /// Whether there are as many answers as there may be, ready or not.
@@ -411,6 +405,7 @@ impl Connection {
 
     /// Hands every PDU received to the queue pair and starts what comes of it: so many commands.
     fn take_pdus(&mut self, now: Instant) -> usize {
+        let _batch = Batch::begin(now);
         let started = self.start_all(now);
         self.tally.count(now);
         started
@@ -545,7 +540,9 @@ impl Connection {
 
     fn poll_running(&mut self, cx: &mut Context<'_>) -> bool {
         let mut progress = false;
+        let mut batch = None;
         while let Poll::Ready(Some(done)) = self.running.poll_next(cx) {
+            batch.get_or_insert_with(|| Batch::begin(Instant::now()));
             progress = true;
             match done {
                 Done::Command(finished, held) => {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use smallvec::smallvec;
+use weft_block::batch::recent;
 use weft_block::{BlockError, DeviceInfo, Durability, Io};
 use weft_proto::nvme::command::{BlockRange, DsmRange, NvmCommand, ReservationCommand};
 use weft_proto::nvme::log::AnaState;
@@ -253,7 +254,7 @@ fn finish(request: &IoRequest, op: Op, received: u64, outcome: Outcome) -> Compl
 
 fn count(arrived: Instant, op: Op, received: u64, outcome: &Outcome) {
     let bytes = received + answered(outcome);
-    metrics::command_completed(op, outcome.is_ok(), bytes, arrived.elapsed());
+    metrics::command_completed(op, outcome.is_ok(), bytes, recent() - arrived);
 }
 
 /// Bytes for the host.

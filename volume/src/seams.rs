@@ -37,6 +37,10 @@ impl Timestamp {
 pub trait Env {
     /// Now.
     fn now(&self) -> Timestamp;
+    /// Now, or when the batch of commands began that is being handled: cheaper, and never for a lease.
+    fn recent(&self) -> Timestamp {
+        self.now()
+    }
     /// Completes at or after `deadline`.
     fn sleep_until(&self, deadline: Timestamp) -> LocalBoxFuture<'static, ()>;
     /// Runs a task on this thread until it ends.

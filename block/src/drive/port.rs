@@ -21,6 +21,7 @@ use super::operation::{Operation, Step};
 use super::ring::Ring;
 use super::threads::Threads;
 use crate::BlockError;
+use crate::batch::recent;
 use crate::buffer::AlignedBuf;
 use crate::metrics::{DriveMetrics, Op};
 
@@ -119,7 +120,7 @@ impl Port {
             asked,
             op,
             bytes,
-            started: Instant::now(),
+            started: recent(),
         };
         self.waiting.borrow_mut().push_back((ticket, operation));
         self.pump();

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
+use weft_block::batch::recent;
 use weft_block::{BlockError, Io};
 use weft_proto::nvme::status::Status;
 
@@ -72,7 +73,12 @@ impl Future for Started {
             Err(error) => Err(Failure::Block(lost(error, self.subject.effect))),
         };
         let recorder = &self.controller.recorder;
-        recorder.finished(self.op, u64::from(self.bytes), self.at.elapsed(), outcome.is_ok());
+        recorder.finished(
+            self.op,
+            u64::from(self.bytes),
+            recent() - self.at,
+            outcome.is_ok(),
+        );
         Poll::Ready(outcome)
     }
 }

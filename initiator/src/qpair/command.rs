@@ -33,6 +33,8 @@ pub struct Command {
     pub expires: bool,
     /// It is not sent any more after this: whoever asked for it may have asked somebody else by then.
     pub begin_by: Option<Instant>,
+    /// Whether microseconds matter, as they do for a host's data and not for a Keep Alive or the check of a lease.
+    pub is_urgent: bool,
 }
 
 impl Command {
@@ -44,6 +46,7 @@ impl Command {
             payload,
             expires: true,
             begin_by: None,
+            is_urgent: false,
         }
     }
 }

@@ -48,6 +48,10 @@ impl Env for TokioEnv {
         Timestamp(0).after(self.origin.elapsed())
     }
 
+    fn recent(&self) -> Timestamp {
+        Timestamp(0).after(Instant::from_std(weft_block::batch::recent()) - self.origin)
+    }
+
     fn sleep_until(&self, deadline: Timestamp) -> LocalBoxFuture<'static, ()> {
         self.alarm
             .at(self.origin + Duration::from_nanos(deadline.0))

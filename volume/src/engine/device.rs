@@ -49,7 +49,7 @@ impl BlockDevice for Engine {
         if !core.accepts() {
             return Io::ready(Err(BlockError::NotReady));
         }
-        let arrived = core.seams.env.now();
+        let arrived = core.seams.env.recent();
         if range.count == 1
             && let Some(io) = BlockRead::start(&core, range.start, arrived)
         {
