@@ -321,8 +321,15 @@ impl Route {
         match self.device_now(deadline) {
             // The usual way: the command starts now, as the block contract asks.
             Some(device) => {
-                let first = command(&device);
-                Io::running(self.clone().issue(Some(first), deadline, command))
+                let (first, route) = (command(&device), self.clone());
+                Io::running(async move {
+                    let error = match route.slot.silence.or_answer(first).await {
+                        Ok(answer) => return Ok(answer),
+                        Err(error) => error,
+                    };
+                    // In a box of its own: hundreds of commands wait here, and it is several times as large as they are.
+                    Box::pin(route.issue(Some(Io::ready(Err(error))), deadline, command)).await
+                })
             }
             None => {
                 let (sender, receiver) = tokio::sync::oneshot::channel();
