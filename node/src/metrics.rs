@@ -1,10 +1,17 @@
-//! All metrics of an agent: the tables of the crates in one list, and the exporter that serves them.
+//! All metrics of an agent: the tables of the crates in one list, and the endpoint that serves them.
 
-use std::net::SocketAddr;
+mod latency;
+mod recorder;
+
+use std::net::{SocketAddr, TcpListener};
 
 use anyhow::Context as _;
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
+use axum::Router;
+use axum::http::StatusCode;
+use axum::routing::get;
 use weft_proto::metric::{Kind, Metric};
+
+pub(crate) use recorder::Recorder;
 
 weft_proto::metrics! {
     pub(crate) HOST_ERRORS = "weft_agent_host_errors_total", Counter, "commands", [],
@@ -31,24 +38,19 @@ pub fn list() -> Vec<Metric> {
     metrics
 }
 
-/// Latency buckets in seconds: from a memory copy to a host's patience. What an alert compares with is one of them.
-const SECONDS: [f64; 17] = [
-    10e-6, 20e-6, 50e-6, 100e-6, 200e-6, 500e-6, 1e-3, 2e-3, 5e-3, 10e-3, 20e-3, 50e-3, 0.1, 0.3, 0.5, 2.0,
-    10.0,
-];
-
 /// Serves `/metrics`, with a description of every metric. Counters begin at 0 and not with their first event, which an
 /// alert on an increase would miss otherwise; those with labels do as soon as the labels' values are known.
 ///
 /// # Errors
 /// The address is not free.
 pub(crate) fn serve(listen: SocketAddr) -> anyhow::Result<()> {
-    PrometheusBuilder::new()
-        .with_http_listener(listen)
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS)
-        .context("histogram buckets")?
-        .install()
+    let listener = TcpListener::bind(listen)
+        .and_then(|listener| {
+            listener.set_nonblocking(true)?;
+            tokio::net::TcpListener::from_std(listener)
+        })
         .with_context(|| format!("metrics_listen = \"{listen}\": cannot listen"))?;
+    let recorder = Recorder::install();
     for metric in list() {
         match metric.kind {
             Kind::Counter => {
@@ -61,6 +63,13 @@ pub(crate) fn serve(listen: SocketAddr) -> anyhow::Result<()> {
             Kind::Histogram => metrics::describe_histogram!(metric.name, metric.help),
         }
     }
+    let scrape = move || async move {
+        // Not on the thread that answers Raft's heartbeats.
+        let text = tokio::task::spawn_blocking(|| recorder.render()).await;
+        text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+    };
+    let routes = Router::new().route("/health", get("OK")).fallback(scrape);
+    tokio::spawn(axum::serve(listener, routes).into_future());
     Ok(())
 }
 
@@ -76,6 +85,8 @@ mod tests {
             assert!(metric.name.starts_with("weft_"), "{}", metric.name);
             let total = metric.name.ends_with("_total");
             assert_eq!(total, metric.kind == Kind::Counter, "{}", metric.name);
+            let is_latency = metric.name.ends_with("_seconds");
+            assert!(is_latency || metric.kind != Kind::Histogram, "{}", metric.name);
             assert!(metric.help.ends_with('.'), "{}", metric.name);
         }
     }

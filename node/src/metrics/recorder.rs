@@ -1,0 +1,139 @@
+//! Where the metrics of a process are kept: counters and gauges by the Prometheus exporter, histograms here.
+//!
+//! The exporter keeps every sample of a histogram until it is scraped or tidied up, and a command leaves three
+//! (`docs/design/histograms.md`).
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, SharedString, Unit};
+use metrics_exporter_prometheus::formatting::{sanitize_label_value, write_help_line, write_type_line};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
+
+use super::latency::Latency;
+
+/// See the module.
+pub(crate) struct Recorder {
+    exporter: PrometheusRecorder,
+    /// By name. Locked to look a series up, not to record in it.
+    histograms: Mutex<BTreeMap<String, Family>>,
+}
+
+/// The histograms of one name.
+#[derive(Clone, Default)]
+struct Family {
+    help: String,
+    /// By their labels, as these are printed.
+    series: BTreeMap<Vec<String>, Arc<Latency>>,
+}
+
+impl Recorder {
+    fn new() -> Self {
+        Self {
+            exporter: PrometheusBuilder::new().build_recorder(),
+            histograms: Mutex::default(),
+        }
+    }
+
+    /// The one of this process. Handles that were looked up before the first call record nothing.
+    pub(crate) fn install() -> &'static Self {
+        static RECORDER: LazyLock<Recorder> = LazyLock::new(Recorder::new);
+        // An error says that it is installed already.
+        let _ = metrics::set_global_recorder(&*RECORDER);
+        &RECORDER
+    }
+
+    /// Everything, in Prometheus' text format.
+    pub(super) fn render(&self) -> String {
+        let mut text = self.exporter.handle().render();
+        // A copy, so that the data thread never waits for the text.
+        let histograms = self.histograms().clone();
+        for (name, family) in histograms.iter().filter(|(_, family)| !family.series.is_empty()) {
+            write_help_line(&mut text, name, None, None, &family.help);
+            write_type_line(&mut text, name, None, None, "histogram");
+            for (labels, latency) in &family.series {
+                latency.render(&mut text, name, labels);
+            }
+            text.push('\n');
+        }
+        text
+    }
+
+    fn histograms(&self) -> MutexGuard<'_, BTreeMap<String, Family>> {
+        // Nobody panics with it.
+        self.histograms.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl metrics::Recorder for Recorder {
+    fn describe_counter(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.exporter.describe_counter(name, unit, help);
+    }
+
+    fn describe_gauge(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.exporter.describe_gauge(name, unit, help);
+    }
+
+    fn describe_histogram(&self, name: KeyName, _: Option<Unit>, help: SharedString) {
+        self.histograms()
+            .entry(name.as_str().to_owned())
+            .or_default()
+            .help = help.into_owned();
+    }
+
+    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
+        self.exporter.register_counter(key, metadata)
+    }
+
+    fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
+        self.exporter.register_gauge(key, metadata)
+    }
+
+    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
+        let labels = key
+            .labels()
+            .map(|label| format!("{}=\"{}\"", label.key(), sanitize_label_value(label.value())))
+            .collect();
+        let mut histograms = self.histograms();
+        let family = histograms.entry(key.name().to_owned()).or_default();
+        Histogram::from_arc(Arc::clone(family.series.entry(labels).or_default()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metrics::{counter, describe_histogram, histogram, with_local_recorder};
+
+    use super::*;
+    use crate::metrics::latency::BOUNDS;
+
+    #[test]
+    fn a_scrape_has_the_lines_that_the_exporter_alone_would_write() {
+        let record = || {
+            describe_histogram!("a_seconds", "With\nlabels.");
+            describe_histogram!("b_seconds", "Without.");
+            describe_histogram!("c_seconds", "Never used.");
+            counter!("d_total").increment(7);
+            // Below all bounds, on two of them, between, above all; powers of two, so that sums are exact.
+            for seconds in [0.0, 0.5, 2.0, 1.0 / 1024.0, 16.0] {
+                histogram!("a_seconds", "drive" => "a \"b\"", "op" => "read").record(seconds);
+                histogram!("b_seconds").record_many(seconds, 3);
+            }
+            let _ = histogram!("a_seconds", "drive" => "idle", "op" => "read");
+        };
+        let ours = Recorder::new();
+        let exporter = PrometheusBuilder::new()
+            .set_buckets(&BOUNDS)
+            .unwrap()
+            .build_recorder();
+        with_local_recorder(&ours, record);
+        with_local_recorder(&exporter, record);
+        let lines = |text: String| {
+            let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+            lines.sort();
+            lines
+        };
+        assert!(ours.render().contains("b_seconds_bucket{le=\"0.5\"} 9\n"));
+        assert_eq!(lines(ours.render()), lines(exporter.handle().render()));
+    }
+}
