@@ -125,6 +125,8 @@ pub struct FabricConfig {
     /// How long the data thread looks for more work after something arrived before it sleeps, in microseconds. 0: not
     /// at all.
     pub polling_us: u64,
+    /// The processor that the data thread is pinned to, as Linux numbers them. Without it the kernel chooses.
+    pub data_cpu: Option<usize>,
 }
 
 impl Default for FabricConfig {
@@ -132,6 +134,7 @@ impl Default for FabricConfig {
         Self {
             keep_alive_ms: 1000,
             polling_us: SPAN_DEFAULT.as_micros() as u64,
+            data_cpu: None,
         }
     }
 }
@@ -198,7 +201,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "stall_ms",
         ],
     ),
-    ("fabric", &["keep_alive_ms", "polling_us"]),
+    ("fabric", &["keep_alive_ms", "polling_us", "data_cpu"]),
 ];
 
 impl Config {

@@ -6,10 +6,11 @@
 //! - `demo`: the whole story on one machine;
 //! - `bench`: each stage of the data path beside its floor;
 //! - [`local_cluster`]: agents as processes, for the demo and for tests;
-//! - `signals`: being asked to end.
+//! - `signals`: being asked to end; `affinity`: which processors a thread runs on.
 //!
 //! Architecture invariant: nothing depends on this crate but tests.
 
+mod affinity;
 mod agent;
 mod args;
 mod bench;

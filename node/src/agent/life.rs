@@ -92,6 +92,10 @@ pub(crate) fn run(config: Config, exit_with_stdin: bool) -> anyhow::Result<Endin
         .context("start the control runtime")?;
     let polling = Duration::from_micros(config.fabric.polling_us);
     let (data, thread) = DataThread::spawn(polling, Plane::default).context("start the data thread")?;
+    if let Some(cpu) = config.fabric.data_cpu {
+        let pinned = control.block_on(data.call(move |_| async move { crate::affinity::pin(cpu) }))?;
+        pinned.with_context(|| format!("fabric.data_cpu = {cpu}"))?;
+    }
     let ending = control.block_on(Life::live(config, data_dir, data, exit_with_stdin));
     // Whatever still runs has nobody to answer to.
     control.shutdown_background();

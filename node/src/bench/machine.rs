@@ -8,6 +8,9 @@ use rustix::thread::CpuSet;
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
+use crate::affinity::allowed;
+pub(super) use crate::affinity::pin;
+
 /// What has to be known to compare two reports.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Machine {
@@ -66,12 +69,7 @@ fn cpu_ticks() -> Option<(u64, u64)> {
 /// The cores that this process may use. As found when it was asked first, which is before any thread is pinned.
 fn cores() -> &'static [usize] {
     static CORES: OnceLock<Vec<usize>> = OnceLock::new();
-    CORES.get_or_init(|| {
-        let allowed = rustix::thread::sched_getaffinity(None).unwrap_or_default();
-        (0..CpuSet::MAX_CPU)
-            .filter(|core| allowed.is_set(*core))
-            .collect()
-    })
+    CORES.get_or_init(allowed)
 }
 
 /// The core of whatever is measured.
@@ -82,16 +80,6 @@ pub(super) fn subject_core() -> usize {
 /// The core of the load generator; the same where there is only one.
 pub(super) fn host_core() -> usize {
     cores().get(1).copied().unwrap_or_else(subject_core)
-}
-
-/// Keeps the calling thread on one core.
-///
-/// # Errors
-/// The core is not there, or not ours to use.
-pub(super) fn pin(core: usize) -> anyhow::Result<()> {
-    let mut set = CpuSet::new();
-    set.set(core);
-    rustix::thread::sched_setaffinity(None, &set).with_context(|| format!("cannot run on core {core} alone"))
 }
 
 /// Lets the calling thread, and processes that it starts, run on every core.
