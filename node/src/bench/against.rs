@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use tokio::runtime::LocalRuntime;
+use weft_metadata::client::MetadataClient;
 
 use super::cluster::{Cluster, Peer};
 use super::floor::noise;
@@ -16,7 +18,8 @@ use super::host::{Host, Idle};
 use super::pairs::measure;
 use super::report::{Heading, Required, Row};
 use super::target::{random, subnqn};
-use super::{Output, Plan, machine};
+use super::{Output, Plan, agents, machine};
+use crate::local_cluster::Agents;
 
 /// Of each side of a pair. Short, so that both have the same machine.
 const WINDOW: Duration = Duration::from_millis(32);
@@ -32,6 +35,7 @@ const RATE_MIN: f64 = 0.98;
 struct Pair {
     stage: &'static str,
     processes: u32,
+    drive_kind: &'static str,
     other: Host,
     own: Host,
 }
@@ -44,35 +48,50 @@ pub(super) fn run(program: &Path, plan: &Plan, output: &mut Output) -> anyhow::R
     let own = std::env::current_exe()?;
     let programs = [program, own.as_path()];
     let payload: Bytes = noise(4096).into();
-    {
-        machine::pin(machine::subject_core())?;
-        let targets = programs.map(|program| Peer::start(program, &[]));
-        machine::pin(machine::host_core())?;
-        let [other, own] = targets;
-        let (other, own) = (other.with_context(|| not_ours(program))?, own?);
-        for (connections, depth) in [(1, 1), (16, 1), (1, 32)] {
-            let host = |peer: &Peer| Host::to_target(peer.address, &subnqn(), connections, &payload);
-            let mut pair = Pair {
-                stage: "target",
-                processes: 2,
-                other: host(&other)?,
-                own: host(&own)?,
-            };
-            for reads in [100, 0] {
-                pair.compare(reads, connections, depth, plan, output)?;
-            }
+    targets(programs, &payload, plan, output)?;
+    clusters(programs, &payload, plan, output)?;
+    whole_agents(programs, &payload, plan, output)
+}
+
+fn targets(programs: [&Path; 2], payload: &Bytes, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
+    machine::pin(machine::subject_core())?;
+    let targets = programs.map(|program| Peer::start(program, &[]));
+    machine::pin(machine::host_core())?;
+    let [other, own] = targets;
+    let (other, own) = (other.with_context(|| not_ours(programs[0]))?, own?);
+    for (connections, depth) in [(1, 1), (16, 1), (1, 32)] {
+        let host = |peer: &Peer| Host::to_target(peer.address, &subnqn(), connections, payload);
+        let mut pair = Pair {
+            stage: "target",
+            processes: 2,
+            drive_kind: "memory",
+            other: host(&other)?,
+            own: host(&own)?,
+        };
+        for reads in [100, 0] {
+            pair.compare(reads, connections, depth, plan, output)?;
         }
     }
-    let other = Cluster::start(program).with_context(|| not_ours(program))?;
-    let own = Cluster::start(&own)?;
+    Ok(())
+}
+
+fn clusters(
+    [other, own]: [&Path; 2],
+    payload: &Bytes,
+    plan: &Plan,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let other = Cluster::start(other).with_context(|| not_ours(other))?;
+    let own = Cluster::start(own)?;
     let host = |cluster: &Cluster| {
-        let mut host = Host::to_target(cluster.owner()?.address, &subnqn(), 1, &payload)?;
+        let mut host = Host::to_target(cluster.owner()?.address, &subnqn(), 1, payload)?;
         host.idle = Idle::Sleep;
         anyhow::Ok(host)
     };
     let mut pair = Pair {
         stage: "cluster",
         processes: 8,
+        drive_kind: "memory",
         other: host(&other)?,
         own: host(&own)?,
     };
@@ -80,6 +99,51 @@ pub(super) fn run(program: &Path, plan: &Plan, output: &mut Output) -> anyhow::R
         pair.compare(reads, 1, depth, plan, output)?;
     }
     Ok(())
+}
+
+/// What `cluster` leaves out: the way of a command through an agent, leases, grants by Raft, drives behind io_uring.
+fn whole_agents(
+    [other, own]: [&Path; 2],
+    payload: &Bytes,
+    plan: &Plan,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let folder = tempfile::tempdir()?;
+    // As in `cluster`, the owner has a core to itself.
+    let place = |index| match index {
+        0 => machine::pin(machine::subject_core()),
+        _ => machine::pin(machine::host_core()),
+    };
+    let mut other = agents::start(other, &folder.path().join("other"), place)?;
+    let mut own = agents::start(own, &folder.path().join("own"), place)?;
+    let host = |agents: &mut Agents| host_of_a_volume(agents, payload).map_err(|error| agents.explain(error));
+    let mut pair = Pair {
+        stage: "agents",
+        processes: agents::NODES as u32 + 1,
+        drive_kind: "file",
+        other: host(&mut other)?,
+        own: host(&mut own)?,
+    };
+    // A queue of an agent holds 127. Writes come first, so that reads find something.
+    for (reads, depth) in [(0, 127), (100, 127), (0, 1), (100, 1)] {
+        pair.compare(reads, 1, depth, plan, output)?;
+    }
+    Ok(())
+}
+
+/// Creates a volume, and connects to its owner.
+fn host_of_a_volume(agents: &Agents, payload: &Bytes) -> anyhow::Result<Host> {
+    let map = LocalRuntime::new()?.block_on(async {
+        let client = MetadataClient::new(agents.control_addresses());
+        let map = agents::create_volumes(&client, agents, 1).await?;
+        agents::wait_until_served(&client, map, 1).await
+    })?;
+    let volume = map.volumes.values().next().context("a volume was created")?;
+    let mut host = Host::to_target(agents.list[0].config.nvme_listen, &volume.subnqn, 1, payload)?;
+    host.idle = Idle::Sleep;
+    // The owner serves a moment after that is on record.
+    std::thread::sleep(agents::SETTLE);
+    Ok(host)
 }
 
 fn not_ours(program: &Path) -> String {
@@ -119,7 +183,7 @@ impl Pair {
                 floor_is: "the other program",
                 required: Required::RatioAtLeast(RATE_MIN),
                 processes: self.processes,
-                drive_kind: "memory",
+                drive_kind: self.drive_kind,
             },
             &paired,
         ));

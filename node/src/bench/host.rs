@@ -14,7 +14,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use weft_proto::fabrics::command::{CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand};
-use weft_proto::fabrics::property::{Configuration, Property};
+use weft_proto::fabrics::property::{Capabilities, Configuration, Property};
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::command::{Cns, submit};
@@ -31,7 +31,7 @@ use super::wire::{
     SUCCESS, header, u16_at, u32_at,
 };
 
-/// Entries of an I/O queue. More than any depth here.
+/// Entries of an I/O queue, unless the target takes fewer. More than any depth here.
 pub(super) const QUEUE_ENTRIES: u16 = 256;
 
 /// A command without an answer for this long has failed.
@@ -42,6 +42,13 @@ const WAIT_MAX: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 5_000_000,
 };
+
+/// The name of this host.
+pub(super) fn hostnqn() -> Nqn {
+    "nqn.2026-01.io.weft:bench-host"
+        .parse()
+        .expect("a well-formed NQN")
+}
 
 /// What is asked for.
 #[derive(Clone, Copy, Debug)]
@@ -114,12 +121,11 @@ impl Host {
         connections: usize,
         payload: &Bytes,
     ) -> anyhow::Result<Self> {
-        let hostnqn: Nqn = "nqn.2026-01.io.weft:bench-host".parse()?;
         let hostid = HostId([0xbe; 16]);
         let mut admin = open(address)?;
         let connect = |stream: &mut TcpStream, qid: u16, sqsize_z: u16, cntlid: u16| {
             initialize(stream)?;
-            let data = ConnectData::new(hostid, cntlid, subnqn, &hostnqn);
+            let data = ConnectData::new(hostid, cntlid, subnqn, &hostnqn());
             let command = Connect {
                 qid,
                 sqsize_z,
@@ -144,10 +150,16 @@ impl Host {
         };
         execute(&mut admin, &enable.to_sqe(), &[]).context("Property Set")?;
         let capsule_data_max = identify_capsule_data_max(&mut admin).context("Identify Controller")?;
+        let capabilities = FabricsCommand::PropertyGet {
+            property: Property::CAP,
+            wide: true,
+        };
+        let capabilities = execute(&mut admin, &capabilities.to_sqe(), &[]).context("Property Get")?;
+        let mqes_z = Capabilities(capabilities).mqes_z();
         let mut streams = Vec::new();
         for qid in 1..=u16::try_from(connections)? {
             let mut stream = open(address)?;
-            connect(&mut stream, qid, QUEUE_ENTRIES - 1, cntlid)
+            connect(&mut stream, qid, mqes_z.min(QUEUE_ENTRIES - 1), cntlid)
                 .with_context(|| format!("Connect of queue {qid}"))?;
             streams.push(stream);
         }
@@ -217,6 +229,10 @@ impl Host {
             .iter()
             .any(|connection| connection.outstanding > 0)
         {
+            // Whoever is to answer may need this core.
+            if self.idle == Idle::Sleep {
+                self.wait()?;
+            }
             self.turn(workload, batch, start, None, false)?;
             ensure!(Instant::now() < deadline, "a command was not answered");
         }

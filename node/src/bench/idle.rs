@@ -18,31 +18,17 @@ use tokio::runtime::LocalRuntime;
 use weft_initiator::{ConnectOptions, HostIdentity, RemoteDrive};
 use weft_metadata::client::MetadataClient;
 use weft_proto::id::HostId;
-use weft_proto::nqn::Nqn;
-use weft_proto::units::MIB;
-use weft_state::map::Phase;
-use weft_state::{ClusterMap, Command as Proposal};
 
+use super::agents::{self, NODES, PATIENCE, SETTLE, create_volumes, wait_until_served};
+use super::host::hostnqn;
 use super::report::{Heading, Required, Row};
 use super::{Output, Plan, machine};
-use crate::config::{EngineConfig, FabricConfig};
-use crate::local_cluster::{Agents, Options};
+use crate::local_cluster::Agents;
 
-const NODES: usize = 6;
 const VOLUMES: usize = 100;
-
-/// Of a drive file, which is sparse: room for a few bands of each volume.
-const DRIVE_BYTES: u64 = 4096 * MIB;
-const VOLUME_BYTES: u64 = 1024 * MIB;
 
 /// What `nvme connect` of Linux asks for where nothing else is said.
 const KATO: Duration = Duration::from_secs(5);
-
-/// What is left to settle after the last volume was opened: first checkpoints, connections.
-const SETTLE: Duration = Duration::from_millis(1500);
-
-/// How long a step of the set-up may take. Generous: a slow machine is not a failure.
-const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Measures an idle agent.
 ///
@@ -51,22 +37,8 @@ const PATIENCE: Duration = Duration::from_secs(120);
 pub(super) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     machine::unpin()?;
     let folder = tempfile::tempdir()?;
-    let options = Options {
-        program: std::env::current_exe()?,
-        keep: false,
-        drives: 1,
-        drive_bytes: DRIVE_BYTES,
-        engine: EngineConfig::default(),
-        fabric: FabricConfig::default(),
-        first_address: None,
-        namespaces: Vec::new(),
-    };
     let began = Instant::now();
-    let mut agents = Agents::new(folder.path(), options)?;
-    for _ in 0..NODES {
-        agents.add()?;
-    }
-    agents.form(3)?;
+    let mut agents = agents::start(&std::env::current_exe()?, folder.path(), |_| Ok(()))?;
     let formed = began.elapsed();
     let runtime = LocalRuntime::new()?;
     let measured = runtime.block_on(measure(&agents, plan.idle));
@@ -121,11 +93,10 @@ struct Measured {
 async fn measure(agents: &Agents, window: Duration) -> anyhow::Result<Measured> {
     let process = agents.process_id(0).context("the first agent runs")?;
     let client = MetadataClient::new(agents.control_addresses());
-    let hostnqn: Nqn = "nqn.2026-01.io.weft:bench-host".parse()?;
     let began = Instant::now();
-    let map = create_volumes(&client, &agents.list[0].config.name, &hostnqn).await?;
+    let map = create_volumes(&client, agents, VOLUMES).await?;
     let created = began.elapsed();
-    let map = wait_until_served(&client, map).await?;
+    let map = wait_until_served(&client, map, VOLUMES).await?;
     let served = began.elapsed();
 
     let began = Instant::now();
@@ -135,7 +106,7 @@ async fn measure(agents: &Agents, window: Duration) -> anyhow::Result<Measured> 
         .zip(1u128..)
         .map(|(volume, number)| {
             let host = HostIdentity {
-                hostnqn: hostnqn.clone(),
+                hostnqn: hostnqn(),
                 hostid: HostId(number.to_be_bytes()),
             };
             let address = agents.list[0].config.nvme_listen;
@@ -172,51 +143,6 @@ async fn measure(agents: &Agents, window: Duration) -> anyhow::Result<Measured> 
         cpu_by_thread,
         resident_bytes,
     })
-}
-
-/// All at once, as many clients would.
-async fn create_volumes(client: &MetadataClient, owner: &str, hostnqn: &Nqn) -> anyhow::Result<ClusterMap> {
-    let map = client.map().await.context("read the cluster map")?;
-    let owner = map.node_named(owner).context("the first node is a member")?.id;
-    let proposals = (0..VOLUMES)
-        .map(|index| {
-            let name = format!("v{index}");
-            let hosts = [hostnqn.clone()];
-            let mut proposal =
-                crate::cli::new_volume(&map, &name, "default", VOLUME_BYTES, None, 4096, hosts)?;
-            if let Proposal::CreateVolume(volume) = &mut proposal {
-                volume.preferred = Some(owner);
-            }
-            Ok(proposal)
-        })
-        .collect::<anyhow::Result<Vec<_>>>()?;
-    for answer in join_all(proposals.into_iter().map(|proposal| client.propose(proposal))).await {
-        answer.context("create a volume")?;
-    }
-    Ok(map)
-}
-
-async fn wait_until_served(client: &MetadataClient, mut map: ClusterMap) -> anyhow::Result<ClusterMap> {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        // A map may be older than what was just proposed.
-        if let Ok(newer) = client.map().await {
-            map = newer;
-        }
-        let serving = map
-            .volumes
-            .values()
-            .filter(|volume| matches!(volume.phase, Phase::Serving { .. }))
-            .count();
-        if serving == VOLUMES {
-            return Ok(map);
-        }
-        ensure!(
-            Instant::now() < deadline,
-            "{serving} of {VOLUMES} volumes served after two minutes"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 /// Name and nanoseconds of CPU of each thread of a process.

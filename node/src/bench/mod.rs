@@ -14,6 +14,7 @@
 //! - `floor`, `world`: memory floors; what an engine needs from outside, at its cheapest;
 //! - `stripes`, `cleaning`: which shapes an engine's writes took; the model that its cleaning is compared with;
 //! - `peer`: one process of the cluster that is measured;
+//! - `agents`: a cluster of whole agents, with volumes;
 //! - `against`: another build of Weft in place of the floors;
 //! - one file per stage.
 //!
@@ -21,6 +22,7 @@
 //! the machine was before and after. `docs/performance.md` has the figures and what was learnt from them.
 
 mod against;
+mod agents;
 mod cleaning;
 mod cluster;
 mod drive;
@@ -56,6 +58,7 @@ use clap::ValueEnum as _;
 
 use crate::args::{BenchArgs, BenchStage};
 use crate::cli::output::print_all;
+use crate::metrics::Recorder;
 use report::{Report, Row};
 
 pub(crate) use memory::fill_map;
@@ -120,6 +123,8 @@ pub(crate) fn run(args: &BenchArgs, json: bool) -> u8 {
             fill: &[70, 80, 85],
         }
     };
+    // Nobody scrapes it, but an agent pays for its metrics too.
+    Recorder::install();
     let began = Instant::now();
     let mut output = Output {
         rows: Vec::new(),

@@ -19,6 +19,7 @@ use weft_volume::settings::Settings;
 use super::load::{Clock, Load};
 use super::target::{drive, present, subnqn};
 use super::world::World;
+use crate::metrics::Recorder;
 
 /// Of the volume.
 pub(super) const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
@@ -35,6 +36,7 @@ pub(crate) async fn peer(drives: Vec<SocketAddr>) -> u8 {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         std::process::exit(0);
     });
+    Recorder::install();
     match serve_peer(drives).await {
         Ok(()) => 0,
         Err(error) => {
