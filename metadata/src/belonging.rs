@@ -37,6 +37,11 @@ impl Interceptor for For {
     }
 }
 
+/// Whether a request is of somebody who has not seen a map yet, and knows no addresses but those that it was given.
+pub(crate) fn is_of_a_stranger<T>(request: &Request<T>) -> bool {
+    !request.metadata().contains_key(HEADER)
+}
+
 /// A member's own cluster, and its guard before the services.
 #[derive(Clone, Debug)]
 pub(crate) struct Own {

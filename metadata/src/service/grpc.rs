@@ -1,7 +1,7 @@
 //! The gRPC service that clients call.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
@@ -19,6 +19,8 @@ use weft_state::{ClusterState, Command, Refusal, Reply};
 
 use super::driver::Event;
 use super::{RaftGroup, has_stopped};
+use crate::belonging::is_of_a_stranger;
+use crate::client::MetadataClient;
 use crate::envelope::{self, Kind};
 use crate::log::ENTRIES_BYTES_MAX;
 use crate::raft::{Proposal, TypeConfig};
@@ -34,6 +36,7 @@ pub struct ClientService {
     pub(super) raft: RaftGroup,
     pub(super) shared: Arc<Shared>,
     pub(super) events: mpsc::UnboundedSender<Event>,
+    pub(super) guide: Arc<OnceLock<MetadataClient>>,
 }
 
 impl ClientService {
@@ -78,13 +81,20 @@ impl ClientService {
         }
     }
 
-    fn redirect(&self, redirected: Redirected) -> grpc::Redirect {
+    fn redirect(&self, redirected: Redirected, hearsay: Option<String>) -> grpc::Redirect {
         grpc::Redirect {
             leader_address: self
                 .address_of(redirected.node)
                 .or(redirected.fallback)
+                .or(hearsay)
                 .unwrap_or_default(),
         }
+    }
+
+    /// Whom this node's agent holds to lead, for a stranger. Agents are told nothing second-hand: they know every node,
+    /// and would send each other to a leader that is dead.
+    fn hearsay<T>(&self, request: &Request<T>) -> Option<String> {
+        self.guide.get().filter(|_| is_of_a_stranger(request))?.leader()
     }
 
     fn address_of(&self, member: Option<u64>) -> Option<String> {
@@ -112,7 +122,7 @@ impl ClientService {
                 }),
             }
         };
-        Some(self.redirect(redirected))
+        Some(self.redirect(redirected, None))
     }
 
     /// Whether nobody else can lead by now: a majority has acknowledged this leader within its lease.
@@ -189,6 +199,7 @@ impl grpc::metadata_server::Metadata for ClientService {
         &self,
         request: Request<grpc::ProposeRequest>,
     ) -> Result<Response<grpc::ProposeReply>, GrpcStatus> {
+        let hearsay = self.hearsay(&request);
         let proposal = request.into_inner().proposal;
         if proposal.len() > ENTRIES_BYTES_MAX {
             return Err(GrpcStatus::invalid_argument(format!(
@@ -211,7 +222,7 @@ impl grpc::metadata_server::Metadata for ClientService {
         };
         let result = match written {
             Ok(reply) => grpc::propose_reply::Result::Reply(envelope::seal(Kind::PROPOSAL, &reply?)),
-            Err(redirected) => grpc::propose_reply::Result::Redirect(self.redirect(redirected)),
+            Err(redirected) => grpc::propose_reply::Result::Redirect(self.redirect(redirected, hearsay)),
         };
         Ok(Response::new(grpc::ProposeReply { result: Some(result) }))
     }
@@ -220,11 +231,12 @@ impl grpc::metadata_server::Metadata for ClientService {
         &self,
         request: Request<grpc::QueryRequest>,
     ) -> Result<Response<grpc::QueryReply>, GrpcStatus> {
+        let hearsay = self.hearsay(&request);
         let query: Query = envelope::open(Kind::QUERY, &request.into_inner().query)
             .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
         let result = match self.ensure_leader().await {
             Ok(()) => grpc::query_reply::Result::Answer(envelope::seal(Kind::QUERY, &self.answer(query))),
-            Err(redirected) => grpc::query_reply::Result::Redirect(self.redirect(redirected)),
+            Err(redirected) => grpc::query_reply::Result::Redirect(self.redirect(redirected, hearsay)),
         };
         Ok(Response::new(grpc::QueryReply { result: Some(result) }))
     }

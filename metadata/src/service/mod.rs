@@ -19,7 +19,7 @@ mod network;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -41,7 +41,7 @@ use weft_state::map::{Cluster, node_of};
 use weft_state::{ClusterMap, ClusterState, Command, Refusal, Reply};
 
 use crate::belonging::Own;
-use crate::client::MESSAGE_BYTES_MAX;
+use crate::client::{MESSAGE_BYTES_MAX, MetadataClient};
 use crate::log::{LogStore, SEGMENT_BYTES};
 use crate::raft::{Proposal, TypeConfig};
 use crate::store::{Shared, StateMachine};
@@ -146,6 +146,7 @@ pub struct MetadataService {
     shared: Arc<Shared>,
     own: Own,
     events: mpsc::UnboundedSender<driver::Event>,
+    guide: Arc<OnceLock<MetadataClient>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -208,6 +209,7 @@ impl MetadataService {
             shared,
             own,
             events,
+            guide: Arc::default(),
             tasks,
         })
     }
@@ -258,6 +260,7 @@ impl MetadataService {
             raft: self.raft.clone(),
             shared: Arc::clone(&self.shared),
             events: self.events.clone(),
+            guide: Arc::clone(&self.guide),
         })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -269,6 +272,12 @@ impl MetadataService {
         routes
             .add_service(InterceptedService::new(clients, self.own.clone()))
             .add_service(InterceptedService::new(members, self.own.clone()))
+    }
+
+    /// Names the client of this node's agent; the first one counts. A node that does not vote hears nothing from the
+    /// Raft group, and learns from that client where to send a command line that asks it for the leader.
+    pub fn set_guide(&self, client: &MetadataClient) {
+        self.guide.get_or_init(|| client.clone());
     }
 
     /// Whether this member has ever been part of a group.

@@ -367,6 +367,7 @@ impl Life {
         }
         tracing::info!("this node takes part in the metadata service again");
         if let Some(membership) = &mut self.membership {
+            service.set_guide(&membership.client);
             membership.service = Some(service);
         }
         Ok(())
@@ -402,6 +403,9 @@ impl Life {
 
     /// Starts the incarnation in the background: it needs a leader, and orders are answered meanwhile.
     async fn start_member(&mut self, membership: Membership) -> anyhow::Result<()> {
+        if let Some(service) = &membership.service {
+            service.set_guide(&membership.client);
+        }
         let start = MemberStart {
             client: membership.client.clone(),
             node: membership.identity.node,

@@ -44,6 +44,35 @@ fn an_unknown_configuration_key_is_refused_with_the_nearest_name() {
 }
 
 #[test]
+fn a_processor_that_is_not_there_is_refused_with_those_that_are() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = folder.path().join("agent.toml");
+    let data_dir = folder.path().join("data");
+    fs::write(
+        &config,
+        format!("name = \"n1\"\ndata_dir = {data_dir:?}\n[fabric]\ndata_cpu = 99999\n"),
+    )
+    .unwrap();
+    let output = agent(&config);
+    assert_eq!(output.status.code(), Some(1));
+    let sentence = "fabric.data_cpu = 99999: cannot run on processor 99999; choose one of [";
+    assert!(stderr(&output).contains(sentence), "{}", stderr(&output));
+}
+
+#[test]
+fn the_leader_is_found_from_any_one_agent_whether_it_votes_or_not() {
+    let folder = tempfile::tempdir().unwrap();
+    // Three of them vote.
+    let agents = cluster(folder.path(), 4, 256);
+    for address in agents.control_addresses() {
+        let answers = |_: &Agents| weft(&["--cluster", &address, "status"]).status.success();
+        agents
+            .wait_until(&format!("{address} names the leader"), answers)
+            .unwrap();
+    }
+}
+
+#[test]
 fn a_configuration_that_is_missing_is_named() {
     let output = agent(Path::new("/nowhere/agent.toml"));
     assert_eq!(output.status.code(), Some(1));
