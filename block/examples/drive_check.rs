@@ -6,11 +6,10 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
-use weft_block::buffer::AlignedBuf;
 use weft_block::drive::{Drive, DriveOptions, Engine};
 use weft_block::{BlockDevice, Device, Durability, testing};
+use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::units::{Lba, LbaRange};
 
 /// Operations in flight of the measurement.

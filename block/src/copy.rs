@@ -226,7 +226,7 @@ fn fetch(_: *const u8, _: usize, _: usize) {}
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::buffer::AlignedBuf;
+    use weft_buffer::AlignedBuf;
 
     #[test]
     fn every_length_is_copied_and_nothing_beside_it() {

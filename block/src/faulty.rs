@@ -37,8 +37,8 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use tokio::sync::{Notify, oneshot};
+use weft_buffer::{Bytes, BytesMut};
 use weft_proto::units::{Lba, LbaRange};
 
 use crate::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};

@@ -35,8 +35,8 @@
 //!
 //! # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
 //! let device = MemoryDrive::device(16 << 20);
-//! let header = bytes::Bytes::from(vec![1; 4096]);
-//! let payload = bytes::Bytes::from(vec![2; 8192]);
+//! let header = weft_buffer::Bytes::from(vec![1; 4096]);
+//! let payload = weft_buffer::Bytes::from(vec![2; 8192]);
 //! // Both are on their way before either is waited for.
 //! let first = device.write(Lba(0), vec![header.clone(), payload.clone()], Durability::Durable);
 //! let second = device.write(Lba(100), vec![header, payload], Durability::Durable);
@@ -48,7 +48,6 @@
 //! ```
 
 pub mod batch;
-pub mod buffer;
 pub mod copy;
 pub mod drive;
 pub mod faulty;
@@ -64,7 +63,7 @@ pub use io::Io;
 
 use std::rc::Rc;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::units::{Lba, LbaRange};
 
 /// A shared handle to any device.

@@ -19,13 +19,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
 
-use bytes::Bytes;
+use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
-use crate::buffer::AlignedBuf;
 use crate::copy::{Stores, fetch_first};
 use crate::huge::HugeMemory;
 use crate::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
@@ -50,7 +47,7 @@ pub struct MemoryDrive {
 
 /// A piece of the drive, of which some pages of [`BLOCK_BYTES`] hold data.
 struct Chunk {
-    memory: Arc<Memory>,
+    memory: Rc<Memory>,
     /// One bit a page. A page that holds none reads as zeroes, whatever its memory has.
     written: [u64; CHUNK_PAGES / 64],
     /// Pages that were overwritten while their memory was lent.
@@ -68,12 +65,11 @@ impl Drop for Chunk {
 /// The memory of a chunk, [`CHUNK_BYTES`] of it, and how often each page is lent. These counts are short, so that many
 /// of them share a line of the cache: every read and write all over the drive looks at one.
 ///
-/// Invariant: only the chunk's owner writes, and no page that is lent. So what threads share is only read, and counted
-/// atomically.
+/// Invariant: only the chunk's owner writes, and no page that is lent.
 struct Memory {
     pages: HugeMemory,
     stores: Stores,
-    lent: Box<[AtomicU8]>,
+    lent: Box<[Cell<u8>]>,
 }
 
 impl Memory {
@@ -81,13 +77,12 @@ impl Memory {
         Self {
             pages: HugeMemory::zeroed(CHUNK_BYTES),
             stores,
-            lent: (0..CHUNK_PAGES).map(|_| AtomicU8::new(0)).collect(),
+            lent: (0..CHUNK_PAGES).map(|_| Cell::new(0)).collect(),
         }
     }
 
     fn is_lent(&self, page: usize) -> bool {
-        // With the release of the last reader: its reads are over before the page is written.
-        self.lent[page].load(Ordering::Acquire) > 0
+        self.lent[page].get() > 0
     }
 
     /// The bytes of a range.
@@ -124,7 +119,7 @@ impl Memory {
 
 /// A range of pages that somebody reads.
 struct Lent {
-    memory: Arc<Memory>,
+    memory: Rc<Memory>,
     span: Span,
 }
 
@@ -146,17 +141,16 @@ const _: () = assert!(CHUNK_BYTES <= u32::MAX as usize);
 
 impl Lent {
     /// `None` if a page is lent as often as can be counted.
-    fn new(memory: &Arc<Memory>, range: &Range<usize>) -> Option<Self> {
+    fn new(memory: &Rc<Memory>, range: &Range<usize>) -> Option<Self> {
         let counts = &memory.lent[pages(range)];
-        // Nobody else counts up.
-        if counts.iter().any(|lent| lent.load(Ordering::Relaxed) == u8::MAX) {
+        if counts.iter().any(|lent| lent.get() == u8::MAX) {
             return None;
         }
         for lent in counts {
-            lent.fetch_add(1, Ordering::Relaxed);
+            lent.update(|lent| lent + 1);
         }
         Some(Self {
-            memory: Arc::clone(memory),
+            memory: Rc::clone(memory),
             span: Span::new(range),
         })
     }
@@ -172,7 +166,7 @@ impl AsRef<[u8]> for Lent {
 impl Drop for Lent {
     fn drop(&mut self) {
         for lent in &self.memory.lent[pages(&self.span.range())] {
-            lent.fetch_sub(1, Ordering::Release);
+            lent.update(|lent| lent - 1);
         }
     }
 }
@@ -185,7 +179,7 @@ fn pages(range: &Range<usize>) -> Range<usize> {
 impl Chunk {
     fn new(stores: Stores) -> Self {
         Self {
-            memory: Arc::new(Memory::new(stores)),
+            memory: Rc::new(Memory::new(stores)),
             written: [0; CHUNK_PAGES / 64],
             moved: BTreeMap::new(),
             unsettled: Cell::new(0),
@@ -561,7 +555,7 @@ mod tests {
         let in_place = lent.iter().filter(|page| page.as_ptr() == place).count();
         assert_eq!(in_place, usize::from(u8::MAX));
         write(2).await.unwrap();
-        assert!(lent.iter().flatten().all(|&byte| byte == 1));
+        assert!(lent.concat().iter().all(|&byte| byte == 1));
         drop(lent);
         write(3).await.unwrap();
         let page = drive.read(range(0, 1)).await.unwrap();

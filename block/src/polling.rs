@@ -14,14 +14,14 @@
 //! [`keep_awake`] on it. Without the latter the former does nothing. Where everything comes from one [`Source`], that is
 //! told so, and can be asked itself: the event queue knows of an arrival later.
 
-mod look;
+mod socket;
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-pub use look::look;
+pub use socket::{look, receive};
 
 /// How long a data thread stays awake after the last activity, unless it is told otherwise. Some tens of microseconds:
 /// as long as the wake-up that it saves, which is what the best fixed time is at (competitive) worst twice the optimum.

@@ -9,8 +9,8 @@
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
+use weft_buffer::Bytes;
 use weft_proto::units::{Lba, LbaRange};
 
 use crate::{BlockError, Device, Durability};

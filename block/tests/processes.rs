@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tempfile::TempDir;
 use weft_block::drive::{Drive, DriveError, DriveOptions, create_file};
 use weft_block::{BlockDevice, Durability};
+use weft_buffer::Bytes;
 use weft_proto::units::{Lba, LbaRange};
 
 /// Tells a child which drive to use.

@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use weft_block::{BlockDevice, BlockError, Durability, Io};
+use weft_buffer::Bytes;
 use weft_initiator::{ConnectOptions, Controller, HostIdentity, Multipath, MultipathOptions, Namespace};
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;

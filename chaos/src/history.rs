@@ -9,7 +9,7 @@
 use std::fmt;
 use std::io::Write;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 
 /// Bytes of a block.
 pub const BLOCK_BYTES: usize = 4096;

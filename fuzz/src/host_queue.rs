@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_initiator::qpair::{CloseReason, Command, CommandError, HostQueue, Payload, QueueOptions};
 use weft_proto::nvme::cqe::Cqe;
 use weft_proto::nvme::sqe::Sqe;

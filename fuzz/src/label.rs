@@ -2,7 +2,7 @@
 //!
 //! A label that is found fits its drive, is the same after its repair, and can be changed.
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use futures_util::FutureExt;
 use weft_block::label::{self, AuthenticationKey, Label};
 use weft_block::memory::MemoryDrive;
@@ -92,7 +92,7 @@ fn check(drive: &Device) {
     assert_eq!(again, found, "the same after its repair");
     assert_eq!(again.worse, None);
     let changed = Label {
-        body: Bytes::from_static(b"changed"),
+        body: b"changed".to_vec(),
         ..found.label.clone()
     };
     if now(label::update(drive, &mut found, changed)).is_ok() {
@@ -114,7 +114,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     .expect("large enough");
     let mut seeds = Vec::new();
     for body in [&b""[..], b"a copy of the metadata's snapshot"] {
-        label.body = Bytes::copy_from_slice(body);
+        label.body = body.to_vec();
         now(label::format(&drive, &label, label::Overwrite::Forced)).expect("a drive in memory");
         let read = |mib: u64| {
             let range = LbaRange {

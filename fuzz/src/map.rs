@@ -8,7 +8,7 @@
 use std::mem::offset_of;
 use std::rc::Rc;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use weft_block::BlockError;

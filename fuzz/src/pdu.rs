@@ -6,7 +6,7 @@
 
 use std::fmt::Debug;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::tcp::{
     C2HData, CapsuleCmd, DataAt, Digests, Direction, Encoder, FatalErrorStatus, Framer, FramerLimits,
     FromController, FromHost, H2CData, IcReq, IcResp, PduError, R2T, Slices, TermReason, TransmitQueue,

@@ -12,13 +12,13 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
-use tokio::io::{AsyncReadExt, AsyncWrite};
+use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
-use weft_block::polling::{look, note_answer, serves_one};
+use weft_block::polling::{look, note_answer, receive, serves_one};
 use weft_proto::tcp::Slices;
 
 use crate::qpair::{CloseReason, Command, HostQueue, QueueOptions};
@@ -238,8 +238,7 @@ impl Socket<'_> {
     ) -> Poll<io::Result<bool>> {
         let stream: &TcpStream = self.reader.as_ref();
         if stream.poll_read_ready(cx)?.is_ready() {
-            let read = self.reader.read_buf(queue.receive_buffer());
-            return pin!(read).poll(cx).map_ok(|bytes| bytes > 0);
+            return receive(&mut self.reader, cx, queue.receive_buffer()).map_ok(|bytes| bytes > 0);
         }
         if std::mem::take(&mut self.look_is_due) && look(stream, queue.receive_buffer(), 1)? {
             return Poll::Ready(Ok(true));

@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use weft_buffer::{Bytes, BytesMut};
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::fabrics::property::{Configuration, ControllerStatus, Property};
 use weft_proto::nvme::NSID_ALL;

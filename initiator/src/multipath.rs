@@ -22,10 +22,10 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Io};
+use weft_buffer::Bytes;
 use weft_proto::nvme::log::AnaState;
 use weft_proto::units::{Lba, LbaRange};
 

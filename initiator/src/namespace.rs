@@ -15,11 +15,11 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
 
-use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use weft_block::batch::recent;
 use weft_block::{BlockDevice, DeviceInfo, Durability, Io};
+use weft_buffer::{Bytes, BytesMut};
 use weft_proto::nvme::command::{DSM_RANGES_MAX, DsmRange, submit};
 use weft_proto::nvme::identify::{IdentifyNamespace, rescap};
 use weft_proto::nvme::sqe::Sqe;

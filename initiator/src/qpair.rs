@@ -22,7 +22,7 @@ mod received;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use weft_buffer::{Bytes, BytesMut};
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::nvme::cqe::Cqe;
 use weft_proto::nvme::sgl::SglDescriptor;

@@ -10,9 +10,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::watch;
 use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Io};
+use weft_buffer::Bytes;
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction, ReservationStatus, ReservationType};
 use weft_proto::units::{Lba, LbaRange};
 

@@ -7,7 +7,7 @@
 
 use std::time::Instant;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::nvme::command::submit;
 use weft_proto::nvme::reservation::{
     AcquireAction, AcquireData, PersistChange, RegisterAction, RegisterData, ReleaseAction, ReleaseData,

@@ -7,7 +7,7 @@ mod harness;
 use std::hint::black_box;
 use std::process::ExitCode;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::nvme::command::submit;
 use weft_proto::nvme::sgl::SglDescriptor;
 use weft_proto::tcp::{

@@ -9,10 +9,10 @@ use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use weft_block::Durability;
 use weft_block::memory::MemoryDrive;
+use weft_buffer::Bytes;
 use weft_proto::fabrics::command::{Connect, FabricsCommand};
 use weft_proto::id::HostId;
 use weft_proto::nvme::command::{NvmCommand, submit};

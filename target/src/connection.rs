@@ -15,17 +15,17 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use rustix::event::{self, PollFd, PollFlags, Timespec};
 use rustix::io::ioctl_fionread;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
 use weft_block::batch::Batch;
-use weft_block::polling::{Source, look, note_activity};
+use weft_block::polling::{Source, look, note_activity, receive};
+use weft_buffer::Bytes;
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
@@ -348,12 +348,12 @@ impl Connection {
     /// Receives what has come, and answers how many bytes that was. A buffer is taken only where there is something.
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         // A read that does not fill the buffer says that there is no more: the next one asks only once there is.
-        let receive = poll_fn(|cx| {
+        let received = poll_fn(|cx| {
             ready!(self.stream.poll_read_ready(cx))?;
-            pin!(self.stream.read_buf(self.framer.buffer(READ_BYTES))).poll(cx)
+            receive(&mut self.stream, cx, self.framer.buffer(READ_BYTES))
         });
         // Pending has to mean an empty socket, not that the runtime wants somebody else to have a turn.
-        pin!(unconstrained(receive)).poll(cx)
+        pin!(unconstrained(received)).poll(cx)
     }
 
     /// Whether there are as many answers as there may be, ready or not.

@@ -13,8 +13,8 @@ use std::rc::Rc;
 use std::task::Waker;
 use std::time::Instant;
 
-use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use weft_buffer::Bytes;
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::fabrics::property::{
     Capabilities, Configuration, ControllerStatus, Property, ShutdownNotification,

@@ -9,11 +9,11 @@ mod running;
 
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use smallvec::smallvec;
 use weft_block::batch::recent;
 use weft_block::{BlockError, DeviceInfo, Durability, Io};
+use weft_buffer::{Bytes, BytesMut};
 use weft_proto::nvme::command::{BlockRange, DsmRange, NvmCommand, ReservationCommand};
 use weft_proto::nvme::log::AnaState;
 use weft_proto::nvme::reservation::{AcquireAction, AcquireData, RegisterData, ReleaseAction, ReleaseData};

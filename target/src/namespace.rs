@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
+use weft_buffer::Bytes;
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;

@@ -19,7 +19,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use weft_buffer::{Bytes, BytesMut};
 use weft_proto::fabrics::command::{Connect, ConnectData, FabricsCommand, fctype};
 use weft_proto::nvme::cqe::Cqe;
 use weft_proto::nvme::sgl::DataPointer;

@@ -5,8 +5,8 @@
 
 use std::time::Instant;
 
-use bytes::Bytes;
 use smallvec::SmallVec;
+use weft_buffer::Bytes;
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::nvme::opcode::NvmOpcode;
 use weft_proto::nvme::sqe::Sqe;

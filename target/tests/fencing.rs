@@ -9,13 +9,13 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use common::*;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use weft_block::faulty::{Fault, Faulty, Ops};
 use weft_block::memory::MemoryDrive;
 use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Io};
+use weft_buffer::Bytes;
 use weft_proto::id::HostId;
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction, ReservationType};
 use weft_proto::units::{Lba, LbaRange};

@@ -12,8 +12,8 @@ use std::hint::black_box;
 use std::process::ExitCode;
 use std::rc::Rc;
 
-use bytes::Bytes;
 use weft_block::{BlockDevice as _, Durability};
+use weft_buffer::Bytes;
 use weft_proto::id::{Epoch, Sequence, VolumeId};
 use weft_proto::units::{Lba, LbaRange};
 use weft_volume::engine::Engine;

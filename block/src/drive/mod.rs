@@ -36,17 +36,16 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinError;
+use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::units::{Lba, LbaRange};
 
 pub use error::{DriveError, GoneReason, Health};
 
-use crate::buffer::AlignedBuf;
 use crate::metrics::{DriveMetrics, Op};
 use crate::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
 use error::Asked;

@@ -10,13 +10,11 @@ use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes};
 use io_uring::{opcode, squeue, types};
 use rustix::fs::FallocateFlags;
 use rustix::io::{Errno, ReadWriteFlags};
 use rustix::ioctl::{Opcode, Setter, ioctl, opcode as ioctl_opcode};
-
-use crate::buffer::AlignedBuf;
+use weft_buffer::{AlignedBuf, Bytes};
 
 /// IOV_MAX of Linux: the most segments of one system call.
 const SEGMENTS_MAX: usize = 1024;
@@ -144,7 +142,8 @@ impl Operation {
         }
     }
 
-    /// The form for a worker thread: waits for the kernel, and answers as a completion would.
+    /// The form for a worker thread: waits for the kernel, and answers as a completion would. It must not clone, cut or
+    /// drop any [`Bytes`]: their own thread may be counting them meanwhile.
     pub(super) fn run(&mut self) -> Result<usize, Errno> {
         let (file, offset) = (&*self.file, self.offset);
         match &mut self.action {
@@ -337,7 +336,7 @@ mod tests {
                 .map(|at| source.slice(at..(at + step).min(source.len())));
             let pieces = align_pieces(data.collect(), 512, 4096);
             let joined: Vec<u8> = pieces.iter().flat_map(|piece| piece.to_vec()).collect();
-            assert!(joined == source, "step {step}");
+            assert!(source == joined, "step {step}");
             assert!(pieces.iter().all(|piece| piece.len().is_multiple_of(4096)));
             assert!(
                 pieces

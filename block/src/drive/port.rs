@@ -22,8 +22,8 @@ use super::ring::Ring;
 use super::threads::Threads;
 use crate::BlockError;
 use crate::batch::recent;
-use crate::buffer::AlignedBuf;
 use crate::metrics::{DriveMetrics, Op};
+use weft_buffer::AlignedBuf;
 
 /// What an operation answers: the buffer of a read.
 pub(super) type Answer = Result<Option<AlignedBuf>, BlockError>;

@@ -10,7 +10,7 @@ use rustix::ioctl::{Getter, Opcode, ioctl, opcode as ioctl_opcode};
 
 use super::error::DriveError;
 use super::lock;
-use crate::buffer::AlignedBuf;
+use weft_buffer::AlignedBuf;
 
 /// Logical block of a file: the fabric's own block, and the page of every file system.
 const FILE_BLOCK_BYTES: u32 = 4096;

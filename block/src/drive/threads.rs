@@ -4,9 +4,14 @@
 //! flight is waited for when the runtime ends.
 //!
 //! Each drive has workers of its own: one that hangs keeps as many as it is given, and others would wait for them.
+#![expect(
+    unsafe_code,
+    reason = "another thread reads bytes that only this one may count"
+)]
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::mem::ManuallyDrop;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
@@ -21,8 +26,22 @@ use super::port::Ticket;
 /// Worker threads of a drive. A guess: enough to keep it busy, few enough to forget about.
 pub(super) const WORKERS: usize = 8;
 
-type Job = (u64, Operation);
-type Done = (u64, Operation, Result<usize, Errno>);
+type Job = (u64, Away);
+type Done = (u64, Away, Result<usize, Errno>);
+
+/// An operation on its way to a worker and back. One that never comes back is leaked.
+struct Away(ManuallyDrop<Operation>);
+
+// SAFETY: what ties an operation to its thread is the count of holders of its bytes. A worker only calls
+// `Operation::run`, which clones, cuts and drops none of them.
+unsafe impl Send for Away {}
+
+impl Away {
+    /// On the thread that it came from.
+    fn back(self) -> Operation {
+        ManuallyDrop::into_inner(self.0)
+    }
+}
 
 /// The workers of one drive. They end when this is dropped. See the module.
 pub(super) struct Threads(Rc<Shared>);
@@ -75,7 +94,8 @@ impl Threads {
         };
         let id = self.0.next.get();
         self.0.next.set(id + 1);
-        if jobs.send((id, operation)).is_err() {
+        if let Err(mpsc::SendError((_, away))) = jobs.send((id, Away(ManuallyDrop::new(operation)))) {
+            drop(away.back());
             return Err(Box::new(ticket));
         }
         self.0.tickets.borrow_mut().insert(id, ticket);
@@ -91,7 +111,8 @@ impl Drop for Threads {
 }
 
 impl Shared {
-    fn finish(&self, (id, operation, result): Done) {
+    fn finish(&self, (id, away, result): Done) {
+        let operation = away.back();
         let ticket = self.tickets.borrow_mut().remove(&id);
         if let Some(ticket) = ticket {
             ticket.finish(operation, result);
@@ -114,11 +135,11 @@ impl Shared {
 fn work(queue: &Mutex<mpsc::Receiver<Job>>, done: &mpsc::Sender<Done>, wake: &AtomicWaker) {
     loop {
         let job = queue.lock().unwrap_or_else(PoisonError::into_inner).recv();
-        let Ok((id, mut operation)) = job else {
+        let Ok((id, mut away)) = job else {
             return;
         };
-        let result = operation.run();
-        if done.send((id, operation, result)).is_err() {
+        let result = away.0.run();
+        if done.send((id, away, result)).is_err() {
             return;
         }
         wake.wake();

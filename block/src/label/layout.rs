@@ -179,7 +179,7 @@ pub(super) fn decode_header(block: &[u8], place: CopyPlace) -> Result<DecodedHea
         chunks_start_mib: header.chunks_start_mib.get(),
         chunks_end_mib: header.chunks_end_mib.get(),
         key: AuthenticationKey(header.key),
-        body: bytes::Bytes::new(),
+        body: Vec::new(),
     };
     let ordered = 0 < label.chunks_start_mib
         && label.chunks_start_mib < label.chunks_end_mib
@@ -197,7 +197,7 @@ pub(super) fn decode_header(block: &[u8], place: CopyPlace) -> Result<DecodedHea
 
 impl DecodedHeader {
     /// Checks the body and puts it into the label.
-    pub(super) fn with_body(self, body: bytes::Bytes) -> Result<(Label, u64), Invalid> {
+    pub(super) fn with_body(self, body: Vec<u8>) -> Result<(Label, u64), Invalid> {
         if body.len() != self.body_bytes || crc_fast::crc32_iscsi(&body) != self.body_crc {
             return Err(Invalid::Damaged);
         }
@@ -238,14 +238,14 @@ mod tests {
             chunks_start_mib: 1,
             chunks_end_mib: 1023,
             key: AuthenticationKey([0xa5; 32]),
-            body: bytes::Bytes::from_static(b"weft"),
+            body: b"weft".to_vec(),
         }
     }
 
     fn decode(bytes: &[u8], place: CopyPlace) -> Result<(Label, u64), Invalid> {
         let header = decode_header(bytes, place)?;
         let body = bytes.get(HEADER_BYTES..).unwrap_or_default().to_vec();
-        header.with_body(body.into())
+        header.with_body(body)
     }
 
     #[test]

@@ -19,12 +19,11 @@
 
 mod layout;
 
-use bytes::Bytes;
+use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::band::DriveClass;
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, NodeId};
 use weft_proto::units::{Lba, LbaRange, MIB};
 
-use crate::buffer::AlignedBuf;
 use crate::{BlockError, Device, Durability};
 use layout::{COPY_BYTES, HEADER_BYTES, Invalid};
 
@@ -60,7 +59,7 @@ pub struct Label {
     /// Of the cluster; stripe headers are authenticated with it.
     pub key: AuthenticationKey,
     /// Opaque here, at most [`BODY_BYTES_MAX`]: room for a copy of the metadata's snapshot.
-    pub body: Bytes,
+    pub body: Vec<u8>,
 }
 
 impl Label {
@@ -93,7 +92,7 @@ impl Label {
             chunks_start_mib: CHUNKS_START_MIB,
             chunks_end_mib: size_mib - 1,
             key,
-            body: Bytes::new(),
+            body: Vec::new(),
         })
     }
 
@@ -437,7 +436,7 @@ async fn read_copy(device: &Device, at: u64, place: CopyPlace) -> Result<ReadCop
     )
     .await
     {
-        Ok(body) => Ok(header.with_body(body.slice(..body_bytes))),
+        Ok(body) => Ok(header.with_body(body[..body_bytes].to_vec())),
         Err(BlockError::Unrecovered { .. }) => Ok(Err(Invalid::Damaged)),
         Err(error) => Err(error),
     }

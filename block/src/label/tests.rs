@@ -31,7 +31,7 @@ async fn a_label_is_read_back_from_every_kind_of_device() {
     for block_bytes in [512, 4096] {
         let device: Device = MemoryDrive::new(block_bytes, SIZE / u64::from(block_bytes));
         let mut label = label(SIZE);
-        label.body = Bytes::from(vec![5; BODY_BYTES_MAX]);
+        label.body = vec![5; BODY_BYTES_MAX];
         let written = format(&device, &label, Overwrite::Refused).await.unwrap();
         assert_eq!(read(&device).await.unwrap(), written);
         assert_eq!((label.chunks_start_mib, label.chunks_end_mib), (1, 65));
@@ -71,7 +71,7 @@ impl BlockDevice for SmallTransfers {
 async fn a_device_with_small_transfers_carries_a_label() {
     let device: Device = Rc::new(SmallTransfers(MemoryDrive::device(SIZE)));
     let mut label = label(SIZE);
-    label.body = Bytes::from(vec![5; 300_001]);
+    label.body = vec![5; 300_001];
     format(&device, &label, Overwrite::Refused).await.unwrap();
     assert_eq!(read(&device).await.unwrap().label, label);
 }
@@ -156,7 +156,7 @@ async fn either_copy_alone_is_enough_and_repairs_the_other() {
         for (block, bit) in [(block, 0), (block, 8 * 900), (Lba(block.0 + 1), 3)] {
             let (device, mut found) = formatted().await;
             let mut label = found.label.clone();
-            label.body = Bytes::from_static(b"some body");
+            label.body = b"some body".to_vec();
             update(&device, &mut found, label).await.unwrap();
             rot(&device, block, bit).await.unwrap();
             let torn = read(&device).await.unwrap();
@@ -194,7 +194,7 @@ async fn two_damaged_copies_are_reported_as_such() {
 #[tokio::test(flavor = "local")]
 async fn a_change_that_is_cut_off_anywhere_leaves_the_old_or_the_new_label() {
     // A body of several blocks, so that a copy is several writes.
-    let bodies = |byte| Bytes::from(vec![byte; 200_000]);
+    let bodies = |byte| vec![byte; 200_000];
     let done = Cell::new(false);
     for cut in 0.. {
         for torn in [None, Some(Lba(0)), Some(LAST_BLOCK)] {

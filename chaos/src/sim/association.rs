@@ -10,10 +10,10 @@ use std::rc::Rc;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, select};
 use weft_block::BlockError;
+use weft_buffer::Bytes;
 use weft_proto::id::{IncarnationId, NodeId};
 use weft_target::silence::{Heard, Silence};
 use weft_volume::seams::Timestamp;

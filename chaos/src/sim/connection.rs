@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, LocalBoxFuture, select};
 use weft_block::BlockError;
+use weft_buffer::Bytes;
 use weft_incarnation::published::Published;
 use weft_proto::id::{IncarnationId, NodeId};
 use weft_volume::seams::Timestamp;

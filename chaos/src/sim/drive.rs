@@ -4,10 +4,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
+use weft_buffer::Bytes;
 use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId};
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction};
 use weft_proto::units::{Lba, LbaRange};

@@ -6,10 +6,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use weft_block::{BlockDevice as _, BlockError, Durability};
+use weft_buffer::Bytes;
 use weft_proto::id::{NodeId, VolumeId};
 use weft_proto::units::LbaRange;
 

@@ -7,9 +7,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use weft_block::BlockError;
+use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::id::{NodeId, VolumeId};
 use weft_proto::units::{Lba, LbaRange};
 use weft_volume::testing::rng::Rng;
@@ -155,7 +155,7 @@ impl Host {
         };
         let _under = self.cluster.steps.enter(wide);
         let version = self.cluster.watch.next_version();
-        let mut bytes = BytesMut::zeroed(range.count as usize * BLOCK_BYTES);
+        let mut bytes = AlignedBuf::zeroed(range.count as usize * BLOCK_BYTES);
         for (lba, bytes) in lbas(range).zip(bytes.chunks_exact_mut(BLOCK_BYTES)) {
             stamp_into(bytes, Block { volume, lba }, self.client, version);
         }

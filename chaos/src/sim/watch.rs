@@ -17,8 +17,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
-use bytes::Bytes;
 use foldhash::fast::FixedState;
+use weft_buffer::Bytes;
 use weft_proto::band::Band;
 use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, IncarnationId, StripeNumber, VolumeId};
 use weft_proto::units::LbaRange;

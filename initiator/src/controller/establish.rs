@@ -6,8 +6,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::net::TcpStream;
+use weft_buffer::Bytes;
 use weft_proto::fabrics::command::{CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand};
 use weft_proto::fabrics::property::{Capabilities, Configuration, ControllerStatus, Property};
 use weft_proto::nvme::command::{Cns, DSM_RANGES_MAX, submit};

@@ -1,6 +1,6 @@
 //! What a read has received so far.
 
-use bytes::{Bytes, BytesMut};
+use weft_buffer::{Bytes, BytesMut};
 
 /// Data of a read. One C2HData is lent as it was received; several are gathered.
 #[derive(Debug)]

@@ -4,11 +4,11 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use weft_block::faulty::{Fault, Ops};
 use weft_block::memory::MemoryDrive;
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
+use weft_buffer::Bytes;
 use weft_initiator::{ConnectOptions, Controller};
 use weft_proto::nvme::log::AnaState;
 use weft_proto::units::{Lba, LbaRange};
@@ -95,7 +95,7 @@ fn a_mebibyte_travels_whole_both_ways() {
             let namespace = controller.namespace(1).await.unwrap();
             let writes = (0..8).map(|index| {
                 let data = pattern(index, MIB);
-                let pieces = data.chunks(100_000).map(|piece| data.slice_ref(piece)).collect();
+                let pieces = data.chunks(100_000).map(Bytes::copy_from_slice).collect();
                 namespace.write(Lba(index * 256), pieces, Durability::Durable)
             });
             for outcome in join_all(writes).await {

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -13,6 +12,7 @@ use tokio::task::JoinHandle;
 use weft_block::Device;
 use weft_block::faulty::{Faults, Faulty};
 use weft_block::memory::MemoryDrive;
+use weft_buffer::Bytes;
 use weft_initiator::{ConnectOptions, HostIdentity, PathState};
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;

@@ -17,10 +17,10 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
+use weft_buffer::Bytes;
 use weft_incarnation::silenced::Silenced;
 use weft_initiator::{CloseReason, ConnectOptions, Controller, HostIdentity, Namespace};
 use weft_proto::nqn::Nqn;

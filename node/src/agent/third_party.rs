@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use bytes::Bytes;
 use weft_block::label::{self, Label, LabelError};
 use weft_block::{BlockError, Device, Durability};
+use weft_buffer::Bytes;
 use weft_incarnation::local_drive::RESERVATION;
 use weft_initiator::{ConnectOptions, Controller, HostIdentity, ReservationError};
 use weft_proto::band::DriveClass;

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bytes::Bytes;
 use tokio::runtime::LocalRuntime;
+use weft_buffer::Bytes;
 use weft_metadata::client::MetadataClient;
 
 use super::cluster::{Cluster, Peer};

@@ -11,8 +11,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bytes::Bytes;
 use weft_block::polling::SPAN_DEFAULT;
+use weft_buffer::Bytes;
 
 use super::floor::noise;
 use super::host::{Host, Idle, Workload};

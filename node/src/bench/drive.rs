@@ -4,8 +4,8 @@ use std::cell::RefCell;
 
 use anyhow::Context as _;
 use tokio::runtime::LocalRuntime;
-use weft_block::buffer::AlignedBuf;
 use weft_block::drive::{Drive, DriveOptions, create_file};
+use weft_buffer::AlignedBuf;
 use weft_proto::units::MIB;
 
 use super::floor::noise;

@@ -8,11 +8,14 @@
 //! and polls while it is measured. Between measurements it sleeps, so that it takes nothing from the subject.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::thread::{JoinHandle, Thread};
 
-use bytes::Bytes;
+use weft_block::huge::HugeMemory;
+use weft_buffer::Bytes;
 
 use super::echo_answer::{Signals, answer};
+use super::floor::noise_in_huge_pages;
 use super::wire::{Incoming, Outgoing};
 use super::{machine, ring_echo};
 
@@ -25,6 +28,23 @@ pub(super) enum Through {
     Ring,
 }
 
+/// What reads are answered from. Several echoes share one.
+#[derive(Clone)]
+pub(super) struct Table(Arc<HugeMemory>);
+
+impl Table {
+    /// So many bytes, all of them touched.
+    pub(super) fn new(bytes: usize) -> Self {
+        Self(Arc::new(noise_in_huge_pages(bytes)))
+    }
+}
+
+impl AsRef<[u8]> for Table {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 /// A running echo of one connection set.
 pub(super) struct Echo {
     pub(super) address: SocketAddr,
@@ -35,14 +55,14 @@ pub(super) struct Echo {
 
 impl Echo {
     /// Listens for `connections`, which have to be made before it is first activated. Reads are answered from `table`.
-    pub(super) fn start(through: Through, connections: usize, table: Bytes) -> anyhow::Result<Self> {
+    pub(super) fn start(through: Through, connections: usize, table: Table) -> anyhow::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let address = listener.local_addr()?;
         let signals = Signals::default();
         let heard = signals.clone();
         let join = std::thread::Builder::new().name("echo".into()).spawn(move || {
             // An error ends the connections, which the load generator reports.
-            let _ = serve(&listener, through, connections, &table, &heard);
+            let _ = serve(&listener, through, connections, &Bytes::from_owner(table), &heard);
         })?;
         Ok(Self {
             address,

@@ -7,7 +7,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 
 use anyhow::{Context as _, bail, ensure};
 use rand::rngs::SmallRng;

@@ -6,10 +6,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use weft_block::{BlockError, Device, Durability, Io};
+use weft_buffer::Bytes;
 use weft_proto::units::{Lba, LbaRange};
 
 use super::floor::{BLOCK, noise};

@@ -16,7 +16,6 @@ use std::process::{Child, Command, Stdio};
 use std::rc::Rc;
 
 use anyhow::{Context as _, ensure};
-use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, ready};
 use rand::rngs::SmallRng;
@@ -24,6 +23,7 @@ use rand::{Rng as _, SeedableRng as _};
 use rustix::fs::MemfdFlags;
 use serde::{Deserialize, Serialize};
 use weft_block::BlockError;
+use weft_buffer::{Bytes, BytesMut};
 use weft_proto::id::{BandId, Epoch, LayerId, Sequence, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, MIB};
 use weft_volume::entry::{ColumnSet, MapEntry};
@@ -328,11 +328,11 @@ impl Store {
         let mut received = self.received.borrow_mut();
         received.clear();
         // Answers to other commands came with it.
-        received.resize(RECEIVE_BYTES, 0xa5);
+        received.extend_from_slice(&[0xa5; RECEIVE_BYTES]);
         self.file
             .read_exact_at(&mut received[..BLOCK_BYTES], index * BLOCK_BYTES as u64)
             .map_err(|_| BlockError::Unknown)?;
-        Ok(received.split_to(BLOCK_BYTES).freeze())
+        Ok(received.split_to(BLOCK_BYTES))
     }
 }
 

@@ -179,9 +179,9 @@ impl Peer {
 mod tests {
     use std::time::Duration;
 
-    use bytes::Bytes;
+    use weft_buffer::Bytes;
 
-    use crate::bench::echo::{Echo, Through};
+    use crate::bench::echo::{Echo, Table, Through};
     use crate::bench::host::Host;
     use crate::bench::target::random;
 
@@ -195,7 +195,7 @@ mod tests {
         {
             let payload: Bytes = vec![3; 128 << 10].into();
             let workload = |depth| random(50, depth);
-            let table = vec![4; (workload(1).area.1 * 4096) as usize].into();
+            let table = Table::new((workload(1).area.1 * 4096) as usize);
             let echo = Echo::start(through, 4, table).unwrap();
             let mut host = Host::to_echo(echo.address, 4, &payload).unwrap();
             echo.set_active(true);

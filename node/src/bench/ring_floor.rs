@@ -13,11 +13,10 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use io_uring::{IoUring, opcode, squeue, types};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use weft_block::buffer::AlignedBuf;
+use weft_buffer::{AlignedBuf, Bytes};
 
 use super::floor::BLOCK;
 use super::histogram::Histogram;

@@ -7,21 +7,21 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bytes::Bytes;
 use tokio::net::TcpListener;
 use tokio::runtime::LocalRuntime;
 use tokio::sync::oneshot;
 use weft_block::memory::MemoryDrive;
 use weft_block::polling::{SPAN_DEFAULT, keep_awake};
 use weft_block::{Device, Durability};
+use weft_buffer::Bytes;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
 use weft_proto::units::{Lba, MIB};
 use weft_target::reservation::ReservedNamespace;
 use weft_target::{AllowedHosts, NamespaceConfig, Registry, RegistryConfig, Source, SubsystemConfig, serve};
 
-use super::echo::{Echo, Through};
-use super::floor::{noise, noise_in_huge_pages};
+use super::echo::{Echo, Table, Through};
+use super::floor::noise;
 use super::host::{Host, QUEUE_ENTRIES, Workload};
 use super::machine;
 use super::pairs::{Paired, Window, measure};
@@ -48,10 +48,8 @@ pub(super) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     machine::pin(machine::host_core())?;
     let payload: Bytes = noise(128 << 10).into();
     let target = Target::start(SPAN_DEFAULT)?;
-    // As much of it as is read, and all of it touched.
-    let table = Bytes::from_owner(noise_in_huge_pages(
-        ((SEQUENTIAL_AREA.0 + SEQUENTIAL_AREA.1) * 4096) as usize,
-    ));
+    // As much of it as is read.
+    let table = Table::new(((SEQUENTIAL_AREA.0 + SEQUENTIAL_AREA.1) * 4096) as usize);
 
     for connections in [1, 4] {
         let bench = Bench::new(&target, Through::Sockets, connections, &payload, &table)?;
@@ -153,7 +151,7 @@ impl Bench {
         through: Through,
         connections: usize,
         payload: &Bytes,
-        table: &Bytes,
+        table: &Table,
     ) -> anyhow::Result<Self> {
         let echo = Echo::start(through, connections, table.clone())?;
         let hosts = (

@@ -14,9 +14,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use anyhow::Context as _;
-use bytes::Bytes;
 use tokio::runtime::LocalRuntime;
 use weft_block::{BlockDevice, Device, DeviceInfo, Durability, Io};
+use weft_buffer::Bytes;
 use weft_initiator::RemoteDrive;
 use weft_proto::band::Geometry;
 use weft_proto::units::{Lba, LbaRange, MIB};

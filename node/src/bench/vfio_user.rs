@@ -246,7 +246,7 @@ impl Drop for Controllers {
 }
 
 async fn fill(device: &Device, blocks: u64) -> anyhow::Result<()> {
-    let payload = bytes::Bytes::from(noise(BLOCK));
+    let payload = weft_buffer::Bytes::from(noise(BLOCK));
     for block in 0..blocks {
         device
             .write(Lba(block), vec![payload.clone()], Durability::Durable)

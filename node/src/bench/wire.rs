@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice, Read as _, Write as _};
 use std::net::TcpStream;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 
 /// Bytes of a command capsule without data: common header and submission queue entry.
 pub(super) const COMMAND_BYTES: usize = 72;

@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Notify;
 use weft_block::{BlockError, Device, Durability};
+use weft_buffer::Bytes;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use super::input::Input;
@@ -221,7 +221,11 @@ impl Load {
                 Ok(data) if data == self.expected(chunk) => {}
                 Ok(data) => {
                     let expected = self.expected(chunk);
-                    let at = data.iter().zip(&expected).position(|(a, b)| a != b).unwrap_or(0);
+                    let at = data
+                        .iter()
+                        .zip(expected.iter())
+                        .position(|(a, b)| a != b)
+                        .unwrap_or(0);
                     self.fail(format!(
                         "read of {range:?} differs from what was written, first at byte {at}"
                     ));

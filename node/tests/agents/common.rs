@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tempfile::TempDir;
 use weft_block::{BlockError, Device, Durability};
+use weft_buffer::Bytes;
 use weft_initiator::{ConnectOptions, HostIdentity, Multipath, MultipathOptions};
 use weft_node::config::{EngineConfig, FabricConfig};
 use weft_node::local_cluster::{Agent, Agents, Options};

@@ -69,7 +69,7 @@ fn a_volume_of_short_blocks_takes_the_longest_command_that_it_says_it_takes() {
                 start: Lba(3),
                 count: u64::from(path.info().transfer_bytes_max) / 512,
             };
-            let data = bytes::Bytes::from(vec![7; range.count as usize * 512]);
+            let data = weft_buffer::Bytes::from(vec![7; range.count as usize * 512]);
             path.write(range.start, vec![data.clone()], Durability::Cached)
                 .await
                 .unwrap();

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use arrayvec::ArrayVec;
-use bytes::{Buf, Bytes};
+use weft_buffer::Bytes;
 use zerocopy::{Immutable, IntoBytes, Unaligned};
 
 use super::header::{

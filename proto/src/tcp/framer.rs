@@ -19,7 +19,7 @@ use std::marker::PhantomData;
 use std::mem::size_of;
 use std::ops::Deref;
 
-use bytes::{Buf, Bytes, BytesMut};
+use weft_buffer::{Bytes, BytesMut};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 use super::header::{
@@ -484,7 +484,7 @@ impl<D: Direction> Framer<D> {
 
     /// Takes the whole PDU, which has data, out of the buffer; answers its data.
     fn take(&mut self, frame: &Frame) -> PduData {
-        let mut pdu = self.received.split_to(frame.plen).freeze();
+        let mut pdu = self.received.split_to(frame.plen);
         if frame.data_digest {
             let end = frame.data_start + frame.data_len;
             let received = digest_at(&pdu, end);

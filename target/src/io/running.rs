@@ -8,10 +8,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
-use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use smallvec::smallvec;
 use weft_block::{BlockError, Io};
+use weft_buffer::Bytes;
 
 use super::{Finished, complete, count, status};
 use crate::fused::Pass;

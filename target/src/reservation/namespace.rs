@@ -25,12 +25,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
-use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
+use weft_buffer::Bytes;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::HostId;
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction, ReservationStatus, ReservationType};

@@ -5,9 +5,8 @@
 //!
 //! NVM Express Base Specification, "Physical Region Page Entry and List" and "Scatter Gather List".
 
-use bytes::Bytes;
 use weft_block::DeviceInfo;
-use weft_block::buffer::AlignedBuf;
+use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::nvme::command::{AdminCommand, BlockRange, DsmRange, NvmCommand, ReservationCommand};
 use weft_proto::nvme::feature::{FeatureId, HOST_BEHAVIOR_BYTES};
 use weft_proto::nvme::identify::IDENTIFY_BYTES;

@@ -8,10 +8,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use weft_block::{BlockError, Io};
+use weft_buffer::Bytes;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{DriveId, Sequence};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};

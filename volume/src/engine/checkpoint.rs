@@ -20,9 +20,9 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
 
-use bytes::Bytes;
 use futures_util::future::{Either, select};
 use weft_block::BlockError;
+use weft_buffer::Bytes;
 use weft_proto::band::{Band, ChunkAddress, RootPointer, RootUpdate};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, Sequence, StripeNumber};

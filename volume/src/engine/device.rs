@@ -7,9 +7,9 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Bytes, BytesMut};
 use futures_util::future::LocalBoxFuture;
 use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Io};
+use weft_buffer::{Bytes, BytesMut};
 use weft_proto::band::BandPurpose;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::Sequence;

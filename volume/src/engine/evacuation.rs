@@ -8,8 +8,8 @@
 use std::pin::pin;
 use std::rc::Rc;
 
-use bytes::Bytes;
 use futures_util::future::{Either, select};
+use weft_buffer::Bytes;
 use weft_proto::band::BandPurpose;
 use weft_proto::units::Lba;
 

@@ -10,10 +10,9 @@ use std::rc::Rc;
 use std::sync::LazyLock;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use futures_util::FutureExt;
-use weft_block::buffer::AlignedBuf;
 use weft_block::{BlockError, Device, Durability, Io};
+use weft_buffer::{AlignedBuf, Bytes};
 use weft_erasure::Codec;
 use weft_proto::band::{BandPurpose, ChunkAddress, Geometry, RootPointer};
 use weft_proto::deliberate::{Bug, planted};

@@ -5,8 +5,8 @@
 
 use std::rc::Rc;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
+use weft_buffer::Bytes;
 use weft_proto::units::BLOCK_BYTES;
 
 use super::Core;

@@ -2,10 +2,10 @@
 
 use std::rc::{Rc, Weak};
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use weft_block::BlockError;
+use weft_buffer::Bytes;
 use weft_proto::band::BandPurpose;
 use weft_proto::units::Lba;
 

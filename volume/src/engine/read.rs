@@ -11,9 +11,9 @@
 use std::pin::pin;
 use std::rc::Rc;
 
-use bytes::{Bytes, BytesMut};
 use futures_util::future::{join_all, select};
 use weft_block::{BlockError, Device};
+use weft_buffer::{AlignedBuf, Bytes, BytesMut};
 use weft_erasure::Codec;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
@@ -58,7 +58,7 @@ impl Core {
             return Ok(concat(&blocks));
         }
         let read = join_all(pieces.iter().map(|piece| self.read_piece(piece))).await;
-        let mut bytes = BytesMut::zeroed(mappings.len() * BLOCK_BYTES);
+        let mut bytes = AlignedBuf::zeroed(mappings.len() * BLOCK_BYTES);
         for (piece, blocks) in pieces.iter().zip(read) {
             let mut at = (piece.lba.0 - range.start.0) as usize * BLOCK_BYTES;
             for block in blocks? {
@@ -420,7 +420,7 @@ fn solve(
         .map(|(index, block)| (*index, &block[..]))
         .collect();
     let w = usize::from(entry.w);
-    let mut output = BytesMut::zeroed(BLOCK_BYTES);
+    let mut output = AlignedBuf::zeroed(BLOCK_BYTES);
     // At most 19 shards, of which at most 3 are left out: bit sets are small.
     for choice in 0u32..1 << others.len() {
         if choice.count_ones() as usize != w {

@@ -22,9 +22,9 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use bytes::Bytes;
 use futures_util::StreamExt as _;
 use weft_block::BlockError;
+use weft_buffer::Bytes;
 use weft_proto::band::{Band, Replacement};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::BandId;

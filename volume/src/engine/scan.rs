@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use weft_block::BlockError;
+use weft_buffer::Bytes;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::StripeNumber;
 use weft_proto::units::BLOCK_BYTES;

@@ -6,9 +6,9 @@
 
 use std::rc::Rc;
 
-use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use weft_block::BlockError;
+use weft_buffer::{AlignedBuf, Bytes};
 use weft_erasure::Codec;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::units::BLOCK_BYTES;
@@ -138,7 +138,7 @@ impl Core {
             .map(|(index, payload)| (*index, &payload[..]))
             .collect();
         let d = usize::from(header.d);
-        let mut payload = BytesMut::zeroed(d * BLOCK_BYTES);
+        let mut payload = AlignedBuf::zeroed(d * BLOCK_BYTES);
         Codec::new(header.geometry.m)?
             .reconstruct(header.shape.w, &shards, &[wanted], &mut [&mut payload])
             .ok()?;

@@ -5,8 +5,8 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use weft_block::BlockError;
+use weft_buffer::Bytes;
 use weft_proto::band::RootPointer;
 use weft_proto::id::{Sequence, StripeNumber};
 use weft_proto::units::{Lba, LbaRange};

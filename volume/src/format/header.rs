@@ -16,8 +16,8 @@
 
 use std::fmt;
 
-use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, checksum};
+use weft_buffer::Bytes;
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::{BandId, ClusterId, Epoch, LayerId, Sequence, StripeNumber, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};

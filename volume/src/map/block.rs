@@ -5,7 +5,7 @@
 //! This module is layout, and the checks a block can fail on its own. `docs/format/checkpoint.md` has the byte tables.
 //! The children of an index block are in [`super::index`], the records of a leaf in [`super::leaf`].
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::id::{LayerId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 use zerocopy::little_endian::{U16, U32, U64};
@@ -134,7 +134,7 @@ pub(super) fn seal(identity: MapIdentity, id: PageId, count: usize, fill: impl F
     };
     header.header_crc = crc32c(&header.as_bytes()[..60]).into();
     block[..PAGE_HEADER_BYTES].copy_from_slice(header.as_bytes());
-    Bytes::from(block as Box<[u8]>)
+    Bytes::from_owner(block as Box<[u8]>)
 }
 
 /// The one place where a map block is believed. Answers its count, not yet bounded.

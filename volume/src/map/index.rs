@@ -1,7 +1,7 @@
 //! The layout of an index block: its children, in ascending order of their first LBAs. `docs/format/checkpoint.md` has
 //! the byte tables.
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::id::{BandId, Epoch, Sequence};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};

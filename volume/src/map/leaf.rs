@@ -18,7 +18,7 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::id::{BandId, Epoch, Sequence};
 use weft_proto::units::BLOCK_BYTES;
 use zerocopy::little_endian::U64;

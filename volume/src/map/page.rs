@@ -1,6 +1,6 @@
 //! A page: a leaf or an index block that has been checked, whichever its level says.
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 
 use super::address::PageId;
 use super::block::{FormatError, MapIdentity, check};

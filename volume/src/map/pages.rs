@@ -183,9 +183,9 @@ impl Pages {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use futures_util::FutureExt as _;
     use weft_block::BlockError;
+    use weft_buffer::Bytes;
     use weft_proto::id::{BandId, Epoch, LayerId, Sequence, VolumeId};
     use weft_proto::units::Lba;
 

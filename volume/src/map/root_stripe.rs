@@ -4,8 +4,8 @@
 
 use std::pin::pin;
 
-use bytes::Bytes;
 use futures_util::StreamExt as _;
+use weft_buffer::Bytes;
 use weft_proto::units::BLOCK_BYTES;
 
 use crate::entry::MapEntry;

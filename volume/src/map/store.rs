@@ -1,8 +1,8 @@
 //! What the page map asks of the engine: append its blocks, read them back.
 
-use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use weft_block::BlockError;
+use weft_buffer::Bytes;
 use weft_proto::units::Lba;
 
 use crate::entry::MapEntry;

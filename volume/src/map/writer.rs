@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::id::Sequence;
 
 use super::address::{INDEX_LEVEL_MAX, POSITIONS, PageId};

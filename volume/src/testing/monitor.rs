@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::id::IncarnationId;
 
 use super::drive::SimDrive;

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 /// An operation that was invoked.

@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use weft_block::{BlockError, Device, Durability};
+use weft_buffer::Bytes;
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Geometry, RootPointer, RootUpdate};
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, StripeNumber, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::rc::Rc;
 
 use anyhow::{Context as _, ensure};
-use bytes::Bytes;
 use weft_block::{Device, Durability};
+use weft_buffer::Bytes;
 use weft_chaos::guest::{self, Drives};
 use weft_initiator::{ConnectOptions, HostIdentity, Multipath, MultipathOptions};
 use weft_node::local_cluster::Agents;

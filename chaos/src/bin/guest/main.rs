@@ -25,8 +25,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use bytes::Bytes;
 use weft_block::{Device, Durability};
+use weft_buffer::Bytes;
 use weft_chaos::guest::{self, Drives, Nvmet};
 use weft_initiator::{ConnectOptions, HostIdentity, Multipath, MultipathOptions};
 use weft_node::config::EngineConfig;

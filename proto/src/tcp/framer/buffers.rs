@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 
-use bytes::BytesMut;
+use weft_buffer::BytesMut;
 
 /// Buffers kept for whoever is next. A guess: one is enough for all connections that give back what they have received at
 /// once, and a queue of 128 blocks that are held while others come takes two or three more.

@@ -9,8 +9,8 @@ mod space;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use bytes::Bytes;
 use weft_block::{BlockDevice, BlockError, Durability};
+use weft_buffer::Bytes;
 use weft_proto::band::Geometry;
 use weft_proto::id::{ClusterId, DriveId, IncarnationId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, MIB};
@@ -135,7 +135,7 @@ impl Fixture {
         for (index, found) in bytes.chunks_exact(BLOCK_BYTES).enumerate() {
             let fill = self.model.get(&(lba + index as u64)).copied().unwrap_or(0);
             assert!(
-                found == block(fill),
+                block(fill) == found,
                 "block {} is not version {fill}",
                 lba + index as u64
             );

@@ -1,6 +1,6 @@
 //! The layouts against bytes that were written by hand, and against every flipped bit and truncation.
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::band::{Band, ChunkAddress, ChunkSize, Geometry};
 use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, LayerId, Sequence, StripeNumber, VolumeId};
 use weft_proto::units::Lba;

@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use weft_block::BlockError;
+use weft_buffer::Bytes;
 use weft_proto::id::{BandId, Epoch, Sequence};
 use weft_proto::units::Lba;
 

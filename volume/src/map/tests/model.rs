@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::rc::Rc;
 
-use bytes::Bytes;
 use proptest::prelude::*;
+use weft_buffer::Bytes;
 use weft_proto::band::Geometry;
 use weft_proto::id::{BandId, ClusterId, Epoch, LayerId, Sequence, StripeNumber, VolumeId};
 use weft_proto::units::{Lba, LbaRange};

@@ -2,8 +2,8 @@
 
 use std::rc::{Rc, Weak};
 
-use bytes::Bytes;
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
+use weft_buffer::Bytes;
 use weft_proto::id::{DriveId, IncarnationId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 

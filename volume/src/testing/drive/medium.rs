@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{Bytes, BytesMut};
 use weft_block::BlockError;
+use weft_buffer::{Bytes, BytesMut};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use crate::testing::rng::Rng;

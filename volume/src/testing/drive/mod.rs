@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use weft_block::{BlockError, Device, DeviceInfo, Durability, Io};
+use weft_buffer::Bytes;
 use weft_proto::id::{DriveId, IncarnationId};
 use weft_proto::units::{BLOCK_BYTES, LbaRange};
 

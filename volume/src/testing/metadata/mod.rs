@@ -19,7 +19,7 @@ pub(super) mod rebuilds;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use bytes::Bytes;
+use weft_buffer::Bytes;
 use weft_proto::band::{
     Band, BandPurpose, ChunkAddress, ChunkSize, Geometry, RootPointer, RootUpdate, WINDOW_ROWS_DEFAULT,
 };

@@ -22,9 +22,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use bytes::Bytes;
 use foldhash::fast::FixedState;
 use futures_util::future::LocalBoxFuture;
+use weft_buffer::Bytes;
 use weft_proto::id::{DriveId, IncarnationId};
 
 pub use self::env::SimEnv;

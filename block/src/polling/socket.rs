@@ -1,15 +1,31 @@
-//! Reading a socket without being told that there is something.
-#![expect(
-    unsafe_code,
-    reason = "the kernel receives into memory that is not initialised"
-)]
+//! Reading a socket: when the event queue says that there is something, or without being told.
 
 use std::io;
 use std::os::fd::AsFd;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 
-use bytes::BytesMut;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
+use tokio::io::{AsyncRead, ReadBuf};
+use weft_buffer::BytesMut;
+
+/// Appends to `buffer`, within its capacity, what `socket` has, and answers how many bytes: none at the end of the stream.
+///
+/// # Errors
+/// The socket's.
+pub fn receive(
+    socket: &mut (impl AsyncRead + Unpin),
+    context: &mut Context<'_>,
+    buffer: &mut BytesMut,
+) -> Poll<io::Result<usize>> {
+    let mut spare = ReadBuf::new(buffer.spare());
+    debug_assert!(spare.remaining() > 0, "it would look like the end of the stream");
+    ready!(Pin::new(socket).poll_read(context, &mut spare))?;
+    let bytes = spare.filled().len();
+    buffer.filled(bytes);
+    Poll::Ready(Ok(bytes))
+}
 
 /// Appends to `buffer`, within its capacity, what `socket` receives in so many attempts, and answers whether there was
 /// anything. The event queue would tell of it later: the kernel still works on an arrival when its bytes can be had. The
@@ -19,13 +35,12 @@ use rustix::net::{RecvFlags, recv};
 /// The socket's.
 pub fn look(socket: impl AsFd, buffer: &mut BytesMut, attempts: usize) -> io::Result<bool> {
     for _ in 0..attempts {
-        let bytes = match recv(&socket, buffer.spare_capacity_mut(), RecvFlags::DONTWAIT) {
-            Ok(((received, _), _)) => received.len(),
+        let bytes = match recv(&socket, buffer.spare(), RecvFlags::DONTWAIT) {
+            Ok((bytes, _)) => bytes,
             Err(Errno::AGAIN) => continue,
             Err(errno) => return Err(errno.into()),
         };
-        // SAFETY: so many bytes at the start of the spare capacity have just been initialised.
-        unsafe { buffer.set_len(buffer.len() + bytes) };
+        buffer.filled(bytes);
         return Ok(bytes > 0);
     }
     Ok(false)
@@ -48,6 +63,6 @@ mod tests {
         drop(theirs);
         assert!(look(&ours, &mut buffer, 2).unwrap());
         assert!(!look(&ours, &mut buffer, 2).unwrap(), "the end");
-        assert_eq!(buffer, "abcde");
+        assert_eq!(buffer.freeze(), "abcde");
     }
 }

@@ -16,13 +16,13 @@ use std::cell::RefCell;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 
-use bytes::Bytes;
+use crate::Bytes;
 
 /// Alignment of every buffer: enough for direct I/O on any drive known (a page).
 pub const BUFFER_ALIGN: usize = 4096;
 
 /// Memory a thread keeps for reuse. A guess: 32 of the largest transfers.
-pub const POOL_BYTES_MAX: usize = 32 << 20;
+const POOL_BYTES_MAX: usize = 32 << 20;
 
 /// The largest capacity that is kept; larger buffers are allocated and freed each time.
 const POOLED_CAPACITY_MAX: usize = BUFFER_ALIGN << (CLASS_COUNT - 1);
@@ -90,6 +90,12 @@ impl AlignedBuf {
     #[must_use]
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
+    }
+
+    /// Its bytes without a reference to all of them, for one who writes some while others are read.
+    #[inline]
+    pub(crate) fn raw(&self) -> NonNull<[u8]> {
+        NonNull::slice_from_raw_parts(self.start, self.len)
     }
 }
 

@@ -1,0 +1,184 @@
+//! Small pieces of memory that wait for their next use, in one list for each size and thread.
+//!
+//! What was given back last is taken first: it is the likeliest to be in a cache. A general allocator goes through all
+//! of a page before it uses anything again, and payloads have pushed that page out of the caches by then.
+#![expect(unsafe_code, reason = "an allocator")]
+
+use std::alloc::Layout;
+use std::cell::Cell;
+use std::ptr::NonNull;
+
+use allocator_api2::alloc::{AllocError, Allocator, Global};
+
+/// Size and alignment of the smallest pieces. Each further class is twice as large.
+const PIECE_BYTES_MIN: usize = 32;
+
+/// Up to 32 KiB: the lists of the longest command and of the widest stripe fit.
+const CLASS_COUNT: usize = 11;
+
+/// Memory that a thread keeps of each class. A guess: some thousand commands that wait.
+const KEPT_BYTES_MAX: usize = 1 << 20;
+
+/// The pool of whichever thread asks, as an allocator. What it has not, or has too much of, is the global one's affair.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Pool;
+
+/// A piece that nobody uses: its first bytes lead to the next one.
+struct Free(Option<NonNull<Free>>);
+
+struct FreeList {
+    first: Cell<Option<NonNull<Free>>>,
+    len: Cell<usize>,
+}
+
+/// By class.
+struct FreeLists([FreeList; CLASS_COUNT]);
+
+thread_local! {
+    static FREE: FreeLists = const { FreeLists([const { FreeList::new() }; CLASS_COUNT]) };
+}
+
+/// The class of the smallest pieces that hold `layout`. None for no bytes: a box gives those back without having asked
+/// for them.
+#[inline]
+fn class_of(layout: Layout) -> Option<usize> {
+    let class = layout
+        .size()
+        .div_ceil(PIECE_BYTES_MIN)
+        .next_power_of_two()
+        .ilog2() as usize;
+    (layout.size() > 0 && class < CLASS_COUNT && layout.align() <= PIECE_BYTES_MIN).then_some(class)
+}
+
+#[inline]
+fn layout_of(class: usize) -> Layout {
+    Layout::from_size_align(PIECE_BYTES_MIN << class, PIECE_BYTES_MIN).expect("a small power of two")
+}
+
+#[cold]
+fn new_piece(class: usize) -> Result<NonNull<u8>, AllocError> {
+    let piece = Global.allocate(layout_of(class))?.cast::<u8>();
+    // For `deallocate`.
+    piece.expose_provenance();
+    Ok(piece)
+}
+
+// SAFETY: each piece is an allocation of its own from the global allocator, which outlives every thread, and is either
+// handed out or on one list. Exactly the size that was asked for is handed out, so it comes back with the same layout.
+unsafe impl Allocator for Pool {
+    #[inline]
+    fn allocate(&self, layout: Layout) -> Result<NonNull<[u8]>, AllocError> {
+        let Some(class) = class_of(layout) else {
+            return Global.allocate(layout);
+        };
+        // `try_with`, here and below: memory is taken and given back while a thread ends, too.
+        let piece = match FREE.try_with(|free| free.0[class].pop()) {
+            Ok(Some(piece)) => piece,
+            Ok(None) | Err(_) => new_piece(class)?,
+        };
+        Ok(NonNull::slice_from_raw_parts(piece, layout.size()))
+    }
+
+    #[inline]
+    unsafe fn deallocate(&self, piece: NonNull<u8>, layout: Layout) {
+        let Some(class) = class_of(layout) else {
+            // SAFETY: `allocate` took it from there, with this layout.
+            return unsafe { Global.deallocate(piece, layout) };
+        };
+        // The caller's pointer may be good for its own bytes only, and the next one may want more of the piece.
+        let piece = NonNull::with_exposed_provenance(piece.addr());
+        let len_max = (KEPT_BYTES_MAX / PIECE_BYTES_MIN) >> class;
+        // SAFETY: it is of this class, and the caller gives it up.
+        if FREE.try_with(|free| unsafe { free.0[class].push(piece, len_max) }) != Ok(true) {
+            // SAFETY: `allocate` took it from there, with the layout of its class.
+            unsafe { Global.deallocate(piece, layout_of(class)) };
+        }
+    }
+}
+
+impl FreeList {
+    const fn new() -> Self {
+        Self {
+            first: Cell::new(None),
+            len: Cell::new(0),
+        }
+    }
+
+    #[inline]
+    fn pop(&self) -> Option<NonNull<u8>> {
+        let first = self.first.get()?;
+        // SAFETY: `push` wrote it, and nobody has had it since.
+        self.first.set(unsafe { first.read() }.0);
+        self.len.set(self.len.get() - 1);
+        Some(first.cast())
+    }
+
+    /// Keeps `piece` unless there are `len_max`, and answers whether it did.
+    ///
+    /// # Safety
+    /// It has the layout of this list's class, and nobody uses it.
+    #[inline]
+    unsafe fn push(&self, piece: NonNull<u8>, len_max: usize) -> bool {
+        if self.len.get() == len_max {
+            return false;
+        }
+        let piece = piece.cast();
+        // SAFETY: the caller's promise; every class has room and alignment for a pointer.
+        unsafe { piece.write(Free(self.first.replace(Some(piece)))) };
+        self.len.set(self.len.get() + 1);
+        true
+    }
+}
+
+impl Drop for FreeLists {
+    fn drop(&mut self) {
+        for (class, list) in self.0.iter().enumerate() {
+            while let Some(piece) = list.pop() {
+                // SAFETY: `allocate` took it from there, with the layout of its class.
+                unsafe { Global.deallocate(piece, layout_of(class)) };
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::List;
+
+    use super::*;
+
+    #[test]
+    fn what_was_given_back_last_is_taken_first_by_any_size_of_its_class() {
+        let [first, second] = [65, 128].map(List::<u8>::with_capacity);
+        let places = [second.as_ptr(), first.as_ptr()];
+        drop((first, second));
+        let [smaller, larger, again, once_more] = [64, 129, 100, 128].map(List::<u8>::with_capacity);
+        assert_eq!([again.as_ptr(), once_more.as_ptr()], places);
+        assert!(!places.contains(&smaller.as_ptr()) && !places.contains(&larger.as_ptr()));
+    }
+
+    #[test]
+    fn what_is_too_large_or_too_strictly_aligned_is_not_kept() {
+        #[repr(align(256))]
+        struct Strict(#[expect(dead_code, reason = "gives it a size")] u8);
+        assert!(List::from([Strict(1)]).as_ptr().is_aligned());
+        drop(List::<u8>::with_capacity((32 << 10) + 1));
+        FREE.with(|free| assert!(free.0.iter().all(|list| list.len.get() == 0)));
+    }
+
+    #[test]
+    fn the_pool_is_bounded() {
+        drop([32 << 10; 40].map(List::<u8>::with_capacity));
+        FREE.with(|free| assert_eq!(free.0[CLASS_COUNT - 1].len.get(), 32));
+    }
+
+    #[test]
+    fn a_piece_may_outlive_the_pool_of_its_thread() {
+        thread_local!(static LATE: Cell<List<u8>> = Cell::default());
+        let thread = std::thread::spawn(|| {
+            LATE.with(|late| late.set(List::from([1])));
+            List::from([2])
+        });
+        assert_eq!(thread.join().unwrap()[..], [2]);
+    }
+}
