@@ -45,7 +45,7 @@ async fn check(path: &std::path::Path, engine: Engine) {
         println!("{engine:?}: 4 KiB reads at depth {depth}: {:.0}/s", reads.await);
         let data = AlignedBuf::zeroed(4096).freeze();
         let writes = measure(&device, depth, move |device, start, _| {
-            device.write(start, vec![data.clone()], Durability::Durable)
+            device.write(start, &[data.clone()], Durability::Durable)
         });
         println!(
             "{engine:?}: 4 KiB durable writes at depth {depth}: {:.0}/s",
@@ -68,7 +68,7 @@ async fn measure(
     for at in (0..area).step_by(1 << 20) {
         let start = Lba(at / u64::from(info.block_bytes));
         let len = (area - at).min(1 << 20) as usize;
-        let written = device.write(start, vec![mebibyte.slice(..len)], Durability::Durable);
+        let written = device.write(start, &[mebibyte.slice(..len)], Durability::Durable);
         written.await.expect("write");
     }
     let operation = Rc::new(operation);

@@ -339,14 +339,15 @@ impl BlockDevice for Faulty {
         self.run(Ops::READ, operation, || Bytes::from(vec![0; len]))
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
-        let range = match self.device.info().check_write(start, &data) {
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
+        let range = match self.device.info().check_write(start, data) {
             Ok(range) => range,
             Err(error) => return Io::ready(Err(error)),
         };
+        let data = data.to_vec();
         let operation = move |device: &Device, fault: Option<&Fault>| {
             let data = bent(&data, fault).map_or(data, |bent| vec![bent]);
-            device.write(misdirected(range, fault).start, data, durability)
+            device.write(misdirected(range, fault).start, &data, durability)
         };
         self.run(Ops::WRITE, operation, || ())
     }
@@ -383,9 +384,7 @@ pub async fn rot(device: &Device, block: Lba, bit: u64) -> Result<(), BlockError
     let mut data = BytesMut::from(&device.read(range).await?[..]);
     let index = usize::try_from(bit / 8).unwrap_or(usize::MAX) % data.len().max(1);
     data[index] ^= 1 << (bit % 8);
-    device
-        .write(block, vec![data.freeze()], Durability::Durable)
-        .await
+    device.write(block, &[data.freeze()], Durability::Durable).await
 }
 
 #[cfg(test)]
@@ -429,11 +428,11 @@ mod tests {
             Fault::Fail(BlockError::CapacityExceeded),
         );
         assert_eq!(first_byte(&drive, 0).await, 0);
-        let failed = drive.write(Lba(0), block(1), Durability::Durable).await;
+        let failed = drive.write(Lba(0), &block(1), Durability::Durable).await;
         assert_eq!(failed, Err(BlockError::CapacityExceeded));
         assert_eq!(drive.flush().await, Err(BlockError::CapacityExceeded));
         assert_eq!(first_byte(&drive, 0).await, 0);
-        assert_eq!(drive.write(Lba(0), block(1), Durability::Durable).await, Ok(()));
+        assert_eq!(drive.write(Lba(0), &block(1), Durability::Durable).await, Ok(()));
         assert_eq!(first_byte(&drive, 0).await, 1);
         assert_eq!(faults.fault_count(), 2);
     }
@@ -442,8 +441,8 @@ mod tests {
     async fn a_held_write_happens_when_released_even_if_nobody_waits() {
         let (drive, faults) = drive();
         faults.next(Ops::WRITE, 2, Fault::Hold);
-        let waited = drive.write(Lba(0), block(1), Durability::Durable);
-        drop(drive.write(Lba(1), block(2), Durability::Durable));
+        let waited = drive.write(Lba(0), &block(1), Durability::Durable);
+        drop(drive.write(Lba(1), &block(2), Durability::Durable));
         faults.wait_held(2).await;
         assert_eq!(first_byte(&drive, 0).await, 0);
         faults.release();
@@ -457,7 +456,7 @@ mod tests {
     async fn a_delayed_operation_happens_though_its_future_is_dropped() {
         let (drive, faults) = drive();
         faults.next(Ops::WRITE, 1, Fault::Delay(Duration::from_secs(5)));
-        drop(drive.write(Lba(0), block(1), Durability::Durable));
+        drop(drive.write(Lba(0), &block(1), Durability::Durable));
         tokio::time::sleep(Duration::from_secs(4)).await;
         assert_eq!(first_byte(&drive, 0).await, 0);
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -470,12 +469,12 @@ mod tests {
         faults.next(Ops::WRITE, 1, Fault::Forget);
         faults.next(Ops::WRITE, 1, Fault::Misdirect(7));
         faults.next(Ops::WRITE, 1, Fault::AnswerUnknown);
-        assert_eq!(drive.write(Lba(0), block(1), Durability::Durable).await, Ok(()));
+        assert_eq!(drive.write(Lba(0), &block(1), Durability::Durable).await, Ok(()));
         assert_eq!(first_byte(&drive, 0).await, 0);
-        assert_eq!(drive.write(Lba(1), block(2), Durability::Durable).await, Ok(()));
+        assert_eq!(drive.write(Lba(1), &block(2), Durability::Durable).await, Ok(()));
         assert_eq!(first_byte(&drive, 1).await, 0);
         assert_eq!(first_byte(&drive, 8).await, 2);
-        let unknown = drive.write(Lba(2), block(3), Durability::Durable).await;
+        let unknown = drive.write(Lba(2), &block(3), Durability::Durable).await;
         assert_eq!(unknown, Err(BlockError::Unknown));
         assert_eq!(first_byte(&drive, 2).await, 3);
     }
@@ -487,7 +486,7 @@ mod tests {
         assert_eq!(first_byte(&drive, 0).await, 8);
         assert_eq!(first_byte(&drive, 0).await, 0);
         faults.next(Ops::WRITE, 1, Fault::FlipBit(8 + 1));
-        drive.write(Lba(0), block(0), Durability::Durable).await.unwrap();
+        drive.write(Lba(0), &block(0), Durability::Durable).await.unwrap();
         assert_eq!(drive.read(range(0, 1)).await.unwrap()[..3], [0, 2, 0]);
         rot(&drive, Lba(5), 0).await.unwrap();
         assert_eq!(first_byte(&drive, 5).await, 1);
@@ -497,7 +496,7 @@ mod tests {
     async fn a_dead_drive_answers_gone_also_to_what_it_held() {
         let (drive, faults) = drive();
         faults.next(Ops::WRITE, 1, Fault::Hold);
-        let held = drive.write(Lba(0), block(1), Durability::Durable);
+        let held = drive.write(Lba(0), &block(1), Durability::Durable);
         faults.kill();
         assert_eq!(held.await, Err(BlockError::Gone));
         assert_eq!(drive.flush().await, Err(BlockError::Gone));

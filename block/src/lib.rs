@@ -11,9 +11,9 @@
 //!
 //! 1. **One thread.** A handle belongs to one `current_thread` runtime; futures are not `Send`. Nothing on
 //!    the data path takes a lock.
-//! 2. **Buffers are owned.** Writes take refcounted [`Bytes`], scattered; reads return `Bytes`, which may be
-//!    lent from where the data lives (memory, a receive buffer) without a copy. The kernel or a peer may
-//!    hold a buffer after its future is dropped, so no borrowed buffer could be sound.
+//! 2. **Buffers are counted.** Writes take [`Bytes`], scattered, and a device clones those that it keeps; reads
+//!    return `Bytes`, which may be lent from where the data lives (memory, a receive buffer) without a copy. The
+//!    kernel or a peer may hold a buffer after its future is dropped, so no plain slice could be sound.
 //! 3. **The future starts the I/O when it is made**, not when it is first polled: a caller may make n of
 //!    them and then wait. Dropping one abandons the answer, never the I/O: the effect may still happen.
 //! 4. **Durable or not is the caller's word.** A write with [`Durability::Durable`] survives the loss of
@@ -38,8 +38,8 @@
 //! let header = weft_buffer::Bytes::from(vec![1; 4096]);
 //! let payload = weft_buffer::Bytes::from(vec![2; 8192]);
 //! // Both are on their way before either is waited for.
-//! let first = device.write(Lba(0), vec![header.clone(), payload.clone()], Durability::Durable);
-//! let second = device.write(Lba(100), vec![header, payload], Durability::Durable);
+//! let first = device.write(Lba(0), &[header.clone(), payload.clone()], Durability::Durable);
+//! let second = device.write(Lba(100), &[header, payload], Durability::Durable);
 //! first.await?;
 //! second.await?;
 //! let read = device.read(LbaRange { start: Lba(1), count: 1 }).await?;
@@ -164,7 +164,7 @@ pub trait BlockDevice {
     fn read(&self, range: LbaRange) -> Io<Bytes>;
 
     /// Writes `data` (whole blocks in total, cut anywhere) at `start`.
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()>;
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()>;
 
     /// Makes `range` read as zeroes; frees its space if `deallocate` is set and the device can.
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()>;

@@ -464,8 +464,8 @@ impl BlockDevice for MemoryDrive {
         Io::ready(self.read_now(range))
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, _: Durability) -> Io<()> {
-        Io::ready(self.write_now(start, &data))
+    fn write(&self, start: Lba, data: &[Bytes], _: Durability) -> Io<()> {
+        Io::ready(self.write_now(start, data))
     }
 
     fn write_zeroes(&self, range: LbaRange, _: bool, _: Durability) -> Io<()> {
@@ -516,7 +516,7 @@ mod tests {
         let drive = MemoryDrive::new(4096, 64);
         let write = |byte: u8| {
             let data = vec![Bytes::from(vec![byte; 8 * 4096])];
-            drive.write(Lba(8), data, Durability::Durable)
+            drive.write(Lba(8), &data, Durability::Durable)
         };
         write(1).await.unwrap();
         let lent = drive.read(range(9, 4)).await.unwrap();
@@ -545,7 +545,7 @@ mod tests {
     #[tokio::test]
     async fn what_is_lent_more_often_than_can_be_counted_is_copied() {
         let drive = MemoryDrive::new(4096, 64);
-        let write = |byte: u8| drive.write(Lba(0), vec![Bytes::from(vec![byte; 4096])], Durability::Durable);
+        let write = |byte: u8| drive.write(Lba(0), &[Bytes::from(vec![byte; 4096])], Durability::Durable);
         write(1).await.unwrap();
         let mut lent = Vec::new();
         for _ in 0..2 * usize::from(u8::MAX) {
@@ -566,7 +566,10 @@ mod tests {
     async fn deallocated_pages_hold_nothing_and_read_as_zeroes_again() {
         let drive = MemoryDrive::new(4096, 1 << 40);
         let data = vec![Bytes::from(vec![7; 3 * 4096])];
-        drive.write(Lba(1 << 39), data, Durability::Cached).await.unwrap();
+        drive
+            .write(Lba(1 << 39), &data, Durability::Cached)
+            .await
+            .unwrap();
         assert_eq!(drive.written_bytes(), 3 * 4096);
         drive.deallocate(vec![range(0, 1 << 40)]).await.unwrap();
         assert_eq!(drive.written_bytes(), 0);
@@ -578,10 +581,13 @@ mod tests {
     async fn a_page_written_in_part_shows_nothing_of_its_former_life() {
         let drive = MemoryDrive::new(512, 1024);
         let data = |byte: u8, blocks: usize| vec![Bytes::from(vec![byte; blocks * 512])];
-        drive.write(Lba(8), data(7, 8), Durability::Cached).await.unwrap();
+        drive
+            .write(Lba(8), &data(7, 8), Durability::Cached)
+            .await
+            .unwrap();
         drive.deallocate(vec![range(8, 8)]).await.unwrap();
         drive
-            .write(Lba(10), data(9, 2), Durability::Cached)
+            .write(Lba(10), &data(9, 2), Durability::Cached)
             .await
             .unwrap();
         let read = drive.read(range(8, 8)).await.unwrap();
@@ -597,7 +603,7 @@ mod tests {
         let start = (CHUNK_BYTES / 4096) as u64 - 2;
         let bytes: Vec<u8> = (0..5 * 4096).map(|at| (at / 77) as u8).collect();
         drive
-            .write(Lba(start), vec![Bytes::from(bytes.clone())], Durability::Cached)
+            .write(Lba(start), &[Bytes::from(bytes.clone())], Durability::Cached)
             .await
             .unwrap();
         assert!(drive.read(range(start, 5)).await.unwrap() == bytes);

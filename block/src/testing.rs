@@ -139,7 +139,7 @@ impl Blocks {
 
     async fn write(&self, start: u64, data: &[u8]) {
         let data = vec![Bytes::copy_from_slice(data)];
-        let written = self.device.write(Lba(start), data, Durability::Cached);
+        let written = self.device.write(Lba(start), &data, Durability::Cached);
         written.await.expect("write");
     }
 
@@ -203,7 +203,7 @@ async fn a_range_past_the_end_is_refused(d: Blocks) {
         assert_eq!(d.device.deallocate(vec![bad]).await, expected, "deallocate");
         if bad.count < 16 {
             let data = vec![Bytes::from(vec![1; bad.count as usize * d.block_bytes])];
-            let written = d.device.write(bad.start, data, Durability::Cached).await;
+            let written = d.device.write(bad.start, &data, Durability::Cached).await;
             assert_eq!(written, expected, "write");
         }
     }
@@ -213,7 +213,7 @@ async fn a_length_that_is_not_whole_blocks_is_refused(d: Blocks) {
     let limit = d.device.info().transfer_bytes_max as usize;
     for len in [1, d.block_bytes - 1, d.block_bytes + 1, limit + d.block_bytes] {
         let data = vec![Bytes::from(vec![1; len])];
-        let error = d.device.write(Lba(0), data, Durability::Cached).await;
+        let error = d.device.write(Lba(0), &data, Durability::Cached).await;
         let expected = BlockError::InvalidLength {
             bytes: len as u64,
             block_bytes: d.device.info().block_bytes,
@@ -233,7 +233,7 @@ async fn nothing_at_all_is_a_legal_range(d: Blocks) {
     for start in [0, 5, d.blocks] {
         assert!(d.read(start, 0).await.is_empty());
         for data in [vec![], vec![Bytes::new()], vec![Bytes::new(), Bytes::new()]] {
-            let written = d.device.write(Lba(start), data, Durability::Durable).await;
+            let written = d.device.write(Lba(start), &data, Durability::Durable).await;
             assert_eq!(written, Ok(()));
         }
         let zeroed = d.device.write_zeroes(range(start, 0), true, Durability::Durable);
@@ -247,7 +247,10 @@ async fn a_refused_write_changes_nothing(d: Blocks) {
     let old = d.pattern(2, 1);
     d.write(d.blocks - 2, &old).await;
     let data = vec![Bytes::from(d.pattern(3, 2))];
-    let refused = d.device.write(Lba(d.blocks - 2), data, Durability::Durable).await;
+    let refused = d
+        .device
+        .write(Lba(d.blocks - 2), &data, Durability::Durable)
+        .await;
     assert!(refused.is_err());
     assert_eq!(d.read(d.blocks - 2, 2).await, old);
 }
@@ -258,7 +261,7 @@ async fn what_was_written_is_read(d: Blocks) {
             let data = d.pattern(count, start + 100);
             let written = d
                 .device
-                .write(Lba(start), vec![Bytes::from(data.clone())], durability);
+                .write(Lba(start), &[Bytes::from(data.clone())], durability);
             assert_eq!(written.await, Ok(()));
             assert_eq!(d.read(start, count).await, data);
         }
@@ -306,7 +309,7 @@ async fn data_may_be_cut_anywhere(d: Blocks) {
             at = end;
         }
         let start = random.below(50);
-        let written = d.device.write(Lba(start), segments, Durability::Cached);
+        let written = d.device.write(Lba(start), &segments, Durability::Cached);
         assert_eq!(written.await, Ok(()), "seed {seed}");
         assert!(d.read(start, count).await == data, "seed {seed}");
     }
@@ -324,14 +327,18 @@ async fn many_small_segments_are_one_write(d: Blocks) {
     let count = 4096 / d.block_bytes as u64;
     let data = Bytes::from(d.pattern(count, 9));
     let segments = (0..data.len()).step_by(2).map(|at| data.slice(at..at + 2));
-    let written = d.device.write(Lba(6), segments.collect(), Durability::Durable);
+    let written = d
+        .device
+        .write(Lba(6), &Vec::from_iter(segments), Durability::Durable);
     assert_eq!(written.await, Ok(()));
     assert_eq!(d.read(6, count).await, data);
     // And as many whole blocks, each its own segment.
     let data = Bytes::from(d.pattern(d.transfer_max.min(d.blocks), 10));
     let segments = (0..data.len()).step_by(d.block_bytes);
     let segments = segments.map(|at| Bytes::copy_from_slice(&data[at..at + d.block_bytes]));
-    let written = d.device.write(Lba(0), segments.collect(), Durability::Cached);
+    let written = d
+        .device
+        .write(Lba(0), &Vec::from_iter(segments), Durability::Cached);
     assert_eq!(written.await, Ok(()));
     assert!(d.read(0, data.len() as u64 / d.block_bytes as u64).await == data);
 }
@@ -405,7 +412,7 @@ async fn a_future_starts_when_it_is_made(d: Blocks) {
     let data = d.pattern(1, 14);
     let unpolled = d
         .device
-        .write(Lba(20), vec![Bytes::from(data.clone())], Durability::Durable);
+        .write(Lba(20), &[Bytes::from(data.clone())], Durability::Durable);
     let made = Instant::now();
     while made.elapsed() < STARTED_WITHIN {
         if d.read(20, 1).await == data {
@@ -433,7 +440,7 @@ async fn disjoint_operations_in_flight_do_not_mix(d: Blocks) {
     let datas: Vec<Vec<u8>> = (0..200).map(|seed| d.pattern(4, seed + 1000)).collect();
     let writes = datas.iter().enumerate().map(|(index, data)| {
         let data = vec![Bytes::copy_from_slice(data)];
-        d.device.write(Lba(index as u64 * 4), data, Durability::Cached)
+        d.device.write(Lba(index as u64 * 4), &data, Durability::Cached)
     });
     let writes: Vec<_> = writes.collect();
     assert!(join_all(writes).await.into_iter().all(|done| done.is_ok()));
@@ -484,7 +491,7 @@ async fn random_history(d: &Blocks, seed: u64) {
                     model[bytes].copy_from_slice(&data);
                     let cut = random.below(data.len() as u64) as usize;
                     let segments = vec![data.slice(..cut), data.slice(cut..)];
-                    changes.push(d.device.write(Lba(at), segments, durability));
+                    changes.push(d.device.write(Lba(at), &segments, durability));
                 }
                 6 => {
                     model[bytes].fill(0);

@@ -63,7 +63,7 @@ fn child(role: &str, drive: &Path) -> Running {
 
 async fn write_one(drive: &Drive, byte: u8) {
     let data = vec![Bytes::from(vec![byte; 4096])];
-    drive.write(Lba(1), data, Durability::Durable).await.unwrap();
+    drive.write(Lba(1), &data, Durability::Durable).await.unwrap();
 }
 
 /// A role: keeps writes in flight until it is killed.
@@ -80,7 +80,7 @@ fn role_writes_until_killed() {
         println!("{WORKS}");
         loop {
             for _ in 0..64 {
-                drop(drive.write(Lba(2), vec![vec![2; 1 << 20].into()], Durability::Durable));
+                drop(drive.write(Lba(2), &[vec![2; 1 << 20].into()], Durability::Durable));
             }
             drive.drained().await;
         }

@@ -437,7 +437,7 @@ impl Client {
                     lba: start + index,
                 };
                 let data = (0..count).map(|index| stamp(block(index), self.id, self.version));
-                device.write(range.start, data.collect(), Durability::Cached)
+                device.write(range.start, &Vec::from_iter(data), Durability::Cached)
             }
             Action::WriteZeroes => {
                 device.write_zeroes(range, self.version.is_multiple_of(2), Durability::Cached)

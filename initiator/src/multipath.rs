@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Io};
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, List};
 use weft_proto::nvme::log::AnaState;
 use weft_proto::units::{Lba, LbaRange};
 
@@ -326,8 +326,9 @@ impl BlockDevice for Multipath {
         self.run(move |namespace| namespace.read(range))
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
-        self.run(move |namespace| namespace.write(start, data.clone(), durability))
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
+        let data = List::from(data);
+        self.run(move |namespace| namespace.write(start, &data, durability))
     }
 
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()> {

@@ -19,7 +19,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use weft_block::batch::recent;
 use weft_block::{BlockDevice, DeviceInfo, Durability, Io};
-use weft_buffer::{Bytes, BytesMut};
+use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::nvme::command::{DSM_RANGES_MAX, DsmRange, submit};
 use weft_proto::nvme::identify::{IdentifyNamespace, rescap};
 use weft_proto::nvme::sqe::Sqe;
@@ -187,7 +187,7 @@ impl Namespace {
     }
 
     /// The part of `data` (which starts at `start`) that belongs to `count` blocks at `at`.
-    fn piece(&self, data: &[Bytes], start: Lba, at: Lba, count: BlockCount) -> Vec<Bytes> {
+    fn piece(&self, data: &[Bytes], start: Lba, at: Lba, count: BlockCount) -> List<Bytes> {
         let block_bytes = self.info.get().block_bytes as usize;
         let offset = (at.0 - start.0) as usize * block_bytes;
         slice_scattered(data, offset, count.get() as usize * block_bytes)
@@ -236,8 +236,8 @@ impl BlockDevice for Namespace {
         })
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
-        let range = match self.info.get().check_write(start, &data) {
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
+        let range = match self.info.get().check_write(start, data) {
             Ok(range) => range,
             Err(error) => return Io::ready(Err(error)),
         };
@@ -248,13 +248,13 @@ impl BlockDevice for Namespace {
         };
         if parts.peek().is_none() {
             let sqe = submit::write(self.nsid, at, count, fua);
-            let whole = self.start(Op::Write, Effect::Writes, range, sqe, Payload::Out(data));
+            let whole = self.start(Op::Write, Effect::Writes, range, sqe, Payload::Out(data.into()));
             return Io::running(whole.map(|outcome| Ok(outcome.map(drop)?)));
         }
         let started: Vec<_> = std::iter::once((at, count))
             .chain(parts)
             .map(|(at, count)| {
-                let payload = Payload::Out(self.piece(&data, start, at, count));
+                let payload = Payload::Out(self.piece(data, start, at, count));
                 let sqe = submit::write(self.nsid, at, count, fua);
                 self.start(Op::Write, Effect::Writes, range, sqe, payload)
             })
@@ -290,7 +290,7 @@ impl BlockDevice for Namespace {
         self.each_part(range, Op::Write, Effect::Writes, move |namespace, at, count| {
             let zeroes = Bytes::from_static(&ZEROES[..(count.get() * block_bytes) as usize]);
             let sqe = submit::write(namespace.nsid, at, count, fua);
-            (sqe, Payload::Out(vec![zeroes]))
+            (sqe, Payload::Out([zeroes].into()))
         })
     }
 
@@ -316,7 +316,7 @@ impl BlockDevice for Namespace {
                 count: u64::from(ranges[0].nlb.get()),
             };
             let sqe = submit::deallocate(namespace.nsid, u16::try_from(ranges.len()).unwrap_or(u16::MAX));
-            let payload = Payload::Out(vec![Bytes::copy_from_slice(ranges.as_bytes())]);
+            let payload = Payload::Out([Bytes::copy_from_slice(ranges.as_bytes())].into());
             Some(namespace.start(Op::Deallocate, Effect::Writes, about, sqe, payload))
         })
     }

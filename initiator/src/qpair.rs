@@ -22,7 +22,7 @@ mod received;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use weft_buffer::{Bytes, BytesMut};
+use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::nvme::cqe::Cqe;
 use weft_proto::nvme::sgl::SglDescriptor;
@@ -84,7 +84,7 @@ enum Transfer {
     None,
     /// Sent as R2T ask for it; `requested` bytes have been.
     Out {
-        data: Vec<Bytes>,
+        data: List<Bytes>,
         bytes: u32,
         requested: u32,
     },
@@ -331,7 +331,7 @@ impl<T> HostQueue<T> {
         } else {
             self.options.capsule_bytes_max
         };
-        let mut in_capsule = Vec::new();
+        let mut in_capsule = List::new();
         let transfer = match command.payload {
             Payload::None => {
                 sqe.sgl1 = SglDescriptor::transport(0);
@@ -505,7 +505,7 @@ impl<T> HostQueue<T> {
             .checked_add(len)
             .filter(|requested| *requested <= *bytes)
             .ok_or(out_of_range)?;
-        let mut pdus = Vec::new();
+        let mut pdus = List::new();
         let mut at = offset;
         while at < offset + len {
             let piece = maxh2cdata.min(offset + len - at);

@@ -167,7 +167,7 @@ impl BlockDevice for RemoteDrive {
         self.start(|namespace| namespace.read(range))
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         self.start(|namespace| namespace.write(start, data, durability))
     }
 

@@ -151,7 +151,7 @@ impl Controller {
         sqe: Sqe,
         data: &[u8],
     ) -> impl Future<Output = Result<(), ReservationError>> + use<> {
-        let payload = Payload::Out(vec![Bytes::copy_from_slice(data)]);
+        let payload = Payload::Out([Bytes::copy_from_slice(data)].into());
         let answer = self.submit_io(Command::new(sqe, payload), Instant::now());
         async move { answered(answer.await).map(drop) }
     }

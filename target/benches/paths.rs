@@ -82,7 +82,7 @@ fn commands(read: bool) -> Box<dyn FnMut()> {
     let local = namespace.local(HOST);
     for lba in 0..BLOCKS {
         let data = vec![block.clone()];
-        let written = local.write(Lba(lba), data, Durability::Durable).now_or_never();
+        let written = local.write(Lba(lba), &data, Durability::Durable).now_or_never();
         written.expect("memory never waits").unwrap();
     }
     let mut queue = connected(now);
@@ -106,7 +106,7 @@ fn commands(read: bool) -> Box<dyn FnMut()> {
             let admit = |_: &Sqe| Some(host.admit());
             let mut request = queue.handle_pdu(capsule(&sqe, &data), now, admit).unwrap();
             let data = std::mem::take(&mut request.data);
-            let answer = execute(&request.sqe, request.admitted.as_ref().unwrap(), data);
+            let answer = execute(&request.sqe, request.admitted.as_ref().unwrap(), &data);
             queue.handle_completion(request.complete(Status::SUCCESS).with_data(answer));
         }
         let mut slices = Slices::new();
@@ -119,7 +119,7 @@ fn commands(read: bool) -> Box<dyn FnMut()> {
 }
 
 /// The device's part, which never waits here.
-fn execute(sqe: &Sqe, admitted: &Admission, data: Vec<Bytes>) -> Pieces {
+fn execute(sqe: &Sqe, admitted: &Admission, data: &[Bytes]) -> Pieces {
     match NvmCommand::parse(sqe).unwrap() {
         NvmCommand::Read { range } => {
             let range: LbaRange = range.lba_range();

@@ -109,15 +109,14 @@ pub(crate) fn start(mut request: IoRequest, tally: Option<&mut Tally>) -> Execut
     }
     let command = NvmCommand::parse(&request.sqe);
     let op = op_of(&command);
-    let data = std::mem::take(&mut request.data);
-    let received = total(&data);
+    let received = total(&request.data);
     let submitted = match command {
         Ok(NvmCommand::Read { range }) => start_read(&request, range),
-        Ok(NvmCommand::Write { range, fua }) => start_write(&request, range, durability(fua), data),
+        Ok(NvmCommand::Write { range, fua }) => start_write(&request, range, durability(fua)),
         Ok(command) => {
             let changes_nothing = request.changes_nothing();
             let execution = async move {
-                let outcome = execute_command(&request, command, data).await;
+                let outcome = execute_command(&request, command).await;
                 finish(&request, op, received, outcome).into()
             };
             return Execution::Running(Running::InSteps {
@@ -197,15 +196,11 @@ fn start_read(request: &IoRequest, range: BlockRange) -> Result<DeviceIo, Status
     })
 }
 
-fn start_write(
-    request: &IoRequest,
-    range: BlockRange,
-    durability: Durability,
-    data: Vec<Bytes>,
-) -> Result<DeviceIo, Status> {
+fn start_write(request: &IoRequest, range: BlockRange, durability: Durability) -> Result<DeviceIo, Status> {
+    let data = &request.data[..];
     let access = admitted(request)?;
     let info = access.open.info();
-    if transfer_bytes(range, &info)? != total(&data) {
+    if transfer_bytes(range, &info)? != total(data) {
         return Err(Status::INVALID_SGL_LENGTH.dnr());
     }
     let range = range.lba_range();
@@ -222,11 +217,12 @@ fn start_write(
         // Behind a fused pair.
         waiting @ Entry::Waiting(_) => {
             let (admitted, arrived) = (request.admitted.clone(), request.arrived);
+            let data = request.data.clone();
             Ok(DeviceIo::InParts(Io::running(async move {
                 let _pass = waiting.pass().await;
                 let access = admitted.as_ref().ok_or(BlockError::NotReady)?.at(arrived);
                 not_late(access)?;
-                write(access, range, &info, data, durability).await
+                write(access, range, &info, &data, durability).await
             })))
         }
     }
@@ -280,13 +276,13 @@ fn admitted(request: &IoRequest) -> Result<CommandDevice<'_>, Status> {
     }
 }
 
-async fn execute_command(request: &IoRequest, command: NvmCommand, data: Vec<Bytes>) -> Outcome {
-    let answer_bytes_max = request.answer_bytes_max;
+async fn execute_command(request: &IoRequest, command: NvmCommand) -> Outcome {
+    let (data, answer_bytes_max) = (&request.data[..], request.answer_bytes_max);
     let access = admitted(request)?;
     let info = access.open.info();
     let outcome: Result<Pieces, BlockError> = match command {
         NvmCommand::Read { .. } | NvmCommand::Write { .. } => unreachable!("begun by `start`"),
-        NvmCommand::Compare { range } => return compare(access, range, &info, &data).await,
+        NvmCommand::Compare { range } => return compare(access, range, &info, data).await,
         NvmCommand::Verify { range } => {
             let mut done = Ok(Pieces::new());
             let part = DeviceInfo {
@@ -317,7 +313,7 @@ async fn execute_command(request: &IoRequest, command: NvmCommand, data: Vec<Byt
             Err(late) => Err(late),
         },
         NvmCommand::DatasetManagement { ranges, deallocate } => {
-            let ranges = dsm_ranges(&gather(&data), ranges, &info)?;
+            let ranges = dsm_ranges(&gather(data), ranges, &info)?;
             if !deallocate || ranges.is_empty() {
                 return Ok(Pieces::new());
             }
@@ -327,7 +323,7 @@ async fn execute_command(request: &IoRequest, command: NvmCommand, data: Vec<Byt
             }
         }
         NvmCommand::Reservation(command) => {
-            return reservation(access.open, command, &gather(&data), answer_bytes_max).await;
+            return reservation(access.open, command, &gather(data), answer_bytes_max).await;
         }
     };
     outcome.map_err(|error| status_of(access, &error))
@@ -438,7 +434,7 @@ async fn write(
     access: CommandDevice<'_>,
     range: LbaRange,
     info: &DeviceInfo,
-    data: Vec<Bytes>,
+    data: &[Bytes],
     durability: Durability,
 ) -> Result<Pieces, BlockError> {
     all_written(write_parts(access, range, info, data, durability)).await?;
@@ -449,14 +445,14 @@ fn write_parts(
     access: CommandDevice<'_>,
     range: LbaRange,
     info: &DeviceInfo,
-    data: Vec<Bytes>,
+    data: &[Bytes],
     durability: Durability,
 ) -> Vec<Io<()>> {
-    let mut rest = data.into();
+    let mut rest = data.iter().cloned().collect();
     parts(range, info)
         .map(|part| {
             let bytes = part.count * u64::from(info.block_bytes);
-            access.write(part.start, take(&mut rest, bytes), durability)
+            access.write(part.start, &take(&mut rest, bytes), durability)
         })
         .collect()
 }
@@ -559,10 +555,7 @@ async fn compare_and_write(
         Err(status) => return (Err(status), not_written),
     };
     let written = match not_late(writing) {
-        Ok(()) => {
-            let data = second.data.clone();
-            write(writing, range.lba_range(), &info, data, durability(fua)).await
-        }
+        Ok(()) => write(writing, range.lba_range(), &info, &second.data, durability(fua)).await,
         Err(late) => Err(late),
     };
     (

@@ -184,7 +184,7 @@ impl BlockDevice for Closed {
         Io::ready(Err(BlockError::NotReady))
     }
 
-    fn write(&self, _: Lba, _: Vec<Bytes>, _: Durability) -> Io<()> {
+    fn write(&self, _: Lba, _: &[Bytes], _: Durability) -> Io<()> {
         Io::ready(Err(BlockError::NotReady))
     }
 
@@ -251,7 +251,7 @@ impl CommandDevice<'_> {
         }
     }
 
-    pub(crate) fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
+    pub(crate) fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         match self.access() {
             Access::Reserved(admission) => admission.write(start, data, durability),
             Access::Plain(device) => device.write(start, data, durability),

@@ -354,7 +354,7 @@ impl<T> QueuePair<T> {
         };
         match sqe.data_pointer().and_then(|pointer| in_capsule(pointer, data)) {
             Ok(Some(data)) if data.len() == size_of::<ConnectData>() => {
-                Some(Request::new(sqe, vec![data], 0, admit(sqe), now))
+                Some(Request::new(sqe, Pieces::from_buf([data]), 0, admit(sqe), now))
             }
             Ok(_) => self.refuse(cid, Status::INVALID_SGL_LENGTH.dnr()),
             Err(status) => self.refuse(cid, status),
@@ -393,20 +393,20 @@ impl<T> QueuePair<T> {
         }
         let mut asked_for = None;
         let (data, answer_bytes_max) = match direction(sqe) {
-            Transfer::None => (Vec::new(), 0),
-            Transfer::ToHost => (Vec::new(), pointer.length()),
+            Transfer::None => (Pieces::new(), 0),
+            Transfer::ToHost => (Pieces::new(), pointer.length()),
             Transfer::FromHost => {
                 let Ok(data) = capsule.data else {
                     return self.refuse(cid, Status::TRANSIENT_TRANSPORT_ERROR);
                 };
                 match (in_capsule(pointer, data), pointer) {
                     (Err(status), _) => return self.refuse(cid, status),
-                    (Ok(Some(data)), _) => (vec![data], 0),
+                    (Ok(Some(data)), _) => (Pieces::from_buf([data]), 0),
                     (Ok(None), DataPointer::Transport { length }) => {
                         asked_for = Some(length).filter(|&length| length > 0);
-                        (Vec::new(), 0)
+                        (Pieces::new(), 0)
                     }
-                    (Ok(None), _) => (Vec::new(), 0),
+                    (Ok(None), _) => (Pieces::new(), 0),
                 }
             }
         };

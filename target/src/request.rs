@@ -15,7 +15,7 @@ use weft_proto::nvme::status::Status;
 /// Most data of one command (MDTS). The largest transfer a Linux host asks for, and enough for a shard.
 pub const TRANSFER_BYTES_MAX: u32 = 1 << 20;
 
-/// Data for a host, scattered: mostly one piece, which takes no memory of its own.
+/// Data of a command, scattered: mostly one piece, which takes no memory of its own.
 pub type Pieces = SmallVec<[Bytes; 1]>;
 
 /// A command with all its data, to be executed.
@@ -24,7 +24,7 @@ pub struct Request<T> {
     /// Its entry.
     pub sqe: Sqe,
     /// What the host sent along.
-    pub data: Vec<Bytes>,
+    pub data: Pieces,
     /// Bytes that the host will take in answer.
     pub answer_bytes_max: u32,
     /// What the caller attached when the command arrived.
@@ -40,13 +40,7 @@ impl<T> Request<T> {
     ///
     /// Inlined where it is made: what is moved right after it was stored in parts stalls the processor.
     #[inline(always)]
-    pub(crate) fn new(
-        sqe: &Sqe,
-        data: Vec<Bytes>,
-        answer_bytes_max: u32,
-        admitted: T,
-        arrived: Instant,
-    ) -> Self {
+    pub(crate) fn new(sqe: &Sqe, data: Pieces, answer_bytes_max: u32, admitted: T, arrived: Instant) -> Self {
         Self {
             sqe: *sqe,
             data,

@@ -139,8 +139,8 @@ fn preempt_and_abort_waits_for_io_whose_caller_is_gone() {
         let local = namespace.local(VICTIM);
         faults.every(Ops::WRITE, Fault::Hold);
         // Never polled at all, and polled once: both are in the device.
-        drop(local.write(Lba(0), block(1), Durability::Durable));
-        let mut polled = local.write(Lba(1), block(1), Durability::Durable);
+        drop(local.write(Lba(0), &block(1), Durability::Durable));
+        let mut polled = local.write(Lba(1), &block(1), Durability::Durable);
         assert!((&mut polled).now_or_never().is_none());
         drop(polled);
         let preempting = namespace.clone();
@@ -153,7 +153,7 @@ fn preempt_and_abort_waits_for_io_whose_caller_is_gone() {
             tokio::task::yield_now().await;
         }
         assert!(!preempt.is_finished());
-        let refused = local.write(Lba(2), block(1), Durability::Durable).await;
+        let refused = local.write(Lba(2), &block(1), Durability::Durable).await;
         assert_eq!(refused, Err(BlockError::ReservationConflict));
         assert_eq!(faults.held(), 2);
         faults.release();
@@ -174,7 +174,7 @@ impl BlockDevice for Slow {
         Io::running(async { Ok(answer.await.unwrap()) })
     }
 
-    fn write(&self, _: Lba, _: Vec<Bytes>, _: Durability) -> Io<()> {
+    fn write(&self, _: Lba, _: &[Bytes], _: Durability) -> Io<()> {
         Io::ready(Err(BlockError::WriteProtected))
     }
 
@@ -222,7 +222,7 @@ fn a_preempt_that_is_given_up_takes_nothing_from_others_that_wait() {
         drop(
             namespace
                 .local(VICTIM)
-                .write(Lba(0), block(1), Durability::Durable),
+                .write(Lba(0), &block(1), Durability::Durable),
         );
         let preempting = namespace.clone();
         let first = tokio::task::spawn_local(async move {
@@ -249,7 +249,7 @@ fn a_key_that_is_not_found_is_not_reported_while_its_host_is_still_being_aborted
         drop(
             namespace
                 .local(VICTIM)
-                .write(Lba(0), block(1), Durability::Durable),
+                .write(Lba(0), &block(1), Durability::Durable),
         );
         let preempts = [1, 2].map(|_| {
             let preempting = namespace.clone();
@@ -284,7 +284,7 @@ fn several_preempts_at_once_all_complete() {
             drop(
                 namespace
                     .local(host)
-                    .write(Lba(0), block(id), Durability::Durable),
+                    .write(Lba(0), &block(id), Durability::Durable),
             );
             let preempting = namespace.clone();
             preempts.push(tokio::task::spawn_local(async move {
@@ -313,7 +313,7 @@ fn a_preempt_without_abort_waits_for_nothing() {
         faults.next(Ops::WRITE, 1, Fault::Hold);
         let held = namespace
             .local(VICTIM)
-            .write(Lba(0), block(1), Durability::Durable);
+            .write(Lba(0), &block(1), Durability::Durable);
         namespace
             .preempt(CLUSTER, CLUSTER_KEY, VICTIM_KEY, ALL_REGISTRANTS)
             .await
@@ -330,7 +330,7 @@ fn a_local_device_and_a_socket_pass_the_same_check() {
         reserve(&namespace).await;
         let stranger = namespace.local(HostId([9; 16]));
         assert_eq!(
-            stranger.write(Lba(0), block(1), Durability::Durable).await,
+            stranger.write(Lba(0), &block(1), Durability::Durable).await,
             Err(BlockError::ReservationConflict)
         );
         assert!(
@@ -339,7 +339,7 @@ fn a_local_device_and_a_socket_pass_the_same_check() {
         );
         namespace
             .local(VICTIM)
-            .write(Lba(0), block(1), Durability::Durable)
+            .write(Lba(0), &block(1), Durability::Durable)
             .await
             .unwrap();
         let mut host = Identity::hostid(9).connect(target.address).await;
@@ -439,7 +439,7 @@ fn registrations_and_the_reservation_survive_a_restart() {
         assert_eq!(namespace.report(), before);
         let late = namespace
             .local(VICTIM)
-            .write(Lba(0), block(1), Durability::Durable)
+            .write(Lba(0), &block(1), Durability::Durable)
             .await;
         assert_eq!(late, Err(BlockError::ReservationConflict), "fenced for good");
         // Without persistence a restart forgets.

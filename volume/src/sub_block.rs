@@ -9,7 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
-use weft_buffer::{Bytes, BytesMut};
+use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::units::{Lba, LbaRange};
 
 use crate::seams::Env;
@@ -53,7 +53,7 @@ struct Claim {
 
 /// What a change writes.
 enum Change {
-    Data(Vec<Bytes>),
+    Data(List<Bytes>),
     Zeroes { deallocate: bool },
 }
 
@@ -164,7 +164,7 @@ impl Inner {
 
     fn write_whole(&self, cover: LbaRange, change: Change, durability: Durability) -> Io<()> {
         match change {
-            Change::Data(data) => self.device.write(cover.start, data, durability),
+            Change::Data(data) => self.device.write(cover.start, &data, durability),
             Change::Zeroes { deallocate } => self.device.write_zeroes(cover, deallocate, durability),
         }
     }
@@ -182,7 +182,7 @@ impl Inner {
                     at += piece.len();
                 }
                 self.device
-                    .write(cover.start, vec![bytes.freeze()], durability)
+                    .write(cover.start, &[bytes.freeze()], durability)
                     .await
             }
             Change::Zeroes { deallocate } => {
@@ -219,7 +219,7 @@ impl Inner {
         let first = cover.start.0 * self.ratio;
         bytes[(start - first) as usize * sub..(end - first) as usize * sub].fill(0);
         self.device
-            .write(cover.start, vec![bytes.freeze()], durability)
+            .write(cover.start, &[bytes.freeze()], durability)
             .await
     }
 }
@@ -252,9 +252,9 @@ impl BlockDevice for SubBlock {
         })
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
-        match self.info().check_write(start, &data) {
-            Ok(range) => self.change(range, Change::Data(data), durability),
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
+        match self.info().check_write(start, data) {
+            Ok(range) => self.change(range, Change::Data(data.into()), durability),
             Err(error) => Io::ready(Err(error)),
         }
     }
@@ -309,10 +309,10 @@ mod tests {
             let mut all = Vec::new();
             // Parts of block 0, then a whole write over blocks 0 and 1, then parts again.
             for part in 0..8 {
-                all.push(writer.write(Lba(part), fill(part as u8 + 1, 1), Durability::Cached));
+                all.push(writer.write(Lba(part), &fill(part as u8 + 1, 1), Durability::Cached));
             }
-            all.push(writer.write(Lba(0), fill(100, 16), Durability::Cached));
-            all.push(writer.write(Lba(3), fill(9, 7), Durability::Cached));
+            all.push(writer.write(Lba(0), &fill(100, 16), Durability::Cached));
+            all.push(writer.write(Lba(3), &fill(9, 7), Durability::Cached));
             all.push(writer.write_zeroes(
                 LbaRange {
                     start: Lba(1),
@@ -321,7 +321,7 @@ mod tests {
                 false,
                 Durability::Cached,
             ));
-            all.push(writer.write(Lba(15), fill(7, 2), Durability::Cached));
+            all.push(writer.write(Lba(15), &fill(7, 2), Durability::Cached));
             futures_util::future::join_all(all).await
         };
         let results = world.block_on(incarnation, writes).unwrap();

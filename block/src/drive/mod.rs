@@ -278,12 +278,7 @@ impl Inner {
         self.submit(0, Action::Sync, Asked::Flush, Op::Flush, 0)
     }
 
-    fn submit_write(
-        &self,
-        offset: u64,
-        data: Vec<Bytes>,
-        durability: Durability,
-    ) -> oneshot::Receiver<Answer> {
+    fn submit_write(&self, offset: u64, data: &[Bytes], durability: Durability) -> oneshot::Receiver<Answer> {
         let bytes = data.iter().map(|segment| segment.len() as u64).sum();
         let durable = durability == Durability::Durable;
         let pieces = if self.direct {
@@ -321,7 +316,7 @@ impl Inner {
         let (mut at, end) = (offset, offset + bytes);
         while at < end {
             let len = (end - at).min(ZERO_WRITE_BYTES as u64);
-            let part = vec![zeroes.slice(..len as usize)];
+            let part = &[zeroes.slice(..len as usize)];
             answered(self.submit_write(at, part, Durability::Cached)).await?;
             at += len;
         }
@@ -405,12 +400,12 @@ impl BlockDevice for Drive {
         })
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         let checked = self
             .0
             .port
             .check()
-            .and_then(|()| self.0.info.check_write(start, &data));
+            .and_then(|()| self.0.info.check_write(start, data));
         match checked {
             Ok(range) if range.count == 0 => return Io::ready(Ok(())),
             Ok(_) => {}

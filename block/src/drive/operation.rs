@@ -5,7 +5,6 @@
 //! ring, and a system call for a worker thread.
 #![expect(unsafe_code, reason = "ioctl: the operand's type depends on the number")]
 
-use std::collections::VecDeque;
 use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use io_uring::{opcode, squeue, types};
 use rustix::fs::FallocateFlags;
 use rustix::io::{Errno, ReadWriteFlags};
 use rustix::ioctl::{Opcode, Setter, ioctl, opcode as ioctl_opcode};
-use weft_buffer::{AlignedBuf, Bytes};
+use weft_buffer::{AlignedBuf, Bytes, List};
 
 /// IOV_MAX of Linux: the most segments of one system call.
 const SEGMENTS_MAX: usize = 1024;
@@ -41,7 +40,7 @@ pub(super) enum Action {
     },
     Write {
         /// What is left to write, in contiguous parts: the caller's memory, or aligned copies.
-        pieces: VecDeque<Bytes>,
+        pieces: List<Bytes>,
         durable: bool,
     },
     /// fdatasync: also the flush of a block device's cache.
@@ -112,7 +111,7 @@ impl Operation {
             }
             Action::Write { pieces, durable } => {
                 let flags = write_flags(*durable).bits().cast_signed();
-                if let [only] = pieces.make_contiguous() {
+                if let [only] = &pieces[..] {
                     let bytes = &only[..];
                     return opcode::Write::new(file, bytes.as_ptr(), length(bytes.len()))
                         .offset(self.offset)
@@ -210,14 +209,12 @@ impl Operation {
                     return Step::Failed(Errno::IO);
                 }
                 self.offset += whole as u64;
-                while let Some(front) = pieces.front_mut().filter(|_| whole > 0) {
-                    let part = front.len().min(whole);
-                    front.advance(part);
+                pieces.retain_mut(|piece| {
+                    let part = piece.len().min(whole);
+                    piece.advance(part);
                     whole -= part;
-                    if front.is_empty() {
-                        pieces.pop_front();
-                    }
-                }
+                    !piece.is_empty()
+                });
                 Step::Again
             }
             Action::Sync | Action::Allocate { .. } | Action::Discard { .. } | Action::ZeroOut { .. } => {
@@ -241,11 +238,11 @@ fn length(len: usize) -> u32 {
 
 /// Cuts a write into pieces that direct I/O takes: memory aligned to `memory_align`, lengths whole blocks of
 /// `block_bytes`. What is so already is used in place; the rest is copied, once.
-pub(super) fn align_pieces(data: Vec<Bytes>, memory_align: usize, block_bytes: usize) -> VecDeque<Bytes> {
-    let mut pieces = VecDeque::with_capacity(data.len().min(8));
-    let mut gathered: Vec<Bytes> = Vec::new();
+pub(super) fn align_pieces(data: &[Bytes], memory_align: usize, block_bytes: usize) -> List<Bytes> {
+    let mut pieces = List::with_capacity(data.len().min(8));
+    let mut gathered = List::new();
     let mut gathered_len = 0;
-    for mut segment in data {
+    for mut segment in data.iter().cloned() {
         // The rest of a block that an earlier segment began.
         let missing = (block_bytes - gathered_len % block_bytes) % block_bytes;
         if missing > 0 && !segment.is_empty() {
@@ -260,7 +257,7 @@ pub(super) fn align_pieces(data: Vec<Bytes>, memory_align: usize, block_bytes: u
             if whole > 0 {
                 copy_gathered(&mut gathered, &mut pieces);
                 gathered_len = 0;
-                pieces.push_back(segment.split_to(whole));
+                pieces.push(segment.split_to(whole));
             }
         }
         if !segment.is_empty() {
@@ -272,9 +269,9 @@ pub(super) fn align_pieces(data: Vec<Bytes>, memory_align: usize, block_bytes: u
     pieces
 }
 
-fn copy_gathered(gathered: &mut Vec<Bytes>, pieces: &mut VecDeque<Bytes>) {
+fn copy_gathered(gathered: &mut List<Bytes>, pieces: &mut List<Bytes>) {
     if !gathered.is_empty() {
-        pieces.push_back(AlignedBuf::gather(gathered).freeze());
+        pieces.push(AlignedBuf::gather(gathered).freeze());
         gathered.clear();
     }
 }
@@ -285,7 +282,7 @@ mod tests {
 
     /// The pieces of a write: the caller's memory, or copies.
     fn shape(data: Vec<Bytes>) -> Vec<(&'static str, usize)> {
-        let pieces = align_pieces(data.clone(), 4096, 4096);
+        let pieces = align_pieces(&data, 4096, 4096);
         let is_lent = |piece: &Bytes| {
             data.iter()
                 .any(|segment| segment.as_ptr_range().contains(&piece.as_ptr()))
@@ -334,7 +331,7 @@ mod tests {
             let data = (0..source.len())
                 .step_by(step)
                 .map(|at| source.slice(at..(at + step).min(source.len())));
-            let pieces = align_pieces(data.collect(), 512, 4096);
+            let pieces = align_pieces(&Vec::from_iter(data), 512, 4096);
             let joined: Vec<u8> = pieces.iter().flat_map(|piece| piece.to_vec()).collect();
             assert!(source == joined, "step {step}");
             assert!(pieces.iter().all(|piece| piece.len().is_multiple_of(4096)));

@@ -162,7 +162,7 @@ fn a_file_that_is_deleted_is_gone() {
         health.changed().await.unwrap();
         assert_eq!(*health.borrow(), Health::Gone(GoneReason::Unlinked));
         assert_eq!(drive.read(range(0, 1)).await, Err(BlockError::Gone));
-        let written = drive.write(Lba(0), block(1), Durability::Durable).await;
+        let written = drive.write(Lba(0), &block(1), Durability::Durable).await;
         assert_eq!(written, Err(BlockError::Gone));
         assert_eq!(drive.flush().await, Err(BlockError::Gone));
     });
@@ -202,7 +202,7 @@ fn a_deallocated_range_gives_its_space_back() {
         let used = || std::fs::metadata(&path).unwrap().blocks() * 512;
         let data = vec![Bytes::from(vec![7; MIB as usize])];
         for at in 0..4 {
-            let written = drive.write(Lba(at * 256), data.clone(), Durability::Durable);
+            let written = drive.write(Lba(at * 256), &data, Durability::Durable);
             written.await.unwrap();
         }
         let full = used();
@@ -226,7 +226,7 @@ fn operations_in_flight_are_waited_for_when_the_runtime_ends() {
             let drive = open(&path, engine).await;
             for at in 0..32 {
                 // Made, and never looked at again.
-                drop(drive.write(Lba(at), block(at as u8 + 1), Durability::Durable));
+                drop(drive.write(Lba(at), &block(at as u8 + 1), Durability::Durable));
             }
         });
         let bytes = std::fs::read(&path).unwrap();
@@ -245,7 +245,7 @@ fn a_thread_can_run_one_runtime_after_another() {
     create_file(&path, 16 * MIB).unwrap();
     let old = run(async {
         let drive = open(&path, Engine::Auto).await;
-        drive.write(Lba(3), block(9), Durability::Durable).await.unwrap();
+        drive.write(Lba(3), &block(9), Durability::Durable).await.unwrap();
         drive
     });
     // A handle of the runtime that ended answers, and does nothing.
@@ -269,7 +269,7 @@ fn a_failed_durable_write_or_flush_poisons_the_drive() {
             let drive = open(&path, Engine::Auto).await;
             let file = OwnedFd::from(std::fs::File::open(&path).unwrap());
             let action = Action::Write {
-                pieces: align_pieces(block(1), 4096, 4096),
+                pieces: align_pieces(&block(1), 4096, 4096),
                 durable,
             };
             let operation = Operation::new(Arc::new(file), 0, action);
@@ -308,7 +308,7 @@ fn more_operations_than_the_ring_has_entries_are_all_done() {
         let drive = Drive::open(&path, options).await.unwrap();
         let count = 6000;
         let writes: Vec<_> = (0..count)
-            .map(|at| drive.write(Lba(at), block(at as u8), Durability::Cached))
+            .map(|at| drive.write(Lba(at), &block(at as u8), Durability::Cached))
             .collect();
         assert!(join_all(writes).await.iter().all(Result::is_ok));
         let reads: Vec<_> = (0..count).map(|at| drive.read(range(at, 1))).collect();
@@ -333,7 +333,7 @@ fn two_drives_of_a_thread_share_its_ring() {
         let writes = drives
             .iter()
             .zip(1..)
-            .map(|(drive, byte)| drive.write(Lba(5), block(byte), Durability::Durable));
+            .map(|(drive, byte)| drive.write(Lba(5), &block(byte), Durability::Durable));
         assert!(
             join_all(writes.collect::<Vec<_>>())
                 .await
@@ -363,7 +363,7 @@ fn a_drive_that_hangs_takes_no_thread_from_another() {
         let stuck: Vec<_> = (0..16 + 2 * threads::WORKERS)
             .map(|_| {
                 let action = Action::Write {
-                    pieces: align_pieces(block(1), 4096, 4096),
+                    pieces: align_pieces(&block(1), 4096, 4096),
                     durable: false,
                 };
                 let operation = Operation::new(pipe.clone(), anywhere, action);
@@ -417,7 +417,7 @@ fn draining_waits_for_everything_that_was_started() {
         let drive = Drive::open(&path, options).await.unwrap();
         drive.drained().await;
         for at in 0..64 {
-            drop(drive.write(Lba(at), block(1), Durability::Cached));
+            drop(drive.write(Lba(at), &block(1), Durability::Cached));
         }
         drive.drained().await;
         let bytes = drive.read(range(0, 64)).await.unwrap();
@@ -479,7 +479,7 @@ fn operations_bytes_and_errors_are_counted_under_listed_names() {
                 ..DriveOptions::default()
             };
             let drive = Drive::open(&path, options).await.unwrap();
-            drive.write(Lba(0), block(1), Durability::Durable).await.unwrap();
+            drive.write(Lba(0), &block(1), Durability::Durable).await.unwrap();
             drive.read(range(0, 3)).await.unwrap();
             std::fs::OpenOptions::new()
                 .write(true)

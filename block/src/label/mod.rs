@@ -485,7 +485,7 @@ async fn write_bytes(device: &Device, mut at: u64, mut bytes: Bytes) -> Result<(
         let part = bytes.split_to(step.min(bytes.len()));
         let start = byte_range(device, at, 0).start;
         at += part.len() as u64;
-        device.write(start, vec![part], Durability::Durable).await?;
+        device.write(start, &[part], Durability::Durable).await?;
     }
     Ok(())
 }

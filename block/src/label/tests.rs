@@ -52,8 +52,8 @@ impl BlockDevice for SmallTransfers {
         assert!(self.info().check_read(range).is_ok());
         self.0.read(range)
     }
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
-        assert!(self.info().check_write(start, &data).is_ok());
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
+        assert!(self.info().check_write(start, data).is_ok());
         self.0.write(start, data, durability)
     }
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()> {
@@ -244,7 +244,7 @@ async fn a_later_version_is_not_overwritten_by_an_older_program() {
     block[17] = (crc >> 8 & 0xff) as u8;
     block[18] = (crc >> 16 & 0xff) as u8;
     block[19] = (crc >> 24) as u8;
-    let written = device.write(LAST_BLOCK, vec![block.into()], Durability::Durable);
+    let written = device.write(LAST_BLOCK, &[block.into()], Durability::Durable);
     written.await.unwrap();
     let expected = LabelError::FutureVersion { version: 2, known: 1 };
     assert_eq!(read(&device).await, Err(expected.clone()));
@@ -277,7 +277,7 @@ async fn a_last_copy_that_names_another_place_is_damage() {
     // The same copy at the end of a smaller drive, without a first one that would say how large the drive was.
     let device = MemoryDrive::device(SIZE);
     device
-        .write(LAST_BLOCK, vec![block], Durability::Durable)
+        .write(LAST_BLOCK, &[block], Durability::Durable)
         .await
         .unwrap();
     assert_eq!(read(&device).await, Err(LabelError::Damaged));

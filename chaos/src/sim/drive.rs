@@ -100,7 +100,7 @@ macro_rules! forwards {
                 $device.read(range)
             }
 
-            fn write(&$self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
+            fn write(&$self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
                 $device.write(start, data, durability)
             }
 
@@ -211,8 +211,9 @@ impl BlockDevice for RemoteDrive {
         self.io(move |device| device.read(range))
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
-        self.io(move |device| device.write(start, data, durability))
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
+        let data = data.to_vec();
+        self.io(move |device| device.write(start, &data, durability))
     }
 
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()> {

@@ -178,7 +178,7 @@ async fn fabrics_connect(
     );
     let data = Bytes::copy_from_slice(data.as_bytes());
     let sqe = FabricsCommand::Connect(connect).to_sqe();
-    let completion = match step(connection, "Connect", sqe, Payload::Out(vec![data])).await {
+    let completion = match step(connection, "Connect", sqe, Payload::Out([data].into())).await {
         Err(ConnectError::Command { status, .. }) => return Err(ConnectError::Refused(status)),
         other => other?,
     };

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, List};
 use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
 use weft_proto::tcp::TermReason;
@@ -17,7 +17,7 @@ pub enum Payload {
     /// None.
     None,
     /// Host to controller: scattered, at most [`TRANSFER_BYTES_MAX`] in total.
-    Out(Vec<Bytes>),
+    Out(List<Bytes>),
     /// Controller to host: at most this many bytes, at most [`TRANSFER_BYTES_MAX`].
     In(u32),
 }
@@ -118,8 +118,8 @@ pub(crate) fn scattered_len(data: &[Bytes]) -> u32 {
 }
 
 /// `len` bytes from `offset` of scattered data, shared.
-pub(crate) fn slice_scattered(data: &[Bytes], mut offset: usize, mut len: usize) -> Vec<Bytes> {
-    let mut slices = Vec::new();
+pub(crate) fn slice_scattered(data: &[Bytes], mut offset: usize, mut len: usize) -> List<Bytes> {
+    let mut slices = List::new();
     for piece in data {
         if len == 0 {
             break;

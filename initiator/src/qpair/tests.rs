@@ -118,7 +118,10 @@ fn read(bytes: u32) -> Command {
 
 fn write(data: Vec<Bytes>) -> Command {
     let blocks = BlockCount::new(scattered_len(&data) / 512).unwrap();
-    Command::new(submit::write(1, Lba(0), blocks, true), Payload::Out(data))
+    Command::new(
+        submit::write(1, Lba(0), blocks, true),
+        Payload::Out(data[..].into()),
+    )
 }
 
 fn capsule(pdu: &FromHost) -> (Sqe, Bytes) {
@@ -264,7 +267,7 @@ fn without_in_capsule_data_only_fabrics_commands_carry_theirs() {
     };
     let sqe = FabricsCommand::Connect(connect).to_sqe();
     let data = Bytes::from(vec![5; size_of::<ConnectData>()]);
-    queue.submit(Command::new(sqe, Payload::Out(vec![data])), 1, Instant::now());
+    queue.submit(Command::new(sqe, Payload::Out([data].into())), 1, Instant::now());
     queue.submit(write(vec![Bytes::from(vec![6; 512])]), 2, Instant::now());
     let pdus = peer.receive(&mut queue);
     assert_eq!(capsule(&pdus[0]).1.len(), 1024);

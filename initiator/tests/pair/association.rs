@@ -105,7 +105,7 @@ fn a_write_without_an_answer_is_unknown_and_ends_the_association() {
         .unwrap();
         let namespace = controller.namespace(1).await.unwrap();
         faults.every(Ops::WRITE | Ops::READ, Fault::Hold);
-        let write = |at: u64| namespace.write(Lba(at), vec![pattern(at, 4096)], Durability::Durable);
+        let write = |at: u64| namespace.write(Lba(at), &[pattern(at, 4096)], Durability::Durable);
         let (first, read, waiting) = (write(1), namespace.read(range(2, 1)), write(3));
         assert_eq!(first.await, Err(BlockError::Unknown), "it is in execution");
         assert_eq!(read.await, Err(BlockError::NotReady), "a read may be repeated");
@@ -130,7 +130,7 @@ fn a_write_that_was_not_sent_when_its_association_ended_never_is() {
         .await;
         let controller = Controller::connect(options(relay.address)).await.unwrap();
         let namespace = controller.namespace(1).await.unwrap();
-        let write = |at: u64| namespace.write(Lba(at), vec![pattern(at, 4096)], Durability::Durable);
+        let write = |at: u64| namespace.write(Lba(at), &[pattern(at, 4096)], Durability::Durable);
         write(1).await.unwrap();
         assert_eq!(writes.get(), 1, "the relay knows a write");
         let unsent = write(2);

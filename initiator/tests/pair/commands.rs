@@ -48,7 +48,7 @@ fn every_operation_does_what_it_says() {
                 let cut = data.len() / 3 + 1;
                 let pieces = vec![data.slice(..cut), data.slice(cut..)];
                 let at = Lba(seed * 1000);
-                namespace.write(at, pieces, Durability::Durable).await.unwrap();
+                namespace.write(at, &pieces, Durability::Durable).await.unwrap();
                 assert_eq!(namespace.read(range(at.0, blocks)).await.unwrap(), data);
             }
             let zeroes = |blocks: usize| Bytes::from(vec![0; blocks * block_bytes as usize]);
@@ -95,8 +95,8 @@ fn a_mebibyte_travels_whole_both_ways() {
             let namespace = controller.namespace(1).await.unwrap();
             let writes = (0..8).map(|index| {
                 let data = pattern(index, MIB);
-                let pieces = data.chunks(100_000).map(Bytes::copy_from_slice).collect();
-                namespace.write(Lba(index * 256), pieces, Durability::Durable)
+                let pieces: Vec<_> = data.chunks(100_000).map(Bytes::copy_from_slice).collect();
+                namespace.write(Lba(index * 256), &pieces, Durability::Durable)
             });
             for outcome in join_all(writes).await {
                 outcome.unwrap();
@@ -121,8 +121,8 @@ fn more_commands_than_the_queues_are_deep_wait_their_turn() {
         .await
         .unwrap();
         let namespace = controller.namespace(1).await.unwrap();
-        let writes = (0..1000)
-            .map(|index| namespace.write(Lba(index), vec![pattern(index, 4096)], Durability::Durable));
+        let writes =
+            (0..1000).map(|index| namespace.write(Lba(index), &[pattern(index, 4096)], Durability::Durable));
         let writes: Vec<_> = writes.collect();
         assert_eq!(controller.outstanding(), 1000, "they start when they are made");
         assert!(join_all(writes).await.into_iter().all(|outcome| outcome.is_ok()));
@@ -146,7 +146,7 @@ fn what_lies_outside_is_refused_before_it_is_sent() {
         ));
         assert!(matches!(
             namespace
-                .write(Lba(0), vec![Bytes::from(vec![0; 100])], Durability::Durable)
+                .write(Lba(0), &[Bytes::from(vec![0; 100])], Durability::Durable)
                 .await,
             Err(BlockError::InvalidLength { bytes: 100, .. })
         ));
@@ -168,7 +168,7 @@ fn a_device_s_errors_arrive_with_their_meaning() {
         let (node, faults) = faulty_node().await;
         let controller = Controller::connect(options(node.address)).await.unwrap();
         let namespace = controller.namespace(1).await.unwrap();
-        let write = || namespace.write(Lba(5), vec![pattern(1, 4096)], Durability::Durable);
+        let write = || namespace.write(Lba(5), &[pattern(1, 4096)], Durability::Durable);
         for (told, heard) in [
             (BlockError::CapacityExceeded, BlockError::CapacityExceeded),
             (BlockError::WriteProtected, BlockError::WriteProtected),
@@ -214,7 +214,7 @@ impl BlockDevice for Caching {
         self.device.read(range)
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         self.durabilities.borrow_mut().push(durability);
         self.device.write(start, data, durability)
     }
@@ -248,7 +248,7 @@ fn durable_reaches_a_drive_with_a_volatile_cache() {
         let namespace = controller.namespace(1).await.unwrap();
         for durability in [Durability::Durable, Durability::Cached] {
             namespace
-                .write(Lba(0), vec![pattern(1, 4096)], durability)
+                .write(Lba(0), &[pattern(1, 4096)], durability)
                 .await
                 .unwrap();
             namespace

@@ -66,7 +66,7 @@ fn load(device: Multipath, number: u64, stop: Rc<Cell<bool>>) -> JoinHandle<u64>
             let at = 1000 * number + count % 1000;
             let data = pattern(count, 4096);
             device
-                .write(Lba(at), vec![data.clone()], Durability::Durable)
+                .write(Lba(at), &[data.clone()], Durability::Durable)
                 .await
                 .unwrap();
             assert_eq!(device.read(range(at, 1)).await.unwrap(), data);
@@ -190,7 +190,7 @@ fn a_host_gives_up_after_its_retry_timeout_and_not_before() {
             }
         };
         let asked = std::time::Instant::now();
-        let write = multi.write(Lba(0), vec![pattern(1, 4096)], Durability::Durable);
+        let write = multi.write(Lba(0), &[pattern(1, 4096)], Durability::Durable);
         assert_eq!(write.await, Err(BlockError::NotReady));
         assert!(asked.elapsed() >= Duration::from_millis(300));
         assert_eq!(multi.io_errors(), 1);
@@ -219,7 +219,7 @@ fn a_silent_path_is_left_within_its_keep_alive() {
     run(async {
         let device = MemoryDrive::device(64 << 20);
         let (multi, _nodes, _relay) = behind_a_silent_path(&device).await;
-        let write = multi.write(Lba(1), vec![pattern(1, 4096)], Durability::Durable);
+        let write = multi.write(Lba(1), &[pattern(1, 4096)], Durability::Durable);
         write.await.unwrap();
         // More than once, where a machine that stands still costs the other path too.
         assert!(multi.host_retries() >= 1);
@@ -232,7 +232,7 @@ fn a_write_without_an_answer_is_sent_again_only_when_its_first_attempt_has_quies
     run(async {
         let device = MemoryDrive::device(64 << 20);
         let (multi, _nodes, _relay) = behind_a_silent_path(&device).await;
-        let write = multi.write(Lba(1), vec![pattern(1, 4096)], Durability::Durable);
+        let write = multi.write(Lba(1), &[pattern(1, 4096)], Durability::Durable);
         let read = multi.read(range(2, 1));
         let not_yet_lost = async {
             let mut then = Instant::now();

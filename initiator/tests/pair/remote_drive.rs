@@ -32,7 +32,7 @@ fn a_remote_drive_answers_at_once_and_comes_back() {
         );
         drive.connected().await;
         drive
-            .write(Lba(3), vec![pattern(3, 4096)], Durability::Durable)
+            .write(Lba(3), &[pattern(3, 4096)], Durability::Durable)
             .await
             .unwrap();
         let key = 0x1234;
@@ -43,7 +43,7 @@ fn a_remote_drive_answers_at_once_and_comes_back() {
         assert_eq!(drive.read(range(3, 1)).await, Err(BlockError::NotReady));
         assert_eq!(
             drive
-                .write(Lba(3), vec![pattern(9, 4096)], Durability::Durable)
+                .write(Lba(3), &[pattern(9, 4096)], Durability::Durable)
                 .await,
             Err(BlockError::NotReady)
         );
@@ -105,7 +105,7 @@ fn a_preempted_host_meets_a_conflict() {
             .await
             .unwrap();
         successor.reservation_register(0x22, PATIENCE).await.unwrap();
-        let write = |drive: &RemoteDrive| drive.write(Lba(0), vec![pattern(1, 4096)], Durability::Durable);
+        let write = |drive: &RemoteDrive| drive.write(Lba(0), &[pattern(1, 4096)], Durability::Durable);
         write(&victim).await.unwrap();
         write(&successor).await.unwrap();
         assert_eq!(write(&stranger).await, Err(BlockError::ReservationConflict));
@@ -170,7 +170,7 @@ fn a_preempt_waits_no_longer_than_its_deadline() {
         successor.reservation_register(0x22, PATIENCE).await.unwrap();
         let namespace = victim.namespace(1).await.unwrap();
         faults.next(Ops::WRITE, 1, Fault::Hold);
-        let write = namespace.write(Lba(0), vec![pattern(1, 4096)], Durability::Durable);
+        let write = namespace.write(Lba(0), &[pattern(1, 4096)], Durability::Durable);
         faults.wait_held(1).await;
         let preempt = successor.reservation_preempt_and_abort(rtype, 0x22, 0x11, Duration::from_millis(100));
         assert_eq!(
@@ -185,7 +185,7 @@ fn a_preempt_waits_no_longer_than_its_deadline() {
             Ok(()) | Err(BlockError::ReservationConflict)
         ));
         let refused = loop {
-            let write = namespace.write(Lba(0), vec![pattern(1, 4096)], Durability::Durable);
+            let write = namespace.write(Lba(0), &[pattern(1, 4096)], Durability::Durable);
             match write.await {
                 // Its target had stood still for so long that the host might have given it up.
                 Err(BlockError::NotReady) => tokio::time::sleep(Duration::from_millis(5)).await,

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, List};
 use weft_incarnation::silenced::Silenced;
 use weft_initiator::{CloseReason, ConnectOptions, Controller, HostIdentity, Namespace};
 use weft_proto::nqn::Nqn;
@@ -373,12 +373,12 @@ impl BlockDevice for RoutedDevice {
         self.0.start(move |device| device.read(range))
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
-        if let Err(error) = self.info().check_write(start, &data) {
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
+        if let Err(error) = self.info().check_write(start, data) {
             return Io::ready(Err(error));
         }
-        self.0
-            .start(move |device| device.write(start, data.clone(), durability))
+        let data = List::from(data);
+        self.0.start(move |device| device.write(start, &data, durability))
     }
 
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()> {
@@ -430,7 +430,7 @@ impl BlockDevice for OwnedDevice {
         self.issue(|device| device.read(range))
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         self.issue(|device| device.write(start, data, durability))
     }
 
@@ -535,7 +535,7 @@ mod tests {
             let arrival = Arrival::new(std::time::Instant::now());
             for device in [slot.device(host(), None, &arrival), slot.owner_device()] {
                 let write =
-                    |byte| device.write(Lba(0), vec![Bytes::from(vec![byte; 4096])], Durability::Durable);
+                    |byte| device.write(Lba(0), &[Bytes::from(vec![byte; 4096])], Durability::Durable);
                 faults.next(Ops::WRITE, 1, Fault::Hold);
                 let mut held = write(7);
                 assert!(futures_util::poll!(&mut held).is_pending());
@@ -556,7 +556,7 @@ mod tests {
             let slot = Slot::new("nqn.owner".parse().unwrap(), drive.info());
             let routed = slot.device(host(), None, &Arrival::new(std::time::Instant::now()));
             let block = |byte| vec![Bytes::from(vec![byte; 4096])];
-            let mut held = routed.write(Lba(0), block(7), Durability::Durable);
+            let mut held = routed.write(Lba(0), &block(7), Durability::Durable);
             // It waits for a route when the process is stopped; and when it goes on, there is one.
             assert!(futures_util::poll!(&mut held).is_pending());
             tokio::task::yield_now().await;
@@ -564,7 +564,10 @@ mod tests {
             slot.set_served(Served::Here(drive.clone()));
             assert_eq!(held.await, Err(BlockError::NotReady));
             assert!(drive.read(FIRST).await.unwrap() == vec![0; 4096]);
-            routed.write(Lba(0), block(8), Durability::Durable).await.unwrap();
+            routed
+                .write(Lba(0), &block(8), Durability::Durable)
+                .await
+                .unwrap();
             assert!(drive.read(FIRST).await.unwrap() == vec![8; 4096]);
         });
     }
@@ -579,7 +582,7 @@ mod tests {
             faults.next(Ops::WRITE, 1, Fault::Fail(BlockError::NotReady));
             // The engine has it. The process is stopped before anybody waits for what the engine says, which is that it
             // did nothing.
-            let held = routed.write(Lba(0), vec![Bytes::from(vec![7; 4096])], Durability::Durable);
+            let held = routed.write(Lba(0), &[Bytes::from(vec![7; 4096])], Durability::Durable);
             std::thread::sleep(ROUTE_WAIT);
             assert_eq!(held.await, Err(BlockError::NotReady), "and nobody else gets it");
             assert!(drive.read(FIRST).await.unwrap() == vec![0; 4096]);
@@ -597,7 +600,7 @@ mod tests {
             let routed = slot.device(host(), Some(KATO), &arrival);
             let write = || {
                 arrival.set(std::time::Instant::now());
-                routed.write(Lba(0), vec![Bytes::from(vec![7; 4096])], Durability::Durable)
+                routed.write(Lba(0), &[Bytes::from(vec![7; 4096])], Durability::Durable)
             };
             assert_eq!(write().await, Err(BlockError::NotReady));
             while write().await.is_err() {}
@@ -612,7 +615,7 @@ mod tests {
             slot.set_served(Served::By(slow_way(address, Duration::from_millis(10)).await));
             let arrival = Arrival::new(std::time::Instant::now());
             let routed = slot.device(host(), Some(KATO), &arrival);
-            let write = |byte| routed.write(Lba(0), vec![Bytes::from(vec![byte; 4096])], Durability::Durable);
+            let write = |byte| routed.write(Lba(0), &[Bytes::from(vec![byte; 4096])], Durability::Durable);
             // One waits until there is a way, one for its turn to be sent.
             let waiting = write(7);
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -621,7 +624,7 @@ mod tests {
 
             arrival.set(std::time::Instant::now());
             let routed = slot.device(host(), Some(KATO), &arrival);
-            let write = |byte| routed.write(Lba(0), vec![Bytes::from(vec![byte; 4096])], Durability::Durable);
+            let write = |byte| routed.write(Lba(0), &[Bytes::from(vec![byte; 4096])], Durability::Durable);
             while write(8).await.is_err() {
                 arrival.set(std::time::Instant::now());
             }
@@ -642,7 +645,7 @@ mod tests {
             slot.set_served(Served::By(address));
             let arrival = Arrival::new(std::time::Instant::now());
             let write = |routed: &Device, byte| {
-                routed.write(Lba(0), vec![Bytes::from(vec![byte; 4096])], Durability::Durable)
+                routed.write(Lba(0), &[Bytes::from(vec![byte; 4096])], Durability::Durable)
             };
             let routed = slot.device(host(), Some(KATO), &arrival);
             while write(&routed, 7).await.is_err() {

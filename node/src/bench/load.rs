@@ -96,7 +96,7 @@ impl Load {
         for start in (0..self.device.info().blocks).step_by(step) {
             let data = self.payload.slice(..step * BLOCK);
             self.device
-                .write(Lba(start), vec![data], Durability::Durable)
+                .write(Lba(start), &[data], Durability::Durable)
                 .await?;
         }
         Ok(())
@@ -189,7 +189,7 @@ impl Load {
         let data = vec![self.payload.slice(at..at + bytes)];
         match self
             .device
-            .write(range.start, data, Durability::Durable)
+            .write(range.start, &data, Durability::Durable)
             .take_ready()
         {
             Ok(outcome) => Started::Done(outcome),

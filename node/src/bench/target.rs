@@ -305,11 +305,11 @@ async fn fill(device: &Device) -> anyhow::Result<()> {
     let payload = Bytes::from(noise(128 << 10));
     for block in 0..RANDOM_AREA.1 {
         let data = payload.slice(..4096);
-        device.write(Lba(block), vec![data], Durability::Durable).await?;
+        device.write(Lba(block), &[data], Durability::Durable).await?;
     }
     for block in (SEQUENTIAL_AREA.0..BLOCKS).step_by(32) {
         device
-            .write(Lba(block), vec![payload.clone()], Durability::Durable)
+            .write(Lba(block), &[payload.clone()], Durability::Durable)
             .await?;
     }
     Ok(())

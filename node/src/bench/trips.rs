@@ -59,7 +59,7 @@ pub(super) fn count(geometry: Geometry, addresses: &[SocketAddr]) -> anyhow::Res
             let lba = Lba(index * 37 % engine.info().blocks);
             chain.begin();
             engine
-                .write(lba, vec![payload.clone()], Durability::Durable)
+                .write(lba, &[payload.clone()], Durability::Durable)
                 .await
                 .context("a write at depth 1")?;
             trips.push(chain.trips.get());
@@ -131,7 +131,7 @@ impl BlockDevice for Tracked {
         self.chain.follow(1, self.drive.read(range))
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         let trips = self.trips_of_write(data.iter().map(Bytes::len).sum());
         self.chain
             .follow(trips, self.drive.write(start, data, durability))

@@ -258,7 +258,7 @@ impl Load {
     async fn write(&self, start: Lba, data: Bytes) -> bool {
         self.writes_outstanding.set(self.writes_outstanding.get() + 1);
         let began = Instant::now();
-        let answer = self.device.write(start, vec![data], Durability::Cached).await;
+        let answer = self.device.write(start, &[data], Durability::Cached).await;
         self.writes_outstanding.set(self.writes_outstanding.get() - 1);
         self.slowest.set(self.slowest.get().max(began.elapsed()));
         match answer {
@@ -393,7 +393,7 @@ impl Probe {
 pub(crate) async fn round_trip(device: &Device, block: Lba, value: u8) -> Result<(), String> {
     let data = Bytes::from(vec![value; BLOCK_BYTES]);
     device
-        .write(block, vec![data.clone()], Durability::Cached)
+        .write(block, &[data.clone()], Durability::Cached)
         .await
         .map_err(|error| format!("probe write failed: {error}"))?;
     let back = device

@@ -198,11 +198,7 @@ pub(crate) fn pattern(chunk: u64, round: u64) -> Bytes {
 
 pub(crate) async fn write_chunk(device: &Device, chunk: u64, round: u64) -> Result<(), BlockError> {
     device
-        .write(
-            chunk_start(chunk),
-            vec![pattern(chunk, round)],
-            Durability::Cached,
-        )
+        .write(chunk_start(chunk), &[pattern(chunk, round)], Durability::Cached)
         .await
 }
 

@@ -58,7 +58,7 @@ impl LostPath {
                 let mut writes: Vec<_> = (0..CHUNKS)
                     .map(|chunk| {
                         let block = pattern(chunk, round).slice(..4096);
-                        path.write(chunk_start(chunk), vec![block], Durability::Cached)
+                        path.write(chunk_start(chunk), &[block], Durability::Cached)
                     })
                     .collect();
                 let answered = poll_fn(|cx| {

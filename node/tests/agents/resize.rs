@@ -21,10 +21,10 @@ fn a_volume_that_grows_takes_commands_past_its_former_end_by_every_path() {
         for agent in &agents.list {
             let path = connect_by(vec![agent.config.nvme_listen], &subnqn).await;
             // A command, so that forwarders have their associations with the owner, and a size from before.
-            path.write(chunk_start(0), vec![pattern(0, 1)], Durability::Cached)
+            path.write(chunk_start(0), &[pattern(0, 1)], Durability::Cached)
                 .await
                 .unwrap();
-            let past = path.write(chunk_start(NEW_CHUNK), vec![pattern(0, 1)], Durability::Cached);
+            let past = path.write(chunk_start(NEW_CHUNK), &[pattern(0, 1)], Durability::Cached);
             assert!(matches!(past.await, Err(BlockError::OutOfRange { .. })));
             paths.push(path);
         }
@@ -41,7 +41,7 @@ fn a_volume_that_grows_takes_commands_past_its_former_end_by_every_path() {
                 count: CHUNK_BLOCKS,
             };
             let data = pattern(NEW_CHUNK, number as u64);
-            path.write(range.start, vec![data.clone()], Durability::Cached)
+            path.write(range.start, &[data.clone()], Durability::Cached)
                 .await
                 .unwrap();
             assert!(path.read(range).await.unwrap() == data);
@@ -70,7 +70,7 @@ fn a_volume_of_short_blocks_takes_the_longest_command_that_it_says_it_takes() {
                 count: u64::from(path.info().transfer_bytes_max) / 512,
             };
             let data = weft_buffer::Bytes::from(vec![7; range.count as usize * 512]);
-            path.write(range.start, vec![data.clone()], Durability::Cached)
+            path.write(range.start, &[data.clone()], Durability::Cached)
                 .await
                 .unwrap();
             assert!(path.read(range).await.unwrap() == data);

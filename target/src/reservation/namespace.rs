@@ -591,7 +591,7 @@ impl Admission {
     }
 
     /// As [`BlockDevice::write`].
-    pub fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
+    pub fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         self.submit(Access::Write, |device| device.write(start, data, durability))
     }
 
@@ -672,7 +672,7 @@ impl BlockDevice for HostNamespace {
         self.admit().read(range)
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         self.admit().write(start, data, durability)
     }
 

@@ -30,7 +30,7 @@ use super::transfer::{Refusal, Segments, admin_bytes, io_bytes};
 use crate::controller::{Controller, IoRequest};
 use crate::io::{self as nvm, Finished, VERIFY_BYTES};
 use crate::metrics::{self, Op, Tally};
-use crate::request::{Completion, Request, Transfer, direction};
+use crate::request::{Completion, Pieces, Request, Transfer, direction};
 
 mod admin;
 mod again;
@@ -302,7 +302,7 @@ impl Engine {
         } else {
             io_bytes(&sqe, admitted.as_ref().map(|admitted| admitted.open.info()))
         };
-        let mut request = Request::new(&sqe, Vec::new(), 0, admitted, now);
+        let mut request = Request::new(&sqe, Pieces::new(), 0, admitted, now);
         let gathered = bytes.map_err(Refusal::Status).and_then(|bytes| {
             if sqid == 0 && sqe.uses_sgl()? {
                 return Err(Status::INVALID_FIELD.dnr().into());

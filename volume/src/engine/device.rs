@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::LocalBoxFuture;
 use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Io};
-use weft_buffer::{Bytes, BytesMut};
+use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::band::BandPurpose;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::Sequence;
@@ -61,9 +61,9 @@ impl BlockDevice for Engine {
         })
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, _durability: Durability) -> Io<()> {
+    fn write(&self, start: Lba, data: &[Bytes], _durability: Durability) -> Io<()> {
         let core = &self.0;
-        let range = match self.info().check_write(start, &data) {
+        let range = match self.info().check_write(start, data) {
             Ok(range) => range,
             Err(error) => return Io::ready(Err(error)),
         };
@@ -72,11 +72,11 @@ impl BlockDevice for Engine {
         }
         let bytes = range.count * BLOCK_BYTES as u64;
         if range.count == 1
-            && let [block] = &data[..]
+            && let [block] = data
         {
             return core.submit(bytes, [Part::of(start, block.clone())]);
         }
-        let mut parts: Vec<Part> = Vec::with_capacity(range.count as usize);
+        let mut parts = List::with_capacity(range.count as usize);
         for (lba, block) in (start.0..).zip(blocks(data)) {
             match (Part::of(Lba(lba), block), parts.last_mut()) {
                 (Part::Zeroes(_), Some(Part::Zeroes(range))) => range.count += 1,
@@ -263,8 +263,8 @@ impl Future for WriteAnswer {
 }
 
 /// Cuts scattered bytes into blocks; only a block that is itself scattered is copied.
-fn blocks(data: Vec<Bytes>) -> impl Iterator<Item = Bytes> {
-    let mut rest = data.into_iter().filter(|piece| !piece.is_empty());
+fn blocks(data: &[Bytes]) -> impl Iterator<Item = Bytes> {
+    let mut rest = data.iter().filter(|piece| !piece.is_empty()).cloned();
     let mut current = Bytes::new();
     std::iter::from_fn(move || {
         if current.is_empty() {
@@ -299,7 +299,7 @@ mod tests {
             whole.slice(10..5000),
             whole.slice(5000..),
         ];
-        let cut: Vec<Bytes> = blocks(data).collect();
+        let cut: Vec<Bytes> = blocks(&data).collect();
         assert_eq!(cut.len(), 3);
         assert_eq!(cut.concat(), bytes);
     }

@@ -212,7 +212,7 @@ impl Core {
                 continue;
             };
             let io: Io<()> = match self.seams.drives.device(chunk.drive) {
-                Some(device) => write_rows(&device, chunk, place.row, shard),
+                Some(device) => write_rows(&device, chunk, place.row, &shard),
                 None => Io::ready(Err(BlockError::NotReady)),
             };
             band.sent.begin(column);
@@ -493,7 +493,7 @@ enum Event {
 }
 
 /// Writes whole rows of a chunk, durably.
-pub(super) fn write_rows(device: &Device, chunk: ChunkAddress, row: u32, data: Vec<Bytes>) -> Io<()> {
+pub(super) fn write_rows(device: &Device, chunk: ChunkAddress, row: u32, data: &[Bytes]) -> Io<()> {
     let info = device.info();
     let durability = if info.volatile_write_cache {
         Durability::Durable

@@ -251,7 +251,7 @@ impl Core {
         let mut at = row;
         for piece in pieces(shard, rows_max) {
             let bytes: usize = piece.iter().map(Bytes::len).sum();
-            let written = write_rows(&device, chunk, at, piece);
+            let written = write_rows(&device, chunk, at, &piece);
             match patiently(&*self.seams.env, self.settings.stall, written).await {
                 Some(Ok(())) => {}
                 Some(Err(error)) => {

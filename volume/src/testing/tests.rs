@@ -186,7 +186,7 @@ fn a_drive_reads_what_was_written() {
     let (world, who, device) = one_drive(1, DriveSpec::new(4, 1));
     let pieces = vec![filled(1), filled(2)];
     world
-        .block_on(who, device.write(Lba(3), pieces, Durability::Durable))
+        .block_on(who, device.write(Lba(3), &pieces, Durability::Durable))
         .unwrap()
         .unwrap();
     let range = LbaRange {
@@ -211,7 +211,7 @@ fn power_takes_what_was_only_cached_and_nothing_that_was_durable() {
         };
         let (world, who, device) = one_drive(seed, spec);
         let write = |lba, byte, durability| {
-            let write = device.write(Lba(lba), vec![filled(byte)], durability);
+            let write = device.write(Lba(lba), &[filled(byte)], durability);
             world.block_on(who, write).unwrap().unwrap();
         };
         write(1, 1, Durability::Durable);
@@ -235,7 +235,7 @@ fn a_crash_leaves_writes_in_flight_landed_torn_lost_or_late() {
     let (mut none, mut all, mut part, mut late) = (0, 0, 0, 0);
     for seed in 0..200 {
         let (world, who, device) = one_drive(seed, DriveSpec::new(4, 1));
-        drop(device.write(Lba(8), vec![filled(1); 4], Durability::Durable));
+        drop(device.write(Lba(8), &vec![filled(1); 4], Durability::Durable));
         world.crash(who, InFlight::Mixed);
         let drive = world.drive(DRIVE);
         let landed = || (8..12).filter(|lba| drive.holds(*lba)).count();
@@ -260,7 +260,7 @@ fn nothing_lands_after_a_fence_completed() {
     for seed in 0..100 {
         let (world, who, device) = one_drive(seed, DriveSpec::new(4, 1));
         for lba in 0..8 {
-            drop(device.write(Lba(lba), vec![filled(1)], Durability::Durable));
+            drop(device.write(Lba(lba), &[filled(1)], Durability::Durable));
         }
         world.crash(who, InFlight::Mixed);
         let successor = world.incarnation();
@@ -280,7 +280,7 @@ fn a_fenced_incarnation_gets_reservation_conflict_and_changes_nothing() {
     let other = world.incarnation();
     let drive = world.drive(DRIVE);
     assert!(world.block_on(other, Rc::clone(&drive).fence(who)).unwrap());
-    let write = device.write(Lba(1), vec![filled(1)], Durability::Durable);
+    let write = device.write(Lba(1), &[filled(1)], Durability::Durable);
     assert_eq!(
         world.block_on(who, write).unwrap(),
         Err(BlockError::ReservationConflict)
@@ -288,7 +288,7 @@ fn a_fenced_incarnation_gets_reservation_conflict_and_changes_nothing() {
     assert!(!drive.holds(1));
     let write = drive
         .handle(other)
-        .write(Lba(1), vec![filled(2)], Durability::Durable);
+        .write(Lba(1), &[filled(2)], Durability::Durable);
     assert_eq!(world.block_on(other, write).unwrap(), Ok(()));
 }
 
@@ -297,7 +297,7 @@ fn a_stalled_drive_holds_its_commands_and_cannot_be_fenced() {
     let (world, who, device) = one_drive(1, DriveSpec::new(4, 1));
     let drive = world.drive(DRIVE);
     drive.set_health(Health::Stalled);
-    let write = world.start(who, device.write(Lba(1), vec![filled(1)], Durability::Durable));
+    let write = world.start(who, device.write(Lba(1), &[filled(1)], Durability::Durable));
     world.run_for(Duration::from_secs(5)).unwrap();
     assert!(!write.is_done());
     let other = world.incarnation();
@@ -310,7 +310,7 @@ fn a_stalled_drive_holds_its_commands_and_cannot_be_fenced() {
 #[test]
 fn a_dead_drive_keeps_what_it_held() {
     let (world, who, device) = one_drive(1, DriveSpec::new(4, 1));
-    let write = device.write(Lba(1), vec![filled(1)], Durability::Durable);
+    let write = device.write(Lba(1), &[filled(1)], Durability::Durable);
     world.block_on(who, write).unwrap().unwrap();
     let (seams, _) = seams(&world, who);
     let drive = world.drive(DRIVE);
@@ -327,7 +327,7 @@ fn a_dead_drive_keeps_what_it_held() {
 #[test]
 fn faults_on_the_medium_are_seen_by_reads() {
     let (world, who, device) = one_drive(1, DriveSpec::new(4, 1));
-    let write = device.write(Lba(1), vec![filled(1); 3], Durability::Durable);
+    let write = device.write(Lba(1), &vec![filled(1); 3], Durability::Durable);
     world.block_on(who, write).unwrap().unwrap();
     let drive = world.drive(DRIVE);
     drive.flip_bit(1, 8);
@@ -345,7 +345,7 @@ fn the_world_stops_right_after_the_effect_it_was_told() {
     world.crash_after(2);
     let script = async move {
         for lba in 0..3 {
-            let _ = device.write(Lba(lba), vec![filled(1)], Durability::Durable).await;
+            let _ = device.write(Lba(lba), &[filled(1)], Durability::Durable).await;
         }
     };
     assert_eq!(world.block_on(who, script), Err(Stopped));
@@ -557,7 +557,7 @@ fn writes_where_nobody_was_granted_anything_are_noticed() {
     let write = |who: IncarnationId, lba: u64, byte: u8| {
         let device = world.drive(chunk.drive).handle(who);
         let before = world.violations().len();
-        let write = device.write(Lba(lba), vec![filled(byte)], Durability::Durable);
+        let write = device.write(Lba(lba), &[filled(byte)], Durability::Durable);
         world.block_on(who, write).unwrap().unwrap();
         world.violations().len() - before
     };
@@ -580,7 +580,7 @@ fn a_band_freed_under_its_own_writes_is_noticed() {
     let device = drive.handle(owner.incarnation);
     drop(device.write(
         Lba(u64::from(chunk.offset_mib) * 256),
-        vec![filled(1)],
+        &[filled(1)],
         Durability::Durable,
     ));
     let publish = owner

@@ -229,7 +229,7 @@ impl Host {
         let range = range(start, count);
         let id = self.oracle.borrow_mut().write(range);
         let data = contents(id, range);
-        let write = self.engine.write(range.start, vec![data], Durability::Durable);
+        let write = self.engine.write(range.start, &[data], Durability::Durable);
         let result = write.await;
         self.ended(id, &result);
         result

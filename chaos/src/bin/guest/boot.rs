@@ -70,7 +70,7 @@ fn install(agents: &Agents, volume: &str, image: &Bytes) -> anyhow::Result<()> {
             // A new volume reads as zeroes.
             if piece.iter().any(|&byte| byte != 0) {
                 let lba = Lba((at / BLOCK_BYTES) as u64);
-                device.write(lba, vec![piece], Durability::Cached).await?;
+                device.write(lba, &[piece], Durability::Cached).await?;
             }
         }
         anyhow::Ok(())

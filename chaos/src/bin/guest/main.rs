@@ -186,7 +186,7 @@ fn nvmet_is_a_drive(program: &Path) -> anyhow::Result<()> {
         let device: Device = Rc::new(Multipath::connect(MultipathOptions::new(connect, addresses, 1)).await?);
         for chunk in 0..CHUNKS {
             device
-                .write(chunk_start(chunk), vec![chunk_bytes(chunk)], Durability::Cached)
+                .write(chunk_start(chunk), &[chunk_bytes(chunk)], Durability::Cached)
                 .await?;
         }
         compare(&device).await?;

@@ -37,7 +37,7 @@ impl Again {
     pub(super) fn new(request: &IoRequest, controller: Rc<Controller>, life: Rc<Cell<u64>>) -> Self {
         Self {
             sqe: request.sqe,
-            data: request.data.iter().cloned().collect(),
+            data: request.data.clone(),
             answer_bytes_max: request.answer_bytes_max,
             arrived: request.arrived,
             fused: request.fused_first.is_some(),
@@ -59,7 +59,7 @@ impl Again {
             }
             let again = Request::new(
                 &self.sqe,
-                self.data.to_vec(),
+                self.data.clone(),
                 self.answer_bytes_max,
                 self.controller.admit(&self.sqe),
                 self.arrived,

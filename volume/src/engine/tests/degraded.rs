@@ -37,7 +37,7 @@ fn a_drive_that_fails_in_the_middle_of_writes_costs_no_write() {
             .map(|lba| {
                 fixture
                     .engine
-                    .write(Lba(lba), vec![block(lba + 5)], Durability::Cached)
+                    .write(Lba(lba), &[block(lba + 5)], Durability::Cached)
             })
             .collect();
         let writes = fixture
@@ -76,7 +76,7 @@ fn what_was_abandoned_below_the_end_of_an_epoch_and_lies_above_it_is_recovered()
                 drop(fixture.world.start(fixture.owner.incarnation, async move {
                     for lba in (task..).step_by(6) {
                         let _ = engine
-                            .write(Lba(lba), vec![block(lba + 5)], Durability::Cached)
+                            .write(Lba(lba), &[block(lba + 5)], Durability::Cached)
                             .await;
                     }
                 }));
@@ -386,8 +386,8 @@ fn a_drive_that_misdirects_writes_costs_no_read() {
                     let count = if rng.chance(1, 3) { rng.between(1, 8) } else { 1 };
                     let start = Lba(rng.below(16 - count + 1));
                     if rng.chance(1, 2) {
-                        let data = (0..count).map(|index| block(step * 100 + index + task)).collect();
-                        let _ = engine.write(start, data, Durability::Durable).await;
+                        let data: Vec<_> = (0..count).map(|index| block(step * 100 + index + task)).collect();
+                        let _ = engine.write(start, &data, Durability::Durable).await;
                     } else if rng.chance(1, 10) {
                         let _ = engine.deallocate(vec![LbaRange { start, count }]).await;
                     } else if let Err(error) = engine.0.read_range(LbaRange { start, count }).await {
@@ -435,7 +435,7 @@ fn stripes_that_are_abandoned_again_and_again_do_not_fill_the_window_for_good() 
         .map(|lba| {
             fixture
                 .engine
-                .write(Lba(lba), vec![block(lba + 7)], Durability::Cached)
+                .write(Lba(lba), &[block(lba + 7)], Durability::Cached)
         })
         .collect();
     let writes = fixture

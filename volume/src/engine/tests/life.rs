@@ -84,7 +84,7 @@ fn a_range_outside_is_refused() {
     }
     let odd = vec![Bytes::from_static(&[1; 100])];
     assert!(matches!(
-        fixture.run(fixture.engine.write(Lba(0), odd, Durability::Durable)),
+        fixture.run(fixture.engine.write(Lba(0), &odd, Durability::Durable)),
         Err(BlockError::InvalidLength { .. })
     ));
 }
@@ -316,7 +316,7 @@ fn overlapping_writes_take_effect_in_the_order_of_arrival() {
             .map(|version| {
                 fixture
                     .engine
-                    .write(Lba(3), vec![block(round * 100 + version)], Durability::Cached)
+                    .write(Lba(3), &[block(round * 100 + version)], Durability::Cached)
             })
             .collect();
         for result in fixture.run(futures_util::future::join_all(futures)) {
@@ -366,7 +366,7 @@ fn a_fenced_engine_stops_and_says_so() {
     fixture.owner = take_over(&fixture.world, VOLUME).unwrap();
     let late = fixture.world.start(
         former_owner,
-        former.write(Lba(1), vec![block(66)], Durability::Cached),
+        former.write(Lba(1), &[block(66)], Durability::Cached),
     );
     let said = fixture.world.start(former_owner, {
         let former = former.clone();
@@ -397,8 +397,8 @@ fn a_volume_is_a_block_device_like_any_other() {
     // virtual time would stand still for a case that polls.
     fixture.run(async move {
         weft_block::testing::conformance(async || {
-            let data = (1..=256).map(block).collect();
-            let written = engine.write(Lba(0), data, Durability::Cached).await;
+            let data: Vec<_> = (1..=256).map(block).collect();
+            let written = engine.write(Lba(0), &data, Durability::Cached).await;
             assert_eq!(written, Ok(()));
             Rc::new(engine.clone()) as weft_block::Device
         })
@@ -447,7 +447,7 @@ fn a_deletion_waits_for_the_writes_under_way_and_names_the_bands_of_those_that_d
             .map(|lba| {
                 fixture
                     .engine
-                    .write(Lba(lba), vec![block(lba + 2)], Durability::Cached)
+                    .write(Lba(lba), &[block(lba + 2)], Durability::Cached)
             })
             .collect();
         drop(

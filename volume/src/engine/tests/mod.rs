@@ -92,8 +92,8 @@ impl Fixture {
     }
 
     fn write(&mut self, lba: u64, fills: &[u64]) -> Result<(), BlockError> {
-        let data = fills.iter().map(|fill| block(*fill)).collect();
-        let result = self.run(self.engine.write(Lba(lba), data, Durability::Cached));
+        let data: Vec<_> = fills.iter().map(|fill| block(*fill)).collect();
+        let result = self.run(self.engine.write(Lba(lba), &data, Durability::Cached));
         if result.is_ok() {
             for (lba, fill) in (lba..).zip(fills) {
                 self.model.insert(lba, *fill);
@@ -104,7 +104,7 @@ impl Fixture {
 
     /// Starts a write of one block and does not wait for it.
     fn start_write(&self, lba: u64, fill: u64) -> Running<Result<(), BlockError>> {
-        let write = self.engine.write(Lba(lba), vec![block(fill)], Durability::Cached);
+        let write = self.engine.write(Lba(lba), &[block(fill)], Durability::Cached);
         self.world.start(self.owner.incarnation, write)
     }
 
@@ -112,10 +112,7 @@ impl Fixture {
     fn write_all(&mut self, writes: &[(u64, u64)]) {
         let futures: Vec<_> = writes
             .iter()
-            .map(|(lba, fill)| {
-                self.engine
-                    .write(Lba(*lba), vec![block(*fill)], Durability::Cached)
-            })
+            .map(|(lba, fill)| self.engine.write(Lba(*lba), &[block(*fill)], Durability::Cached))
             .collect();
         for result in self.run(futures_util::future::join_all(futures)) {
             result.expect("written");

@@ -179,8 +179,8 @@ fn a_trim_that_comes_during_a_checkpoint_is_not_freed_with_its_band() {
     };
     let scratch = |at: u64| {
         let writes = (0..2048).step_by(64).map(|start| {
-            let data = (start..start + 64).map(|fill| block(fill + 1)).collect();
-            engine.write(Lba(at + start), data, Durability::Cached)
+            let data: Vec<_> = (start..start + 64).map(|fill| block(fill + 1)).collect();
+            engine.write(Lba(at + start), &data, Durability::Cached)
         });
         futures_util::future::try_join_all(writes)
     };
@@ -292,7 +292,7 @@ fn a_checkpoint_does_not_wait_for_space_that_only_it_can_free() {
     let core = Rc::clone(&fixture.engine.0);
     let writes = (0..64u64).map(|lba| {
         let data = vec![block(lba + 5)];
-        fixture.engine.write(Lba(lba), data, Durability::Cached)
+        fixture.engine.write(Lba(lba), &data, Durability::Cached)
     });
     let writes = futures_util::future::join_all(writes.collect::<Vec<_>>());
     let writes = fixture.world.start(fixture.owner.incarnation, writes);
@@ -336,7 +336,7 @@ fn last_band_of_a_mirror() -> (Fixture, DriveId) {
 fn a_full_pools_checkpoint_does_not_wait_for_drives_that_are_away() {
     let (mut fixture, lost) = last_band_of_a_mirror();
     let core = Rc::clone(&fixture.engine.0);
-    let write = fixture.engine.write(Lba(7), vec![block(12)], Durability::Cached);
+    let write = fixture.engine.write(Lba(7), &[block(12)], Durability::Cached);
     let write = fixture.world.start(fixture.owner.incarnation, write);
     fixture.world.run_until(|| core.host.in_flight.get() > 0).unwrap();
     fixture.set_health(lost.0, Health::Stalled);
@@ -360,7 +360,7 @@ fn a_full_pool_whose_last_band_has_lost_its_drives_tells_hosts_so_after_a_while(
     let (fixture, lost) = last_band_of_a_mirror();
     fixture.set_health(lost.0, Health::Dead);
     let start = |fixture: &Fixture| {
-        let write = fixture.engine.write(Lba(7), vec![block(12)], Durability::Cached);
+        let write = fixture.engine.write(Lba(7), &[block(12)], Durability::Cached);
         fixture.world.start(fixture.owner.incarnation, write)
     };
     let write = start(&fixture);
@@ -477,7 +477,7 @@ fn a_planned_move_does_not_wait_for_a_write_that_waits_for_space() {
     let core = Rc::clone(&fixture.engine.0);
     while core.open_ready(&core.host, 0) {}
     core.retire(&core.host);
-    let write = fixture.engine.write(Lba(0), vec![block(7)], Durability::Cached);
+    let write = fixture.engine.write(Lba(0), &[block(7)], Durability::Cached);
     let write = fixture.world.start(fixture.owner.incarnation, write);
     fixture.world.run_until(|| core.host.no_space.get()).unwrap();
     assert!(

@@ -37,7 +37,7 @@ impl BlockDevice for Handle {
         Io::running(bytes)
     }
 
-    fn write(&self, start: Lba, data: Vec<Bytes>, durability: Durability) -> Io<()> {
+    fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         let length: usize = data.iter().map(Bytes::len).sum();
         if !length.is_multiple_of(BLOCK_BYTES) {
             return refused(BlockError::InvalidLength {
@@ -54,13 +54,13 @@ impl BlockDevice for Handle {
         let pieces = if whole {
             data
         } else {
-            vec![Bytes::from(data.concat())]
+            &[Bytes::from(data.concat())]
         };
         let blocks = |mut piece: Bytes| {
             let count = piece.len() / BLOCK_BYTES;
             (0..count).map(move |_| Some(piece.split_to(BLOCK_BYTES)))
         };
-        let blocks = pieces.into_iter().flat_map(blocks).collect();
+        let blocks = pieces.iter().cloned().flat_map(blocks).collect();
         self.drive.write(self.incarnation, start.0, blocks, durability)
     }
 
