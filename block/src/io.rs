@@ -4,20 +4,20 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use futures_util::future::LocalBoxFuture;
+use weft_buffer::PooledFuture;
 
 use crate::BlockError;
 
 /// The future of one operation; see the contract of the crate, point 3.
 ///
-/// What is done when it is asked for is an answer without an allocation, and whoever passes it on can see that with
+/// What is done when it is asked for is an answer without a future, and whoever passes it on can see that with
 /// [`Io::take_ready`] and need not wait for it: on a device in memory that is every operation.
 #[must_use = "an operation happens without it, but its answer is lost"]
 pub struct Io<T>(State<T>);
 
 enum State<T> {
     Ready(Option<Result<T, BlockError>>),
-    Running(LocalBoxFuture<'static, Result<T, BlockError>>),
+    Running(PooledFuture<Result<T, BlockError>>),
 }
 
 // No future is pinned inside: a running one has a box of its own.
@@ -31,7 +31,7 @@ impl<T> Io<T> {
 
     /// An operation whose answer `future` brings. It has been started: polling only waits for it.
     pub fn running(future: impl Future<Output = Result<T, BlockError>> + 'static) -> Self {
-        Self(State::Running(Box::pin(future)))
+        Self(State::Running(PooledFuture::new(future)))
     }
 
     /// Whether the operation was over when it was asked for, and its answer was not taken.
@@ -52,8 +52,8 @@ impl<T> Io<T> {
     }
 }
 
-impl<T> From<LocalBoxFuture<'static, Result<T, BlockError>>> for Io<T> {
-    fn from(future: LocalBoxFuture<'static, Result<T, BlockError>>) -> Self {
+impl<T> From<PooledFuture<Result<T, BlockError>>> for Io<T> {
+    fn from(future: PooledFuture<Result<T, BlockError>>) -> Self {
         Self(State::Running(future))
     }
 }
@@ -64,7 +64,7 @@ impl<T> Future for Io<T> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
             State::Ready(result) => Poll::Ready(result.take().expect("not polled after it was ready")),
-            State::Running(future) => future.as_mut().poll(context),
+            State::Running(future) => Pin::new(future).poll(context),
         }
     }
 }

@@ -57,6 +57,7 @@ pub mod label;
 pub mod memory;
 pub mod metrics;
 pub mod polling;
+pub mod reply;
 pub mod testing;
 
 pub use io::Io;

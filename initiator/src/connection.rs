@@ -19,17 +19,23 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
 use weft_block::polling::{look, note_answer, receive, serves_one};
+use weft_block::reply::{self, Reply};
 use weft_proto::tcp::Slices;
 
-use crate::qpair::{CloseReason, Command, HostQueue, QueueOptions};
-use crate::reply::{Answer, Reply};
+use crate::qpair::{CloseReason, Command, CommandError, Completion, HostQueue, QueueOptions};
+
+/// How a command ended.
+pub(crate) type Outcome = Result<Completion, CommandError>;
+
+/// The future of a command.
+pub(crate) type Answer = reply::Answer<Outcome>;
 
 /// Reads of the socket in one turn of the task, so that other tasks get theirs. A guess.
 const READS_PER_TURN: usize = 8;
 
 /// A live connection, shared by whoever submits commands on it and by its task.
 pub(crate) struct Connection {
-    queue: RefCell<HostQueue<Rc<Reply>>>,
+    queue: RefCell<HostQueue<Reply<Outcome>>>,
     /// Of the driving task, while it waits.
     waker: Cell<Option<Waker>>,
     /// [`Command::is_urgent`] of the last command.
@@ -66,7 +72,7 @@ impl Connection {
 
     /// The same for a caller who knows the time.
     pub(crate) fn submit_at(&self, command: Command, now: Instant) -> Answer {
-        let (reply, answer) = Reply::new();
+        let (reply, answer) = reply::channel(Err(CommandError::Lost));
         let mut queue = self.queue.borrow_mut();
         self.is_urgent.set(command.is_urgent);
         queue.submit(command, reply, now);
@@ -145,7 +151,7 @@ impl Connection {
 }
 
 /// Hands out what is finished. Wakers only schedule, so nobody comes back to the queue from here.
-fn deliver(queue: &mut HostQueue<Rc<Reply>>) {
+fn deliver(queue: &mut HostQueue<Reply<Outcome>>) {
     while let Some((reply, outcome)) = queue.poll_completion() {
         reply.complete(outcome);
     }
@@ -186,7 +192,7 @@ struct Socket<'a> {
 impl Socket<'_> {
     /// Writes until there is nothing left or the socket is full. After the end, what is left (a TermReq) is
     /// offered once.
-    fn write(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Rc<Reply>>) {
+    fn write(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Reply<Outcome>>) {
         while !queue.transmit().is_empty() {
             let writer = Pin::new(&mut self.writer);
             let written = {
@@ -209,7 +215,7 @@ impl Socket<'_> {
     }
 
     /// Reads and parses what has come. Answers whether there may be more.
-    fn read(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Rc<Reply>>) -> bool {
+    fn read(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Reply<Outcome>>) -> bool {
         for _ in 0..READS_PER_TURN {
             if queue.closed().is_some() {
                 return false;
@@ -234,7 +240,7 @@ impl Socket<'_> {
     fn poll_receive(
         &mut self,
         cx: &mut Context<'_>,
-        queue: &mut HostQueue<Rc<Reply>>,
+        queue: &mut HostQueue<Reply<Outcome>>,
     ) -> Poll<io::Result<bool>> {
         let stream: &TcpStream = self.reader.as_ref();
         if stream.poll_read_ready(cx)?.is_ready() {
@@ -248,7 +254,7 @@ impl Socket<'_> {
 
     /// The timer is armed while commands are in flight and looks again when it fires, rather than being moved
     /// for every command; an idle connection has none.
-    fn check_timeout(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Rc<Reply>>) {
+    fn check_timeout(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Reply<Outcome>>) {
         loop {
             if !self.timer_armed {
                 if queue.outstanding() == 0 {

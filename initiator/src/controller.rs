@@ -23,12 +23,11 @@ use weft_proto::nvme::status::Status;
 use zerocopy::FromBytes;
 
 use crate::association::{Association, Events};
-use crate::connection::Connection;
+use crate::connection::{Answer, Connection};
 use crate::metrics::{self, Recorder};
 use crate::namespace::Namespace;
 use crate::options::{AdminError, ConnectError, ConnectOptions};
 use crate::qpair::{CloseReason, Command, CommandError, Completion, Payload};
-use crate::reply::Answer;
 
 /// Longest log page that is read: a bound on what a controller can make us fetch.
 const LOG_BYTES_MAX: u32 = 4 << 20;

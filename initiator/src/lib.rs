@@ -30,7 +30,6 @@ mod options;
 mod path;
 pub mod qpair;
 mod remote_drive;
-mod reply;
 mod reservation;
 mod status;
 

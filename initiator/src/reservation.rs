@@ -157,7 +157,7 @@ impl Controller {
     }
 }
 
-fn answered(outcome: crate::reply::Outcome) -> Result<Bytes, ReservationError> {
+fn answered(outcome: crate::connection::Outcome) -> Result<Bytes, ReservationError> {
     match outcome {
         Ok(completion) if completion.status.is_success() => Ok(completion.data),
         Ok(completion) => Err(refused(completion.status)),

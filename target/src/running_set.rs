@@ -164,7 +164,7 @@ impl<F: Future + Unpin> RunningSet<F> {
     }
 
     /// Drops futures of which `keep` says so, and answers how many.
-    pub(crate) fn drop_unless(&mut self, keep: impl Fn(&F) -> bool) -> usize {
+    pub(crate) fn drop_unless(&mut self, mut keep: impl FnMut(&F) -> bool) -> usize {
         let before = self.free.len();
         for (index, place) in self.places.iter_mut().enumerate() {
             if place.future.as_ref().is_some_and(|future| !keep(future)) {

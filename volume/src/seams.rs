@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use weft_block::Device;
+use weft_buffer::PooledFuture;
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate};
 use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber, VolumeId};
 
@@ -42,7 +43,7 @@ pub trait Env {
         self.now()
     }
     /// Completes at or after `deadline`.
-    fn sleep_until(&self, deadline: Timestamp) -> LocalBoxFuture<'static, ()>;
+    fn sleep_until(&self, deadline: Timestamp) -> PooledFuture<()>;
     /// Runs a task on this thread until it ends.
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
     /// A random number, seeded in tests.

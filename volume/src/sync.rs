@@ -11,8 +11,9 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Either, LocalBoxFuture, select};
+use futures_util::future::{Either, MaybeDone, join_all, maybe_done, select};
 use weft_block::{BlockError, Io};
+use weft_buffer::{List, PooledFuture};
 
 use crate::seams::{Env, Timestamp};
 
@@ -136,9 +137,9 @@ pub(crate) fn detached<T: 'static>(
     env: &dyn Env,
     work: impl Future<Output = Result<T, BlockError>> + 'static,
 ) -> Io<T> {
-    let mut work: LocalBoxFuture<'static, Result<T, BlockError>> = Box::pin(work);
+    let mut work = PooledFuture::new(work);
     // The waker of this first poll wakes nobody; the task's own poll replaces it.
-    match work.as_mut().now_or_never() {
+    match (&mut work).now_or_never() {
         Some(output) => Io::ready(output),
         None => {
             let reply = Reply::new();
@@ -151,11 +152,33 @@ pub(crate) fn detached<T: 'static>(
 
 /// Starts `work` now; it goes on as its answer is waited for, and ends with it: for what changes nothing.
 pub(crate) fn started<T: 'static>(work: impl Future<Output = Result<T, BlockError>> + 'static) -> Io<T> {
-    let mut work: LocalBoxFuture<'static, Result<T, BlockError>> = Box::pin(work);
-    match work.as_mut().now_or_never() {
+    let mut work = PooledFuture::new(work);
+    match (&mut work).now_or_never() {
         Some(output) => Io::ready(output),
         None => work.into(),
     }
+}
+
+/// Futures of which each is asked whenever one of them has called. For more it pays to know which one that was.
+const FEW: usize = 32;
+
+/// The outputs of all `futures`, in their order. Of a few that takes nothing from the allocator.
+pub(crate) async fn all<F: Future + Unpin>(futures: impl ExactSizeIterator<Item = F>) -> List<F::Output> {
+    if futures.len() > FEW {
+        return join_all(futures).await.into_iter().collect();
+    }
+    let mut futures: List<MaybeDone<F>> = futures.map(maybe_done).collect();
+    poll_fn(|context| {
+        let polls = futures.iter_mut().map(|future| future.poll_unpin(context));
+        if polls.filter(Poll::is_pending).count() > 0 {
+            return Poll::Pending;
+        }
+        let outputs = futures
+            .iter_mut()
+            .map(|future| Pin::new(future).take_output().expect("it is done"));
+        Poll::Ready(outputs.collect())
+    })
+    .await
 }
 
 /// Lets every other task that can run have its turn: for long work on devices that never make it wait.
@@ -180,7 +203,7 @@ pub(crate) struct Patience {
     part: Duration,
     /// After the one under way.
     left: u32,
-    sleep: LocalBoxFuture<'static, ()>,
+    sleep: PooledFuture<()>,
 }
 
 impl Patience {
@@ -197,7 +220,7 @@ impl Patience {
     /// Ready when it has come to its end, once.
     pub(crate) fn poll(&mut self, env: &dyn Env, context: &mut Context<'_>) -> Poll<()> {
         loop {
-            ready!(self.sleep.as_mut().poll(context));
+            ready!(self.sleep.poll_unpin(context));
             if self.left == 0 {
                 return Poll::Ready(());
             }

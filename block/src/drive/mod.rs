@@ -33,13 +33,12 @@ mod tests;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::JoinError;
 use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::units::{Lba, LbaRange};
@@ -47,10 +46,11 @@ use weft_proto::units::{Lba, LbaRange};
 pub use error::{DriveError, GoneReason, Health};
 
 use crate::metrics::{DriveMetrics, Op};
+use crate::reply::Answer;
 use crate::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
 use error::Asked;
 use operation::{Action, Operation, align_pieces};
-use port::{Answer, Port};
+use port::{Outcome, Port};
 use probe::{DriveKind, Probed};
 use ring::Ring;
 
@@ -105,7 +105,7 @@ struct Inner {
     kind: DriveKind,
     direct: bool,
     memory_align: usize,
-    file: Arc<OwnedFd>,
+    file: Rc<OwnedFd>,
     port: Rc<Port>,
 }
 
@@ -226,7 +226,7 @@ impl Inner {
             kind,
             direct,
             memory_align,
-            file: Arc::new(file),
+            file: Rc::new(file),
             port,
         });
         tokio::task::spawn_local(watch_presence(Rc::downgrade(&drive), options.health_interval));
@@ -262,23 +262,16 @@ impl Inner {
         start.0 * u64::from(self.info.block_bytes)
     }
 
-    fn submit(
-        &self,
-        offset: u64,
-        action: Action,
-        asked: Asked,
-        op: Op,
-        bytes: u64,
-    ) -> oneshot::Receiver<Answer> {
+    fn submit(&self, offset: u64, action: Action, asked: Asked, op: Op, bytes: u64) -> Answer<Outcome> {
         let operation = Operation::new(self.file.clone(), offset, action);
         self.port.start(operation, asked, op, bytes)
     }
 
-    fn submit_sync(&self) -> oneshot::Receiver<Answer> {
+    fn submit_sync(&self) -> Answer<Outcome> {
         self.submit(0, Action::Sync, Asked::Flush, Op::Flush, 0)
     }
 
-    fn submit_write(&self, offset: u64, data: &[Bytes], durability: Durability) -> oneshot::Receiver<Answer> {
+    fn submit_write(&self, offset: u64, data: &[Bytes], durability: Durability) -> Answer<Outcome> {
         let bytes = data.iter().map(|segment| segment.len() as u64).sum();
         let durable = durability == Durability::Durable;
         let pieces = if self.direct {
@@ -362,13 +355,9 @@ fn is_unsupported(error: &BlockError) -> bool {
     matches!(error, BlockError::Os { errno } if unsupported.iter().any(|known| known.raw_os_error() == *errno))
 }
 
-/// The answer of one operation.
-async fn answered(answer: oneshot::Receiver<Answer>) -> Result<(), BlockError> {
-    match answer.await {
-        Ok(answer) => answer.map(drop),
-        // The port and its queue are gone with the runtime.
-        Err(_) => Err(BlockError::Unknown),
-    }
+/// The answer of an operation that reads nothing.
+async fn answered(answer: Answer<Outcome>) -> Result<(), BlockError> {
+    answer.await.map(drop)
 }
 
 impl BlockDevice for Drive {
@@ -391,13 +380,7 @@ impl BlockDevice for Drive {
         let answer = self
             .0
             .submit(self.0.offset(range.start), action, asked, Op::Read, len as u64);
-        Io::running(async move {
-            match answer.await {
-                Ok(Ok(Some(buffer))) => Ok(buffer.freeze()),
-                Ok(Err(error)) => Err(error),
-                Ok(Ok(None)) | Err(_) => Err(BlockError::Unknown),
-            }
-        })
+        Io::running(answer)
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {

@@ -7,7 +7,7 @@
 
 use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::Arc;
+use std::rc::Rc;
 
 use io_uring::{opcode, squeue, types};
 use rustix::fs::FallocateFlags;
@@ -25,7 +25,7 @@ const BLKZEROOUT: Opcode = ioctl_opcode::none(0x12, 127);
 
 /// See the module.
 pub(super) struct Operation {
-    file: Arc<OwnedFd>,
+    file: Rc<OwnedFd>,
     /// Where the rest of the operation begins, in bytes from the start of the drive.
     offset: u64,
     action: Action,
@@ -71,7 +71,7 @@ pub(super) enum Step {
 }
 
 impl Operation {
-    pub(super) fn new(file: Arc<OwnedFd>, offset: u64, action: Action) -> Self {
+    pub(super) fn new(file: Rc<OwnedFd>, offset: u64, action: Action) -> Self {
         Self { file, offset, action }
     }
 
@@ -80,11 +80,11 @@ impl Operation {
         matches!(self.action, Action::Discard { .. } | Action::ZeroOut { .. })
     }
 
-    /// The buffer of a read that is done.
-    pub(super) fn into_buffer(self) -> Option<AlignedBuf> {
+    /// What an operation that is done has read.
+    pub(super) fn into_bytes(self) -> Bytes {
         match self.action {
-            Action::Read { buffer, .. } => Some(buffer),
-            _ => None,
+            Action::Read { buffer, .. } => buffer.freeze(),
+            _ => Bytes::new(),
         }
     }
 
@@ -142,7 +142,7 @@ impl Operation {
     }
 
     /// The form for a worker thread: waits for the kernel, and answers as a completion would. It must not clone, cut or
-    /// drop any [`Bytes`]: their own thread may be counting them meanwhile.
+    /// drop its bytes or its file: their own thread may be counting them meanwhile.
     pub(super) fn run(&mut self) -> Result<usize, Errno> {
         let (file, offset) = (&*self.file, self.offset);
         match &mut self.action {
@@ -344,7 +344,7 @@ mod tests {
     }
 
     fn write(lengths: &[usize]) -> Operation {
-        let file = Arc::new(OwnedFd::from(tempfile::tempfile().unwrap()));
+        let file = Rc::new(OwnedFd::from(tempfile::tempfile().unwrap()));
         let pieces = lengths.iter().map(|len| aligned(*len)).collect();
         Operation::new(
             file,
@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn a_read_past_the_end_of_the_file_says_so() {
-        let file = Arc::new(OwnedFd::from(tempfile::tempfile().unwrap()));
+        let file = Rc::new(OwnedFd::from(tempfile::tempfile().unwrap()));
         let buffer = AlignedBuf::new(8192);
         let mut operation = Operation::new(file, 0, Action::Read { buffer, done: 0 });
         assert_eq!(operation.advance(Ok(4096), 4096), Step::Again);

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Instant;
 
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, watch};
 
 use super::error::{Asked, GoneReason, Health, interpret};
 use super::operation::{Operation, Step};
@@ -23,15 +23,16 @@ use super::threads::Threads;
 use crate::BlockError;
 use crate::batch::recent;
 use crate::metrics::{DriveMetrics, Op};
-use weft_buffer::AlignedBuf;
+use crate::reply::{self, Answer, Reply};
+use weft_buffer::Bytes;
 
-/// What an operation answers: the buffer of a read.
-pub(super) type Answer = Result<Option<AlignedBuf>, BlockError>;
+/// How an operation ends: with the bytes of a read, and none of anything else.
+pub(super) type Outcome = Result<Bytes, BlockError>;
 
 /// Who waits for an operation, and what it was, while the operation itself is with the kernel.
 pub(super) struct Ticket {
     port: Rc<Port>,
-    reply: oneshot::Sender<Answer>,
+    reply: Reply<Outcome>,
     asked: Asked,
     op: Op,
     bytes: u64,
@@ -59,6 +60,8 @@ pub(super) struct Port {
     in_flight: Cell<usize>,
     waiting: RefCell<VecDeque<(Ticket, Operation)>>,
     health: watch::Sender<Health>,
+    /// What `health` says, without its lock.
+    is_gone: Cell<bool>,
     /// Told when nothing is in flight any more.
     idle: Notify,
     metrics: DriveMetrics,
@@ -74,6 +77,7 @@ impl Port {
             in_flight: Cell::new(0),
             waiting: RefCell::default(),
             health: watch::Sender::new(Health::Good),
+            is_gone: Cell::new(false),
             idle: Notify::new(),
             metrics,
         })
@@ -84,22 +88,17 @@ impl Port {
     }
 
     pub(super) fn check(&self) -> Result<(), BlockError> {
-        match *self.health.borrow() {
-            Health::Good => Ok(()),
-            Health::Gone(_) => Err(BlockError::Gone),
+        if self.is_gone.get() {
+            Err(BlockError::Gone)
+        } else {
+            Ok(())
         }
     }
 
     /// From now on the drive is gone. The first reason stays.
     pub(super) fn condemn(&self, reason: GoneReason) {
-        let changed = self.health.send_if_modified(|health| match health {
-            Health::Good => {
-                *health = Health::Gone(reason);
-                true
-            }
-            Health::Gone(_) => false,
-        });
-        if changed {
+        if !self.is_gone.replace(true) {
+            self.health.send_replace(Health::Gone(reason));
             self.metrics.gone();
             tracing::error!(drive = self.metrics.drive(), %reason, "drive is gone");
         }
@@ -112,8 +111,8 @@ impl Port {
         asked: Asked,
         op: Op,
         bytes: u64,
-    ) -> oneshot::Receiver<Answer> {
-        let (reply, answer) = oneshot::channel();
+    ) -> Answer<Outcome> {
+        let (reply, answer) = reply::channel(Err(BlockError::Unknown));
         let ticket = Ticket {
             port: self.clone(),
             reply,
@@ -184,7 +183,7 @@ impl Port {
         result: Result<usize, rustix::io::Errno>,
     ) {
         let (ticket, answer) = match operation.advance(result, self.align) {
-            Step::Done => (ticket, Ok(operation.into_buffer())),
+            Step::Done => (ticket, Ok(operation.into_bytes())),
             // Keeps its place in the queue.
             Step::Again => match self.submit(ticket, operation) {
                 Ok(()) => return,
@@ -211,11 +210,10 @@ impl Port {
         self.pump();
     }
 
-    fn answer(&self, ticket: Ticket, answer: Answer) {
+    fn answer(&self, ticket: Ticket, answer: Outcome) {
         let elapsed = ticket.started.elapsed();
         self.metrics
             .record(ticket.op, ticket.bytes, elapsed, answer.is_ok());
-        // Nobody may be waiting any more: a dropped future abandons the answer only.
-        let _ = ticket.reply.send(answer);
+        ticket.reply.complete(answer);
     }
 }

@@ -272,10 +272,10 @@ fn a_failed_durable_write_or_flush_poisons_the_drive() {
                 pieces: align_pieces(&block(1), 4096, 4096),
                 durable,
             };
-            let operation = Operation::new(Arc::new(file), 0, action);
+            let operation = Operation::new(Rc::new(file), 0, action);
             let port = &drive.0.port;
             let write = port.start(operation, Asked::Write { durable }, Op::Write, 4096);
-            let error = write.await.unwrap().unwrap_err();
+            let error = write.await.unwrap_err();
             assert_eq!(error == BlockError::Gone, poisoned);
             let read = drive.read(range(0, 1)).await;
             assert_eq!(read.is_err(), poisoned);
@@ -283,9 +283,9 @@ fn a_failed_durable_write_or_flush_poisons_the_drive() {
         let path = folder.path().join("drive-flush");
         create_file(&path, 16 * MIB).unwrap();
         let drive = open(&path, Engine::Auto).await;
-        let operation = Operation::new(Arc::new(pipe.into()), 0, Action::Sync);
+        let operation = Operation::new(Rc::new(pipe.into()), 0, Action::Sync);
         let flush = drive.0.port.start(operation, Asked::Flush, Op::Flush, 0);
-        assert_eq!(flush.await.unwrap().unwrap_err(), BlockError::Gone);
+        assert_eq!(flush.await.unwrap_err(), BlockError::Gone);
         assert_eq!(drive.flush().await, Err(BlockError::Gone));
         let reason = *drive.health().borrow();
         assert!(
@@ -359,7 +359,7 @@ fn a_drive_that_hangs_takes_no_thread_from_another() {
         // A pipe that nobody reads takes 16 blocks, or fewer. Writes to it go wherever it says, which this place asks
         // for.
         let (unread, pipe) = std::io::pipe().unwrap();
-        let (pipe, anywhere) = (Arc::new(OwnedFd::from(pipe)), u64::MAX);
+        let (pipe, anywhere) = (Rc::new(OwnedFd::from(pipe)), u64::MAX);
         let stuck: Vec<_> = (0..16 + 2 * threads::WORKERS)
             .map(|_| {
                 let action = Action::Write {
@@ -428,7 +428,8 @@ fn draining_waits_for_everything_that_was_started() {
 /// Keeps every counter under its name and labels; the other kinds only as names.
 #[derive(Default)]
 struct Recorder {
-    counters: std::sync::Mutex<std::collections::BTreeMap<String, Arc<std::sync::atomic::AtomicU64>>>,
+    counters:
+        std::sync::Mutex<std::collections::BTreeMap<String, std::sync::Arc<std::sync::atomic::AtomicU64>>>,
     seen: std::sync::Mutex<Vec<metrics::Key>>,
 }
 

@@ -32,7 +32,7 @@ type Done = (u64, Away, Result<usize, Errno>);
 /// An operation on its way to a worker and back. One that never comes back is leaked.
 struct Away(ManuallyDrop<Operation>);
 
-// SAFETY: what ties an operation to its thread is the count of holders of its bytes. A worker only calls
+// SAFETY: what ties an operation to its thread are the counts of holders of its bytes and its file. A worker only calls
 // `Operation::run`, which clones, cuts and drops none of them.
 unsafe impl Send for Away {}
 

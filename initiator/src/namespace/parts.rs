@@ -11,10 +11,10 @@ use weft_block::batch::recent;
 use weft_block::{BlockError, Io};
 use weft_proto::nvme::status::Status;
 
+use crate::connection::Answer;
 use crate::controller::Controller;
 use crate::metrics::Op;
 use crate::qpair::Completion;
-use crate::reply::Answer;
 use crate::status::{Subject, block_error, lost};
 
 /// Parts of one long operation that are in flight at once. A guess: enough to keep a drive busy, few enough to leave

@@ -11,6 +11,7 @@ use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use weft_buffer::PooledFuture;
 use weft_volume::seams::{Env, Timestamp};
 
 use super::alarm::Alarm;
@@ -52,10 +53,8 @@ impl Env for TokioEnv {
         Timestamp(0).after(Instant::from_std(weft_block::batch::recent()) - self.origin)
     }
 
-    fn sleep_until(&self, deadline: Timestamp) -> LocalBoxFuture<'static, ()> {
-        self.alarm
-            .at(self.origin + Duration::from_nanos(deadline.0))
-            .boxed_local()
+    fn sleep_until(&self, deadline: Timestamp) -> PooledFuture<()> {
+        PooledFuture::new(self.alarm.at(self.origin + Duration::from_nanos(deadline.0)))
     }
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
+use weft_block::batch::Batch;
 use weft_block::{BlockError, Device, Durability, Io};
 use weft_buffer::Bytes;
 use weft_proto::units::{Lba, LbaRange};
@@ -134,6 +135,8 @@ impl Load {
             // read.
             let mut began = Instant::now();
             for _ in running.len()..pattern.depth {
+                // As a target says it.
+                let _batch = Batch::begin(began);
                 match self.start(pattern, place()) {
                     // What a device in memory answers at once is not waited for.
                     Started::Done(outcome) => {
@@ -186,7 +189,7 @@ impl Load {
             };
         }
         let at = payload_at(place, bytes);
-        let data = vec![self.payload.slice(at..at + bytes)];
+        let data = [self.payload.slice(at..at + bytes)];
         match self
             .device
             .write(range.start, &data, Durability::Durable)

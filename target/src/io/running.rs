@@ -1,7 +1,6 @@
 //! Requests that their devices have not answered yet.
 //!
-//! A read or a write is a future of a known type, which whoever keeps many of them has a place for: all that it takes
-//! from the allocator is what its device does.
+//! A read or a write is a future of a known type, which whoever keeps many of them has a place for.
 
 use std::future::Future;
 use std::pin::Pin;

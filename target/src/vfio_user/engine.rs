@@ -13,10 +13,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use futures_util::StreamExt;
-use futures_util::future::LocalBoxFuture;
-use futures_util::stream::FuturesUnordered;
 use weft_block::polling::note_activity;
+use weft_buffer::PooledFuture;
 use weft_proto::nvme::opcode::NvmOpcode;
 use weft_proto::nvme::sqe::{Fuse, Sqe};
 use weft_proto::nvme::status::Status;
@@ -31,6 +29,7 @@ use crate::controller::{Controller, IoRequest};
 use crate::io::{self as nvm, Finished, VERIFY_BYTES};
 use crate::metrics::{self, Op, Tally};
 use crate::request::{Completion, Pieces, Request, Transfer, direction};
+use crate::running_set::RunningSet;
 
 mod admin;
 mod again;
@@ -65,7 +64,7 @@ struct Done {
 
 /// A command in execution.
 struct Execution {
-    done: LocalBoxFuture<'static, Done>,
+    done: PooledFuture<Done>,
     /// Of a read: counted against [`EXECUTING_BYTES_MAX`]. Nothing changes by it, and nobody waits for it in the next
     /// life.
     read_bytes: Option<u64>,
@@ -75,7 +74,7 @@ impl Future for Execution {
     type Output = Done;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Done> {
-        self.done.as_mut().poll(cx)
+        Pin::new(&mut self.done).poll(cx)
     }
 }
 
@@ -103,7 +102,7 @@ pub(super) struct Engine {
     shadow: Option<Shadow>,
     /// Doorbells that the client maps. Then there is no shadow.
     mapped: Option<DoorbellPage>,
-    running: FuturesUnordered<Execution>,
+    running: RunningSet<Execution>,
     /// Done, and not answered: the guest's memory may come back.
     stalled: VecDeque<Done>,
     /// Doorbells may be in memory. Not where a line interrupts: it stays up until the host's taking of completions is
@@ -129,7 +128,7 @@ impl Engine {
             completion: (0..queues).map(|_| None).collect(),
             shadow: None,
             mapped,
-            running: FuturesUnordered::new(),
+            running: RunningSet::new(),
             stalled: VecDeque::new(),
             allows_shadow: false,
             life: Rc::default(),
@@ -153,15 +152,13 @@ impl Engine {
     /// Ends a life: queues and reads are forgotten, and the answers of what else is in execution will be.
     pub(super) fn end(&mut self) {
         self.life.set(self.life.get() + 1);
-        for execution in std::mem::take(&mut self.running) {
-            match execution.read_bytes {
-                Some(bytes) => {
-                    self.executing_bytes -= bytes;
-                    metrics::command_dropped();
-                }
-                None => self.running.push(execution),
+        self.running.drop_unless(|execution| {
+            if let Some(bytes) = execution.read_bytes {
+                self.executing_bytes -= bytes;
+                metrics::command_dropped();
             }
-        }
+            execution.read_bytes.is_none()
+        });
         for queue in self.submission.iter_mut().filter_map(Option::take) {
             if queue.fused.is_some() {
                 metrics::command_dropped();
@@ -220,7 +217,7 @@ impl Engine {
         now: Instant,
     ) -> bool {
         let mut progress = false;
-        while let Poll::Ready(Some(done)) = self.running.poll_next_unpin(cx) {
+        while let Poll::Ready(Some(done)) = self.running.poll_next(cx) {
             progress = true;
             match memory {
                 Some(memory) => self.finish(done, memory, now),
@@ -437,13 +434,13 @@ impl Engine {
         };
         self.executing_bytes += bytes;
         self.running_on(sqid, 1);
-        let done = Box::pin(async move {
+        let done = PooledFuture::new(async move {
             let finished = match attempt {
                 nvm::Execution::Finished(completion) => completion.into(),
                 nvm::Execution::Running(running) => running.await,
             };
             let finished = if is_passing(&finished.completion) {
-                again.until_served(finished).await
+                Box::pin(again.until_served(finished)).await
             } else {
                 finished
             };

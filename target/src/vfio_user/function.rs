@@ -16,6 +16,7 @@ use std::time::Instant;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use rustix::io::Errno;
+use weft_block::batch::Batch;
 use weft_proto::fabrics::property::{Capabilities, Configuration, ControllerStatus, ShutdownNotification};
 use weft_proto::nvme::event::AsyncEvent;
 
@@ -103,6 +104,7 @@ impl Function {
 
     /// Does what there is to do; answers whether there was something.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
+        let _batch = Batch::begin(now);
         let memory = self.may_access_memory().then_some(&self.memory);
         let is_cut_off = memory.is_none();
         let mut progress = self.engine.poll_running(cx, memory, now);

@@ -6,7 +6,7 @@
 //! NVM Express Base Specification, "Physical Region Page Entry and List" and "Scatter Gather List".
 
 use weft_block::DeviceInfo;
-use weft_buffer::{AlignedBuf, Bytes};
+use weft_buffer::{AlignedBuf, Bytes, List};
 use weft_proto::nvme::command::{AdminCommand, BlockRange, DsmRange, NvmCommand, ReservationCommand};
 use weft_proto::nvme::feature::{FeatureId, HOST_BEHAVIOR_BYTES};
 use weft_proto::nvme::identify::IDENTIFY_BYTES;
@@ -59,9 +59,9 @@ struct Segment {
 /// The guest memory of one command's data, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Segments {
-    /// Most commands have only this one, and no allocation.
+    /// Most commands have only this one.
     first: Segment,
-    rest: Vec<Segment>,
+    rest: List<Segment>,
     bytes: u32,
 }
 

@@ -13,6 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use weft_block::Device;
 use weft_block::memory::MemoryDrive;
+use weft_buffer::PooledFuture;
 use weft_proto::band::{
     Band, BandPurpose, ChunkAddress, ChunkSize, EpochGrant, Geometry, Replacement, RootUpdate,
     WINDOW_ROWS_DEFAULT,
@@ -110,8 +111,8 @@ impl Env for World {
         Timestamp(1 << 40)
     }
 
-    fn sleep_until(&self, _: Timestamp) -> LocalBoxFuture<'static, ()> {
-        pending().boxed_local()
+    fn sleep_until(&self, _: Timestamp) -> PooledFuture<()> {
+        PooledFuture::new(pending())
     }
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {

@@ -9,9 +9,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::rc::Rc;
 
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use weft_block::BlockError;
+use weft_buffer::PooledFuture;
 use weft_proto::band::BandPurpose;
 
 use super::supply::NextBand;
@@ -108,21 +112,26 @@ impl Core {
         self.pump.notify();
     }
 
-    /// Forms stripes for as long as the engine lives.
+    /// Forms stripes for as long as the engine lives, and sees each to its end: they are too few, and too short-lived, for
+    /// a task each.
     pub(crate) async fn append_loop(self: Rc<Self>) {
-        loop {
-            let pump = self.pump.changed();
-            if self.is_over() {
-                return;
-            }
-            self.arrived.set(None);
-            self.form_stripes(BandPurpose::Internal);
-            self.form_stripes(BandPurpose::User);
-            pump.await;
+        let mut flights = Vec::new();
+        while !self.is_over() {
+            let mut pump = self.pump.changed();
+            self.form_stripes(BandPurpose::Internal, &mut flights);
+            self.form_stripes(BandPurpose::User, &mut flights);
+            poll_fn(|context| {
+                // Asked first: the hosts of a stripe that ends now have their turn before the next one is formed.
+                let pumped = pump.poll_unpin(context);
+                flights.retain_mut(|flight| flight.poll_unpin(context).is_pending());
+                pumped
+            })
+            .await;
         }
+        join_all(flights).await;
     }
 
-    fn form_stripes(self: &Rc<Self>, purpose: BandPurpose) {
+    fn form_stripes(self: &Rc<Self>, purpose: BandPurpose, flights: &mut Vec<PooledFuture<()>>) {
         let stream = self.stream(purpose);
         while stream.in_flight.get() < stream.in_flight_max {
             self.drop_dead(stream);
@@ -137,12 +146,12 @@ impl Core {
                     continue;
                 }
             };
-            let (blocks, zeroes) = waiting(stream);
+            let (blocks, zeroes) = waiting(stream, BLOCKS_MAX);
             let Some(plan) = plan(&band, skipped, transfer, blocks, zeroes) else {
                 return;
             };
             let work = take(stream, plan.blocks);
-            self.send_stripe(stream, &band, skipped, plan, work);
+            flights.extend(self.send_stripe(stream, &band, skipped, plan, work));
         }
     }
 
@@ -214,15 +223,15 @@ impl Core {
     }
 }
 
-/// How much of the queue's front fits one header, counted as blocks and zero records.
-fn waiting(stream: &Stream) -> (usize, usize) {
+/// How much of the queue's front fits one header with no more than so many blocks, counted as blocks and zero records.
+fn waiting(stream: &Stream, blocks_max: usize) -> (usize, usize) {
     let (mut blocks, mut zeroes) = (0, 0);
     for work in stream.queue.borrow().iter() {
         let next = match work {
             Work::Block(_) => (blocks + 1, zeroes),
             Work::Zeroes(_) => (blocks, zeroes + 1),
         };
-        if !StripeHeader::has_room(next.0, next.1) {
+        if next.0 > blocks_max || !StripeHeader::has_room(next.0, next.1) {
             break;
         }
         (blocks, zeroes) = next;
@@ -280,22 +289,9 @@ pub(crate) fn plan(
 }
 
 /// Takes `blocks` blocks, and the zero records before the one after them, from the front of the queue.
-fn take(stream: &Stream, blocks: usize) -> Vec<Work> {
-    let mut queue = stream.queue.borrow_mut();
-    let mut taken = Vec::with_capacity(blocks);
-    let (mut block_count, mut zero_count) = (0, 0);
-    while let Some(work) = queue.front() {
-        let next = match work {
-            Work::Block(_) => (block_count + 1, zero_count),
-            Work::Zeroes(_) => (block_count, zero_count + 1),
-        };
-        if next.0 > blocks || !StripeHeader::has_room(next.0, next.1) {
-            break;
-        }
-        (block_count, zero_count) = next;
-        taken.extend(queue.pop_front());
-    }
-    taken
+fn take(stream: &Stream, blocks: usize) -> impl Iterator<Item = Work> {
+    let (blocks, zeroes) = waiting(stream, blocks);
+    std::iter::from_fn(|| stream.queue.borrow_mut().pop_front()).take(blocks + zeroes)
 }
 
 #[cfg(test)]

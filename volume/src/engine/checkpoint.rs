@@ -483,23 +483,21 @@ impl Core {
                 continue;
             };
             let reply = Reply::new();
-            let work = blocks
-                .iter()
-                .enumerate()
-                .map(|(index, data)| {
-                    let lba = Lba(ROOT_LBA_START.0 + index as u64);
-                    let sequence = self.next_sequence();
-                    Work::Block(BlockWork {
-                        lba,
-                        sequence,
-                        crc: block_crc(self.volume, lba, sequence, data),
-                        data: data.clone(),
-                        target: Target::Root(Rc::clone(&reply)),
-                        was_in: Vec::new(),
-                    })
+            let work = blocks.iter().enumerate().map(|(index, data)| {
+                let lba = Lba(ROOT_LBA_START.0 + index as u64);
+                let sequence = self.next_sequence();
+                Work::Block(BlockWork {
+                    lba,
+                    sequence,
+                    crc: block_crc(self.volume, lba, sequence, data),
+                    data: data.clone(),
+                    target: Target::Root(Rc::clone(&reply)),
+                    was_in: Vec::new(),
                 })
-                .collect();
-            self.send_stripe(&self.internal, &band, skipped, plan, work);
+            });
+            if let Some(flight) = self.send_stripe(&self.internal, &band, skipped, plan, work) {
+                self.spawn(flight);
+            }
             return Ok(Some(reply));
         }
     }

@@ -8,6 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use weft_buffer::Shared;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::Sequence;
 use weft_proto::units::Lba;
@@ -22,16 +23,16 @@ pub(crate) struct Copy {
     /// The highest version that became visible since the copy was registered.
     newest: Cell<Option<Sequence>>,
     /// Copies that are waited for together.
-    pub(crate) group: RefCell<Rc<Op>>,
+    pub(crate) group: RefCell<Shared<Op>>,
 }
 
 impl Copy {
-    pub(crate) fn new(lba: Lba, group: &Rc<Op>) -> Rc<Self> {
+    pub(crate) fn new(lba: Lba, group: &Shared<Op>) -> Rc<Self> {
         Rc::new(Self {
             lba,
             sequence: Cell::new(None),
             newest: Cell::new(None),
-            group: RefCell::new(Rc::clone(group)),
+            group: RefCell::new(Shared::clone(group)),
         })
     }
 
@@ -49,7 +50,7 @@ pub(crate) struct Copies(RefCell<BTreeMap<u64, Vec<Rc<Copy>>>>);
 
 impl Copies {
     /// A block of which a copy may be made.
-    pub(crate) fn register(&self, lba: Lba, group: &Rc<Op>) -> Rc<Copy> {
+    pub(crate) fn register(&self, lba: Lba, group: &Shared<Op>) -> Rc<Copy> {
         let copy = Copy::new(lba, group);
         let mut copies = self.0.borrow_mut();
         copies.entry(lba.0).or_default().push(Rc::clone(&copy));

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::LocalBoxFuture;
 use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Io};
-use weft_buffer::{Bytes, BytesMut, List};
+use weft_buffer::{Bytes, BytesMut, List, Shared};
 use weft_proto::band::BandPurpose;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::Sequence;
@@ -176,8 +176,7 @@ impl Core {
         if parts.len() == 0 {
             return Io::ready(Ok(()));
         }
-        let arrived = self.arrived.get().unwrap_or_else(|| self.seams.env.now());
-        self.arrived.set(Some(arrived));
+        let arrived = self.seams.env.recent();
         let op = Op::new(parts.len());
         for part in parts {
             let sequence = self.next_sequence();
@@ -201,20 +200,20 @@ impl Core {
         })
     }
 
-    fn work(&self, part: Part, sequence: Sequence, op: &Rc<Op>) -> Work {
+    fn work(&self, part: Part, sequence: Sequence, op: &Shared<Op>) -> Work {
         match part {
             Part::Block(lba, data) => Work::Block(BlockWork {
                 lba,
                 sequence,
                 crc: block_crc(self.volume, lba, sequence, &data),
                 data,
-                target: Target::Host(Rc::clone(op)),
+                target: Target::Host(Shared::clone(op)),
                 was_in: Vec::new(),
             }),
             Part::Zeroes(range) => Work::Zeroes(ZeroWork {
                 range,
                 sequence,
-                op: Rc::clone(op),
+                op: Shared::clone(op),
                 was_in: Vec::new(),
             }),
         }
@@ -225,7 +224,7 @@ impl Core {
 enum WriteAnswer {
     Waiting {
         core: Rc<Core>,
-        op: Rc<Op>,
+        op: Shared<Op>,
         user_bytes: u64,
         arrived: Timestamp,
     },

@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use futures_util::future::{Either, select};
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, Shared};
 use weft_proto::band::BandPurpose;
 use weft_proto::units::Lba;
 
@@ -168,7 +168,7 @@ impl Core {
         self: &Rc<Self>,
         lba: Lba,
         entry: &MapEntry,
-        group: &Rc<Op>,
+        group: &Shared<Op>,
     ) -> Result<Verdict, VolumeError> {
         let map = self.map();
         let seen = map.generation();
@@ -204,9 +204,9 @@ impl Core {
         }
     }
 
-    fn enqueue_copy(self: &Rc<Self>, found: Live, data: Bytes, group: &Rc<Op>) {
+    fn enqueue_copy(self: &Rc<Self>, found: Live, data: Bytes, group: &Shared<Op>) {
         let Live { copy, expected, seen } = found;
-        *copy.group.borrow_mut() = Rc::clone(group);
+        *copy.group.borrow_mut() = Shared::clone(group);
         let work = BlockWork {
             lba: copy.lba,
             sequence: expected.sequence,

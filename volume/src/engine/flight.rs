@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
 use weft_block::{BlockError, Device, Durability, Io};
-use weft_buffer::{AlignedBuf, Bytes};
+use weft_buffer::{AlignedBuf, Bytes, List, PooledFuture};
 use weft_erasure::Codec;
 use weft_proto::band::{BandPurpose, ChunkAddress, Geometry, RootPointer};
 use weft_proto::deliberate::{Bug, planted};
@@ -41,24 +41,26 @@ struct Flight {
     purpose: BandPurpose,
     place: Reservation,
     d: u32,
-    blocks: Vec<BlockWork>,
-    zeroes: Vec<super::work::ZeroWork>,
+    blocks: List<BlockWork>,
+    zeroes: List<super::work::ZeroWork>,
 }
 
 /// The answer of one column.
 type Answer = (u8, ChunkAddress, Result<(), BlockError>);
 
 impl Core {
-    /// Sends one stripe of `plan`'s shape with `work` in it.
+    /// Sends one stripe of `plan`'s shape with `work` in it, unless all of that has died. What it answers has to be
+    /// polled to its end.
+    #[must_use]
     pub(crate) fn send_stripe(
         self: &Rc<Self>,
         stream: &Stream,
         band: &Rc<BandState>,
         skipped: ColumnSet,
         plan: Plan,
-        work: Vec<Work>,
-    ) {
-        let (mut blocks, mut zeroes) = (Vec::with_capacity(plan.blocks), Vec::new());
+        work: impl Iterator<Item = Work>,
+    ) -> Option<PooledFuture<()>> {
+        let (mut blocks, mut zeroes) = (List::with_capacity(plan.blocks), List::new());
         for work in work {
             match work {
                 // Killed while it waited: a stripe formed now must not hold it.
@@ -68,7 +70,7 @@ impl Core {
             }
         }
         if blocks.is_empty() && zeroes.is_empty() {
-            return;
+            return None;
         }
         // Where all blocks have died the records go out alone: as copies of a header, whatever shape the blocks would
         // have taken.
@@ -120,8 +122,7 @@ impl Core {
             blocks,
             zeroes,
         };
-        let core = Rc::clone(self);
-        self.spawn(async move { core.fly(flight, writes).await });
+        Some(PooledFuture::new(Rc::clone(self).fly(flight, writes)))
     }
 
     /// Counts what a stripe sends to drives, and answers how many bytes that is.
@@ -133,8 +134,8 @@ impl Core {
         let parity = u64::from(geometry.m) * u64::from(d) * block;
         counters.sent(SentBytes::Header, header);
         counters.sent(SentBytes::Parity, parity);
-        for work in blocks {
-            counters.sent(self.kind(work), block);
+        for alike in blocks.chunk_by(|one, next| self.kind(one) == self.kind(next)) {
+            counters.sent(self.kind(&alike[0]), alike.len() as u64 * block);
         }
         // Padding is what its stripe is.
         let padding = u64::from(w) * u64::from(d) - blocks.len() as u64;
@@ -154,20 +155,23 @@ impl Core {
     }
 
     /// The bytes of each shard, as whole blocks: its header, its payload.
-    fn shards(&self, header: &StripeHeader, blocks: &[BlockWork], d: usize) -> Vec<Vec<Bytes>> {
+    fn shards(&self, header: &StripeHeader, blocks: &[BlockWork], d: usize) -> List<List<Bytes>> {
         let (w, m) = (usize::from(header.shape.w), usize::from(header.geometry.m));
         let template = header.template(&self.identity.key);
-        let mut payloads: Vec<Payload> = (0..w).map(|index| self.payload(blocks, index * d, d)).collect();
+        let mut payloads = List::with_capacity(w + m);
+        payloads.extend((0..w).map(|index| self.payload(blocks, index * d, d)));
         if w == 1 {
             // The first coefficient is 1 in every parity: copies, and no arithmetic.
             for _ in 0..m {
-                payloads.push(payloads[0].clone());
+                let copy = payloads[0].clone();
+                payloads.push(copy);
             }
         } else {
-            payloads.extend(parity(header.geometry, &payloads, d));
+            let parity = parity(header.geometry, &payloads, d);
+            payloads.extend(parity);
         }
         let columns = header.shape.columns(header.geometry);
-        let shards: Vec<Vec<Bytes>> = payloads
+        let shards: List<List<Bytes>> = payloads
             .into_iter()
             .zip(columns)
             .enumerate()
@@ -205,8 +209,13 @@ impl Core {
     }
 
     /// Starts the writes of all shards.
-    fn send_shards(&self, band: &Rc<BandState>, place: &Reservation, shards: Vec<Vec<Bytes>>) -> ShardWrites {
-        let mut writes = Vec::with_capacity(shards.len());
+    fn send_shards(
+        &self,
+        band: &Rc<BandState>,
+        place: &Reservation,
+        shards: List<List<Bytes>>,
+    ) -> ShardWrites {
+        let mut writes = List::with_capacity(shards.len());
         for (column, shard) in place.shape.columns(band.geometry).zip(shards) {
             let Some(chunk) = band.chunk(column) else {
                 continue;
@@ -311,7 +320,7 @@ impl Core {
     }
 
     fn complete(self: &Rc<Self>, flight: Flight) {
-        let columns: Vec<u8> = flight.place.shape.columns(flight.band.geometry).collect();
+        let columns: List<u8> = flight.place.shape.columns(flight.band.geometry).collect();
         let first = flight.blocks.first();
         if let Some(Target::Root(reply)) = first.map(|block| block.target.clone()) {
             reply.give(Ok(RootPointer {
@@ -463,7 +472,7 @@ struct ShardWrite {
 }
 
 /// The writes of a stripe that have no answer yet. They are few: to ask each is cheaper than to learn which one woke us.
-struct ShardWrites(Vec<ShardWrite>);
+struct ShardWrites(List<ShardWrite>);
 
 impl ShardWrites {
     fn drives(&self) -> impl Iterator<Item = DriveId> {
@@ -528,7 +537,7 @@ impl BlockWork {
 /// The bytes of a shard behind its header, for which the first piece is a place.
 #[derive(Clone)]
 struct Payload {
-    pieces: Vec<Bytes>,
+    pieces: List<Bytes>,
     /// [`payload_crc`] of all pieces.
     crc: u32,
 }
@@ -537,7 +546,7 @@ impl Payload {
     /// Of no bytes, with room for so many pieces, the header's included.
     fn with_capacity(pieces: usize) -> Self {
         let mut payload = Self {
-            pieces: Vec::with_capacity(pieces),
+            pieces: List::with_capacity(pieces),
             crc: payload_crc(&[]),
         };
         payload.pieces.push(Bytes::new());
@@ -551,15 +560,16 @@ fn parity(geometry: Geometry, data: &[Payload], d: usize) -> impl Iterator<Item 
     let shard_bytes = d * BLOCK_BYTES;
     // Of the pool: encoding writes every byte.
     let mut parity = AlignedBuf::new(usize::from(geometry.m) * shard_bytes);
-    let sources: Vec<&[Bytes]> = data.iter().map(|payload| &payload.pieces[1..]).collect();
-    let mut outputs: Vec<&mut [u8]> = parity.chunks_exact_mut(shard_bytes).collect();
+    let sources: List<&[Bytes]> = data.iter().map(|payload| &payload.pieces[1..]).collect();
+    let mut outputs: List<&mut [u8]> = parity.chunks_exact_mut(shard_bytes).collect();
     codec.encode_scattered(&sources, &mut outputs);
+    drop(outputs);
     let parity = parity.freeze();
     (0..usize::from(geometry.m)).map(move |shard| {
         let bytes = parity.slice(shard * shard_bytes..(shard + 1) * shard_bytes);
         Payload {
             crc: payload_crc(&bytes),
-            pieces: vec![Bytes::new(), bytes],
+            pieces: [Bytes::new(), bytes].into(),
         }
     })
 }

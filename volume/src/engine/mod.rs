@@ -110,9 +110,6 @@ pub(crate) struct Core {
     counter: Cell<u64>,
     pub(crate) host: Stream,
     pub(crate) internal: Stream,
-    /// When the first of the hosts' commands arrived that the batcher has not seen yet: what arrives together is one look
-    /// at the clock.
-    pub(crate) arrived: Cell<Option<Timestamp>>,
     /// The last band of each stream, while neither has another that takes stripes.
     pub(crate) full_unsealed: RefCell<Vec<Rc<BandState>>>,
     pub(crate) health: Health,
@@ -343,7 +340,6 @@ impl Core {
             counter: Cell::new(0),
             host,
             internal,
-            arrived: Cell::new(None),
             full_unsealed: RefCell::default(),
             health: Health::default(),
             copies: Copies::default(),

@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use futures_util::future::{join_all, select};
 use weft_block::{BlockError, Device};
-use weft_buffer::{AlignedBuf, Bytes, BytesMut};
+use weft_buffer::{AlignedBuf, Bytes, BytesMut, List, PooledFuture};
 use weft_erasure::Codec;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
@@ -25,7 +25,7 @@ use crate::entry::MapEntry;
 use crate::error::VolumeError;
 use crate::format::checksum::block_crc;
 use crate::map::{HOST_LBA_END, Mapping};
-use crate::sync::patiently;
+use crate::sync::{all, patiently};
 
 /// What came of asking one column.
 enum Column {
@@ -40,7 +40,13 @@ enum Column {
 /// Blocks that one drive read brings: consecutive LBAs on consecutive rows of one column.
 struct Piece {
     lba: Lba,
-    entries: Vec<MapEntry>,
+    entries: List<MapEntry>,
+}
+
+impl Piece {
+    fn blocks(&self) -> impl Iterator<Item = (Lba, MapEntry)> {
+        (self.lba.0..).map(Lba).zip(self.entries.iter().copied())
+    }
 }
 
 impl Core {
@@ -51,27 +57,28 @@ impl Core {
         if let [only] = &pieces[..]
             && only.entries.len() == mappings.len()
         {
-            let mut blocks = self.read_piece(only).await?;
-            if let [bytes] = &mut blocks[..] {
-                return Ok(std::mem::take(bytes));
-            }
-            return Ok(concat(&blocks));
+            return self.read_piece(only).await;
         }
-        let read = join_all(pieces.iter().map(|piece| self.read_piece(piece))).await;
-        let mut bytes = AlignedBuf::zeroed(mappings.len() * BLOCK_BYTES);
-        for (piece, blocks) in pieces.iter().zip(read) {
-            let mut at = (piece.lba.0 - range.start.0) as usize * BLOCK_BYTES;
-            for block in blocks? {
-                bytes[at..at + block.len()].copy_from_slice(&block);
-                at += block.len();
-            }
+        let reads = pieces.into_iter().map(|piece| {
+            let core = Rc::clone(self);
+            PooledFuture::new(async move { (piece.lba, core.read_piece(&piece).await) })
+        });
+        let read = all(reads).await;
+        let mut bytes = AlignedBuf::new(mappings.len() * BLOCK_BYTES);
+        let mut filled = 0;
+        for (lba, piece) in read {
+            let (at, piece) = ((lba.0 - range.start.0) as usize * BLOCK_BYTES, piece?);
+            bytes[filled..at].fill(0);
+            filled = at + piece.len();
+            bytes[at..filled].copy_from_slice(&piece);
         }
+        bytes[filled..].fill(0);
         Ok(bytes.freeze())
     }
 
     /// What the map says of `range` to a host, which waits for drives that a part of the map lies on as it does for
     /// those that its blocks lie on.
-    async fn mapped(&self, range: LbaRange) -> Result<Vec<Mapping>, VolumeError> {
+    async fn mapped(&self, range: LbaRange) -> Result<List<Mapping>, VolumeError> {
         loop {
             match self.map().lookup_range(range).await.map_err(VolumeError::from) {
                 Err(error) if error.waits_for_drives() && self.life.get() != Life::Opening => {
@@ -89,56 +96,52 @@ impl Core {
         Ok(found.first().copied().unwrap_or(Mapping::Unwritten))
     }
 
-    /// In one slice when all went well, otherwise block by block.
-    async fn read_piece(self: &Rc<Self>, piece: &Piece) -> Result<Vec<Bytes>, VolumeError> {
+    /// The blocks of `piece`, checked.
+    async fn read_piece(self: &Rc<Self>, piece: &Piece) -> Result<Bytes, VolumeError> {
         let first = piece.entries[0];
         let count = piece.entries.len() as u32;
         let read = match self.band(first.band) {
             Some(band) => self.read_column(&band, first.column, first.row, count).await,
             None => Column::Unreachable,
         };
-        let Column::Read(bytes) = read else {
-            let mut blocks = Vec::with_capacity(piece.entries.len());
-            for (index, entry) in piece.entries.iter().enumerate() {
-                blocks.push(
-                    self.recover_block(Lba(piece.lba.0 + index as u64), *entry)
-                        .await?,
-                );
-            }
-            return Ok(blocks);
+        let is_whole = |bytes: &Bytes| {
+            let mut blocks = piece.blocks().zip(bytes.chunks_exact(BLOCK_BYTES));
+            blocks.all(|((lba, entry), block)| self.is_sound(lba, entry, block))
         };
-        let mut bad = Vec::new();
-        for (index, entry) in piece.entries.iter().enumerate() {
-            let block = &bytes[index * BLOCK_BYTES..(index + 1) * BLOCK_BYTES];
-            let lba = Lba(piece.lba.0 + index as u64);
-            let crc = block_crc(self.volume, lba, entry.sequence, block);
-            if crc != entry.crc && !planted(Bug::ForgetChecksum) {
-                bad.push(index);
-            }
+        match read {
+            Column::Read(bytes) if is_whole(&bytes) => Ok(bytes),
+            // In a box of its own: it is many times as large as a read that goes well.
+            read => Box::pin(self.mend(piece, read)).await,
         }
-        if bad.is_empty() {
-            return Ok(vec![bytes]);
+    }
+
+    fn is_sound(&self, lba: Lba, entry: MapEntry, block: &[u8]) -> bool {
+        block_crc(self.volume, lba, entry.sequence, block) == entry.crc || planted(Bug::ForgetChecksum)
+    }
+
+    /// The blocks of a piece that its column did not bring, or not all of them sound.
+    async fn mend(self: &Rc<Self>, piece: &Piece, mut read: Column) -> Result<Bytes, VolumeError> {
+        let mut mended = BytesMut::with_capacity(piece.entries.len() * BLOCK_BYTES);
+        for (lba, entry) in piece.blocks() {
+            let block = match &mut read {
+                Column::Read(bytes) => match bytes.split_to(BLOCK_BYTES) {
+                    block if self.is_sound(lba, entry, &block) => block,
+                    _ => self.mismatch(lba, entry).await?,
+                },
+                Column::Lost | Column::Unreachable => self.recover_block(lba, entry).await?,
+            };
+            mended.extend_from_slice(&block);
         }
-        let mut blocks = Vec::with_capacity(piece.entries.len());
-        for (index, entry) in piece.entries.iter().enumerate() {
-            if bad.contains(&index) {
-                let lba = Lba(piece.lba.0 + index as u64);
-                blocks.push(self.mismatch(lba, *entry).await?);
-            } else {
-                blocks.push(bytes.slice(index * BLOCK_BYTES..(index + 1) * BLOCK_BYTES));
-            }
-        }
-        Ok(blocks)
+        Ok(mended.freeze())
     }
 
     /// One block by its entry, checked. For the page map and for compaction.
     pub(crate) async fn read_entry(self: &Rc<Self>, lba: Lba, entry: MapEntry) -> Result<Bytes, VolumeError> {
         let piece = Piece {
             lba,
-            entries: vec![entry],
+            entries: [entry].into(),
         };
-        let blocks = self.read_piece(&piece).await?;
-        Ok(concat(&blocks))
+        self.read_piece(&piece).await
     }
 
     /// The drive's bytes are not what the map says.
@@ -444,8 +447,8 @@ fn solve(
 }
 
 /// Splits a lookup's answer into drive reads. Blocks without data are left out.
-fn pieces(start: Lba, mappings: &[Mapping]) -> Vec<Piece> {
-    let mut pieces: Vec<Piece> = Vec::new();
+fn pieces(start: Lba, mappings: &[Mapping]) -> List<Piece> {
+    let mut pieces: List<Piece> = List::new();
     for (index, mapping) in mappings.iter().enumerate() {
         let Mapping::Data(entry) = mapping else {
             continue;
@@ -465,22 +468,8 @@ fn pieces(start: Lba, mappings: &[Mapping]) -> Vec<Piece> {
         }
         pieces.push(Piece {
             lba,
-            entries: vec![*entry],
+            entries: [*entry].into(),
         });
     }
     pieces
-}
-
-fn concat(blocks: &[Bytes]) -> Bytes {
-    match blocks {
-        [] => Bytes::new(),
-        [only] => only.clone(),
-        many => {
-            let mut bytes = BytesMut::with_capacity(many.iter().map(Bytes::len).sum());
-            for block in many {
-                bytes.extend_from_slice(block);
-            }
-            bytes.freeze()
-        }
-    }
 }

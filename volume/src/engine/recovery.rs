@@ -313,7 +313,7 @@ impl Core {
                     sequence: record.sequence,
                     crc: record.crc,
                     data,
-                    target: Target::Host(Rc::clone(&op)),
+                    target: Target::Host(op.clone()),
                     was_in: Vec::new(),
                 };
                 self.enqueue(BandPurpose::Internal, Work::Block(block));
@@ -324,7 +324,7 @@ impl Core {
                 let zeroes = ZeroWork {
                     range: record.range,
                     sequence: record.sequence,
-                    op: Rc::clone(&op),
+                    op: op.clone(),
                     was_in: Vec::new(),
                 };
                 self.enqueue(BandPurpose::Internal, Work::Zeroes(zeroes));

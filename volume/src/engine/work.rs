@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use weft_block::BlockError;
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, Shared};
 use weft_proto::band::RootPointer;
 use weft_proto::id::{Sequence, StripeNumber};
 use weft_proto::units::{Lba, LbaRange};
@@ -27,8 +27,8 @@ pub(crate) struct Op {
 
 impl Op {
     /// Of `parts` parts. One without parts is done at once.
-    pub(crate) fn new(parts: usize) -> Rc<Self> {
-        let op = Rc::new(Self {
+    pub(crate) fn new(parts: usize) -> Shared<Self> {
+        let op = Shared::new(Self {
             remaining: Cell::new(parts),
             refused: Cell::new(false),
             reply: Reply::default(),
@@ -114,7 +114,7 @@ impl PageAppend {
 #[derive(Clone)]
 pub(crate) enum Target {
     /// The host, or recovery.
-    Host(Rc<Op>),
+    Host(Shared<Op>),
     /// The page map.
     Page(Rc<PageAppend>, usize),
     /// Compaction or repair: `expected` was found by a lookup since `seen`.
@@ -172,7 +172,7 @@ pub(crate) struct BlockWork {
 pub(crate) struct ZeroWork {
     pub(crate) range: LbaRange,
     pub(crate) sequence: Sequence,
-    pub(crate) op: Rc<Op>,
+    pub(crate) op: Shared<Op>,
     pub(crate) was_in: Vec<Rc<Abandoned>>,
 }
 

@@ -17,7 +17,7 @@
 use std::fmt;
 
 use crc_fast::{CrcAlgorithm, checksum};
-use weft_buffer::Bytes;
+use weft_buffer::{AlignedBuf, Bytes, BytesMut, List};
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::{BandId, ClusterId, Epoch, LayerId, Sequence, StripeNumber, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
@@ -172,9 +172,9 @@ pub struct StripeHeader {
     /// Its columns.
     pub shape: Shape,
     /// What it carries; at most w·d, the rest of the payload is zeroes.
-    pub blocks: Vec<BlockRecord>,
+    pub blocks: List<BlockRecord>,
     /// Ranges that read as zeroes.
-    pub zeroes: Vec<ZeroRecord>,
+    pub zeroes: List<ZeroRecord>,
 }
 
 /// The part of a header that differs between the shards of a stripe.
@@ -213,7 +213,8 @@ pub enum HeaderError {
 /// A stripe's header block with the common part filled in, from which each shard's is made.
 #[derive(Clone)]
 pub struct HeaderTemplate {
-    block: Vec<u8>,
+    /// As far as its table goes.
+    block: Bytes,
     key: HeaderKey,
 }
 
@@ -221,13 +222,16 @@ impl HeaderTemplate {
     /// The header block of one shard.
     #[must_use]
     pub fn shard(&self, part: ShardPart) -> Bytes {
-        let mut block = self.block.clone();
+        let mut block = AlignedBuf::new(BLOCK_BYTES);
+        let (used, rest) = block.split_at_mut(self.block.len());
+        used.copy_from_slice(&self.block);
+        rest.fill(0);
         block[SHARD_AT] = part.index;
         block[SHARD_AT + 1] = part.column;
         block[SHARD_AT + 4..SHARD_AT + 8].copy_from_slice(&part.payload_crc.to_le_bytes());
         let tag = shard_tag(&self.key, &block);
         block[SHARD_TAG_AT..SHARD_TAG_AT + 16].copy_from_slice(&tag);
-        Bytes::from(block)
+        block.freeze()
     }
 }
 
@@ -284,7 +288,7 @@ impl StripeHeader {
             shard_tag: [0; 16],
             rsvd176: [0; 16],
         };
-        let mut block = Vec::with_capacity(BLOCK_BYTES);
+        let mut block = BytesMut::with_capacity(length);
         block.extend_from_slice(raw.as_bytes());
         for record in &self.blocks {
             let raw = RawBlock {
@@ -308,8 +312,10 @@ impl StripeHeader {
         block[TABLE_CRC_AT..TABLE_CRC_AT + 8].copy_from_slice(&crc.to_le_bytes());
         let tag = common_tag(key, &block);
         block[COMMON_TAG_AT..COMMON_TAG_AT + 16].copy_from_slice(&tag);
-        block.resize(BLOCK_BYTES, 0);
-        HeaderTemplate { block, key: *key }
+        HeaderTemplate {
+            block: block.freeze(),
+            key: *key,
+        }
     }
 
     /// Parses the block at (`row`, `column`) of `band`.
@@ -446,7 +452,7 @@ impl RawHeader {
     }
 }
 
-fn parse_blocks(table: &[u8]) -> Result<Vec<BlockRecord>, HeaderError> {
+fn parse_blocks(table: &[u8]) -> Result<List<BlockRecord>, HeaderError> {
     let raw = <[RawBlock]>::ref_from_bytes(table).map_err(|_| HeaderError::Inconsistent)?;
     Ok(raw
         .iter()
@@ -461,7 +467,7 @@ fn parse_blocks(table: &[u8]) -> Result<Vec<BlockRecord>, HeaderError> {
         .collect())
 }
 
-fn parse_zeroes(table: &[u8]) -> Result<Vec<ZeroRecord>, HeaderError> {
+fn parse_zeroes(table: &[u8]) -> Result<List<ZeroRecord>, HeaderError> {
     let raw = <[RawZeroes]>::ref_from_bytes(table).map_err(|_| HeaderError::Inconsistent)?;
     raw.iter()
         .map(|raw| {

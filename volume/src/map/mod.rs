@@ -53,6 +53,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use futures_util::lock::Mutex;
+use weft_buffer::List;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Sequence};
 use weft_proto::units::{Lba, LbaRange};
@@ -344,10 +345,10 @@ impl PageMap {
     }
 
     /// What the map says of each block of `range`, as of the moment of the call. The caller bounds the range.
-    pub async fn lookup_range(&self, range: LbaRange) -> Result<Vec<Mapping>, MapError> {
+    pub async fn lookup_range(&self, range: LbaRange) -> Result<List<Mapping>, MapError> {
         loop {
             let layout = self.pages.layout();
-            let mut found = vec![Slot::default(); usize::try_from(range.count).unwrap_or(0)];
+            let mut found: List<Slot> = (0..range.count).map(|_| Slot::default()).collect();
             let mut slots = Slots::new(range.start, &mut found);
             self.apply_memory(&mut slots);
             let runs = Rc::clone(&self.runs.borrow());

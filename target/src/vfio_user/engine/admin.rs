@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use weft_buffer::PooledFuture;
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::nvme::command::AdminCommand;
 use weft_proto::nvme::feature::FeatureId;
@@ -55,7 +56,7 @@ impl Engine {
                     bytes: 0,
                 };
                 self.running_on(0, 1);
-                let done = Box::pin(async move {
+                let done = PooledFuture::new(async move {
                     let completion = completion.await;
                     let success = completion.status.is_success();
                     metrics::command_completed(Op::Admin, success, 0, arrived.elapsed());

@@ -421,7 +421,7 @@ fn a_trims_record_goes_out_alone_when_the_blocks_of_its_stripe_have_died() {
             count: 8,
         },
         sequence: core.next_sequence(),
-        op: Rc::clone(&op),
+        op: op.clone(),
         was_in: Vec::new(),
     };
     let group = Op::new(4);

@@ -42,15 +42,16 @@ fn header() -> StripeHeader {
             w: 1,
             skipped: ColumnSet(0b10),
         },
-        blocks: vec![BlockRecord {
+        blocks: [BlockRecord {
             lba: Lba(0x21),
             sequence: Sequence {
                 epoch: Epoch(0x0E),
                 counter: 0x22,
             },
             crc: 0xAABB_CCDD,
-        }],
-        zeroes: vec![ZeroRecord {
+        }]
+        .into(),
+        zeroes: [ZeroRecord {
             range: LbaRange {
                 start: Lba(0x31),
                 count: 0x32,
@@ -59,7 +60,8 @@ fn header() -> StripeHeader {
                 epoch: Epoch(0x03),
                 counter: 0x33,
             },
-        }],
+        }]
+        .into(),
     }
 }
 

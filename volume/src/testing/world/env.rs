@@ -6,6 +6,7 @@ use std::rc::Weak;
 use std::task::{Context, Poll};
 
 use futures_util::future::LocalBoxFuture;
+use weft_buffer::PooledFuture;
 use weft_proto::id::IncarnationId;
 
 use super::World;
@@ -27,9 +28,9 @@ impl Env for SimEnv {
         })
     }
 
-    fn sleep_until(&self, deadline: Timestamp) -> LocalBoxFuture<'static, ()> {
+    fn sleep_until(&self, deadline: Timestamp) -> PooledFuture<()> {
         let Some(world) = self.world.upgrade() else {
-            return Box::pin(std::future::pending());
+            return PooledFuture::new(std::future::pending());
         };
         let (giver, wakeup) = answer();
         // A paused process notices late, never early: the task simply does not run.
@@ -40,7 +41,7 @@ impl Env for SimEnv {
                 .max(core.now)
         };
         let key = world.at(deadline, Some(self.incarnation), move |_| giver.give(()));
-        Box::pin(Sleep {
+        PooledFuture::new(Sleep {
             world: self.world.clone(),
             key,
             wakeup,
