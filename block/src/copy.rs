@@ -168,21 +168,32 @@ fn last_level_cache_bytes() -> Option<u64> {
 #[cfg(target_arch = "x86_64")]
 #[inline]
 unsafe fn copy_past_caches(from: *const u8, to: *mut u8, bytes: usize) {
-    use std::arch::x86_64::{__m128i, _mm_loadu_si128, _mm_stream_si128};
-    const WORDS: usize = LINE_BYTES / size_of::<__m128i>();
-    if !to.addr().is_multiple_of(LINE_BYTES) || !bytes.is_multiple_of(LINE_BYTES) {
-        // SAFETY: the caller's promise.
-        return unsafe { copy_cold(from, to, bytes) };
+    let are_lines = to.addr().is_multiple_of(LINE_BYTES) && bytes.is_multiple_of(LINE_BYTES);
+    // SAFETY: the caller's promise, and what was just looked at.
+    unsafe {
+        if are_lines && is_x86_feature_detected!("avx") {
+            stream_lines(from, to, bytes);
+        } else {
+            copy_cold(from, to, bytes);
+        }
     }
+}
+
+/// In two stores a line: four take half as long again on some processors, and one is no faster.
+///
+/// # Safety
+/// As of [`Stores::copy`]; and `to` and `bytes` are multiples of [`LINE_BYTES`].
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx")]
+unsafe fn stream_lines(from: *const u8, to: *mut u8, bytes: usize) {
+    use std::arch::x86_64::{__m256i, _mm256_loadu_si256, _mm256_stream_si256};
     for at in (0..bytes).step_by(LINE_BYTES) {
-        // SAFETY: a whole line of both, by the caller's promise, and `to` is aligned. Every x86-64 has these
-        // instructions.
+        // SAFETY: a whole line of both, and `to` is aligned, by the caller's promise.
         unsafe {
-            let (from, to) = (from.add(at).cast::<__m128i>(), to.add(at).cast::<__m128i>());
-            let line: [__m128i; WORDS] = std::array::from_fn(|word| _mm_loadu_si128(from.add(word)));
-            for (word, value) in line.into_iter().enumerate() {
-                _mm_stream_si128(to.add(word), value);
-            }
+            let (from, to) = (from.add(at).cast::<__m256i>(), to.add(at).cast::<__m256i>());
+            let (low, high) = (_mm256_loadu_si256(from), _mm256_loadu_si256(from.add(1)));
+            _mm256_stream_si256(to, low);
+            _mm256_stream_si256(to.add(1), high);
         }
     }
 }
