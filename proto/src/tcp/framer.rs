@@ -291,6 +291,18 @@ impl<D: Direction> Framer<D> {
             let least = self.received.len() + least;
             self.change_buffer(wanted.max(least), least);
         }
+        if let Some(hlen) = PduType::CAPSULE_CMD
+            .hlen()
+            .filter(|_| D::accepts(PduType::CAPSULE_CMD))
+        {
+            // Most shards come alone, each in its capsule: their drive takes them from here without a copy.
+            let digest = if self.limits.digests.header {
+                DIGEST_BYTES
+            } else {
+                0
+            };
+            self.received.align(usize::from(hlen) + digest, least);
+        }
         &mut self.received
     }
 

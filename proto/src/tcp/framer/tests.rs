@@ -452,3 +452,21 @@ fn connections_with_nothing_to_receive_hold_no_buffer() {
     }
     assert!(places.len() <= 2, "{} places", places.len());
 }
+
+#[test]
+fn data_of_a_capsule_that_comes_alone_is_aligned_for_a_drive() {
+    let mut framer = framer::<FromHost>(Digests::default());
+    let mut capsule = header(4, 0, 72, 72, 72 + 4096);
+    capsule.resize(72 + 4096, 7);
+    // Also while what came before is still with its drive.
+    let mut held = Vec::new();
+    for _ in 0..3 {
+        framer.buffer(64 << 10).extend_from_slice(&capsule);
+        let Ok(Some(FromHost::CapsuleCmd(CapsuleCmd { data: Ok(data), .. }))) = framer.next_pdu() else {
+            panic!("no capsule");
+        };
+        assert_eq!(data.as_ptr().addr() % 4096, 0);
+        held.push(data);
+        framer.rest();
+    }
+}
