@@ -24,7 +24,7 @@
 //! # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
 //! let (device, faults) = Faulty::wrap(MemoryDrive::device(16 << 20));
 //! faults.next(Ops::WRITE, 1, Fault::Hold);
-//! let write = device.write(Lba(0), vec![vec![1; 4096].into()], Durability::Durable);
+//! let write = device.write(Lba(0), &[vec![1; 4096].into()], Durability::Durable);
 //! faults.wait_held(1).await;
 //! // The write is in execution. Whatever must not complete before it can be looked at here.
 //! faults.release();

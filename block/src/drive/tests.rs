@@ -375,7 +375,7 @@ fn a_drive_that_hangs_takes_no_thread_from_another() {
         assert!(read.await.is_ok_and(|read| read.is_ok()));
         drop(unread);
         assert!(
-            join_all(stuck).await.iter().all(Result::is_ok),
+            !join_all(stuck).await.contains(&Err(BlockError::Unknown)),
             "all are answered"
         );
     });

@@ -22,7 +22,7 @@ mod member;
 mod metadata;
 mod present;
 mod remote_reach;
-mod route;
+pub(crate) mod route;
 mod third_party;
 mod thread;
 

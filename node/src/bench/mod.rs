@@ -16,6 +16,7 @@
 //! - `peer`: one process of the cluster that is measured;
 //! - `agents`: a cluster of whole agents, with volumes;
 //! - `against`: another build of Weft in place of the floors;
+//! - `allocations`: tests, with the same hosts, that a command allocates nothing;
 //! - one file per stage.
 //!
 //! What it does not do: compare with other software, or say anything about a machine that is busy. It prints how idle
@@ -23,6 +24,8 @@
 
 mod against;
 mod agents;
+#[cfg(test)]
+mod allocations;
 mod cleaning;
 mod cluster;
 mod drive;

@@ -23,7 +23,7 @@ use crate::metrics::Recorder;
 
 /// Of the volume.
 pub(super) const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
-const DRIVE_BYTES: u64 = 256 * MIB;
+pub(super) const DRIVE_BYTES: u64 = 256 * MIB;
 
 /// As much as the host uses of the single target.
 const VOLUME_BYTES: u64 = 64 * MIB;

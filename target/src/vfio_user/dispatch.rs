@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 use std::time::Instant;
 
 use rustix::io::Errno;
+use weft_buffer::List;
 
 use super::function::Function;
 use super::message::{self, REGION_BAR0, REGION_CONFIG, RegionWrite, Request};
@@ -13,13 +14,13 @@ use super::registers::{BAR0_BYTES, DOORBELLS_AT, DOORBELLS_BYTES};
 /// What a client gets.
 pub(super) struct Answer {
     /// Of the reply.
-    pub(super) body: Vec<u8>,
+    pub(super) body: List<u8>,
     /// What goes with it.
     pub(super) file: Option<OwnedFd>,
 }
 
-impl From<Vec<u8>> for Answer {
-    fn from(body: Vec<u8>) -> Self {
+impl From<List<u8>> for Answer {
+    fn from(body: List<u8>) -> Self {
         Self { body, file: None }
     }
 }
@@ -59,14 +60,14 @@ impl Function {
         request: Request<'_>,
         mut files: Vec<OwnedFd>,
         now: Instant,
-    ) -> Result<Vec<u8>, Errno> {
+    ) -> Result<List<u8>, Errno> {
         match request {
             Request::Version { .. } => Err(Errno::INVAL),
             Request::DmaMap(map) => {
                 if files.len() > 1 {
                     return Err(Errno::INVAL);
                 }
-                self.memory.map(&map, files.pop()).map(|()| Vec::new())
+                self.memory.map(&map, files.pop()).map(|()| List::new())
             }
             Request::DmaUnmap { address, bytes } => {
                 self.memory.unmap(address, bytes, now)?;
@@ -82,7 +83,7 @@ impl Function {
                 Ok(message::interrupt_info_reply(index, self.interrupts.count(index)))
             }
             Request::InterruptInfo { .. } => Err(Errno::INVAL),
-            Request::SetInterrupts(set) => self.interrupts.set(&set, files).map(|()| Vec::new()),
+            Request::SetInterrupts(set) => self.interrupts.set(&set, files).map(|()| List::new()),
             Request::RegionRead {
                 region,
                 offset,
@@ -112,7 +113,7 @@ impl Function {
             }
             Request::Reset => {
                 self.reset();
-                Ok(Vec::new())
+                Ok(List::new())
             }
         }
     }

@@ -9,6 +9,7 @@
 //! byte order of the machine, which is little-endian wherever this runs.
 
 use rustix::io::Errno;
+use weft_buffer::List;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -130,7 +131,7 @@ impl Header {
 
     /// The reply to this command: its header and what follows, or the header alone with an errno.
     #[must_use]
-    pub fn reply(&self, outcome: Result<&[u8], Errno>) -> Vec<u8> {
+    pub fn reply(&self, outcome: Result<&[u8], Errno>) -> List<u8> {
         let (flags, error, body) = match outcome {
             Ok(body) => (flag::REPLY, 0, body),
             Err(errno) => (
@@ -147,7 +148,7 @@ impl Header {
             flags: flags.into(),
             error: error.into(),
         };
-        let mut reply = Vec::with_capacity(size);
+        let mut reply = List::with_capacity(size);
         reply.extend_from_slice(header.as_bytes());
         reply.extend_from_slice(body);
         reply
@@ -257,7 +258,7 @@ pub enum Request<'a> {
     /// A write.
     RegionWrite(RegionWrite<'a>),
     /// Several writes, in order.
-    RegionWriteMulti(Vec<RegionWrite<'a>>),
+    RegionWriteMulti(List<RegionWrite<'a>>),
     /// Reset of the device.
     Reset,
 }
@@ -460,7 +461,7 @@ fn set_interrupts(body: &[u8]) -> Result<SetInterrupts<'_>, Errno> {
 /// Bytes of one write among several; its data is always eight bytes long, of which the first `count` count.
 const MULTI_BYTES: usize = 24;
 
-fn write_multi(body: &[u8]) -> Result<Vec<RegionWrite<'_>>, Errno> {
+fn write_multi(body: &[u8]) -> Result<List<RegionWrite<'_>>, Errno> {
     let (count, writes) = prefix::<U64>(body)?;
     let count = usize::try_from(count.get()).map_err(|_| Errno::INVAL)?;
     // Checked against what there is before anything is allocated.
@@ -485,12 +486,12 @@ const MINOR: u16 = 1;
 
 /// The body of the reply to a negotiation: the version, at most what the client proposed, and what this side can take.
 #[must_use]
-pub fn version_reply(minor_proposed: u16, dma_maps_max: usize) -> Vec<u8> {
+pub fn version_reply(minor_proposed: u16, dma_maps_max: usize) -> List<u8> {
     let version = WireVersion {
         major: 0.into(),
         minor: minor_proposed.min(MINOR).into(),
     };
-    let mut body = version.as_bytes().to_vec();
+    let mut body = List::from(version.as_bytes());
     let capabilities = format!(
         r#"{{"capabilities":{{"max_msg_fds":{MESSAGE_FDS_MAX},"max_data_xfer_size":{TRANSFER_BYTES_MAX},"max_dma_maps":{dma_maps_max},"pgsizes":4096,"write_multiple":true}}}}"#
     );
@@ -501,14 +502,14 @@ pub fn version_reply(minor_proposed: u16, dma_maps_max: usize) -> Vec<u8> {
 
 /// The body of the reply to Device Info: a PCI device that can be reset.
 #[must_use]
-pub fn device_info_reply() -> Vec<u8> {
+pub fn device_info_reply() -> List<u8> {
     const RESET_AND_PCI: u32 = 0b11;
     info(RESET_AND_PCI, REGIONS, INTERRUPTS)
 }
 
 /// The body of the reply to Interrupt Info.
 #[must_use]
-pub fn interrupt_info_reply(index: u32, count: u32) -> Vec<u8> {
+pub fn interrupt_info_reply(index: u32, count: u32) -> List<u8> {
     const EVENTFD: u32 = 1 << 0;
     const MASKABLE: u32 = 1 << 1;
     const AUTOMASKED: u32 = 1 << 2;
@@ -519,7 +520,7 @@ pub fn interrupt_info_reply(index: u32, count: u32) -> Vec<u8> {
     info(flags, index, count)
 }
 
-fn info(flags: u32, first: u32, second: u32) -> Vec<u8> {
+fn info(flags: u32, first: u32, second: u32) -> List<u8> {
     WireInfo {
         argsz: (size_of::<WireInfo>() as u32).into(),
         flags: flags.into(),
@@ -527,7 +528,7 @@ fn info(flags: u32, first: u32, second: u32) -> Vec<u8> {
         second: second.into(),
     }
     .as_bytes()
-    .to_vec()
+    .into()
 }
 
 /// Flags of Region Info.
@@ -540,7 +541,7 @@ mod region_flag {
 
 /// The body of the reply to Region Info: a region that is read and written by messages, or is absent with 0 bytes.
 #[must_use]
-pub fn region_info_reply(index: u32, bytes: u64) -> Vec<u8> {
+pub fn region_info_reply(index: u32, bytes: u64) -> List<u8> {
     let flags = if bytes > 0 {
         region_flag::READ | region_flag::WRITE
     } else {
@@ -548,14 +549,19 @@ pub fn region_info_reply(index: u32, bytes: u64) -> Vec<u8> {
     };
     region_info(index, bytes, flags, REGION_INFO_BYTES, 0)
         .as_bytes()
-        .to_vec()
+        .into()
 }
 
 /// The same for a region of which `mapped` may be mapped, at the same offsets of the file that goes with it. Whoever
 /// has less room for it than [`MAPPED_REGION_INFO_BYTES`] gets what says so, and asks again. That has no capability
 /// yet: QEMU refuses one that has no place.
 #[must_use]
-pub fn mapped_region_info_reply(index: u32, bytes: u64, mapped: std::ops::Range<u64>, argsz: u32) -> Vec<u8> {
+pub fn mapped_region_info_reply(
+    index: u32,
+    bytes: u64,
+    mapped: std::ops::Range<u64>,
+    argsz: u32,
+) -> List<u8> {
     let has_room = argsz >= MAPPED_REGION_INFO_BYTES;
     let (capabilities, cap_offset) = if has_room {
         (region_flag::CAPABILITIES, REGION_INFO_BYTES)
@@ -563,9 +569,8 @@ pub fn mapped_region_info_reply(index: u32, bytes: u64, mapped: std::ops::Range<
         (0, 0)
     };
     let flags = region_flag::READ | region_flag::WRITE | region_flag::MMAP | capabilities;
-    let mut reply = region_info(index, bytes, flags, MAPPED_REGION_INFO_BYTES, cap_offset)
-        .as_bytes()
-        .to_vec();
+    let mut reply =
+        List::from(region_info(index, bytes, flags, MAPPED_REGION_INFO_BYTES, cap_offset).as_bytes());
     if has_room {
         let capability = WireSparseMmap {
             id: 1.into(),
@@ -599,7 +604,7 @@ fn region_info(index: u32, bytes: u64, flags: u32, argsz: u32, cap_offset: u32) 
 
 /// The body of the reply to an unmap: the range again.
 #[must_use]
-pub fn unmap_reply(address: u64, bytes: u64) -> Vec<u8> {
+pub fn unmap_reply(address: u64, bytes: u64) -> List<u8> {
     WireDmaUnmap {
         argsz: (size_of::<WireDmaUnmap>() as u32).into(),
         flags: 0.into(),
@@ -607,26 +612,26 @@ pub fn unmap_reply(address: u64, bytes: u64) -> Vec<u8> {
         size: bytes.into(),
     }
     .as_bytes()
-    .to_vec()
+    .into()
 }
 
 /// The body of the reply to a region access: what was accessed, and the data that was read.
 #[must_use]
-pub fn access_reply(region: u32, offset: u64, count: u32, data: &[u8]) -> Vec<u8> {
+pub fn access_reply(region: u32, offset: u64, count: u32, data: &[u8]) -> List<u8> {
     let access = WireAccess {
         offset: offset.into(),
         region: region.into(),
         count: count.into(),
     };
-    let mut body = access.as_bytes().to_vec();
+    let mut body = List::from(access.as_bytes());
     body.extend_from_slice(data);
     body
 }
 
 /// The body of the reply to several writes: how many were done.
 #[must_use]
-pub fn write_multi_reply(count: usize) -> Vec<u8> {
-    U64::new(count as u64).as_bytes().to_vec()
+pub fn write_multi_reply(count: usize) -> List<u8> {
+    U64::new(count as u64).as_bytes().into()
 }
 
 #[cfg(test)]
@@ -659,12 +664,12 @@ mod tests {
         // VFIO_REGION_INFO_CAP_SPARSE_MMAP, version 1, one area.
         expected.extend([1, 0, 1, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
         expected.extend([0, 0x10, 0, 0, 0, 0, 0, 0, 0, 0x10, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(reply, expected);
+        assert_eq!(reply[..], expected);
         let short = mapped_region_info_reply(0, 0x4000, 0x1000..0x2000, 32);
         expected.truncate(32);
         expected[4] = 0x07;
         expected[12] = 0;
-        assert_eq!(short, expected, "asks for more room");
+        assert_eq!(short[..], expected, "asks for more room");
     }
 
     #[test]
@@ -689,7 +694,7 @@ mod tests {
         assert_eq!(header.body_bytes(), 4);
         assert_eq!(Request::parse(&header, &[0; 4]), Err(Errno::NOSYS));
         let reply = header.reply(Err(Errno::NOSYS));
-        assert_eq!(reply, [7, 0, 99, 0, 16, 0, 0, 0, 0x21, 0, 0, 0, 38, 0, 0, 0]);
+        assert_eq!(reply[..], [7, 0, 99, 0, 16, 0, 0, 0, 0x21, 0, 0, 0, 38, 0, 0, 0]);
     }
 
     #[test]
@@ -705,6 +710,7 @@ mod tests {
         };
         let places: Vec<_> = writes.iter().map(|write| (write.offset, write.data)).collect();
         assert_eq!(places, [(0x1000, &[9, 0, 0, 0][..]), (0x1008, &[9, 0, 0, 0][..])]);
+        drop(writes);
         body[7] = 0xff;
         assert_eq!(Request::parse(&header, &body), Err(Errno::INVAL));
     }

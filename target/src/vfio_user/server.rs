@@ -372,8 +372,10 @@ impl Connection {
                 Ok(Answer { body, file }) => (Ok(body), file),
                 Err(errno) => (Err(errno), None),
             };
-            self.replies
-                .push(&header.reply(outcome.as_deref().map_err(|&errno| errno)), file);
+            self.replies.push(
+                &header.reply(outcome.as_ref().map(AsRef::as_ref).map_err(|&errno| errno)),
+                file,
+            );
         }
         // Its memory serves the next one.
         self.incoming.bytes = body;

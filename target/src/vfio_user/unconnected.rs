@@ -40,7 +40,7 @@ impl Unconnected {
     ) -> Result<Vec<u8>, Errno> {
         self.function
             .handle(request, files, now)
-            .map(|answer| answer.body)
+            .map(|answer| answer.body.to_vec())
     }
 
     /// One turn; answers whether there was something to do.
