@@ -44,6 +44,10 @@ pub trait Env {
     }
     /// Completes at or after `deadline`.
     fn sleep_until(&self, deadline: Timestamp) -> PooledFuture<()>;
+    /// Lets hosts have their turn, if it is time for that. Long computations ask every few tens of microseconds.
+    fn give_way(&self) -> PooledFuture<()> {
+        PooledFuture::new(crate::sync::yield_now())
+    }
     /// Runs a task on this thread until it ends.
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
     /// A random number, seeded in tests.

@@ -181,8 +181,8 @@ pub(crate) async fn all<F: Future + Unpin>(futures: impl ExactSizeIterator<Item 
     .await
 }
 
-/// Lets every other task that can run have its turn: for long work on devices that never make it wait.
-pub(crate) async fn give_way() {
+/// Lets every other task that can run have its turn. Those that wait for a socket may not: see [`Env::give_way`].
+pub(crate) async fn yield_now() {
     let mut given = false;
     poll_fn(|context| {
         if std::mem::replace(&mut given, true) {

@@ -15,11 +15,13 @@ use weft_buffer::PooledFuture;
 use weft_volume::seams::{Env, Timestamp};
 
 use super::alarm::Alarm;
+use super::slice::Slice;
 
 /// Of one data thread. Tasks are spawned on that thread's runtime.
 pub(crate) struct TokioEnv {
     origin: Instant,
     alarm: Alarm,
+    slice: Rc<Slice>,
     random: RefCell<SmallRng>,
     /// Told when a task has panicked.
     panicked: Rc<Notify>,
@@ -31,6 +33,7 @@ impl TokioEnv {
         Self {
             origin: Instant::now(),
             alarm: Alarm::default(),
+            slice: Rc::new(Slice::new()),
             random: RefCell::new(SmallRng::from_os_rng()),
             panicked: Rc::default(),
         }
@@ -55,6 +58,11 @@ impl Env for TokioEnv {
 
     fn sleep_until(&self, deadline: Timestamp) -> PooledFuture<()> {
         PooledFuture::new(self.alarm.at(self.origin + Duration::from_nanos(deadline.0)))
+    }
+
+    fn give_way(&self) -> PooledFuture<()> {
+        let slice = Rc::clone(&self.slice);
+        PooledFuture::new(async move { slice.give_way().await })
     }
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {

@@ -23,6 +23,7 @@ mod metadata;
 mod present;
 mod remote_reach;
 pub(crate) mod route;
+mod slice;
 mod third_party;
 mod thread;
 

@@ -39,7 +39,7 @@ use crate::map::{
     MapError, MergeProgress, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, ROOT_LBA_START, Root, RootBand, RootBandState,
 };
 use crate::seams::{DirectoryError, Timestamp};
-use crate::sync::{Reply, give_way};
+use crate::sync::{Reply, yield_now};
 
 /// Where a root lies, once its stripe is written.
 type RootReply = Rc<Reply<Result<RootPointer, BlockError>>>;
@@ -183,7 +183,7 @@ impl Core {
     /// way.
     async fn merge_step(&self) -> Result<MergeProgress, VolumeError> {
         // Others want to merge too, and the lock would not have them take turns.
-        give_way().await;
+        yield_now().await;
         let stopped = pin!(self.serves_no_more());
         let floor = self.checkpoints.merge_floor.get();
         let step = pin!(self.map().merge_step(MERGE_STEP_BLOCKS, floor));

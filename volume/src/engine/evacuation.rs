@@ -21,7 +21,6 @@ use crate::band::BandState;
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
 use crate::map::{Generation, HOST_LBA_END, Mapping, PageState, is_map_lba};
-use crate::sync::give_way;
 
 /// Candidates looked up before hosts' work has its turn: some tens of microseconds.
 const LOOKUPS_PER_TURN: usize = 64;
@@ -66,7 +65,7 @@ impl Core {
         candidates.sort_by_cached_key(|(lba, _)| *lba);
         let mut perhaps_live = Vec::new();
         for batch in candidates.chunks(SORTED_OUT_PER_TURN) {
-            give_way().await;
+            self.seams.env.give_way().await;
             perhaps_live.extend(self.map().perhaps_live(batch));
         }
         self.move_live(&perhaps_live).await
@@ -127,7 +126,7 @@ impl Core {
         let mut settled = true;
         for (index, (lba, entry)) in candidates.iter().enumerate() {
             if index % LOOKUPS_PER_TURN == 0 {
-                give_way().await;
+                self.seams.env.give_way().await;
             }
             let found = self.live(*lba, entry, &group).await;
             match found {

@@ -5,7 +5,7 @@ use std::rc::{Rc, Weak};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use weft_block::BlockError;
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, PooledFuture};
 use weft_proto::band::BandPurpose;
 use weft_proto::units::Lba;
 
@@ -49,6 +49,13 @@ impl PageStore for WeakCore {
                 .map_err(|error| error.to_block(lba))
         }
         .boxed_local()
+    }
+
+    fn give_way(&self) -> PooledFuture<()> {
+        match self.0.upgrade() {
+            Some(core) => core.seams.env.give_way(),
+            None => PooledFuture::new(async {}),
+        }
     }
 }
 

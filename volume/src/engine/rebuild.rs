@@ -36,7 +36,7 @@ use super::{Core, Life};
 use crate::band::{BandState, Rebuild};
 use crate::error::VolumeError;
 use crate::seams::DirectoryError;
-use crate::sync::{Reply, give_way, patiently};
+use crate::sync::{Reply, patiently};
 
 /// Rows whose stripes are looked for at once: bounds how many headers are held.
 const WINDOW_ROWS: u32 = 256;
@@ -194,7 +194,7 @@ impl Core {
                 return Err(error);
             }
             // Beside hosts' work, not in front of it.
-            give_way().await;
+            self.seams.env.give_way().await;
         }
         Ok(())
     }

@@ -13,6 +13,9 @@ use super::store::MapError;
 use super::writer::RunWriter;
 use super::{MapRoot, PageMap, Run, RunRoot};
 
+/// Records laid out before others may have their turn: some tens of microseconds.
+const RECORDS_PER_TURN: usize = 256;
+
 impl PageMap {
     /// Sets the changes so far apart for the next run; later ones go to a new delta. `false` when the last ones set
     /// apart have not been written yet.
@@ -56,7 +59,10 @@ impl PageMap {
             let pending = Rc::clone(&self.pending_counts);
             let mut writer = RunWriter::new(Rc::clone(&self.pages), number, pending);
             let older = Rc::clone(&self.runs.borrow());
-            for item in frozen.items() {
+            for (index, item) in frozen.items().enumerate() {
+                if index % RECORDS_PER_TURN == 0 {
+                    self.pages.store.give_way().await;
+                }
                 if let Some(survey) = &mut survey {
                     survey.look(&item, &older, &self.pages).await;
                 }

@@ -36,6 +36,8 @@ impl Leaves {
 
     /// `None` behind the last one. After an error it goes on with the block that could not be read.
     pub(crate) async fn next(&mut self) -> Result<Option<Leaf>, MapError> {
+        // Whoever asks computes with each leaf, and waits for none that is in the cache.
+        self.pages.store.give_way().await;
         loop {
             let (id, place) = if let Some(run) = self.top {
                 (run.top_id(), run.top)

@@ -13,7 +13,6 @@ use weft_proto::id::BandId;
 use weft_proto::units::Lba;
 
 use crate::entry::MapEntry;
-use crate::sync::give_way;
 
 use super::PageMap;
 use super::delta::Delta;
@@ -22,8 +21,6 @@ use super::leaves::Leaves;
 use super::slot::Cell;
 use super::store::MapError;
 
-/// Leaves gone through before hosts' work has its turn: some tens of microseconds.
-const LEAVES_PER_TURN: usize = 32;
 /// Records that are asked about together.
 const BATCH: usize = 512;
 
@@ -52,7 +49,6 @@ impl PageMap {
             residents.take_changes(frozen);
         }
         let runs = Rc::clone(&self.runs.borrow());
-        let mut passed = 0;
         for run in runs.iter() {
             let mut leaves = Leaves::new(Rc::clone(&self.pages), run.descriptor);
             loop {
@@ -62,10 +58,6 @@ impl PageMap {
                     // A run was merged away under the pass, and its blocks may be gone.
                     Err(_) if self.pages.layout() != layout => return Ok(None),
                     Err(error) => return Err(error),
-                }
-                passed += 1;
-                if passed % LEAVES_PER_TURN == 0 {
-                    give_way().await;
                 }
             }
             residents.sort_out();

@@ -2,7 +2,7 @@
 
 use futures_util::future::LocalBoxFuture;
 use weft_block::BlockError;
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, PooledFuture};
 use weft_proto::units::Lba;
 
 use crate::entry::MapEntry;
@@ -26,6 +26,11 @@ pub trait PageStore {
 
     /// Reads the block `lba` at `place`, checked against its checksum and reconstructed if need be.
     fn read(&self, lba: Lba, place: MapEntry) -> LocalBoxFuture<'static, Result<Bytes, BlockError>>;
+
+    /// Lets whoever shares the thread have their turn, if it is time for that. Asked about once a leaf.
+    fn give_way(&self) -> PooledFuture<()> {
+        PooledFuture::new(async {})
+    }
 }
 
 /// Why the page map could not answer.
