@@ -147,7 +147,6 @@ pub async fn keep_awake(span: Duration) {
         return std::future::pending().await;
     }
     let mut until = Instant::now();
-    let mut resting_until = until;
     let mut arrived: Option<Instant> = None;
     let mut in_vain = 0;
     let mut others = Others::default();
@@ -161,7 +160,7 @@ pub async fn keep_awake(span: Duration) {
             }
             in_vain = 0;
         }
-        let polling = now < until && now >= resting_until;
+        let polling = now < until;
         ACTIVITY.with(|activity| activity.polling.set(polling));
         if !polling {
             activity().await;
@@ -180,7 +179,9 @@ pub async fn keep_awake(span: Duration) {
             std::thread::yield_now();
             let after = Instant::now();
             if others.are_here(before, after) {
-                resting_until = after + REST;
+                // No arrival wakes this task meanwhile: the thread has little enough of its processor.
+                ACTIVITY.with(|activity| activity.polling.set(false));
+                tokio::time::sleep(REST).await;
             }
         }
     }
