@@ -45,7 +45,7 @@ async fn check(path: &std::path::Path, engine: Engine) {
         println!("{engine:?}: 4 KiB reads at depth {depth}: {:.0}/s", reads.await);
         let data = AlignedBuf::zeroed(4096).freeze();
         let writes = measure(&device, depth, move |device, start, _| {
-            device.write(start, &[data.clone()], Durability::Durable)
+            device.write(start, std::slice::from_ref(&data), Durability::Durable)
         });
         println!(
             "{engine:?}: 4 KiB durable writes at depth {depth}: {:.0}/s",

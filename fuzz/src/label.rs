@@ -2,11 +2,11 @@
 //!
 //! A label that is found fits its drive, is the same after its repair, and can be changed.
 
-use weft_buffer::Bytes;
 use futures_util::FutureExt;
 use weft_block::label::{self, AuthenticationKey, Label};
 use weft_block::memory::MemoryDrive;
 use weft_block::{Device, Durability};
+use weft_buffer::Bytes;
 use weft_proto::band::DriveClass;
 use weft_proto::id::{ClusterId, DriveUuid};
 use weft_proto::tcp::crc32c;

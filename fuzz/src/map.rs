@@ -8,10 +8,10 @@
 use std::mem::offset_of;
 use std::rc::Rc;
 
-use weft_buffer::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use weft_block::BlockError;
+use weft_buffer::Bytes;
 use weft_proto::band::{Band, ChunkAddress, ChunkSize, Geometry};
 use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, LayerId, Sequence, StripeNumber, VolumeId};
 use weft_proto::tcp::crc32c;

@@ -49,7 +49,7 @@ fn filled() -> (Rc<World>, Engine) {
     let engine = world.open(BLOCKS * 4096);
     let payload = noise(128 * 4096);
     for start in (0..BLOCKS).step_by(128) {
-        let write = engine.write(Lba(start), &[payload.clone()], Durability::Durable);
+        let write = engine.write(Lba(start), std::slice::from_ref(&payload), Durability::Durable);
         world.run(write).unwrap();
     }
     (world, engine)
@@ -68,7 +68,7 @@ fn writes(depth: u64) -> Box<dyn FnMut()> {
     let (world, engine) = filled();
     let (mut place, payload) = (places(), noise(4096));
     Box::new(move || {
-        let write = |_| engine.write(Lba(place()), &[payload.clone()], Durability::Durable);
+        let write = |_| engine.write(Lba(place()), std::slice::from_ref(&payload), Durability::Durable);
         let all: Vec<_> = (0..depth).map(write).collect();
         for outcome in world.run(futures_util::future::join_all(all)) {
             outcome.unwrap();

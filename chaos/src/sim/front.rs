@@ -107,7 +107,7 @@ impl Agent {
             }
             What::Write(bytes) => {
                 written = Some(bytes.clone());
-                engine.write(range.start, &[bytes.clone()], Durability::Durable)
+                engine.write(range.start, std::slice::from_ref(bytes), Durability::Durable)
             }
             What::Zeroes => engine.write_zeroes(range, false, Durability::Durable),
             What::Deallocate => engine.deallocate(vec![range]),

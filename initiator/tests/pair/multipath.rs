@@ -66,7 +66,7 @@ fn load(device: Multipath, number: u64, stop: Rc<Cell<bool>>) -> JoinHandle<u64>
             let at = 1000 * number + count % 1000;
             let data = pattern(count, 4096);
             device
-                .write(Lba(at), &[data.clone()], Durability::Durable)
+                .write(Lba(at), std::slice::from_ref(&data), Durability::Durable)
                 .await
                 .unwrap();
             assert_eq!(device.read(range(at, 1)).await.unwrap(), data);

@@ -252,7 +252,7 @@ async fn prove_fencing(target: &Target, own: &Connected, key: u64) -> anyhow::Re
     // The block before the last MiB: label copies are in the first and the last one, and no chunk is granted yet.
     let scratch = Lba((info.bytes() - (1 << 20)) / u64::from(info.block_bytes) - 1);
     let block = Bytes::from(vec![0; info.block_bytes as usize]);
-    let write = |device: &Device| device.write(scratch, &[block.clone()], Durability::Durable);
+    let write = |device: &Device| device.write(scratch, std::slice::from_ref(&block), Durability::Durable);
     let before = write(&victim.device).await;
     ensure!(
         before == Err(BlockError::ReservationConflict),

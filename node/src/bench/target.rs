@@ -309,7 +309,7 @@ async fn fill(device: &Device) -> anyhow::Result<()> {
     }
     for block in (SEQUENTIAL_AREA.0..BLOCKS).step_by(32) {
         device
-            .write(Lba(block), &[payload.clone()], Durability::Durable)
+            .write(Lba(block), std::slice::from_ref(&payload), Durability::Durable)
             .await?;
     }
     Ok(())

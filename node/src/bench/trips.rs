@@ -59,7 +59,7 @@ pub(super) fn count(geometry: Geometry, addresses: &[SocketAddr]) -> anyhow::Res
             let lba = Lba(index * 37 % engine.info().blocks);
             chain.begin();
             engine
-                .write(lba, &[payload.clone()], Durability::Durable)
+                .write(lba, std::slice::from_ref(&payload), Durability::Durable)
                 .await
                 .context("a write at depth 1")?;
             trips.push(chain.trips.get());

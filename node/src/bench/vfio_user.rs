@@ -249,7 +249,7 @@ async fn fill(device: &Device, blocks: u64) -> anyhow::Result<()> {
     let payload = weft_buffer::Bytes::from(noise(BLOCK));
     for block in 0..blocks {
         device
-            .write(Lba(block), &[payload.clone()], Durability::Durable)
+            .write(Lba(block), std::slice::from_ref(&payload), Durability::Durable)
             .await?;
     }
     Ok(())

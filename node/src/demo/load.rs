@@ -393,7 +393,7 @@ impl Probe {
 pub(crate) async fn round_trip(device: &Device, block: Lba, value: u8) -> Result<(), String> {
     let data = Bytes::from(vec![value; BLOCK_BYTES]);
     device
-        .write(block, &[data.clone()], Durability::Cached)
+        .write(block, std::slice::from_ref(&data), Durability::Cached)
         .await
         .map_err(|error| format!("probe write failed: {error}"))?;
     let back = device

@@ -41,7 +41,7 @@ fn a_volume_that_grows_takes_commands_past_its_former_end_by_every_path() {
                 count: CHUNK_BLOCKS,
             };
             let data = pattern(NEW_CHUNK, number as u64);
-            path.write(range.start, &[data.clone()], Durability::Cached)
+            path.write(range.start, std::slice::from_ref(&data), Durability::Cached)
                 .await
                 .unwrap();
             assert!(path.read(range).await.unwrap() == data);
@@ -70,7 +70,7 @@ fn a_volume_of_short_blocks_takes_the_longest_command_that_it_says_it_takes() {
                 count: u64::from(path.info().transfer_bytes_max) / 512,
             };
             let data = weft_buffer::Bytes::from(vec![7; range.count as usize * 512]);
-            path.write(range.start, &[data.clone()], Durability::Cached)
+            path.write(range.start, std::slice::from_ref(&data), Durability::Cached)
                 .await
                 .unwrap();
             assert!(path.read(range).await.unwrap() == data);
