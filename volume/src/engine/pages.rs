@@ -53,8 +53,9 @@ impl PageStore for WeakCore {
 
     fn give_way(&self) -> PooledFuture<()> {
         match self.0.upgrade() {
-            Some(core) => core.seams.env.give_way(),
-            None => PooledFuture::new(async {}),
+            // In a full pool the map goes first: a merge holds it twice, and emptied bands wait for their checkpoint.
+            Some(core) if !core.space.is_wanted() => core.seams.env.give_way(),
+            _ => PooledFuture::new(async {}),
         }
     }
 }

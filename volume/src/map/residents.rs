@@ -13,6 +13,7 @@ use weft_proto::id::BandId;
 use weft_proto::units::Lba;
 
 use crate::entry::MapEntry;
+use crate::sync::yield_now;
 
 use super::PageMap;
 use super::delta::Delta;
@@ -21,6 +22,9 @@ use super::leaves::Leaves;
 use super::slot::Cell;
 use super::store::MapError;
 
+/// Leaves gone through before other tasks have their turn, even where the store does not give way: a pass over a cached
+/// map waits for nothing else.
+const LEAVES_PER_TURN: usize = 32;
 /// Records that are asked about together.
 const BATCH: usize = 512;
 
@@ -49,6 +53,7 @@ impl PageMap {
             residents.take_changes(frozen);
         }
         let runs = Rc::clone(&self.runs.borrow());
+        let mut passed = 0;
         for run in runs.iter() {
             let mut leaves = Leaves::new(Rc::clone(&self.pages), run.descriptor);
             loop {
@@ -58,6 +63,10 @@ impl PageMap {
                     // A run was merged away under the pass, and its blocks may be gone.
                     Err(_) if self.pages.layout() != layout => return Ok(None),
                     Err(error) => return Err(error),
+                }
+                passed += 1;
+                if passed % LEAVES_PER_TURN == 0 {
+                    yield_now().await;
                 }
             }
             residents.sort_out();
