@@ -26,6 +26,20 @@ fn a_block_reads_back_after_its_write() {
 }
 
 #[test]
+fn holes_in_a_long_read_have_nothing_of_the_read_before() {
+    let mut fixture = fixture();
+    fixture.write(0, &[1; 128]).unwrap();
+    // Few pieces, and more than are polled together.
+    for (start, pieces) in [(128, 2), (256, 40)] {
+        for piece in 0..pieces {
+            fixture.write(start + 1 + 2 * piece, &[2 + piece]).unwrap();
+        }
+        fixture.check(0, 128);
+        fixture.check(start, 128);
+    }
+}
+
+#[test]
 fn depth_makes_stripes_wide() {
     let mut fixture = fixture();
     let writes: Vec<(u64, u64)> = (0..512).map(|lba| (lba * 3, lba + 1)).collect();

@@ -301,3 +301,10 @@ fn a_full_table_fits_one_block() {
     assert!(StripeHeader::has_room(0, ZEROES_MAX));
     assert!(!StripeHeader::has_room(0, ZEROES_MAX + 1));
 }
+
+#[test]
+fn nothing_of_its_memory_s_last_user_is_in_a_header() {
+    let template = header().template(&KEY);
+    AlignedBuf::new(BLOCK_BYTES).fill(0xff);
+    assert!(template.shard(PART)[252..].iter().all(|byte| *byte == 0));
+}
