@@ -17,7 +17,7 @@
 use std::fmt;
 
 use crc_fast::{CrcAlgorithm, checksum};
-use weft_buffer::{AlignedBuf, Bytes, BytesMut, List};
+use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::{BandId, ClusterId, Epoch, LayerId, Sequence, StripeNumber, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
@@ -213,7 +213,6 @@ pub enum HeaderError {
 /// A stripe's header block with the common part filled in, from which each shard's is made.
 #[derive(Clone)]
 pub struct HeaderTemplate {
-    /// As far as its table goes.
     block: Bytes,
     key: HeaderKey,
 }
@@ -222,10 +221,7 @@ impl HeaderTemplate {
     /// The header block of one shard.
     #[must_use]
     pub fn shard(&self, part: ShardPart) -> Bytes {
-        let mut block = AlignedBuf::new(BLOCK_BYTES);
-        let (used, rest) = block.split_at_mut(self.block.len());
-        used.copy_from_slice(&self.block);
-        rest.fill(0);
+        let mut block = BytesMut::from(&self.block[..]);
         block[SHARD_AT] = part.index;
         block[SHARD_AT + 1] = part.column;
         block[SHARD_AT + 4..SHARD_AT + 8].copy_from_slice(&part.payload_crc.to_le_bytes());
@@ -288,7 +284,7 @@ impl StripeHeader {
             shard_tag: [0; 16],
             rsvd176: [0; 16],
         };
-        let mut block = BytesMut::with_capacity(length);
+        let mut block = BytesMut::with_capacity(BLOCK_BYTES);
         block.extend_from_slice(raw.as_bytes());
         for record in &self.blocks {
             let raw = RawBlock {
@@ -312,6 +308,8 @@ impl StripeHeader {
         block[TABLE_CRC_AT..TABLE_CRC_AT + 8].copy_from_slice(&crc.to_le_bytes());
         let tag = common_tag(key, &block);
         block[COMMON_TAG_AT..COMMON_TAG_AT + 16].copy_from_slice(&tag);
+        block.spare().fill(0);
+        block.filled(BLOCK_BYTES - length);
         HeaderTemplate {
             block: block.freeze(),
             key: *key,

@@ -304,7 +304,7 @@ fn a_full_table_fits_one_block() {
 
 #[test]
 fn nothing_of_its_memory_s_last_user_is_in_a_header() {
+    drop(BytesMut::from(&[0xff; BLOCK_BYTES][..]));
     let template = header().template(&KEY);
-    AlignedBuf::new(BLOCK_BYTES).fill(0xff);
     assert!(template.shard(PART)[252..].iter().all(|byte| *byte == 0));
 }
