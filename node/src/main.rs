@@ -1,6 +1,6 @@
 //! `weft`: see the library.
 
-/// Commands take and return their memory by the hundred, which the C library's allocator has no quick way for
+/// Compaction takes and returns memory by the hundred, which the C library's allocator has no quick way for
 /// (`docs/design/data-thread.md`).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
