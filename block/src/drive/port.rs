@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use tokio::sync::{Notify, watch};
+use weft_buffer::Bytes;
 
 use super::error::{Asked, GoneReason, Health, interpret};
 use super::operation::{Operation, Step};
@@ -24,7 +25,6 @@ use crate::BlockError;
 use crate::batch::recent;
 use crate::metrics::{DriveMetrics, Op};
 use crate::reply::{self, Answer, Reply};
-use weft_buffer::Bytes;
 
 /// How an operation ends: with the bytes of a read, and none of anything else.
 pub(super) type Outcome = Result<Bytes, BlockError>;

@@ -7,10 +7,10 @@ use std::path::Path;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 use rustix::ioctl::{Getter, Opcode, ioctl, opcode as ioctl_opcode};
+use weft_buffer::AlignedBuf;
 
 use super::error::DriveError;
 use super::lock;
-use weft_buffer::AlignedBuf;
 
 /// Logical block of a file: the fabric's own block, and the page of every file system.
 const FILE_BLOCK_BYTES: u32 = 4096;
