@@ -222,7 +222,7 @@ impl Controller {
                 let data: Vec<u8> = (0..bytes).map(pattern).collect();
                 let mut data = Bytes::from(data);
                 let first = data.split_to(usize::from(flags) % (bytes as usize));
-                (Asked::Out(bytes), Payload::Out(vec![first, data]))
+                (Asked::Out(bytes), Payload::Out([first, data].into()))
             }
             _ => (Asked::In(bytes), Payload::In(bytes)),
         };

@@ -57,7 +57,7 @@ pub fn run(data: &[u8]) {
         let drive: Device = MemoryDrive::device(DRIVE_MIB * MIB);
         let put = |mib: u64, bytes: Vec<u8>| {
             let start = Lba(mib * MIB / 4096);
-            now(drive.write(start, vec![Bytes::from(bytes)], Durability::Durable)).expect("it fits");
+            now(drive.write(start, &[Bytes::from(bytes)], Durability::Durable)).expect("it fits");
         };
         let first = copy(&mut input, flags);
         let last = if flags & SAME_AT_THE_END == 0 {
