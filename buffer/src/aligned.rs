@@ -21,8 +21,9 @@ use crate::Bytes;
 /// Alignment of every buffer: enough for direct I/O on any drive known (a page).
 pub const BUFFER_ALIGN: usize = 4096;
 
-/// Memory a thread keeps for reuse. A guess: 32 of the largest transfers.
-const POOL_BYTES_MAX: usize = 32 << 20;
+/// Memory a thread keeps for reuse. A guess: 32 of the largest transfers. None for the fuzzer, as in
+/// [`crate::Pool`].
+const POOL_BYTES_MAX: usize = if cfg!(fuzzing) { 0 } else { 32 << 20 };
 
 /// The largest capacity that is kept; larger buffers are allocated and freed each time.
 const POOLED_CAPACITY_MAX: usize = BUFFER_ALIGN << (CLASS_COUNT - 1);

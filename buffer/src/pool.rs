@@ -16,8 +16,9 @@ const PIECE_BYTES_MIN: usize = 32;
 /// Up to 32 KiB: the lists of the longest command and of the widest stripe fit.
 const CLASS_COUNT: usize = 11;
 
-/// Memory that a thread keeps of each class. A guess: some thousand commands that wait.
-const KEPT_BYTES_MAX: usize = 1 << 20;
+/// Memory that a thread keeps of each class. A guess: some thousand commands that wait. None for the fuzzer, which has
+/// to see all that an input takes.
+const KEPT_BYTES_MAX: usize = if cfg!(fuzzing) { 0 } else { 1 << 20 };
 
 /// The pool of whichever thread asks, as an allocator. What it has not, or has too much of, is the global one's affair.
 #[derive(Clone, Copy, Debug, Default)]
