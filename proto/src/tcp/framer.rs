@@ -19,7 +19,7 @@ use std::marker::PhantomData;
 use std::mem::size_of;
 use std::ops::Deref;
 
-use weft_buffer::{Bytes, BytesMut};
+use weft_buffer::{BUFFER_ALIGN, Bytes, BytesMut};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 use super::header::{
@@ -301,7 +301,8 @@ impl<D: Direction> Framer<D> {
             } else {
                 0
             };
-            self.received.align(usize::from(hlen) + digest, least);
+            self.received
+                .align(usize::from(hlen) + digest, least.max(BUFFER_ALIGN));
         }
         &mut self.received
     }

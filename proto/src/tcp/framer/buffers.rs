@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 
-use weft_buffer::BytesMut;
+use weft_buffer::{BUFFER_ALIGN, BytesMut};
 
 /// Buffers kept for whoever is next. A guess: one is enough for all connections that give back what they have received at
 /// once, and a queue of 128 blocks that are held while others come takes two or three more.
@@ -26,7 +26,7 @@ pub(super) fn take(bytes: usize, least: usize) -> BytesMut {
     });
     // With room for the beginning of a PDU that the next read ends: what was all given back is filled from its start
     // again.
-    kept.unwrap_or_else(|| BytesMut::with_capacity(bytes + bytes / 4))
+    kept.unwrap_or_else(|| BytesMut::with_capacity((bytes + bytes / 4).next_multiple_of(BUFFER_ALIGN)))
 }
 
 /// Gives a buffer back. Parts of it may still be lent.

@@ -470,3 +470,20 @@ fn data_of_a_capsule_that_comes_alone_is_aligned_for_a_drive() {
         framer.rest();
     }
 }
+
+#[test]
+fn short_pdus_in_short_reads_share_their_pages() {
+    let mut framer = framer::<FromHost>(Digests::default());
+    let mut capsule = header(4, 0, 72, 72, 76);
+    capsule.resize(76, 7);
+    let mut held = Vec::new();
+    for _ in 0..100 {
+        capsule.chunks(4).for_each(|piece| feed(&mut framer, piece));
+        let Ok(Some(FromHost::CapsuleCmd(capsule))) = framer.next_pdu() else {
+            panic!("no capsule");
+        };
+        held.push(capsule.data.unwrap());
+    }
+    held.dedup_by_key(|data| data.as_ptr().addr() / 4096);
+    assert_eq!(held.len(), 2);
+}
