@@ -1,4 +1,4 @@
-//! What compaction reads: the live blocks of a victim, neighbours on a drive in one command.
+//! What compaction reads: the live blocks of its victims, neighbours on a drive in one command.
 //!
 //! A command costs both of its ends more than some dead blocks between two that live. What it does not bring as the map
 //! has it is read again by itself, and reconstructed if need be.
@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use futures_util::future::join_all;
 use weft_buffer::Bytes;
+use weft_proto::id::BandId;
 use weft_proto::units::BLOCK_BYTES;
 
 use super::Core;
@@ -21,7 +22,7 @@ const GAP_ROWS_MAX: u32 = 3;
 const READ_ROWS_MAX: u32 = 32;
 
 impl Core {
-    /// The bytes of each of these blocks, all of one band.
+    /// The bytes of each of these blocks.
     pub(super) async fn read_live(self: &Rc<Self>, live: &[Live]) -> Vec<Result<Bytes, VolumeError>> {
         let mut order: Vec<usize> = (0..live.len()).collect();
         order.sort_unstable_by_key(|index| place(&live[*index].expected));
@@ -41,7 +42,7 @@ impl Core {
         join_all(checked.collect::<Vec<_>>()).await
     }
 
-    /// Blocks of one column, in the order of their rows, by their places in `live`. Those that are not what they should
+    /// Blocks of one chunk, in the order of their rows, by their places in `live`. Those that are not what they should
     /// be are left out.
     async fn read_neighbours(self: &Rc<Self>, live: &[Live], neighbours: &[usize]) -> Vec<(usize, Bytes)> {
         let ends = neighbours.first().zip(neighbours.last());
@@ -77,23 +78,26 @@ impl Core {
     }
 }
 
-/// Where a block of a band lies: column and row.
-fn place(entry: &MapEntry) -> (u8, u32) {
-    (entry.column, entry.row)
+/// A band and one of its columns.
+type Chunk = (BandId, u8);
+
+/// Where a block lies: chunk and row.
+fn place(entry: &MapEntry) -> (Chunk, u32) {
+    ((entry.band, entry.column), entry.row)
 }
 
 /// Splits `order`, which is by place, into what one read brings.
-fn together(order: &[usize], place: impl Fn(usize) -> (u8, u32)) -> impl Iterator<Item = &[usize]> {
+fn together(order: &[usize], place: impl Fn(usize) -> (Chunk, u32)) -> impl Iterator<Item = &[usize]> {
     let mut rest = order;
     std::iter::from_fn(move || {
-        let (column, first) = place(*rest.first()?);
+        let (chunk, first) = place(*rest.first()?);
         let mut last = first;
         let count = rest
             .iter()
             .take_while(|index| {
-                let (its_column, row) = place(**index);
+                let (its_chunk, row) = place(**index);
                 let near =
-                    its_column == column && row - last <= 1 + GAP_ROWS_MAX && row - first < READ_ROWS_MAX;
+                    its_chunk == chunk && row - last <= 1 + GAP_ROWS_MAX && row - first < READ_ROWS_MAX;
                 last = row;
                 near
             })
@@ -122,14 +126,15 @@ mod tests {
             (2, 8),
         ];
         let order: Vec<usize> = (0..places.len()).collect();
-        let reads: Vec<&[usize]> = together(&order, |index| places[index]).collect();
+        let reads: Vec<&[usize]> =
+            together(&order, |index| ((BandId(1), places[index].0), places[index].1)).collect();
         assert_eq!(reads, [&[0, 1, 2][..], &[3], &[4, 5], &[6, 7, 8]]);
     }
 
     #[test]
     fn a_read_is_no_longer_than_a_drive_takes() {
         let order: Vec<usize> = (0..80).collect();
-        let reads: Vec<usize> = together(&order, |index| (3, 100 + index as u32))
+        let reads: Vec<usize> = together(&order, |index| ((BandId(1), 3), 100 + index as u32))
             .map(<[usize]>::len)
             .collect();
         assert_eq!(reads, [32, 32, 16]);

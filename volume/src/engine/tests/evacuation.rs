@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use super::*;
+use crate::band::BandState;
+use crate::engine::Core;
 use crate::settings::GarbageMax;
 
 /// Overwritten at random until it fills many bands, none of which is compacted.
@@ -26,16 +28,18 @@ fn overwritten() -> Fixture {
     fixture
 }
 
+fn sealed_without_pages(core: &Core) -> Vec<Rc<BandState>> {
+    let mut bands: Vec<_> = core.bands.borrow().values().cloned().collect();
+    bands.retain(|band| band.takes_no_more() && !core.map().has_pages_in(band.id));
+    assert!(bands.len() > 4, "{} bands", bands.len());
+    bands
+}
+
 #[test]
 fn bands_that_are_emptied_together_lose_nothing_and_are_freed() {
     let mut fixture = overwritten();
     let core = Rc::clone(&fixture.engine.0);
-    let bands: Vec<_> = core.bands.borrow().values().cloned().collect();
-    let bands: Vec<_> = bands
-        .into_iter()
-        .filter(|band| band.takes_no_more() && !core.map().has_pages_in(band.id))
-        .collect();
-    assert!(bands.len() > 4, "{} bands", bands.len());
+    let bands = sealed_without_pages(&core);
     // Hosts go on: some of what lives is overwritten before it is looked for, while it is moved, and after.
     let emptied = {
         let (core, bands) = (Rc::clone(&core), bands.clone());
@@ -67,5 +71,23 @@ fn bands_that_are_emptied_together_lose_nothing_and_are_freed() {
         fixture.world.violations().is_empty(),
         "{:?}",
         fixture.world.violations()
+    );
+}
+
+/// Blocks of different bands were once taken for neighbours by column and row alone, and each was read twice.
+#[test]
+fn what_lives_in_several_bands_is_read_in_few_commands() {
+    let fixture = overwritten();
+    let core = Rc::clone(&fixture.engine.0);
+    let bands = sealed_without_pages(&core);
+    let before = fixture.engine.stats();
+    let emptied = fixture.run(async move { core.evacuate_together(&bands).await });
+    assert!(emptied.expect("drives answer"));
+    let after = fixture.engine.stats();
+    let moved = after.compacted_blocks - before.compacted_blocks;
+    let reads = after.drive_reads - before.drive_reads;
+    assert!(
+        moved > 1_000 && reads < moved * 2 / 5,
+        "{reads} reads for {moved} blocks"
     );
 }
