@@ -14,6 +14,8 @@ use weft_proto::id::Sequence;
 use weft_proto::units::Lba;
 
 use super::work::Op;
+use crate::entry::MapEntry;
+use crate::map::Generation;
 
 /// A block on its way.
 pub(crate) struct Copy {
@@ -42,6 +44,13 @@ impl Copy {
             && self.newest.get() > self.sequence.get()
             && !planted(Bug::CopyWinsOverNewer)
     }
+}
+
+/// A block that was found to live: a lookup since `seen` has answered `expected`.
+pub(crate) struct Live {
+    pub(crate) copy: Rc<Copy>,
+    pub(crate) expected: MapEntry,
+    pub(crate) seen: Generation,
 }
 
 /// All of them, by LBA.

@@ -13,26 +13,19 @@ use weft_buffer::{Bytes, Shared};
 use weft_proto::band::BandPurpose;
 use weft_proto::units::Lba;
 
-use super::copies::Copy;
+use super::copies::{Copy, Live};
 use super::scan::Walk;
 use super::work::{BlockWork, Op, Target, Work};
 use super::{Core, Life};
 use crate::band::BandState;
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
-use crate::map::{Generation, HOST_LBA_END, Mapping, PageState, is_map_lba};
+use crate::map::{HOST_LBA_END, Mapping, PageState, is_map_lba};
 
 /// Candidates looked up before hosts' work has its turn: some tens of microseconds.
 const LOOKUPS_PER_TURN: usize = 64;
 /// The same of those that are asked about together, each for a fraction of a lookup.
 const SORTED_OUT_PER_TURN: usize = 512;
-
-/// A live block that was found in a victim.
-pub(super) struct Live {
-    pub(super) copy: Rc<Copy>,
-    pub(super) expected: MapEntry,
-    seen: Generation,
-}
 
 /// What the map says of a candidate.
 enum Verdict {
@@ -204,14 +197,13 @@ impl Core {
     }
 
     fn enqueue_copy(self: &Rc<Self>, found: Live, data: Bytes, group: &Shared<Op>) {
-        let Live { copy, expected, seen } = found;
-        *copy.group.borrow_mut() = Shared::clone(group);
+        *found.copy.group.borrow_mut() = Shared::clone(group);
         let work = BlockWork {
-            lba: copy.lba,
-            sequence: expected.sequence,
-            crc: expected.crc,
+            lba: found.copy.lba,
+            sequence: found.expected.sequence,
+            crc: found.expected.crc,
             data,
-            target: Target::Copy { copy, expected, seen },
+            target: Target::Copy(Rc::new(found)),
             was_in: Vec::new(),
         };
         self.enqueue(BandPurpose::Internal, Work::Block(work));

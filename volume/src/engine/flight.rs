@@ -20,6 +20,7 @@ use weft_proto::id::{DriveId, StripeNumber};
 use weft_proto::units::{BLOCK_BYTES, Lba};
 
 use super::append::{Plan, Stream};
+use super::copies::Live;
 use super::work::{Abandoned, BlockWork, Target, Work};
 use super::{Core, Life};
 use crate::band::{BandState, Reservation};
@@ -148,7 +149,7 @@ impl Core {
     fn kind(&self, work: &BlockWork) -> SentBytes {
         match work.target {
             Target::Page(..) | Target::Root(_) => SentBytes::Map,
-            Target::Copy { .. } => SentBytes::Copy,
+            Target::Copy(_) => SentBytes::Copy,
             Target::Host(_) if self.life.get() == Life::Opening || !work.was_in.is_empty() => SentBytes::Copy,
             Target::Host(_) => SentBytes::User,
         }
@@ -425,7 +426,8 @@ impl Core {
                 self.map().insert(block.lba, entry);
             }
             Target::Page(..) => block.target.page_done(entry, band),
-            Target::Copy { copy, expected, seen } => {
+            Target::Copy(live) => {
+                let Live { copy, expected, seen } = &**live;
                 if crate::map::is_map_lba(block.lba) {
                     self.map().relocate_page(block.lba, expected, entry, *seen);
                 } else if !copy.is_dead() {
@@ -441,9 +443,9 @@ impl Core {
 
     /// A copy that is not wanted any more: a newer version is durable.
     pub(crate) fn block_dropped(self: &Rc<Self>, block: BlockWork) {
-        if let Target::Copy { copy, .. } = &block.target {
-            self.copies.unregister(copy);
-            copy.group.borrow().part_done();
+        if let Target::Copy(live) = &block.target {
+            self.copies.unregister(&live.copy);
+            live.copy.group.borrow().part_done();
         }
         self.close_parts(&block.was_in);
     }

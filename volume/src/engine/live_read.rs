@@ -11,7 +11,7 @@ use weft_proto::id::BandId;
 use weft_proto::units::BLOCK_BYTES;
 
 use super::Core;
-use super::evacuation::Live;
+use super::copies::Live;
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
 use crate::format::checksum::block_crc;

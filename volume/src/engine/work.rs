@@ -11,10 +11,9 @@ use weft_proto::band::RootPointer;
 use weft_proto::id::{Sequence, StripeNumber};
 use weft_proto::units::{Lba, LbaRange};
 
-use super::copies::Copy;
+use super::copies::Live;
 use crate::band::BandState;
 use crate::entry::MapEntry;
-use crate::map::Generation;
 use crate::sync::Reply;
 
 /// One operation of the host, of recovery or of compaction: answered once all its parts are durable and in the map.
@@ -117,12 +116,8 @@ pub(crate) enum Target {
     Host(Shared<Op>),
     /// The page map.
     Page(Rc<PageAppend>, usize),
-    /// Compaction or repair: `expected` was found by a lookup since `seen`.
-    Copy {
-        copy: Rc<Copy>,
-        expected: MapEntry,
-        seen: Generation,
-    },
+    /// Compaction or repair. Held apart: it is larger than all else that a host's block takes along.
+    Copy(Rc<Live>),
     /// A root. Not re-appended when its stripe is abandoned: the checkpoint writes another one.
     Root(Rc<Reply<Result<RootPointer, BlockError>>>),
 }
@@ -130,7 +125,7 @@ pub(crate) enum Target {
 impl Target {
     /// Whether it need not be written any more.
     pub(crate) fn is_dead(&self) -> bool {
-        matches!(self, Self::Copy { copy, .. } if copy.is_dead())
+        matches!(self, Self::Copy(live) if live.copy.is_dead())
     }
 
     /// It will never be written.
@@ -138,7 +133,7 @@ impl Target {
         match self {
             Self::Host(op) => op.fail(error),
             Self::Page(append, _) => append.reply.give(Err(error)),
-            Self::Copy { copy, .. } => copy.group.borrow().fail(error),
+            Self::Copy(live) => live.copy.group.borrow().fail(error),
             Self::Root(reply) => reply.give(Err(error)),
         }
     }

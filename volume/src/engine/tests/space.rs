@@ -442,7 +442,7 @@ fn a_trims_record_goes_out_alone_when_the_blocks_of_its_stripe_have_died() {
             sequence: expected.sequence,
             crc: expected.crc,
             data: block(1),
-            target: Target::Copy { copy, expected, seen },
+            target: Target::Copy(Rc::new(crate::engine::copies::Live { copy, expected, seen })),
             was_in: Vec::new(),
         })
     });
