@@ -7,7 +7,6 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::LazyLock;
 use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
@@ -25,15 +24,13 @@ use super::work::{Abandoned, BlockWork, Target, Work};
 use super::{Core, Life};
 use crate::band::{BandState, Reservation};
 use crate::entry::{ColumnSet, MapEntry};
-use crate::format::checksum::{content_crc, followed_by_block, payload_crc};
+use crate::format::checksum::{ZERO_BLOCK_CRC, content_crc, exclusive_or, followed_by_block, payload_crc};
 use crate::format::header::{BlockRecord, ShardPart, StripeHeader, ZeroRecord};
 use crate::metrics::SentBytes;
 use crate::sync::patience;
 
 /// A payload block of zeroes: padding, and what a block without data reads as.
 pub(crate) static ZERO_BLOCK: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-
-static ZERO_BLOCK_CRC: LazyLock<u32> = LazyLock::new(|| payload_crc(&ZERO_BLOCK));
 
 /// A stripe that was sent.
 struct Flight {
@@ -201,7 +198,7 @@ impl Core {
                     let crc = content_crc(self.volume, block.lba, block.sequence, block.crc);
                     (crc, block.data.clone())
                 }
-                None => (*ZERO_BLOCK_CRC, Bytes::from_static(&ZERO_BLOCK)),
+                None => (ZERO_BLOCK_CRC, Bytes::from_static(&ZERO_BLOCK)),
             };
             payload.crc = followed_by_block(payload.crc, crc);
             payload.pieces.push(bytes);
@@ -567,10 +564,15 @@ fn parity(geometry: Geometry, data: &[Payload], d: usize) -> impl Iterator<Item 
     codec.encode_scattered(&sources, &mut outputs);
     drop(outputs);
     let parity = parity.freeze();
+    let first_crc = exclusive_or(d, data.iter().map(|payload| payload.crc));
     (0..usize::from(geometry.m)).map(move |shard| {
         let bytes = parity.slice(shard * shard_bytes..(shard + 1) * shard_bytes);
         Payload {
-            crc: payload_crc(&bytes),
+            crc: if shard == 0 {
+                first_crc
+            } else {
+                payload_crc(&bytes)
+            },
             pieces: [Bytes::new(), bytes].into(),
         }
     })

@@ -18,6 +18,8 @@ use crc_fast::{CrcParams, checksum_with_params, crc32_iscsi};
 use weft_proto::id::{Sequence, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba};
 
+use fold::Folding;
+
 /// Checksum of a block's bytes as this version of this block by this writer, the volume that wrote the layer.
 #[must_use]
 pub fn block_crc(writer: VolumeId, lba: Lba, sequence: Sequence, block: &[u8]) -> u32 {
@@ -34,8 +36,10 @@ pub fn content_crc(writer: VolumeId, lba: Lba, sequence: Sequence, block_crc: u3
 /// Checksum of bytes alone: of a block, or of all of a shard's payload.
 #[must_use]
 pub fn payload_crc(bytes: &[u8]) -> u32 {
-    let crc = |bytes: &[u8]| checksum_with_params(*PARAMS, bytes) as u32;
-    fold::fold(bytes).map_or_else(|| crc(bytes), |folded| crc(&folded))
+    static FASTEST: LazyLock<Option<Folding>> = LazyLock::new(|| Folding::available().next());
+    FASTEST
+        .and_then(|folding| folding.crc(bytes))
+        .unwrap_or_else(|| checksum_with_params(*PARAMS, bytes) as u32)
 }
 
 /// [`payload_crc`] of some bytes and of the block behind them, each alone, as one. Of no bytes it is 0.
@@ -43,6 +47,17 @@ pub fn payload_crc(bytes: &[u8]) -> u32 {
 pub fn followed_by_block(before: u32, block: u32) -> u32 {
     shifted_by_block(before) ^ block
 }
+
+/// [`payload_crc`] of the exclusive or of payloads of so many `blocks`, from theirs: as of a stripe's first parity.
+#[must_use]
+pub fn exclusive_or(blocks: usize, crcs: impl IntoIterator<Item = u32>) -> u32 {
+    // A CRC is linear once that of as many zeroes is taken off.
+    let zeroes = (0..blocks).fold(0, |crc, _| followed_by_block(crc, ZERO_BLOCK_CRC));
+    crcs.into_iter().fold(zeroes, |sum, crc| sum ^ crc ^ zeroes)
+}
+
+/// [`payload_crc`] of a block of zeroes: the ones that it begins with, moved through it.
+pub const ZERO_BLOCK_CRC: u32 = !product(power_of_x(8 * BLOCK_BYTES as u64), u32::MAX);
 
 /// crc32c, not the payload's CRC: that it is fast for few bytes is all that matters here.
 fn identity_crc(writer: VolumeId, lba: Lba, sequence: Sequence) -> u32 {

@@ -51,20 +51,20 @@ fn the_crc_is_the_one_of_its_polynomial() {
 #[test]
 fn folding_keeps_the_crc() {
     let noise: Vec<u8> = (0..4).flat_map(noise).collect();
-    let short = fold::FOLDED_BYTES;
-    for bytes in (0..12).chain([31, 32, 64, 96]).map(|times| times * short) {
-        // At any address.
-        for start in [0, 1, 72] {
-            let payload = &noise[start..start + bytes];
-            assert_eq!(
-                payload_crc(payload),
-                checksum_with_params(*PARAMS, payload) as u32,
-                "{bytes} bytes"
-            );
+    let step = fold::STEP_BYTES;
+    for folding in Folding::available() {
+        for bytes in (1..12).chain([15, 16, 32, 48]).map(|times| times * step) {
+            // At any address.
+            for start in [0, 1, 72] {
+                let payload = &noise[start..start + bytes];
+                let expected = checksum_with_params(*PARAMS, payload) as u32;
+                assert_eq!(folding.crc(payload), Some(expected), "{bytes} bytes");
+                assert_eq!(payload_crc(payload), expected);
+            }
         }
-    }
-    for bytes in [1, short - 1, short, short + 1, 4 * short + 8] {
-        assert!(fold::fold(&noise[..bytes]).is_none(), "{bytes} bytes");
+        for bytes in [0, 1, step - 1, step + 1, 4 * step + 8] {
+            assert_eq!(folding.crc(&noise[..bytes]), None, "{bytes} bytes");
+        }
     }
 }
 
@@ -140,6 +140,19 @@ fn the_checksums_of_blocks_make_that_of_their_row() {
         .iter()
         .fold(0, |crc, block| followed_by_block(crc, payload_crc(block)));
     assert_eq!(joined, payload_crc(&blocks.concat()));
+}
+
+#[test]
+fn the_checksums_of_payloads_make_that_of_their_exclusive_or() {
+    assert_eq!(ZERO_BLOCK_CRC, payload_crc(&[0; BLOCK_BYTES]));
+    let mut sum = vec![0; 3 * BLOCK_BYTES];
+    let mut crcs = Vec::new();
+    for shard in 0..5 {
+        let payload: Vec<u8> = (0..3).flat_map(|block| noise(10 * shard + block)).collect();
+        sum.iter_mut().zip(&payload).for_each(|(sum, byte)| *sum ^= byte);
+        crcs.push(payload_crc(&payload));
+        assert_eq!(exclusive_or(3, crcs.clone()), payload_crc(&sum), "{shard}");
+    }
 }
 
 /// As the format page has it.
