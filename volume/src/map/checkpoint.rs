@@ -100,7 +100,7 @@ impl PageMap {
                         top: self.pages.place(run.descriptor.top_id(), run.descriptor.top),
                         ..run.descriptor
                     },
-                    page_counts: run.page_counts.borrow().iter().collect(),
+                    page_counts: run.page_counts.borrow().sorted(),
                 })
                 .collect(),
             moved: self
@@ -110,7 +110,7 @@ impl PageMap {
                 .filter(|(id, _)| !tops.contains(id))
                 .map(|(id, place)| (id.lba(), place))
                 .collect(),
-            record_counts: self.record_counts.borrow().iter().collect(),
+            record_counts: self.record_counts.borrow().sorted(),
             run_next: self.run_next.get(),
         }
     }

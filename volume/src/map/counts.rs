@@ -3,13 +3,14 @@
 //! A count is never lower than the truth. It may be higher: a write does not look up what it supersedes in a
 //! run, because that could wait for a map page; the superseded entry is given back when a merge meets both.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
+use foldhash::fast::FixedState;
 use weft_proto::id::BandId;
 
-/// References by band. A band that is not listed has none.
+/// References by band. A band that is not listed has none. By hash: every write of a host changes one or two of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BandCounts(BTreeMap<BandId, u64>);
+pub(crate) struct BandCounts(HashMap<BandId, u64, FixedState>);
 
 impl BandCounts {
     pub(crate) fn add(&mut self, band: BandId, count: u64) {
@@ -48,6 +49,14 @@ impl BandCounts {
         self.0.remove(&band);
     }
 
+    /// In ascending order of bands, as a root has them.
+    pub(crate) fn sorted(&self) -> Vec<(BandId, u64)> {
+        let mut counts: Vec<_> = self.iter().collect();
+        counts.sort_unstable();
+        counts
+    }
+
+    /// In no particular order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (BandId, u64)> {
         self.0.iter().map(|(band, count)| (*band, *count))
     }

@@ -18,7 +18,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, List};
 use weft_proto::id::{BandId, Epoch, Sequence};
 use weft_proto::units::BLOCK_BYTES;
 use zerocopy::little_endian::U64;
@@ -400,16 +400,14 @@ impl Leaf {
         let (block, frame) = (block(&self.bytes), frame(&self.bytes));
         let (lowest, width) = (frame.lowest[BAND].get(), u32::from(frame.widths[BAND]));
         let reach = BandId(lowest)..=BandId(lowest.saturating_add(bits::mask(width)));
-        let slots = if bands.range(reach).next().is_some() {
-            self.count
-        } else {
-            0
-        };
+        // Searched without a branch that depends on the band, which a tree is not.
+        let bands: List<BandId> = bands.range(reach).copied().collect();
+        let slots = if bands.is_empty() { 0 } else { self.count };
         let before: usize = frame.widths[LBA + 1..BAND].iter().copied().map(usize::from).sum();
         (0..slots)
             .filter(move |slot| {
                 let band = lowest + bits::read(block, self.rest_at(*slot) + before, width);
-                bands.contains(&BandId(band))
+                bands.binary_search(&BandId(band)).is_ok()
             })
             .map(|slot| self.item(slot))
             // A range has no band, and reads as if it had the lowest.
