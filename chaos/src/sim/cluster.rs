@@ -205,6 +205,7 @@ impl Cluster {
             },
             map: MapSettings {
                 cache_bytes: 64 << 10,
+                caches_written: self.plan.caches_written,
                 runs_max: 4,
                 merge_fan_in: 2,
                 ..MapSettings::default()

@@ -51,6 +51,8 @@ pub(super) struct Plan {
     pub(super) strands: bool,
     /// Of bands.
     pub(super) window_rows: u32,
+    /// Of the page map. Not always, as in an agent: these maps are so small that they would hardly be read from drives.
+    pub(super) caches_written: bool,
 }
 
 /// Blocks that one task of a host with several paths has for itself in each volume.
@@ -108,6 +110,7 @@ impl Plan {
             rebuild_ms: [50, 300, 1_500][rng.index(3)],
             // A chunk of 1 MiB has 256 rows: the last is a window that never fills.
             window_rows: [64, 128, 256][rng.index(3)],
+            caches_written: rng.chance(1, 3),
         }
     }
 

@@ -77,6 +77,11 @@ impl Cache {
         self.frames.len() * CACHED_PAGE_BYTES
     }
 
+    /// Whether another block would take nobody's place.
+    pub(crate) fn has_room(&self) -> bool {
+        self.frames.len() < self.frames_max
+    }
+
     pub(crate) fn find(&mut self, id: PageId) -> Option<&Page> {
         let Some(index) = self.by_id.get(&id) else {
             self.misses += 1;

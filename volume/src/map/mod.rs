@@ -86,6 +86,9 @@ pub use store::{MapBlock, MapError, PageStore};
 pub struct MapSettings {
     /// Bytes of leaf and index blocks kept in memory.
     pub cache_bytes: usize,
+    /// Whether the blocks of a new run are kept in the cache as far as it has room. Hosts, the next merge and compaction
+    /// would each read them back, one command at a time; tests of faults want just that.
+    pub caches_written: bool,
     /// Runs above which a merge is due whatever their sizes.
     pub runs_max: usize,
     /// Runs of about one size that are merged at once.
@@ -98,6 +101,7 @@ impl Default for MapSettings {
     fn default() -> Self {
         Self {
             cache_bytes: 32 << 20,
+            caches_written: true,
             runs_max: 16,
             merge_fan_in: 4,
             moved_max: 1024,
@@ -229,7 +233,7 @@ impl PageMap {
         };
         let runs = root.runs.iter();
         let runs = runs.map(|run| Run::new(run.run, collect(&run.page_counts)));
-        let pages = Pages::new(identity, store, settings.cache_bytes);
+        let pages = Pages::new(identity, store, &settings);
         for (lba, place) in &root.moved {
             if let Some(id) = PageId::from_lba(*lba) {
                 pages.set_moved(id, *place);

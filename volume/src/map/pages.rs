@@ -10,9 +10,11 @@ use std::rc::Rc;
 
 use futures_util::FutureExt;
 use futures_util::future::{LocalBoxFuture, Shared, WeakShared};
+use weft_buffer::Bytes;
 
 use crate::entry::MapEntry;
 
+use super::MapSettings;
 use super::address::PageId;
 use super::block::MapIdentity;
 use super::cache::{Cache, CacheStats};
@@ -38,6 +40,7 @@ pub(crate) struct Pages {
     pub(crate) identity: MapIdentity,
     pub(crate) store: Rc<dyn PageStore>,
     cache: RefCell<Cache>,
+    caches_written: bool,
     /// Reads in flight, so that many lookups of one block are one read. The lookups own it: it refers to this, so one
     /// that nobody waits for any more would keep the whole map in memory.
     reading: RefCell<BTreeMap<PageId, WeakShared<ReadPage>>>,
@@ -47,11 +50,12 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    pub(crate) fn new(identity: MapIdentity, store: Rc<dyn PageStore>, cache_bytes: usize) -> Self {
+    pub(crate) fn new(identity: MapIdentity, store: Rc<dyn PageStore>, settings: &MapSettings) -> Self {
         Self {
             identity,
             store,
-            cache: RefCell::new(Cache::new(cache_bytes)),
+            cache: RefCell::new(Cache::new(settings.cache_bytes)),
+            caches_written: settings.caches_written,
             reading: RefCell::default(),
             moved: RefCell::default(),
             layout: Cell::new(0),
@@ -109,6 +113,22 @@ impl Pages {
     /// The block, if it is in the cache, which is not told.
     pub(crate) fn peek(&self, id: PageId) -> Option<Page> {
         self.cache.borrow().peek(id).cloned()
+    }
+
+    /// Keeps a block that was just written, if that takes nobody's place: [`MapSettings::caches_written`].
+    pub(crate) fn written(&self, id: PageId, bytes: &Bytes) {
+        let mut cache = self.cache.borrow_mut();
+        if self.caches_written
+            && cache.has_room()
+            && let Ok(page) = Page::read(bytes.clone(), self.identity, id)
+        {
+            cache.insert(id, page);
+        }
+    }
+
+    /// Forgets what was [`Pages::written`] of a run that will never be part of the map.
+    pub(crate) fn abandon(&self, run: u32) {
+        self.cache.borrow_mut().remove_run(run);
     }
 
     /// Puts a new version of an index block, which names the places of its children as they are now, in
@@ -185,7 +205,6 @@ impl Pages {
 mod tests {
     use futures_util::FutureExt as _;
     use weft_block::BlockError;
-    use weft_buffer::Bytes;
     use weft_proto::id::{BandId, Epoch, LayerId, Sequence, VolumeId};
     use weft_proto::units::Lba;
 
@@ -249,7 +268,7 @@ mod tests {
     /// Found by the simulator: seed 126, in which an owner was fenced under a read of its map.
     #[test]
     fn a_read_that_nobody_waits_for_keeps_nothing_in_memory() {
-        let pages = Rc::new(Pages::new(IDENTITY, Rc::new(Silent), 1 << 20));
+        let pages = Rc::new(Pages::new(IDENTITY, Rc::new(Silent), &MapSettings::default()));
         let place = MapEntry {
             band: BandId(1),
             row: 1,

@@ -57,11 +57,15 @@ pub(crate) struct RunWriter {
     /// What the blocks written so far lie in; also part of `pending` while this writer lives.
     page_counts: BandCounts,
     pending: PendingCounts,
+    is_finished: bool,
 }
 
 impl Drop for RunWriter {
     fn drop(&mut self) {
         self.pending.borrow_mut().subtract_all(&self.page_counts);
+        if !self.is_finished {
+            self.pages.abandon(self.number);
+        }
     }
 }
 
@@ -78,6 +82,7 @@ impl RunWriter {
             sequence_max: SEQUENCE_ZERO,
             page_counts: BandCounts::default(),
             pending,
+            is_finished: false,
         }
     }
 
@@ -113,6 +118,7 @@ impl RunWriter {
             "the store answers a place for each block"
         );
         for (waiting, place) in waiting.iter().zip(places) {
+            self.pages.written(waiting.id, &waiting.block.data);
             self.page_counts.add(place.band, 1);
             self.pending.borrow_mut().add(place.band, 1);
             self.push_child(waiting.id.level + 1, Child::new(waiting.first_lba, place))?;
@@ -144,6 +150,7 @@ impl RunWriter {
                     records: self.records,
                     sequence_max: self.sequence_max,
                 };
+                self.is_finished = true;
                 return Ok(Some((descriptor, self.page_counts.clone())));
             }
             height += 1;

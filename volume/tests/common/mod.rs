@@ -50,6 +50,7 @@ impl Spec {
             map: MapSettings {
                 // A cache of a few blocks, so that maps are read from drives.
                 cache_bytes: 64 << 10,
+                caches_written: false,
                 runs_max: 4,
                 merge_fan_in: 2,
                 ..MapSettings::default()

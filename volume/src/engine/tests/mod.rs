@@ -69,7 +69,15 @@ impl Fixture {
         Self::with(drives, size_mib, geometry, volume_bytes, small())
     }
 
-    fn with(drives: u32, size_mib: u32, geometry: Geometry, volume_bytes: u64, settings: Settings) -> Self {
+    fn with(
+        drives: u32,
+        size_mib: u32,
+        geometry: Geometry,
+        volume_bytes: u64,
+        mut settings: Settings,
+    ) -> Self {
+        // What happens to drives shall happen to the map on them too.
+        settings.map.caches_written = false;
         let world = World::new(1);
         add_drives(&world, drives, &DriveSpec::new(size_mib, 0));
         world.create_volume(VOLUME, volume_bytes, geometry);

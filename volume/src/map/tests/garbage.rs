@@ -30,6 +30,7 @@ impl Overwritten {
     fn new(cache_pages: usize) -> Self {
         let settings = MapSettings {
             cache_bytes: cache_pages * CACHED_PAGE_BYTES,
+            caches_written: false,
             ..MapSettings::default()
         };
         let map = PageMap::new(IDENTITY, MemoryStore::new(1 << 16).handle(), settings);

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all, join3};
 use weft_proto::id::{BandId, Epoch, Sequence};
 use weft_proto::units::{Lba, LbaRange};
@@ -44,6 +45,7 @@ fn entry(lba: u64, counter: u64) -> MapEntry {
 fn filled(store: &Rc<MemoryStore>, cache_pages: usize) -> Rc<PageMap> {
     let settings = MapSettings {
         cache_bytes: cache_pages * CACHED_PAGE_BYTES,
+        caches_written: false,
         ..MapSettings::default()
     };
     let map = PageMap::new(IDENTITY, store.handle(), settings);
@@ -117,6 +119,68 @@ fn a_range_is_looked_up_with_one_read_per_leaf() {
     assert_eq!(run(map.lookup_range(range)).unwrap(), found);
     assert_eq!(store.reads.get(), before, "all of it was cached");
     assert!(map.lookup_cached(Lba(3333)).is_some());
+}
+
+/// A map that caches what it writes, with its first `records` frozen.
+fn frozen(store: &Rc<MemoryStore>, cache_pages: usize, records: u64) -> Rc<PageMap> {
+    let settings = MapSettings {
+        cache_bytes: cache_pages * CACHED_PAGE_BYTES,
+        ..MapSettings::default()
+    };
+    let map = PageMap::new(IDENTITY, store.handle(), settings);
+    freeze(&map, 0..records);
+    map
+}
+
+/// As [`check`] expects them.
+fn freeze(map: &PageMap, indices: std::ops::Range<u64>) {
+    for index in indices {
+        assert!(map.insert(Lba(3 * index), entry(3 * index, index + 1)));
+    }
+    assert!(map.freeze());
+}
+
+#[test]
+fn what_was_written_is_not_read_back_by_lookups_nor_by_merges() {
+    let store = MemoryStore::new(50);
+    let map = frozen(&store, 1000, 2000);
+    run(map.write_frozen()).unwrap();
+    freeze(&map, 2000..4000);
+    run(map.write_frozen()).unwrap();
+    run(check(&map, 0..4000));
+    run(merge_all(&map, sequence(0))).unwrap();
+    run(check(&map, 0..4000));
+    assert_eq!(store.reads.get(), 0);
+    assert_eq!(
+        map.cached_bytes(),
+        map.stats().run_blocks as usize * CACHED_PAGE_BYTES
+    );
+}
+
+#[test]
+fn what_is_written_takes_nobodys_place_in_the_cache() {
+    let store = MemoryStore::new(50);
+    // Room for a run of one leaf, and little else.
+    let map = frozen(&store, 3, 10);
+    run(map.write_frozen()).unwrap();
+    freeze(&map, 10..COUNT);
+    run(map.write_frozen_unsurveyed()).unwrap();
+    let first = map.snapshot().runs[1].run.top_id();
+    assert!(map.pages.peek(first).is_some());
+    assert_eq!(map.cached_bytes(), 3 * CACHED_PAGE_BYTES);
+}
+
+#[test]
+fn a_run_that_is_given_up_leaves_nothing_in_the_cache() {
+    let store = MemoryStore::new(50);
+    let map = frozen(&store, 1000, COUNT);
+    {
+        let mut writing = std::pin::pin!(map.write_frozen());
+        while map.cached_bytes() == 0 {
+            assert!(writing.as_mut().now_or_never().is_none());
+        }
+    }
+    assert_eq!(map.cached_bytes(), 0);
 }
 
 #[test]
@@ -317,6 +381,7 @@ fn lookups_go_on_while_runs_are_merged_away_under_them_and_their_bands_are_freed
     let store = MemoryStore::new(16);
     let settings = MapSettings {
         cache_bytes: 2 * CACHED_PAGE_BYTES,
+        caches_written: false,
         runs_max: 2,
         merge_fan_in: 2,
         moved_max: 5,

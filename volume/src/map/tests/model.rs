@@ -138,10 +138,11 @@ pub(crate) fn root(map: &PageMap) -> Root {
 }
 
 impl World {
-    fn new(cache_bytes: usize) -> Self {
+    fn new(cache_bytes: usize, caches_written: bool) -> Self {
         let store = MemoryStore::new(20);
         let settings = MapSettings {
             cache_bytes,
+            caches_written,
             runs_max: 4,
             merge_fan_in: 3,
             moved_max: 5,
@@ -608,8 +609,9 @@ proptest! {
     fn the_map_agrees_with_a_btreemap_through_everything(
         ops in prop::collection::vec(op(), 1..80),
         cache_pages in 1usize..12,
+        caches_written in any::<bool>(),
     ) {
-        let mut world = World::new(cache_pages * crate::map::cache::CACHED_PAGE_BYTES);
+        let mut world = World::new(cache_pages * crate::map::cache::CACHED_PAGE_BYTES, caches_written);
         for op in ops {
             apply(&mut world, op);
         }
@@ -626,7 +628,7 @@ proptest! {
 
 #[test]
 fn freed_bands_come_back_as_fast_as_they_are_overwritten() {
-    let mut world = World::new(1 << 20);
+    let mut world = World::new(1 << 20, false);
     for round in 0..60 {
         apply(
             &mut world,
