@@ -246,9 +246,11 @@ impl Future for WriteAnswer {
             Self::Unleased(answer) => return answer.as_mut().poll(context),
         };
         ready!(op.poll_answer(context))?;
-        let now = core.seams.env.now();
-        if core.accepts() && core.is_leased_at(now) {
-            core.count_write(user_bytes, arrived, now);
+        // One look at the clock for all writes of a stripe. A later one would promise no more: the process may stand
+        // still behind it too.
+        let durable = core.completed_at.get();
+        if core.accepts() && core.is_leased_at(durable) {
+            core.count_write(user_bytes, arrived, durable);
             return Poll::Ready(Ok(()));
         }
         let core = Rc::clone(core);

@@ -318,6 +318,7 @@ impl Core {
     }
 
     fn complete(self: &Rc<Self>, flight: Flight) {
+        self.completed_at.set(self.seams.env.now());
         let columns: List<u8> = flight.place.shape.columns(flight.band.geometry).collect();
         let first = flight.blocks.first();
         if let Some(Target::Root(reply)) = first.map(|block| block.target.clone()) {

@@ -34,7 +34,7 @@ impl Core {
         self.is_leased_at(self.seams.env.now())
     }
 
-    /// The same for one who has just looked at the clock.
+    /// The same for one who has looked at the clock since what it answers was done.
     pub(crate) fn is_leased_at(&self, now: Timestamp) -> bool {
         if now.0 < self.lease_until.get() {
             return true;

@@ -116,6 +116,8 @@ pub(crate) struct Core {
     pub(crate) copies: Copies,
     /// Hosts may be answered until then, as last computed, in nanoseconds; 0 has it computed anew.
     pub(crate) lease_until: Cell<u64>,
+    /// When the last stripe was complete: whatever is acknowledged was durable by then.
+    pub(crate) completed_at: Cell<Timestamp>,
     /// The engine has had no lease for a while: drives that would not give one are passed over.
     pub(crate) seeks_lease: Cell<bool>,
     /// When the directory was last asked where chunks are.
@@ -344,6 +346,7 @@ impl Core {
             health: Health::default(),
             copies: Copies::default(),
             lease_until: Cell::new(0),
+            completed_at: Cell::new(Timestamp(0)),
             seeks_lease: Cell::new(false),
             refreshed: Cell::new(Timestamp(0)),
             refreshing: Cell::new(false),
