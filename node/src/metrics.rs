@@ -2,6 +2,7 @@
 
 mod latency;
 mod recorder;
+mod sum;
 
 use std::net::{SocketAddr, TcpListener};
 

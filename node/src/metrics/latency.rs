@@ -1,9 +1,8 @@
 //! A histogram of latencies with fixed buckets: two additions for any number of equal samples, and no memory.
 
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
+use metrics::{CounterFn as _, GaugeFn as _, HistogramFn};
 
-use metrics::{GaugeFn, HistogramFn};
+use super::sum::{Amount, Count};
 
 /// Upper bounds in seconds, inclusive: from a memory copy to a host's patience. What an alert compares with is one of
 /// them.
@@ -15,10 +14,10 @@ pub(super) const BOUNDS: [f64; 17] = [
 /// One series. Any thread may record.
 #[derive(Debug, Default)]
 pub(super) struct Latency {
-    /// The bits of an `f64`, in seconds.
-    sum: AtomicU64,
+    /// In seconds.
+    sum: Amount,
     /// Samples by the first bound that they do not exceed; the last has those above all.
-    counts: [AtomicU64; BOUNDS.len() + 1],
+    counts: [Count; BOUNDS.len() + 1],
 }
 
 impl HistogramFn for Latency {
@@ -28,8 +27,8 @@ impl HistogramFn for Latency {
 
     fn record_many(&self, seconds: f64, count: usize) {
         let bucket = BOUNDS.iter().take_while(|bound| **bound < seconds).count();
-        self.counts[bucket].fetch_add(count as u64, Relaxed);
-        GaugeFn::increment(&self.sum, seconds * count as f64);
+        self.counts[bucket].increment(count as u64);
+        self.sum.increment(seconds * count as f64);
     }
 }
 
@@ -46,14 +45,14 @@ impl Latency {
         // Each is read once, so that buckets and count agree while others record.
         let mut total = 0;
         for (bound, count) in bounds.zip(&self.counts) {
-            total += count.load(Relaxed);
+            total += count.get();
             line(
                 "bucket",
                 &[labels, &[format!("le=\"{bound}\"")]].concat(),
                 total.to_string(),
             );
         }
-        line("sum", labels, f64::from_bits(self.sum.load(Relaxed)).to_string());
+        line("sum", labels, self.sum.get().to_string());
         line("count", labels, total.to_string());
     }
 }

@@ -1,9 +1,9 @@
-//! Where the metrics of a process are kept: counters and gauges by the Prometheus exporter, histograms here.
+//! Where the metrics of a process are kept. The Prometheus exporter is told of counters and gauges when they are scraped.
 //!
-//! The exporter keeps every sample of a histogram until it is scraped or tidied up, and a command leaves three
-//! (`docs/design/histograms.md`).
+//! By itself it takes two locked instructions for each addition, and keeps every sample of a histogram until it is
+//! scraped or tidied up (`docs/design/metrics.md`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, SharedString, Unit};
@@ -11,12 +11,23 @@ use metrics_exporter_prometheus::formatting::{sanitize_label_value, write_help_l
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 
 use super::latency::Latency;
+use super::sum::{Amount, Count};
 
 /// See the module.
 pub(crate) struct Recorder {
     exporter: PrometheusRecorder,
-    /// By name. Locked to look a series up, not to record in it.
-    histograms: Mutex<BTreeMap<String, Family>>,
+    /// Locked to look a series up, not to record in it.
+    series: Mutex<Series>,
+}
+
+#[derive(Clone, Default)]
+struct Series {
+    /// Each with its counterpart in the exporter.
+    counters: HashMap<Key, (Arc<Count>, Counter)>,
+    /// The same.
+    gauges: HashMap<Key, (Arc<Amount>, Gauge)>,
+    /// By name.
+    histograms: BTreeMap<String, Family>,
 }
 
 /// The histograms of one name.
@@ -31,7 +42,7 @@ impl Recorder {
     fn new() -> Self {
         Self {
             exporter: PrometheusBuilder::new().build_recorder(),
-            histograms: Mutex::default(),
+            series: Mutex::default(),
         }
     }
 
@@ -45,9 +56,19 @@ impl Recorder {
 
     /// Everything, in Prometheus' text format.
     pub(super) fn render(&self) -> String {
-        let mut text = self.exporter.handle().render();
         // A copy, so that the data thread never waits for the text.
-        let histograms = self.histograms().clone();
+        let Series {
+            counters,
+            gauges,
+            histograms,
+        } = self.series().clone();
+        for (count, exported) in counters.values() {
+            exported.absolute(count.get());
+        }
+        for (amount, exported) in gauges.values() {
+            exported.set(amount.get());
+        }
+        let mut text = self.exporter.handle().render();
         for (name, family) in histograms.iter().filter(|(_, family)| !family.series.is_empty()) {
             write_help_line(&mut text, name, None, None, &family.help);
             write_type_line(&mut text, name, None, None, "histogram");
@@ -59,9 +80,9 @@ impl Recorder {
         text
     }
 
-    fn histograms(&self) -> MutexGuard<'_, BTreeMap<String, Family>> {
+    fn series(&self) -> MutexGuard<'_, Series> {
         // Nobody panics with it.
-        self.histograms.lock().unwrap_or_else(PoisonError::into_inner)
+        self.series.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -75,18 +96,25 @@ impl metrics::Recorder for Recorder {
     }
 
     fn describe_histogram(&self, name: KeyName, _: Option<Unit>, help: SharedString) {
-        self.histograms()
+        self.series()
+            .histograms
             .entry(name.as_str().to_owned())
             .or_default()
             .help = help.into_owned();
     }
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
-        self.exporter.register_counter(key, metadata)
+        let new = || (Arc::default(), self.exporter.register_counter(key, metadata));
+        let mut series = self.series();
+        let (count, _) = series.counters.entry(key.clone()).or_insert_with(new);
+        Counter::from_arc(Arc::clone(count))
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
-        self.exporter.register_gauge(key, metadata)
+        let new = || (Arc::default(), self.exporter.register_gauge(key, metadata));
+        let mut series = self.series();
+        let (amount, _) = series.gauges.entry(key.clone()).or_insert_with(new);
+        Gauge::from_arc(Arc::clone(amount))
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
@@ -94,15 +122,15 @@ impl metrics::Recorder for Recorder {
             .labels()
             .map(|label| format!("{}=\"{}\"", label.key(), sanitize_label_value(label.value())))
             .collect();
-        let mut histograms = self.histograms();
-        let family = histograms.entry(key.name().to_owned()).or_default();
+        let mut series = self.series();
+        let family = series.histograms.entry(key.name().to_owned()).or_default();
         Histogram::from_arc(Arc::clone(family.series.entry(labels).or_default()))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use metrics::{counter, describe_histogram, histogram, with_local_recorder};
+    use metrics::{counter, describe_histogram, gauge, histogram, with_local_recorder};
 
     use super::*;
     use crate::metrics::latency::BOUNDS;
@@ -114,6 +142,11 @@ mod tests {
             describe_histogram!("b_seconds", "Without.");
             describe_histogram!("c_seconds", "Never used.");
             counter!("d_total").increment(7);
+            counter!("d_total").increment(2);
+            let _ = counter!("e_total", "op" => "idle");
+            gauge!("f").set(0.1);
+            gauge!("g", "op" => "read").increment(3);
+            gauge!("g", "op" => "read").decrement(4);
             // Below all bounds, on two of them, between, above all; powers of two, so that sums are exact.
             for seconds in [0.0, 0.5, 2.0, 1.0 / 1024.0, 16.0] {
                 histogram!("a_seconds", "drive" => "a \"b\"", "op" => "read").record(seconds);
