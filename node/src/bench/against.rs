@@ -83,11 +83,7 @@ fn clusters(
 ) -> anyhow::Result<()> {
     let other = Cluster::start(other).with_context(|| not_ours(other))?;
     let own = Cluster::start(own)?;
-    let host = |cluster: &Cluster| {
-        let mut host = Host::to_target(cluster.owner()?.address, &subnqn(), 1, payload)?;
-        host.idle = Idle::Sleep;
-        anyhow::Ok(host)
-    };
+    let host = |cluster: &Cluster| Host::to_target(cluster.owner()?.address, &subnqn(), 1, payload);
     let mut pair = Pair {
         stage: "cluster",
         processes: 8,
@@ -95,7 +91,12 @@ fn clusters(
         other: host(&other)?,
         own: host(&own)?,
     };
-    for (reads, depth) in [(0, 1), (100, 128), (0, 128)] {
+    for (reads, depth, idle) in [
+        (0, 1, Idle::Sleep),
+        (100, 128, Idle::GiveWay),
+        (0, 128, Idle::GiveWay),
+    ] {
+        (pair.other.idle, pair.own.idle) = (idle, idle);
         pair.compare(reads, 1, depth, plan, output)?;
     }
     Ok(())

@@ -36,7 +36,8 @@ pub(super) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     let mut single = Host::to_target(target.address, &subnqn(), 1, &payload)?;
     let owner = cluster.owner()?.address;
     let mut whole = Host::to_target(owner, &subnqn(), 1, &payload)?;
-    whole.idle = Idle::Sleep;
+    // It polls as that of the floor does.
+    whole.idle = Idle::GiveWay;
 
     for (reads, name, required) in [(0, "write", 0.25), (100, "read", 0.35)] {
         let workload = random(reads, 128);
@@ -57,7 +58,7 @@ pub(super) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
         ));
     }
     let mut single = Host::to_target(sleeping.address, &subnqn(), 1, &payload)?;
-    single.idle = Idle::Sleep;
+    (single.idle, whole.idle) = (Idle::Sleep, Idle::Sleep);
     let workload = random(0, 1);
     let p50 = |window: anyhow::Result<Window>| {
         let mut window = window?;
@@ -130,12 +131,18 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Each process has its core, as an agent's data thread has. What the rate hangs on is the owner, so it has one,
     /// and the others share the host's. Processes inherit the core of this thread, which is on the host's afterwards.
+    ///
+    /// The drives take turns there. Otherwise the owner would interrupt that core for each command it sends, which no
+    /// server does for another.
     pub(super) fn start(program: &Path) -> anyhow::Result<Self> {
         let host_core = machine::host_core();
         machine::pin(host_core)?;
         let drives = (0..DRIVES)
             .map(|_| Peer::start(program, &[]))
             .collect::<anyhow::Result<Vec<_>>>()?;
+        for drive in &drives {
+            machine::take_turns(drive.child.id())?;
+        }
         let addresses: Vec<SocketAddr> = drives.iter().map(|peer| peer.address).collect();
         machine::pin(machine::subject_core())?;
         let owner = Peer::start(program, &addresses).context("owner")?;

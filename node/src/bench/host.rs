@@ -76,7 +76,9 @@ impl Workload {
 pub(super) enum Idle {
     /// Looks again at once.
     Poll,
-    /// Sleeps until there is something: where others need its core.
+    /// Looks again when those who share its core have had their turn.
+    GiveWay,
+    /// Sleeps until there is something.
     Sleep,
 }
 
@@ -217,7 +219,7 @@ impl Host {
             }
             let answered = self.turn(workload, batch, start, Some(&mut latency), true)?;
             done += answered;
-            if answered == 0 && self.idle == Idle::Sleep {
+            if answered == 0 {
                 self.wait()?;
             }
         }
@@ -230,9 +232,7 @@ impl Host {
             .any(|connection| connection.outstanding > 0)
         {
             // Whoever is to answer may need this core.
-            if self.idle == Idle::Sleep {
-                self.wait()?;
-            }
+            self.wait()?;
             self.turn(workload, batch, start, None, false)?;
             ensure!(Instant::now() < deadline, "a command was not answered");
         }
@@ -255,8 +255,17 @@ impl Host {
             .any(|connection| connection.asked_for_data)
     }
 
-    /// Sleeps until a connection can be read, or written where something waits to be.
     fn wait(&self) -> io::Result<()> {
+        match self.idle {
+            Idle::Poll => {}
+            Idle::GiveWay => std::thread::yield_now(),
+            Idle::Sleep => self.sleep()?,
+        }
+        Ok(())
+    }
+
+    /// Until a connection can be read, or written where something waits to be.
+    fn sleep(&self) -> io::Result<()> {
         let mut polled: Vec<PollFd<'_>> = self
             .connections
             .iter()

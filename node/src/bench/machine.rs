@@ -93,6 +93,23 @@ pub(super) fn unpin() -> anyhow::Result<CpuSet> {
     Ok(all)
 }
 
+/// Has the first thread of `process` wait for its core when it is woken, and not take it from whoever runs there.
+///
+/// # Errors
+/// The system's.
+#[expect(unsafe_code, reason = "rustix does not have this call")]
+pub(super) fn take_turns(process: u32) -> anyhow::Result<()> {
+    let none = libc::sched_param { sched_priority: 0 };
+    // SAFETY: it only reads `none`.
+    let result = unsafe { libc::sched_setscheduler(process.cast_signed(), libc::SCHED_BATCH, &none) };
+    anyhow::ensure!(
+        result == 0,
+        "cannot have process {process} scheduled as a batch job: {}",
+        std::io::Error::last_os_error()
+    );
+    Ok(())
+}
+
 /// CPU time of this thread and of this whole process.
 #[derive(Clone, Copy)]
 pub(super) struct CpuClock {
