@@ -51,7 +51,7 @@ pub(super) struct Plan {
     pub(super) strands: bool,
     /// Of bands.
     pub(super) window_rows: u32,
-    /// Of the page map. Not always, as in an agent: these maps are so small that they would hardly be read from drives.
+    /// Of the page map. An agent always does; maps as small as these would then hardly ever be read from drives.
     pub(super) caches_written: bool,
 }
 
