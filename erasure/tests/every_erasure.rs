@@ -287,6 +287,31 @@ fn a_long_shard_is_coded_like_its_pieces() {
 }
 
 #[test]
+fn long_outputs_are_the_same_wherever_they_begin() {
+    // Some kernels write so much past the caches, but only from the beginning of a line on.
+    const BYTES: usize = (128 << 10) + 131;
+    let stripe = stripe(3, PARITY_SHARDS_MAX, BYTES);
+    let (data, expected) = stripe.split_at(3);
+    for codec in codecs() {
+        for past_line in [0, 16] {
+            let mut memory = vec![vec![0xa5; BYTES + 128]; usize::from(codec.m())];
+            let mut parity: Vec<&mut [u8]> = (memory.iter_mut())
+                .map(|memory| {
+                    let start = memory.as_ptr().align_offset(64) + past_line;
+                    &mut memory[start..start + BYTES]
+                })
+                .collect();
+            codec.encode(&slices(data), &mut parity);
+            let same = parity
+                .iter()
+                .zip(expected)
+                .all(|(found, expected)| found == expected);
+            assert!(same, "{codec:?}, {past_line} bytes past a line");
+        }
+    }
+}
+
+#[test]
 fn a_short_or_empty_shard_counts_as_followed_by_zeroes() {
     for codec in codecs() {
         let m = usize::from(codec.m());

@@ -32,7 +32,10 @@ fn main() {
     if isal.is_none() {
         println!("no libisal.so.2: ISA-L is not compared with");
     }
-    let mut arena = noise(COLD_BYTES);
+    let mut memory = noise(COLD_BYTES + 4096);
+    // As payloads are aligned.
+    let start = memory.as_ptr().align_offset(4096);
+    let arena = &mut memory[start..start + COLD_BYTES];
     for (k, m) in [(1, 2), (4, 2), (8, 2), (8, 3), (16, 4)] {
         for bytes in [4 << 10, 64 << 10, 1 << 20] {
             for (temperature, stripes) in [("hot", 1), ("cold", COLD_BYTES / ((k + m) * bytes))] {
@@ -50,7 +53,7 @@ fn main() {
                         bytes >> 10
                     );
                     if wanted.as_ref().is_none_or(|wanted| name.contains(wanted)) {
-                        println!("{name:<28} {}", work.line(isal.as_ref(), &mut arena));
+                        println!("{name:<28} {}", work.line(isal.as_ref(), arena));
                     }
                 }
             }
