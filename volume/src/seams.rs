@@ -44,7 +44,7 @@ pub trait Env {
     }
     /// Completes at or after `deadline`.
     fn sleep_until(&self, deadline: Timestamp) -> PooledFuture<()>;
-    /// Lets hosts have their turn, if it is time for that. Long computations ask every few tens of microseconds.
+    /// Lets hosts have their turn, if it is time for that. Long computations ask every few microseconds.
     fn give_way(&self) -> PooledFuture<()> {
         PooledFuture::new(crate::sync::yield_now())
     }

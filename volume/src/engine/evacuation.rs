@@ -22,10 +22,10 @@ use crate::entry::MapEntry;
 use crate::error::VolumeError;
 use crate::map::{HOST_LBA_END, Mapping, PageState, is_map_lba};
 
-/// Candidates looked up before hosts' work has its turn: some tens of microseconds.
-const LOOKUPS_PER_TURN: usize = 64;
+/// Candidates looked up before hosts' work has its turn: some microseconds.
+const LOOKUPS_PER_TURN: usize = 16;
 /// The same of those that are asked about together, each for a fraction of a lookup.
-const SORTED_OUT_PER_TURN: usize = 512;
+const SORTED_OUT_PER_TURN: usize = 128;
 
 /// What the map says of a candidate.
 enum Verdict {

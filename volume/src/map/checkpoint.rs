@@ -13,8 +13,8 @@ use super::store::MapError;
 use super::writer::RunWriter;
 use super::{MapRoot, PageMap, Run, RunRoot};
 
-/// Records laid out before others may have their turn: some tens of microseconds.
-const RECORDS_PER_TURN: usize = 256;
+/// Records laid out before others may have their turn: some microseconds.
+const RECORDS_PER_TURN: usize = 64;
 
 impl PageMap {
     /// Sets the changes so far apart for the next run; later ones go to a new delta. `false` when the last ones set
