@@ -421,7 +421,7 @@ impl Core {
         match &block.target {
             Target::Host(_) => {
                 self.copies.supersede(block.lba.0, 1, block.sequence);
-                self.map().insert(block.lba, entry);
+                self.map().insert_lazily(block.lba, entry);
             }
             Target::Page(..) => block.target.page_done(entry, band),
             Target::Copy(live) => {

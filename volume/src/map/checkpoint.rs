@@ -23,15 +23,14 @@ impl PageMap {
     /// The engine captures append rows, H and counters in the same step, without an await in between: what is
     /// not in this freeze must be found by a replay.
     pub fn freeze(&self) -> bool {
-        let mut frozen = self.frozen.borrow_mut();
-        if frozen.is_some() {
+        if self.frozen.borrow().is_some() {
             return false;
         }
-        let successor = self.delta.borrow().successor();
-        let delta = self.delta.replace(successor);
+        let successor = self.delta().borrow().successor();
+        let delta = self.delta().replace(successor);
         self.sequence_frozen
             .set(self.sequence_frozen.get().max(delta.sequence_max()));
-        *frozen = Some(Rc::new(delta));
+        *self.frozen.borrow_mut() = Some(Rc::new(delta));
         self.generation.set(self.generation.get() + 1);
         true
     }

@@ -94,6 +94,13 @@ impl Delta {
         true
     }
 
+    /// Looks at the places of `lbas`, so that they are in the processor's cache.
+    pub(crate) fn fetch(&self, lbas: impl Iterator<Item = Lba>) {
+        for lba in lbas {
+            std::hint::black_box(self.points.get(&lba.0).copied());
+        }
+    }
+
     /// Makes `entry` the version of `lba`, whatever is known. Wrong, and for [`Bug::CopyWinsOverNewer`] alone.
     pub(crate) fn replace(&mut self, lba: Lba, entry: MapEntry) {
         if let Some(old) = self.points.remove(&lba.0) {

@@ -81,6 +81,9 @@ pub use run::RunDescriptor;
 pub use slot::Mapping;
 pub use store::{MapBlock, MapError, PageStore};
 
+/// Inserts that are put off at most: the blocks of a full stripe.
+const PUT_OFF_MAX: usize = 128;
+
 /// Limits of a page map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MapSettings {
@@ -181,7 +184,10 @@ impl Run {
 pub struct PageMap {
     settings: MapSettings,
     pages: Rc<Pages>,
+    /// Only through [`PageMap::delta`].
     delta: RefCell<Delta>,
+    /// Blocks that belong in it, in order.
+    put_off: RefCell<Vec<(Lba, MapEntry)>>,
     frozen: RefCell<Option<Rc<Delta>>>,
     /// From the newest to the oldest.
     runs: RefCell<Rc<[Rc<Run>]>>,
@@ -244,6 +250,7 @@ impl PageMap {
             settings,
             pages: Rc::new(pages),
             delta: RefCell::default(),
+            put_off: RefCell::default(),
             frozen: RefCell::default(),
             runs: RefCell::new(runs.collect()),
             sequence_frozen: Cell::new(sequence_frozen.unwrap_or(SEQUENCE_ZERO)),
@@ -271,13 +278,40 @@ impl PageMap {
         if !settled && self.frozen_beats(lba, entry.sequence) {
             return false;
         }
-        self.delta.borrow_mut().insert(lba, entry, settled)
+        self.delta().borrow_mut().insert(lba, entry, settled)
+    }
+
+    /// As [`PageMap::insert`] for all who ask the map afterwards, but the work is put off until somebody does, or until
+    /// [`PageMap::catch_up`]: its place in a large table is in no cache, and a host waits for its answer.
+    pub fn insert_lazily(&self, lba: Lba, entry: MapEntry) {
+        if self.put_off.borrow().len() >= PUT_OFF_MAX {
+            self.catch_up();
+        }
+        self.put_off.borrow_mut().push((lba, entry));
+    }
+
+    /// Does what [`PageMap::insert_lazily`] has put off. For a moment in which nobody waits.
+    pub fn catch_up(&self) {
+        let mut put_off = self.put_off.take();
+        self.delta.borrow().fetch(put_off.iter().map(|(lba, _)| *lba));
+        for (lba, entry) in put_off.drain(..) {
+            self.insert(lba, entry);
+        }
+        self.put_off.replace(put_off);
+    }
+
+    /// What changed since the last freeze, all of it.
+    fn delta(&self) -> &RefCell<Delta> {
+        if !self.put_off.borrow().is_empty() {
+            self.catch_up();
+        }
+        &self.delta
     }
 
     /// Makes `range` read as zeroes where it has no higher sequence: TRIM, Write Zeroes, zero blocks.
     pub fn zero_range(&self, range: LbaRange, sequence: Sequence) {
         let settled = sequence > self.sequence_frozen.get();
-        self.delta.borrow_mut().zero_range(range, sequence, settled);
+        self.delta().borrow_mut().zero_range(range, sequence, settled);
     }
 
     /// Where the freezes stand. Taken before a lookup whose answer will be relocated.
@@ -289,7 +323,7 @@ impl PageMap {
     /// Whether nothing has changed since all runs were merged into one: the counts of bands are exact.
     #[must_use]
     pub fn is_exact(&self) -> bool {
-        let is_written = self.frozen.borrow().is_none() && self.delta.borrow().is_empty();
+        let is_written = self.frozen.borrow().is_none() && self.delta().borrow().is_empty();
         is_written && self.runs.borrow().len() <= 1
     }
 
@@ -306,10 +340,10 @@ impl PageMap {
             Some((slot::Cell::Zero(sequence), _)) => sequence < copy.sequence,
         };
         if planted(Bug::CopyWinsOverNewer) {
-            self.delta.borrow_mut().replace(lba, copy);
+            self.delta().borrow_mut().replace(lba, copy);
             return true;
         }
-        let in_delta = self.delta.borrow().get(lba);
+        let in_delta = self.delta().borrow().get(lba);
         let in_frozen = self.frozen.borrow().as_ref().and_then(|frozen| frozen.get(lba));
         // What stands in the delta is newer than what is frozen.
         if !stands(in_delta) || (in_delta.is_none() && !stands(in_frozen)) {
@@ -317,7 +351,7 @@ impl PageMap {
         }
         // Without a freeze since the lookup, everything newer than its answer is in the delta.
         let settled = seen == self.generation();
-        self.delta.borrow_mut().insert(lba, copy, settled)
+        self.delta().borrow_mut().insert(lba, copy, settled)
     }
 
     // Lookups.
@@ -441,7 +475,7 @@ impl PageMap {
 
     fn record_references(&self, band: BandId) -> u64 {
         let frozen = self.frozen.borrow();
-        self.delta.borrow().counts().of(band)
+        self.delta().borrow().counts().of(band)
             + frozen.as_ref().map_or(0, |frozen| frozen.counts().of(band))
             + self.record_counts.borrow().of(band)
     }
@@ -478,7 +512,7 @@ impl PageMap {
     pub fn stats(&self) -> MapStats {
         let runs = self.runs.borrow();
         MapStats {
-            delta_records: self.delta.borrow().len(),
+            delta_records: self.delta().borrow().len(),
             frozen_records: self.frozen.borrow().as_ref().map_or(0, |frozen| frozen.len()),
             runs: runs.len(),
             run_records: runs.iter().map(|run| run.descriptor.records).sum(),
@@ -489,7 +523,7 @@ impl PageMap {
     }
 
     fn apply_memory(&self, slots: &mut Slots<'_>) {
-        self.delta.borrow().apply(slots);
+        self.delta().borrow().apply(slots);
         if let Some(frozen) = &*self.frozen.borrow() {
             frozen.apply(slots);
         }

@@ -48,7 +48,7 @@ impl PageMap {
             found: Vec::new(),
         };
         // All of this is of one moment: what is frozen stays in memory until it is a run.
-        residents.take_changes(&self.delta.borrow());
+        residents.take_changes(&self.delta().borrow());
         if let Some(frozen) = &*self.frozen.borrow() {
             residents.take_changes(frozen);
         }

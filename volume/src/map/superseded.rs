@@ -35,9 +35,9 @@ impl PageMap {
         self.supersede_by(
             entries,
             &mut superseded,
-            self.delta.borrow().sequence_max(),
+            self.delta().borrow().sequence_max(),
             |lba| {
-                let (cell, _) = self.delta.borrow().get(lba)?;
+                let (cell, _) = self.delta().borrow().get(lba)?;
                 Some(cell.sequence())
             },
         );

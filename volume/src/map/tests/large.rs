@@ -141,6 +141,19 @@ fn freeze(map: &PageMap, indices: std::ops::Range<u64>) {
 }
 
 #[test]
+fn what_was_inserted_lazily_is_in_the_next_run() {
+    let store = MemoryStore::new(50);
+    let map = PageMap::new(IDENTITY, store.handle(), MapSettings::default());
+    for index in 0..300 {
+        map.insert_lazily(Lba(3 * index), entry(3 * index, index + 1));
+    }
+    assert!(map.freeze());
+    run(map.write_frozen()).unwrap();
+    let loaded = PageMap::load(IDENTITY, store.handle(), MapSettings::default(), &map.snapshot());
+    run(check(&loaded, 0..300));
+}
+
+#[test]
 fn what_was_written_is_not_read_back_by_lookups_nor_by_merges() {
     let store = MemoryStore::new(50);
     let map = frozen(&store, 1000, 2000);

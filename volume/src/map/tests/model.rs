@@ -104,6 +104,8 @@ fn sequence(counter: u64) -> Sequence {
 
 fn replay(map: &PageMap, logged: Logged) {
     match logged {
+        // Nothing may tell the two ways apart.
+        Logged::Block(lba, entry) if lba % 2 == 0 => map.insert_lazily(Lba(lba), entry),
         Logged::Block(lba, entry) => {
             map.insert(Lba(lba), entry);
         }
