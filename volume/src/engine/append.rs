@@ -15,11 +15,11 @@ use std::rc::Rc;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use weft_block::BlockError;
-use weft_buffer::PooledFuture;
+use weft_buffer::{List, PooledFuture};
 use weft_proto::band::BandPurpose;
 
 use super::supply::NextBand;
-use super::work::Work;
+use super::work::{BlockWork, Work, ZeroWork};
 use super::{Core, Life};
 use crate::band::BandState;
 use crate::entry::ColumnSet;
@@ -150,9 +150,30 @@ impl Core {
             let Some(plan) = plan(&band, skipped, transfer, blocks, zeroes) else {
                 return;
             };
-            let work = take(stream, plan.blocks);
+            let work = self.take(stream, plan.blocks);
             flights.extend(self.send_stripe(stream, &band, skipped, plan, work));
         }
+    }
+
+    /// Takes `blocks` blocks, and the zero records before the one after them, from the front of the queue.
+    fn take(self: &Rc<Self>, stream: &Stream, blocks: usize) -> (List<BlockWork>, List<ZeroWork>) {
+        let (blocks, zeroes) = waiting(stream, blocks);
+        let parts = blocks + zeroes;
+        let (mut blocks, mut zeroes, mut dead) = (List::with_capacity(blocks), List::new(), List::new());
+        stream
+            .queue
+            .borrow_mut()
+            .drain(..parts)
+            .for_each(|work| match work {
+                // Killed while it waited: a stripe formed now must not hold it.
+                Work::Block(block) if block.target.is_dead() => dead.push(block),
+                Work::Block(block) => blocks.push(block),
+                Work::Zeroes(record) => zeroes.push(record),
+            });
+        for block in dead {
+            self.block_dropped(block);
+        }
+        (blocks, zeroes)
     }
 
     /// Takes copies that are not wanted any more from the front of the queue.
@@ -286,12 +307,6 @@ pub(crate) fn plan(
         }
     }
     best.map(|(_, plan)| plan)
-}
-
-/// Takes `blocks` blocks, and the zero records before the one after them, from the front of the queue.
-fn take(stream: &Stream, blocks: usize) -> impl Iterator<Item = Work> {
-    let (blocks, zeroes) = waiting(stream, blocks);
-    std::iter::from_fn(|| stream.queue.borrow_mut().pop_front()).take(blocks + zeroes)
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use std::rc::Rc;
 
 use futures_util::future::{Either, select};
 use weft_block::BlockError;
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, List};
 use weft_proto::band::{Band, ChunkAddress, RootPointer, RootUpdate};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, Sequence, StripeNumber};
@@ -30,7 +30,7 @@ use weft_proto::units::{BLOCK_BYTES, Lba};
 
 use super::append::plan;
 use super::supply::NextBand;
-use super::work::{BlockWork, Target, Work};
+use super::work::{BlockWork, Target};
 use super::{Core, Life};
 use crate::band::{BandState, Phase};
 use crate::error::VolumeError;
@@ -486,16 +486,22 @@ impl Core {
             let work = blocks.iter().enumerate().map(|(index, data)| {
                 let lba = Lba(ROOT_LBA_START.0 + index as u64);
                 let sequence = self.next_sequence();
-                Work::Block(BlockWork {
+                BlockWork {
                     lba,
                     sequence,
                     crc: block_crc(self.volume, lba, sequence, data),
                     data: data.clone(),
                     target: Target::Root(Rc::clone(&reply)),
                     was_in: Vec::new(),
-                })
+                }
             });
-            if let Some(flight) = self.send_stripe(&self.internal, &band, skipped, plan, work) {
+            if let Some(flight) = self.send_stripe(
+                &self.internal,
+                &band,
+                skipped,
+                plan,
+                (work.collect(), List::new()),
+            ) {
                 self.spawn(flight);
             }
             return Ok(Some(reply));

@@ -16,7 +16,7 @@ use weft_proto::id::Sequence;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use super::block_read::BlockRead;
-use super::flight::ZERO_BLOCK;
+use super::encoding::ZERO_BLOCK;
 use super::work::{BlockWork, Op, Target, Work, ZeroWork};
 use super::{Core, Engine};
 use crate::error::VolumeError;

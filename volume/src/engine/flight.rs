@@ -11,8 +11,7 @@ use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
 use weft_block::{BlockError, Device, Durability, Io};
-use weft_buffer::{AlignedBuf, Bytes, List, PooledFuture};
-use weft_erasure::Codec;
+use weft_buffer::{Bytes, List, PooledFuture};
 use weft_proto::band::{BandPurpose, ChunkAddress, Geometry, RootPointer};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{DriveId, StripeNumber};
@@ -20,17 +19,18 @@ use weft_proto::units::{BLOCK_BYTES, Lba};
 
 use super::append::{Plan, Stream};
 use super::copies::Live;
-use super::work::{Abandoned, BlockWork, Target, Work};
+use super::encoding::{Encoding, Shard};
+use super::work::{Abandoned, BlockWork, Target, Work, ZeroWork};
 use super::{Core, Life};
 use crate::band::{BandState, Reservation};
 use crate::entry::{ColumnSet, MapEntry};
-use crate::format::checksum::{ZERO_BLOCK_CRC, content_crc, exclusive_or, followed_by_block, payload_crc};
-use crate::format::header::{BlockRecord, ShardPart, StripeHeader, ZeroRecord};
+use crate::format::header::{BlockRecord, StripeHeader, ZeroRecord};
 use crate::metrics::SentBytes;
-use crate::sync::patience;
+use crate::sync::{patience, yield_now};
 
-/// A payload block of zeroes: padding, and what a block without data reads as.
-pub(crate) static ZERO_BLOCK: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+/// Blocks from which on a stripe's data leaves before its parity is computed. A guess: that takes some microseconds then,
+/// which is more than the two further turns of the thread.
+const DATA_FIRST_BLOCKS: usize = 32;
 
 /// A stripe that was sent.
 struct Flight {
@@ -40,15 +40,15 @@ struct Flight {
     place: Reservation,
     d: u32,
     blocks: List<BlockWork>,
-    zeroes: List<super::work::ZeroWork>,
+    zeroes: List<ZeroWork>,
 }
 
 /// The answer of one column.
 type Answer = (u8, ChunkAddress, Result<(), BlockError>);
 
 impl Core {
-    /// Sends one stripe of `plan`'s shape with `work` in it, unless all of that has died. What it answers has to be
-    /// polled to its end.
+    /// Sends one stripe of `plan`'s shape with these blocks and zero records in it, unless there are none. What it answers
+    /// has to be polled to its end.
     #[must_use]
     pub(crate) fn send_stripe(
         self: &Rc<Self>,
@@ -56,17 +56,8 @@ impl Core {
         band: &Rc<BandState>,
         skipped: ColumnSet,
         plan: Plan,
-        work: impl Iterator<Item = Work>,
+        (blocks, zeroes): (List<BlockWork>, List<ZeroWork>),
     ) -> Option<PooledFuture<()>> {
-        let (mut blocks, mut zeroes) = (List::with_capacity(plan.blocks), List::new());
-        for work in work {
-            match work {
-                // Killed while it waited: a stripe formed now must not hold it.
-                Work::Block(block) if block.target.is_dead() => self.block_dropped(block),
-                Work::Block(block) => blocks.push(block),
-                Work::Zeroes(record) => zeroes.push(record),
-            }
-        }
         if blocks.is_empty() && zeroes.is_empty() {
             return None;
         }
@@ -106,9 +97,8 @@ impl Core {
                 })
                 .collect(),
         };
-        let shards = self.shards(&header, &blocks, d as usize);
+        let encoding = Encoding::new(&header, &self.identity.key, &blocks);
         let bytes = self.count_stripe(band.geometry, w, d, &blocks);
-        let writes = self.send_shards(band, &place, shards);
         self.checkpoints.written(bytes, self);
         stream.in_flight.set(stream.in_flight.get() + 1);
         let flight = Flight {
@@ -120,7 +110,15 @@ impl Core {
             blocks,
             zeroes,
         };
-        Some(PooledFuture::new(Rc::clone(self).fly(flight, writes)))
+        let mut writes = ShardWrites(List::with_capacity(usize::from(w + band.geometry.m)));
+        self.send_shards(&flight, encoding.data(), &mut writes);
+        let core = Rc::clone(self);
+        // With another stripe behind it, all shards of both leave together.
+        if flight.blocks.len() >= DATA_FIRST_BLOCKS && stream.queue.borrow().is_empty() {
+            return Some(PooledFuture::new(core.fly_data_first(flight, encoding, writes)));
+        }
+        self.send_shards(&flight, &encoding.parity(), &mut writes);
+        Some(PooledFuture::new(core.fly(flight, writes)))
     }
 
     /// Counts what a stripe sends to drives, and answers how many bytes that is.
@@ -152,80 +150,38 @@ impl Core {
         }
     }
 
-    /// The bytes of each shard, as whole blocks: its header, its payload.
-    fn shards(&self, header: &StripeHeader, blocks: &[BlockWork], d: usize) -> List<List<Bytes>> {
-        let (w, m) = (usize::from(header.shape.w), usize::from(header.geometry.m));
-        let template = header.template(&self.identity.key);
-        let mut payloads = List::with_capacity(w + m);
-        payloads.extend((0..w).map(|index| self.payload(blocks, index * d, d)));
-        if w == 1 {
-            // The first coefficient is 1 in every parity: copies, and no arithmetic.
-            for _ in 0..m {
-                let copy = payloads[0].clone();
-                payloads.push(copy);
-            }
-        } else {
-            let parity = parity(header.geometry, &payloads, d);
-            payloads.extend(parity);
-        }
-        let columns = header.shape.columns(header.geometry);
-        let shards: List<List<Bytes>> = payloads
-            .into_iter()
-            .zip(columns)
-            .enumerate()
-            .map(|(index, (payload, column))| {
-                let Payload { crc, mut pieces } = payload;
-                let part = ShardPart {
-                    index: index as u8,
-                    column,
-                    payload_crc: crc,
-                };
-                pieces[0] = template.shard(part);
-                pieces
-            })
-            .collect();
-        assert_eq!(shards.len(), w + m, "a stripe goes out with full m or not at all");
-        shards
-    }
-
-    /// The payload of a data shard: `d` blocks from the one numbered `first`, with zeroes where there are no more. Its
-    /// checksum is put together from theirs.
-    fn payload(&self, blocks: &[BlockWork], first: usize, d: usize) -> Payload {
-        let mut payload = Payload::with_capacity(1 + d);
-        for index in first..first + d {
-            let (crc, bytes) = match blocks.get(index) {
-                Some(block) => {
-                    let crc = content_crc(self.volume, block.lba, block.sequence, block.crc);
-                    (crc, block.data.clone())
-                }
-                None => (ZERO_BLOCK_CRC, Bytes::from_static(&ZERO_BLOCK)),
-            };
-            payload.crc = followed_by_block(payload.crc, crc);
-            payload.pieces.push(bytes);
-        }
-        payload
-    }
-
-    /// Starts the writes of all shards.
-    fn send_shards(
-        &self,
-        band: &Rc<BandState>,
-        place: &Reservation,
-        shards: List<List<Bytes>>,
-    ) -> ShardWrites {
-        let mut writes = List::with_capacity(shards.len());
-        for (column, shard) in place.shape.columns(band.geometry).zip(shards) {
-            let Some(chunk) = band.chunk(column) else {
+    /// Starts the writes of these shards.
+    fn send_shards(&self, flight: &Flight, shards: &[Shard], writes: &mut ShardWrites) {
+        for Shard { column, pieces, .. } in shards {
+            let Some(chunk) = flight.band.chunk(*column) else {
                 continue;
             };
             let io: Io<()> = match self.seams.drives.device(chunk.drive) {
-                Some(device) => write_rows(&device, chunk, place.row, &shard),
+                Some(device) => write_rows(&device, chunk, flight.place.row, pieces),
                 None => Io::ready(Err(BlockError::NotReady)),
             };
-            band.sent.begin(column);
-            writes.push(ShardWrite { column, chunk, io });
+            flight.band.sent.begin(*column);
+            writes.0.push(ShardWrite {
+                column: *column,
+                chunk,
+                io,
+            });
         }
-        ShardWrites(writes)
+    }
+
+    /// The flight of a stripe of which only the data shards are on their way. While drives are at those this thread computes
+    /// parity, and while they are at that it does what the last stripe has left to do.
+    async fn fly_data_first(self: Rc<Self>, flight: Flight, encoding: Encoding, mut writes: ShardWrites) {
+        // Whoever sends what was given to a drive has been woken, and comes first.
+        yield_now().await;
+        // An engine that has stopped may have told already which chunks it has written to. The stripe fails below.
+        if !self.is_over() {
+            self.send_shards(&flight, &encoding.parity(), &mut writes);
+            drop(encoding);
+            yield_now().await;
+            self.map().catch_up();
+        }
+        self.fly(flight, writes).await;
     }
 
     async fn fly(self: Rc<Self>, flight: Flight, mut writes: ShardWrites) {
@@ -532,49 +488,4 @@ impl BlockWork {
             crc: self.crc,
         }
     }
-}
-
-/// The bytes of a shard behind its header, for which the first piece is a place.
-#[derive(Clone)]
-struct Payload {
-    pieces: List<Bytes>,
-    /// [`payload_crc`] of all pieces.
-    crc: u32,
-}
-
-impl Payload {
-    /// Of no bytes, with room for so many pieces, the header's included.
-    fn with_capacity(pieces: usize) -> Self {
-        let mut payload = Self {
-            pieces: List::with_capacity(pieces),
-            crc: payload_crc(&[]),
-        };
-        payload.pieces.push(Bytes::new());
-        payload
-    }
-}
-
-/// The parity shards, each in one piece.
-fn parity(geometry: Geometry, data: &[Payload], d: usize) -> impl Iterator<Item = Payload> + use<> {
-    let codec = Codec::new(geometry.m).expect("a Geometry has 1 to 4 parity shards");
-    let shard_bytes = d * BLOCK_BYTES;
-    // Of the pool: encoding writes every byte.
-    let mut parity = AlignedBuf::new(usize::from(geometry.m) * shard_bytes);
-    let sources: List<&[Bytes]> = data.iter().map(|payload| &payload.pieces[1..]).collect();
-    let mut outputs: List<&mut [u8]> = parity.chunks_exact_mut(shard_bytes).collect();
-    codec.encode_scattered(&sources, &mut outputs);
-    drop(outputs);
-    let parity = parity.freeze();
-    let first_crc = exclusive_or(d, data.iter().map(|payload| payload.crc));
-    (0..usize::from(geometry.m)).map(move |shard| {
-        let bytes = parity.slice(shard * shard_bytes..(shard + 1) * shard_bytes);
-        Payload {
-            crc: if shard == 0 {
-                first_crc
-            } else {
-                payload_crc(&bytes)
-            },
-            pieces: [Bytes::new(), bytes].into(),
-        }
-    })
 }

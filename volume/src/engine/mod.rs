@@ -19,6 +19,7 @@ mod checkpoint;
 mod compaction;
 mod copies;
 mod device;
+mod encoding;
 mod evacuation;
 mod flight;
 mod health;

@@ -18,7 +18,7 @@ use weft_erasure::Codec;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
-use super::flight::ZERO_BLOCK;
+use super::encoding::ZERO_BLOCK;
 use super::{Core, Life};
 use crate::band::BandState;
 use crate::entry::MapEntry;
