@@ -48,6 +48,11 @@ pub trait Env {
     fn give_way(&self) -> PooledFuture<()> {
         PooledFuture::new(crate::sync::yield_now())
     }
+    /// Completes when whatever has arrived meanwhile has had its turn. `None` unless this thread looks for arrivals again and
+    /// again anyway: nobody keeps it awake by this.
+    fn look(&self) -> Option<PooledFuture<()>> {
+        None
+    }
     /// Runs a task on this thread until it ends.
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
     /// A random number, seeded in tests.

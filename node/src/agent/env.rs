@@ -65,6 +65,10 @@ impl Env for TokioEnv {
         PooledFuture::new(async move { slice.give_way().await })
     }
 
+    fn look(&self) -> Option<PooledFuture<()>> {
+        weft_block::polling::is_polling().then(|| PooledFuture::new(tokio::task::yield_now()))
+    }
+
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
         let panicked = Rc::clone(&self.panicked);
         // Whatever the task has left half done is not looked at any more.

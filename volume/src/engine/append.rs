@@ -1,8 +1,9 @@
 //! The batcher: from what waits to stripes.
 //!
-//! A stripe is formed when a slot of the pipeline is free, from everything that waits: at depth 1 that is one
-//! block and m copies of it, at depth it is k wide. Of the shapes that carry the blocks, the one that
-//! takes the fewest rows of its band per block is taken, and of equal ones the one that writes fewer.
+//! A stripe is formed when a slot of the pipeline is free, from everything that waits or is about to arrive
+//! ([`super::gathering`]): at depth 1 that is one block and m copies of it, at depth it is k wide. Of the shapes that carry
+//! the blocks, the one that takes the fewest rows of its band per block is taken, and of equal ones the one that
+//! writes fewer.
 //!
 //! Order: what waits is taken first come, first served, so a stripe never holds an older version of a block than
 //! an earlier stripe of the same stream did, re-appended stripes aside.
@@ -119,16 +120,40 @@ impl Core {
         while !self.is_over() {
             let mut pump = self.pump.changed();
             self.form_stripes(BandPurpose::Internal, &mut flights);
-            self.form_stripes(BandPurpose::User, &mut flights);
+            let mut look = self.gather();
+            if look.is_none() {
+                self.form_stripes(BandPurpose::User, &mut flights);
+            }
             poll_fn(|context| {
                 // Asked first: the hosts of a stripe that ends now have their turn before the next one is formed.
-                let pumped = pump.poll_unpin(context);
+                let pumped = match &mut look {
+                    Some(look) => look.poll_unpin(context),
+                    None => pump.poll_unpin(context),
+                };
                 flights.retain_mut(|flight| flight.poll_unpin(context).is_pending());
                 pumped
             })
             .await;
         }
         join_all(flights).await;
+    }
+
+    /// What to wait for before the hosts' next stripe is formed, if more of it is likely to come.
+    fn gather(&self) -> Option<PooledFuture<()>> {
+        let (env, gathering) = (&self.seams.env, &self.gathering);
+        match self.host.queue.borrow().len() {
+            0 => {}
+            BLOCKS_MAX.. => gathering.filled(),
+            _ => {
+                if gathering.goes_on(|| env.now())
+                    && let Some(look) = env.look()
+                {
+                    return Some(look);
+                }
+                gathering.end();
+            }
+        }
+        None
     }
 
     fn form_stripes(self: &Rc<Self>, purpose: BandPurpose, flights: &mut Vec<PooledFuture<()>>) {

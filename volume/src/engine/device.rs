@@ -49,6 +49,7 @@ impl BlockDevice for Engine {
         if !core.accepts() {
             return Io::ready(Err(BlockError::NotReady));
         }
+        core.gathering.followed();
         let arrived = core.seams.env.recent();
         if range.count == 1
             && let Some(io) = BlockRead::start(&core, range.start, arrived)
@@ -153,6 +154,7 @@ impl Core {
     }
 
     fn count_write(&self, user_bytes: u64, arrived: Timestamp, now: Timestamp) {
+        self.gathering.answered();
         let counters = &self.counters;
         counters.user_bytes.add(user_bytes);
         let seconds = if user_bytes > 0 {
@@ -177,6 +179,7 @@ impl Core {
             return Io::ready(Ok(()));
         }
         let arrived = self.seams.env.recent();
+        self.gathering.arrived();
         let op = Op::new(parts.len());
         for part in parts {
             let sequence = self.next_sequence();

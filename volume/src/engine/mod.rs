@@ -22,6 +22,7 @@ mod device;
 mod encoding;
 mod evacuation;
 mod flight;
+mod gathering;
 mod health;
 mod lease;
 mod live_read;
@@ -61,6 +62,7 @@ use crate::sync::{Notify, within};
 use append::Stream;
 use checkpoint::Checkpoints;
 use copies::Copies;
+use gathering::Gathering;
 use health::Health;
 use space::Space;
 
@@ -111,6 +113,8 @@ pub(crate) struct Core {
     counter: Cell<u64>,
     pub(crate) host: Stream,
     pub(crate) internal: Stream,
+    /// Whether more of the hosts' next stripe is to come.
+    pub(crate) gathering: Gathering,
     /// The last band of each stream, while neither has another that takes stripes.
     pub(crate) full_unsealed: RefCell<Vec<Rc<BandState>>>,
     pub(crate) health: Health,
@@ -343,6 +347,7 @@ impl Core {
             counter: Cell::new(0),
             host,
             internal,
+            gathering: Gathering::default(),
             full_unsealed: RefCell::default(),
             health: Health::default(),
             copies: Copies::default(),

@@ -1,5 +1,6 @@
 //! The engine on simulated drives: what S's model and crash harness in `volume/tests` do not look at closely.
 
+mod batching;
 mod degraded;
 mod evacuation;
 mod life;

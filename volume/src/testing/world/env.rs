@@ -4,6 +4,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Weak;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use weft_buffer::PooledFuture;
@@ -12,6 +13,9 @@ use weft_proto::id::IncarnationId;
 use super::World;
 use crate::seams::{Env, Timestamp};
 use crate::testing::answer::{Answer, answer};
+
+/// What a look at the event queue takes.
+const LOOK: Duration = Duration::from_micros(2);
 
 /// [`Env`] of one incarnation.
 pub struct SimEnv {
@@ -46,6 +50,10 @@ impl Env for SimEnv {
             key,
             wakeup,
         })
+    }
+
+    fn look(&self) -> Option<PooledFuture<()>> {
+        Some(self.sleep_until(self.now().after(LOOK)))
     }
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
