@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -25,7 +24,6 @@ pub(crate) struct RunningSet<F> {
 
 struct Place<F> {
     future: Option<F>,
-    call: Arc<Call>,
     waker: Waker,
 }
 
@@ -36,6 +34,8 @@ struct Called(Mutex<Calls>);
 #[derive(Default)]
 struct Calls {
     places: Vec<usize>,
+    /// By place, whether it is among them.
+    is_listed: Vec<bool>,
     /// Whoever waits for one of the futures to end.
     waiting: Option<Waker>,
 }
@@ -50,8 +50,6 @@ impl Called {
 /// The waker of a place, whichever future is in it.
 struct Call {
     place: usize,
-    /// And not looked at since.
-    made: AtomicBool,
     called: Arc<Called>,
 }
 
@@ -61,10 +59,13 @@ impl Wake for Call {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.made.swap(true, Ordering::AcqRel) {
+        let mut calls = self.called.lock();
+        if calls.is_listed.len() <= self.place {
+            calls.is_listed.resize(self.place + 1, false);
+        }
+        if std::mem::replace(&mut calls.is_listed[self.place], true) {
             return;
         }
-        let mut calls = self.called.lock();
         calls.places.push(self.place);
         let waiting = calls.waiting.take();
         drop(calls);
@@ -104,13 +105,11 @@ impl<F: Future + Unpin> RunningSet<F> {
                 let place = self.places.len();
                 let call = Arc::new(Call {
                     place,
-                    made: AtomicBool::new(false),
                     called: Arc::clone(&self.called),
                 });
                 self.places.push(Place {
                     future: Some(future),
-                    waker: Waker::from(Arc::clone(&call)),
-                    call,
+                    waker: Waker::from(call),
                 });
                 place
             }
@@ -136,7 +135,13 @@ impl<F: Future + Unpin> RunningSet<F> {
                     }
                     return Poll::Pending;
                 }
-                self.due.extend(calls.places.drain(..));
+                let Calls {
+                    places, is_listed, ..
+                } = &mut *calls;
+                for place in places.drain(..) {
+                    is_listed[place] = false;
+                    self.due.push_back(place);
+                }
                 continue;
             };
             if looks == 0 {
@@ -148,8 +153,6 @@ impl<F: Future + Unpin> RunningSet<F> {
             let Some(place) = self.places.get_mut(index) else {
                 continue;
             };
-            // Also sees what whoever called did before.
-            place.call.made.swap(false, Ordering::AcqRel);
             let Some(future) = &mut place.future else {
                 continue;
             };
@@ -191,7 +194,7 @@ impl<F: Future + Unpin> RunningSet<F> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
     use futures_util::FutureExt as _;
