@@ -109,7 +109,9 @@ impl FreeList {
     fn pop(&self) -> Option<NonNull<u8>> {
         let first = self.first.get()?;
         // SAFETY: `push` wrote it, and nobody has had it since.
-        self.first.set(unsafe { first.read() }.0);
+        let Free(next) = unsafe { first.read() };
+        self.first.set(next);
+        fetch(next);
         self.len.set(self.len.get() - 1);
         Some(first.cast())
     }
@@ -129,6 +131,19 @@ impl FreeList {
         self.len.set(self.len.get() + 1);
         true
     }
+}
+
+/// Asks for the piece that is taken next. One that has left the caches would be waited for then, to find the one after it.
+#[inline]
+fn fetch(piece: Option<NonNull<Free>>) {
+    #[cfg(target_arch = "x86_64")]
+    if let Some(piece) = piece {
+        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        // SAFETY: every such processor has the instruction, which reads nothing.
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(piece.as_ptr().cast()) };
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = piece;
 }
 
 impl Drop for FreeLists {
