@@ -16,9 +16,7 @@
 //! Promise: a leaf that was believed by [`Leaf::read`] answers every slot without another check.
 //! `docs/format/checkpoint.md` has the byte tables.
 
-use std::collections::BTreeSet;
-
-use weft_buffer::{Bytes, List};
+use weft_buffer::Bytes;
 use weft_proto::id::{BandId, Epoch, Sequence};
 use weft_proto::units::BLOCK_BYTES;
 use zerocopy::little_endian::U64;
@@ -189,28 +187,47 @@ impl LeafBuilder {
     /// Takes the next record, which lies behind those before. `false` when the leaf has no room for it.
     pub(crate) fn push(&mut self, item: &Item) -> bool {
         let values = values(item);
-        let fields = 0..present(&values);
+        let present = present(&values);
         // Of a leaf's hundreds of records few need wider fields than those before.
-        let fits = fields.clone().fold(true, |fits, field| {
+        let fits = (0..present).fold(true, |fits, field| {
             fits & (self.lowest[field] <= values[field]) & (values[field] <= self.reach[field])
         });
+        let has_room = if fits {
+            self.has_room(self.bits)
+        } else {
+            self.widen(&values)
+        };
+        if has_room {
+            for (highest, value) in self.highest.iter_mut().zip(values) {
+                *highest = value.max(*highest);
+            }
+            self.records.push(values);
+        }
+        has_room
+    }
+
+    /// Whether one more record fits, if each takes so many bits.
+    fn has_room(&self, bits: usize) -> bool {
+        let count = self.records.len() + 1;
+        count <= LEAF_RECORDS_MAX && bits * count <= RECORD_BITS
+    }
+
+    /// Makes fields as wide as one more record needs them, if the leaf has room for that.
+    #[cold]
+    fn widen(&mut self, values: &Values) -> bool {
         let (mut lowest, mut highest) = (self.lowest, self.highest);
-        for field in fields {
+        for field in 0..present(values) {
             lowest[field] = lowest[field].min(values[field]);
             highest[field] = highest[field].max(values[field]);
         }
-        let widths = (!fits).then(|| widths(&lowest, &highest));
-        let bits = widths.map_or(self.bits, |widths| widths.into_iter().map(usize::from).sum());
-        let count = self.records.len() + 1;
-        if count > LEAF_RECORDS_MAX || bits * count > RECORD_BITS {
+        let widths = widths(&lowest, &highest);
+        let bits = widths.into_iter().map(usize::from).sum();
+        if !self.has_room(bits) {
             return false;
         }
-        if let Some(widths) = widths {
-            self.reach =
-                std::array::from_fn(|field| lowest[field].saturating_add(bits::mask(widths[field].into())));
-        }
-        (self.lowest, self.highest, self.bits) = (lowest, highest, bits);
-        self.records.push(values);
+        self.reach =
+            std::array::from_fn(|field| lowest[field].saturating_add(bits::mask(widths[field].into())));
+        (self.lowest, self.bits) = (lowest, bits);
         true
     }
 
@@ -394,24 +411,42 @@ impl Leaf {
         item(&self.values(slot))
     }
 
-    /// The records of blocks in `bands`. Of the others only the band is unpacked, if any of `bands` may be in the leaf at
-    /// all.
-    pub(crate) fn items_in(&self, bands: &BTreeSet<BandId>) -> impl Iterator<Item = Item> {
+    /// The slots of blocks in `bands`, which ascend. Of a record only the band is unpacked, if any of `bands` may be in the
+    /// leaf at all.
+    pub(crate) fn slots_in(&self, bands: &[BandId]) -> Vec<usize> {
+        let frame = frame(&self.bytes);
+        let lowest = frame.lowest[BAND].get();
+        let highest = lowest.saturating_add(bits::mask(frame.widths[BAND].into()));
+        let (Some(first), Some(last)) = (bands.first(), bands.last()) else {
+            return Vec::new();
+        };
+        if last.0 < lowest || highest < first.0 {
+            return Vec::new();
+        }
+        let (band, w) = (self.field(BAND), self.field(W));
+        // Without a branch that depends on the band. Those that are emptied together are mostly of one age.
+        let (mut slots, mut count) = (vec![0; self.count], 0);
+        for slot in 0..self.count {
+            slots[count] = slot;
+            count += usize::from(band(slot).wrapping_sub(first.0) <= last.0 - first.0);
+        }
+        slots.truncate(count);
+        // A range has no band, and reads as if it had the lowest.
+        slots.retain(|slot| w(*slot) > 0 && bands.binary_search(&BandId(band(*slot))).is_ok());
+        slots
+    }
+
+    /// One field, not the LBA, of the record in any slot.
+    fn field(&self, field: usize) -> impl Fn(usize) -> u64 {
         let (block, frame) = (block(&self.bytes), frame(&self.bytes));
-        let (lowest, width) = (frame.lowest[BAND].get(), u32::from(frame.widths[BAND]));
-        let reach = BandId(lowest)..=BandId(lowest.saturating_add(bits::mask(width)));
-        // Searched without a branch that depends on the band, which a tree is not.
-        let bands: List<BandId> = bands.range(reach).copied().collect();
-        let slots = if bands.is_empty() { 0 } else { self.count };
-        let before: usize = frame.widths[LBA + 1..BAND].iter().copied().map(usize::from).sum();
-        (0..slots)
-            .filter(move |slot| {
-                let band = lowest + bits::read(block, self.rest_at(*slot) + before, width);
-                bands.binary_search(&BandId(band)).is_ok()
-            })
-            .map(|slot| self.item(slot))
-            // A range has no band, and reads as if it had the lowest.
-            .filter(|item| matches!(item.cell, Cell::Data(_)))
+        let (lowest, width) = (frame.lowest[field].get(), u32::from(frame.widths[field]));
+        let before: usize = frame.widths[LBA + 1..field]
+            .iter()
+            .copied()
+            .map(usize::from)
+            .sum();
+        let (first, step) = (self.rest_at(0) + before, self.rest_width);
+        move |slot| lowest + bits::read(block, first + slot * step, width)
     }
 
     /// Where the record in `slot`, below [`Leaf::len`], ends, and its version: little of what [`Leaf::item`] unpacks.

@@ -17,7 +17,7 @@ use crate::sync::yield_now;
 
 use super::PageMap;
 use super::delta::Delta;
-use super::leaf::Item;
+use super::leaf::{Item, Leaf};
 use super::leaves::Leaves;
 use super::slot::Cell;
 use super::store::MapError;
@@ -25,8 +25,6 @@ use super::store::MapError;
 /// Leaves gone through before other tasks have their turn, even where the store does not give way: a pass over a cached
 /// map waits for nothing else.
 const LEAVES_PER_TURN: usize = 32;
-/// Records that are asked about together.
-const BATCH: usize = 512;
 
 impl PageMap {
     /// Hosts' blocks in `bands`, which take no more: every one that lives, and few others. Blocks of the map itself are not
@@ -42,9 +40,8 @@ impl PageMap {
         let counted: u64 = bands.iter().map(|band| self.record_references(*band)).sum();
         let mut residents = Residents {
             map: self,
-            bands,
+            bands: bands.iter().copied().collect(),
             seen: 0,
-            batch: Vec::new(),
             found: Vec::new(),
         };
         // All of this is of one moment: what is frozen stays in memory until it is a run.
@@ -58,7 +55,7 @@ impl PageMap {
             let mut leaves = Leaves::new(Rc::clone(&self.pages), run.descriptor);
             loop {
                 match leaves.next().await {
-                    Ok(Some(leaf)) => residents.take(leaf.items_in(bands)),
+                    Ok(Some(leaf)) => residents.take_leaf(&leaf),
                     Ok(None) => break,
                     // A run was merged away under the pass, and its blocks may be gone.
                     Err(_) if self.pages.layout() != layout => return Ok(None),
@@ -69,7 +66,6 @@ impl PageMap {
                     yield_now().await;
                 }
             }
-            residents.sort_out();
         }
         debug_assert_eq!(residents.seen, counted, "records in {bands:?}");
         Ok((residents.seen >= counted).then_some(residents.found))
@@ -79,12 +75,11 @@ impl PageMap {
 /// What a pass has found.
 struct Residents<'a> {
     map: &'a PageMap,
-    bands: &'a BTreeSet<BandId>,
+    /// They ascend.
+    bands: Vec<BandId>,
     /// Records that name one of the bands.
     seen: u64,
-    /// The last of them, by LBA.
-    batch: Vec<(Lba, MapEntry)>,
-    /// Of those before, what memory does not know to be superseded.
+    /// Those of them that memory does not know to be superseded.
     found: Vec<(Lba, MapEntry)>,
 }
 
@@ -92,28 +87,29 @@ impl Residents<'_> {
     fn take_changes(&mut self, delta: &Delta) {
         // Seldom: what changes names bands that take more.
         if self.bands.iter().any(|band| delta.counts().of(*band) > 0) {
-            self.take(delta.items());
-            self.sort_out();
+            let is_in_bands = |(_, entry): &(Lba, MapEntry)| self.bands.binary_search(&entry.band).is_ok();
+            let blocks: Vec<_> = delta.items().filter_map(block).filter(is_in_bands).collect();
+            self.seen += blocks.len() as u64;
+            self.found.extend(self.map.perhaps_live(&blocks));
         }
     }
 
-    /// Takes the records of blocks in the bands, of `items` that lie behind those of the batch.
-    fn take(&mut self, items: impl Iterator<Item = Item>) {
-        for item in items {
-            if let Cell::Data(entry) = item.cell
-                && self.bands.contains(&entry.band)
-            {
-                self.batch.push((Lba(item.lba), entry));
-            }
-        }
-        if self.batch.len() >= BATCH {
-            self.sort_out();
-        }
+    /// Most records are superseded, and of those no more than the version is unpacked.
+    fn take_leaf(&mut self, leaf: &Leaf) {
+        let slots = leaf.slots_in(&self.bands);
+        let version = |slot: &usize| (Lba(leaf.lba(*slot)), leaf.version(*slot).1);
+        let versions: Vec<_> = slots.iter().map(version).collect();
+        self.seen += slots.len() as u64;
+        let marked = slots.into_iter().zip(self.map.superseded(&versions));
+        let others = marked.filter(|(_, superseded)| !superseded);
+        self.found
+            .extend(others.filter_map(|(slot, _)| block(leaf.item(slot))));
     }
+}
 
-    fn sort_out(&mut self) {
-        self.seen += self.batch.len() as u64;
-        self.found.extend(self.map.perhaps_live(&self.batch));
-        self.batch.clear();
+fn block(item: Item) -> Option<(Lba, MapEntry)> {
+    match item.cell {
+        Cell::Data(entry) => Some((Lba(item.lba), entry)),
+        Cell::Zero(_) => None,
     }
 }

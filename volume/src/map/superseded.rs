@@ -21,7 +21,11 @@ use super::run::{Descent, RunDescriptor, Step, version_at};
 impl PageMap {
     /// Those of `entries`, whose LBAs ascend, that memory does not know to be superseded.
     pub fn perhaps_live(&self, entries: &[(Lba, MapEntry)]) -> impl Iterator<Item = (Lba, MapEntry)> {
-        let marked = entries.iter().zip(self.superseded(entries));
+        let versions: Vec<_> = entries
+            .iter()
+            .map(|(lba, entry)| (*lba, entry.sequence))
+            .collect();
+        let marked = entries.iter().zip(self.superseded(&versions));
         marked
             .filter(|(_, superseded)| !superseded)
             .map(|(entry, _)| *entry)
@@ -29,21 +33,13 @@ impl PageMap {
 
     /// Marks those of `entries`, whose LBAs ascend, of which memory knows a higher version.
     #[must_use]
-    pub(crate) fn superseded(&self, entries: &[(Lba, MapEntry)]) -> Vec<bool> {
+    pub(crate) fn superseded(&self, entries: &[(Lba, Sequence)]) -> Vec<bool> {
         debug_assert!(entries.is_sorted_by_key(|(lba, _)| *lba));
         let mut superseded = vec![false; entries.len()];
-        self.supersede_by(
-            entries,
-            &mut superseded,
-            self.delta().borrow().sequence_max(),
-            |lba| {
-                let (cell, _) = self.delta().borrow().get(lba)?;
-                Some(cell.sequence())
-            },
-        );
-        if let Some(frozen) = &*self.frozen.borrow() {
-            self.supersede_by(entries, &mut superseded, frozen.sequence_max(), |lba| {
-                frozen.get(lba).map(|(cell, _)| cell.sequence())
+        let (delta, frozen) = (self.delta().borrow(), self.frozen.borrow());
+        for changes in [&*delta].into_iter().chain(frozen.as_deref()) {
+            self.supersede_by(entries, &mut superseded, changes.sequence_max(), |lba| {
+                changes.get(lba).map(|(cell, _)| cell.sequence())
             });
         }
         for run in self.runs.borrow().iter() {
@@ -59,14 +55,14 @@ impl PageMap {
     /// one.
     fn supersede_by(
         &self,
-        entries: &[(Lba, MapEntry)],
+        entries: &[(Lba, Sequence)],
         superseded: &mut [bool],
         highest: Sequence,
         mut version: impl FnMut(Lba) -> Option<Sequence>,
     ) {
-        for ((lba, entry), superseded) in entries.iter().zip(superseded) {
-            if !*superseded && entry.sequence < highest {
-                *superseded = version(*lba).is_some_and(|version| version > entry.sequence);
+        for ((lba, sequence), superseded) in entries.iter().zip(superseded) {
+            if !*superseded && *sequence < highest {
+                *superseded = version(*lba).is_some_and(|version| version > *sequence);
             }
         }
     }

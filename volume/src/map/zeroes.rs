@@ -44,7 +44,12 @@ impl ZeroRanges {
         self.put(Zeroes { start: gap, ..new });
     }
 
+    #[inline]
     pub(crate) fn at(&self, lba: u64) -> Option<Zeroes> {
+        // Asked for every write, and mostly of none.
+        if self.0.is_empty() {
+            return None;
+        }
         let (_, found) = self.0.range(..=lba).next_back()?;
         (found.end > lba).then_some(*found)
     }

@@ -217,7 +217,7 @@ fn what_is_superseded_is_said_of_many_blocks_at_once_as_far_as_memory_knows() {
     };
     map.zero_range(range, sequence(3 * COUNT));
     let entries: Vec<_> = (0..COUNT)
-        .map(|index| (Lba(3 * index), entry(3 * index, index + 1)))
+        .map(|index| (Lba(3 * index), sequence(index + 1)))
         .collect();
     let expected = |run_is_known: bool| {
         (0..COUNT).map(move |index| {
@@ -238,7 +238,7 @@ fn what_is_superseded_is_said_of_many_blocks_at_once_as_far_as_memory_knows() {
     assert_eq!(store.reads.get(), reads);
     // Between the blocks nobody knows anything, and beyond them neither.
     let unknown: Vec<_> = [1, 2, 4, 3 * COUNT, 1 << 60]
-        .map(|lba| (Lba(lba), entry(lba, 1)))
+        .map(|lba| (Lba(lba), sequence(1)))
         .into();
     assert_eq!(map.superseded(&unknown), [false; 5]);
 }

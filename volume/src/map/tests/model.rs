@@ -498,19 +498,12 @@ impl World {
 
     /// What memory says to be superseded is, of every block that was ever written.
     fn check_superseded(&self) {
-        let mut entries: Vec<(Lba, MapEntry)> = self
-            .disk
-            .iter()
-            .map(|((band, row), (lba, sequence))| (Lba(*lba), entry(*band, *row, *lba, *sequence)))
-            .collect();
-        entries.sort_by_key(|(lba, _)| *lba);
-        let superseded = self.map.superseded(&entries);
-        for ((lba, entry), superseded) in entries.iter().zip(superseded) {
+        let versions = self.disk.values().map(|(lba, sequence)| (Lba(*lba), *sequence));
+        let mut versions: Vec<_> = versions.collect();
+        versions.sort_unstable();
+        for ((lba, sequence), superseded) in versions.iter().zip(self.map.superseded(&versions)) {
             let newest = self.model.get(&lba.0).map(|(sequence, _)| *sequence);
-            assert!(
-                !superseded || newest > Some(entry.sequence),
-                "LBA {lba}: {entry:?}"
-            );
+            assert!(!superseded || newest > Some(*sequence), "LBA {lba}: {sequence:?}");
         }
     }
 }
