@@ -57,6 +57,9 @@ const BANDS_PER_PASS: usize = 8;
 /// A pass goes through so many records of the map in the time that it takes to find a block in a band's headers and to ask
 /// the map for it. Measured, with all of the map in memory.
 const RECORDS_PER_BLOCK: u64 = 16;
+/// While hosts fill bands and the pool has space, garbage is looked for when one band in so many is new. Each look is at all
+/// of them, and overwrites cannot have left more than they have filled. What a TRIM leaves waits as long, or for quiet.
+const BANDS_PER_LOOK: usize = 16;
 /// Sealed bands below which garbage is no reason to compact.
 const SEALED_BANDS_MIN: usize = 4;
 
@@ -144,11 +147,18 @@ impl Search {
 
 impl Core {
     pub(crate) async fn compaction_loop(self: &Rc<Self>) {
+        // Bands that had been opened when no garbage was worth anything.
+        let mut looked = 0;
         loop {
             // Not at every change: looking at all bands is too much for every stripe.
             let changed = self.worth_compacting.changed();
             if self.life.get() != Life::Serving {
                 return;
+            }
+            if !self.is_worth_a_look(looked) {
+                let quiet = self.host.opened_at.get().after(QUIET_AFTER);
+                let _ = within(&*self.seams.env, quiet, Box::pin(changed)).await;
+                continue;
             }
             self.space.busy.set(true);
             let result = if self.space.is_wanted() {
@@ -166,6 +176,7 @@ impl Core {
                             self.checkpoint(Purpose::Ordinary).await.map(drop)
                         }
                         due => {
+                            looked = self.bands_opened.get();
                             self.space.busy.set(false);
                             self.wait_for_garbage(changed, due).await;
                             continue;
@@ -183,6 +194,13 @@ impl Core {
                 self.sleep(self.settings.retry * 10).await;
             }
         }
+    }
+
+    /// Whether a look at all bands is due, the last of which was when so many had been opened.
+    fn is_worth_a_look(&self, looked: u64) -> bool {
+        let new = (self.bands_opened.get() - looked) as usize;
+        let is_needed = self.space.is_wanted() || self.space.tight.get() || self.is_quiet();
+        is_needed || new >= self.bands.borrow().len() / BANDS_PER_LOOK
     }
 
     /// When to publish a root for the space it gives back, if it gives any: where hosts write little, the log's budget
