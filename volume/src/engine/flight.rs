@@ -113,8 +113,9 @@ impl Core {
         let mut writes = ShardWrites(List::with_capacity(usize::from(w + band.geometry.m)));
         self.send_shards(&flight, encoding.data(), &mut writes);
         let core = Rc::clone(self);
-        // With another stripe behind it, all shards of both leave together.
-        if flight.blocks.len() >= DATA_FIRST_BLOCKS && stream.queue.borrow().is_empty() {
+        // All shards of several stripes leave together: drives are at one while this thread is at the next.
+        let is_alone = stream.in_flight.get() == 1 && stream.queue.borrow().is_empty();
+        if flight.blocks.len() >= DATA_FIRST_BLOCKS && is_alone {
             return Some(PooledFuture::new(core.fly_data_first(flight, encoding, writes)));
         }
         self.send_shards(&flight, &encoding.parity(), &mut writes);

@@ -65,26 +65,33 @@ fn the_write_of_a_host_that_waits_for_each_leaves_at_once_however_long_the_last_
     assert_eq!(fixture.world.now(), arrived);
 }
 
-#[test]
-fn an_engine_that_stops_between_data_and_parity_sends_no_more_and_acknowledges_nothing() {
+/// The blocks that reach drives of so many writes, if the engine stops as soon as it has formed their stripes. It
+/// acknowledges none.
+fn sent_at_once(writes: u64) -> u64 {
     let fixture = after_64_answers();
     let written = || -> u64 {
         let drives = fixture.world.all_drives();
         drives.iter().map(|drive| drive.bytes_written()).sum()
     };
     let before = written();
-    let writes: Vec<_> = (0..64).map(|lba| fixture.start_write(lba, 2)).collect();
+    let writes: Vec<_> = (0..writes).map(|lba| fixture.start_write(lba, 2)).collect();
     let sent = fixture.world.run_until(|| fixture.engine.stats().queued == 0);
     sent.expect("not stopped");
     fixture.engine.abort();
     let landed = fixture.world.run_for(Duration::from_millis(100));
     landed.expect("not stopped");
-    assert_eq!(
-        written() - before,
-        4 * 17 * BLOCK_BYTES as u64,
-        "data shards alone"
-    );
     for write in writes {
         assert_eq!(write.take(), Some(Err(BlockError::NotReady)));
     }
+    (written() - before) / BLOCK_BYTES as u64
+}
+
+#[test]
+fn an_engine_that_stops_between_data_and_parity_sends_no_more_and_acknowledges_nothing() {
+    assert_eq!(sent_at_once(64), 4 * 17, "data shards alone");
+}
+
+#[test]
+fn all_shards_of_stripes_that_are_formed_together_leave_together() {
+    assert_eq!(sent_at_once(128 + 64), 6 * 33 + 6 * 17);
 }
