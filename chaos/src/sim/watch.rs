@@ -433,3 +433,33 @@ fn hash(bytes: &[u8]) -> u64 {
     let mix = |hash: u64, lane: u64| (hash ^ lane).wrapping_mul(0xff51_afd7_ed55_8ccd).rotate_left(29);
     lanes.into_iter().fold(0, mix)
 }
+
+#[cfg(test)]
+mod tests {
+    use weft_proto::units::Lba;
+
+    use super::*;
+    use crate::history::stamp_into;
+
+    /// An owner that was stopped and declared dead goes on when its volume has been deleted, and answers until it is
+    /// fenced. Not by a seed: what a seed brings about changes with the engine.
+    #[test]
+    fn an_acknowledged_write_needs_a_stripe_until_its_volume_is_deleted() {
+        let (volume, watch) = (VolumeId(1), Watch::default());
+        let mut bytes = vec![0; BLOCK_BYTES];
+        stamp_into(&mut bytes, Block { volume: 0, lba: 0 }, 0, 1);
+        let bytes = Bytes::copy_from_slice(&bytes);
+        let range = LbaRange {
+            start: Lba(0),
+            count: 1,
+        };
+        watch.acknowledged(volume, range, &bytes);
+        assert_eq!(watch.violations().len(), 1);
+
+        let mut before = ClusterState::default();
+        before.layouts.entry(volume).or_default();
+        watch.layout_changed(&before, &ClusterState::default());
+        watch.acknowledged(volume, range, &bytes);
+        assert_eq!(watch.violations().len(), 1, "no other");
+    }
+}
