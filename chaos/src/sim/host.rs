@@ -136,7 +136,7 @@ impl Host {
         self.cluster.world().now().0
     }
 
-    async fn write(&self, volume: u16, node: NodeId, range: LbaRange) -> Outcome {
+    pub(super) async fn write(&self, volume: u16, node: NodeId, range: LbaRange) -> Outcome {
         let send = async |command| self.send(node, command).await;
         self.write_by(volume, range, send).await
     }

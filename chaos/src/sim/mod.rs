@@ -114,7 +114,7 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
             multipath.work(rng.fork(4096 + lane), lane);
         }
     }
-    Nemesis::new(&cluster).schedule();
+    Nemesis::new(&cluster).schedule(&hosts[0]);
     let length = cluster.plan.length + Duration::from_millis(200);
     pass(&world, length);
     cluster.stop_working();

@@ -4,6 +4,7 @@
 //! nobody promises to survive. Without one, anything may happen at once; then the volumes freeze, and must go on when
 //! it is over.
 
+mod deposed;
 mod stranded;
 
 use std::cell::RefCell;
@@ -52,8 +53,8 @@ impl Nemesis {
         })
     }
 
-    /// Lays out all faults of the run, and the operator's moves.
-    pub(super) fn schedule(self: &Rc<Self>) {
+    /// Lays out all faults of the run, and the operator's moves. `host` sends what a steered fault needs sent.
+    pub(super) fn schedule(self: &Rc<Self>, host: &Rc<Host>) {
         let plan = &self.cluster.plan;
         let world = self.cluster.world();
         let length = plan.length.as_millis() as u64;
@@ -96,6 +97,7 @@ impl Nemesis {
         }
         self.schedule_deletions(&operator, &client);
         self.schedule_stranding();
+        self.schedule_deposition(host);
         if plan.joins {
             let node = NodeId(plan.nodes + 1);
             let at = Duration::from_millis(self.between(1_000, length));
@@ -268,7 +270,6 @@ impl Nemesis {
             return;
         }
         let met = self.cluster.steps.under_way();
-        let world = self.cluster.world();
         let struck = match fault {
             Fault::Kill => self.kill(),
             Fault::Power => self.power(),
@@ -291,10 +292,15 @@ impl Nemesis {
             Fault::Drift => self.drift(),
         };
         if let Some(whom) = struck {
-            self.cluster.note_hurt(whom);
-            world.note(|| format!("fault: {} at {whom}, during {met:?}", fault.label()));
-            self.cluster.coverage.borrow_mut().note(fault, &met);
+            self.note_struck(fault, whom, &met);
         }
+    }
+
+    fn note_struck(&self, fault: Fault, whom: NodeId, met: &[Step]) {
+        self.cluster.note_hurt(whom);
+        let world = self.cluster.world();
+        world.note(|| format!("fault: {} at {whom}, during {met:?}", fault.label()));
+        self.cluster.coverage.borrow_mut().note(fault, met);
     }
 
     fn kill(&self) -> Option<NodeId> {

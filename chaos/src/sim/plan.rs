@@ -49,6 +49,8 @@ pub(super) struct Plan {
     pub(super) rebuild_ms: u64,
     /// Whether a write of such a host is left in the socket of a server that stands still.
     pub(super) strands: bool,
+    /// Whether an owner is succeeded without learning of it, and asked for what its successor has overwritten.
+    pub(super) deposes: bool,
     /// Of bands.
     pub(super) window_rows: u32,
     /// Of the page map. An agent always does; maps as small as these would then hardly ever be read from drives.
@@ -111,6 +113,7 @@ impl Plan {
             // A chunk of 1 MiB has 256 rows: the last is a window that never fills.
             window_rows: [64, 128, 256][rng.index(3)],
             caches_written: rng.chance(1, 3),
+            deposes: rng.chance(1, 4),
         }
     }
 
