@@ -87,7 +87,7 @@ impl MetadataClient {
             self.failed(&address);
             return None;
         };
-        let is_live = self.heard(&address, reply)?;
+        let is_live = self.heard(&address, reply)?.live;
         Some(Session {
             address,
             heartbeat,
@@ -97,13 +97,13 @@ impl MetadataClient {
         })
     }
 
-    /// What a member has answered to a heartbeat: whether the incarnation lives, if that member leads.
-    fn heard(&self, address: &str, reply: Option<grpc::HeartbeatReply>) -> Option<bool> {
+    /// What a member has answered to a heartbeat, if that member leads.
+    fn heard(&self, address: &str, reply: Option<grpc::HeartbeatReply>) -> Option<grpc::HeartbeatAck> {
         use grpc::heartbeat_reply::Result::{Ack, Redirect};
         match reply.and_then(|reply| reply.result) {
             Some(Ack(ack)) => {
                 self.leads(address);
-                Some(ack.live)
+                Some(ack)
             }
             Some(Redirect(redirect)) => {
                 self.redirected(address, redirect.leader_address);
@@ -125,12 +125,12 @@ impl MetadataClient {
             mut replies,
             mut is_live,
         } = session;
-        let mut ticks = tokio::time::interval(HEARTBEAT);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut due = Instant::now();
         let mut answered = Instant::now();
         while is_live {
             tokio::select! {
-                _ = ticks.tick() => {
+                () = tokio::time::sleep_until(due) => {
+                    due = Instant::now() + HEARTBEAT;
                     // A leader that answers none of several heartbeats is not there any more.
                     let full = beats.try_send(heartbeat).is_err();
                     if full || answered.elapsed() > SESSION_SILENCE {
@@ -138,14 +138,46 @@ impl MetadataClient {
                     }
                 }
                 message = replies.message() => {
-                    match self.heard(&address, message.unwrap_or_default()) {
-                        Some(still) => is_live = still,
-                        None => return,
-                    }
+                    let Some(ack) = self.heard(&address, message.unwrap_or_default()) else {
+                        return;
+                    };
+                    is_live = ack.live;
                     answered = Instant::now();
+                    due = next_heartbeat(due, answered, ack);
                 }
             }
         }
         live.send_replace(false);
+    }
+}
+
+/// When to send the heartbeat that is `due`, after `ack` has come `now`: in the leader's round, unless that is later. An
+/// answer that was long on its way must not make its leader wait.
+fn next_heartbeat(due: Instant, now: Instant, ack: grpc::HeartbeatAck) -> Instant {
+    match ack.next_round_us {
+        0 => due,
+        micros => due.min(now + Duration::from_micros(micros.into())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_may_bring_a_heartbeat_forward_and_never_put_it_off() {
+        let now = Instant::now();
+        let after = |ms| now + Duration::from_millis(ms);
+        let asked_in = |next_round_us| {
+            let ack = grpc::HeartbeatAck {
+                next_round_us,
+                ..grpc::HeartbeatAck::default()
+            };
+            next_heartbeat(after(150), now, ack)
+        };
+        assert_eq!(asked_in(30_000), after(30));
+        assert_eq!(asked_in(199_000), after(150));
+        assert_eq!(asked_in(u32::MAX), after(150));
+        assert_eq!(asked_in(0), after(150), "a leader without a wish");
     }
 }

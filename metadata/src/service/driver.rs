@@ -14,6 +14,7 @@ use weft_state::leader::{Decisions, LeaderCore};
 use weft_state::map::node_of;
 use weft_state::{Command, Reply};
 
+use super::rounds::Rounds;
 use super::{RaftGroup, has_stopped};
 use crate::metrics;
 use crate::raft::Proposal;
@@ -68,6 +69,7 @@ pub(super) struct Driver {
     pub(super) raft: RaftGroup,
     pub(super) shared: Arc<Shared>,
     pub(super) events: mpsc::UnboundedSender<Event>,
+    pub(super) rounds: Rounds,
     /// As in [`super::Timing`].
     pub(super) voter_patience: Duration,
 }
@@ -146,7 +148,8 @@ impl Driver {
                 continue;
             }
             let decisions = self.shared.read(|state| core.decide(now, &state.map));
-            due = started + core.due(now);
+            let round = now + self.rounds.until_next(started + now);
+            due = started + core.due(now).min(round);
             under_way = self.act(decisions, &finished);
         }
     }

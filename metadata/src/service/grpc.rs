@@ -18,6 +18,7 @@ use weft_state::propose;
 use weft_state::{ClusterState, Command, Refusal, Reply};
 
 use super::driver::Event;
+use super::rounds::Rounds;
 use super::{RaftGroup, has_stopped};
 use crate::belonging::is_of_a_stranger;
 use crate::client::MetadataClient;
@@ -36,6 +37,7 @@ pub struct ClientService {
     pub(super) raft: RaftGroup,
     pub(super) shared: Arc<Shared>,
     pub(super) events: mpsc::UnboundedSender<Event>,
+    pub(super) rounds: Rounds,
     pub(super) guide: Arc<OnceLock<MetadataClient>>,
 }
 
@@ -335,7 +337,12 @@ impl Session {
                         let unknown = incarnation.0 >= state.next.incarnation;
                         (unknown || state.map.is_live(incarnation), state.map.version.0)
                     });
-                    grpc::heartbeat_reply::Result::Ack(grpc::HeartbeatAck { live, map_version })
+                    let next_round = self.service.rounds.until_next(tokio::time::Instant::now());
+                    grpc::heartbeat_reply::Result::Ack(grpc::HeartbeatAck {
+                        live,
+                        map_version,
+                        next_round_us: next_round.as_micros() as u32,
+                    })
                 }
             };
             return Some(grpc::HeartbeatReply { result: Some(result) });

@@ -15,6 +15,7 @@ mod driver;
 mod grpc;
 mod membership;
 mod network;
+mod rounds;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -146,6 +147,7 @@ pub struct MetadataService {
     shared: Arc<Shared>,
     own: Own,
     events: mpsc::UnboundedSender<driver::Event>,
+    rounds: rounds::Rounds,
     guide: Arc<OnceLock<MetadataClient>>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -194,10 +196,12 @@ impl MetadataService {
             .map_err(|error| ServiceError::Raft(error.to_string()))?;
         crate::metrics::no_deaths_yet();
         let (events, received) = mpsc::unbounded_channel();
+        let rounds = rounds::Rounds::from_now();
         let driver = driver::Driver {
             raft: raft.clone(),
             shared: Arc::clone(&shared),
             events: events.clone(),
+            rounds,
             voter_patience: timing.voter_patience,
         };
         let tasks = vec![
@@ -209,6 +213,7 @@ impl MetadataService {
             shared,
             own,
             events,
+            rounds,
             guide: Arc::default(),
             tasks,
         })
@@ -260,6 +265,7 @@ impl MetadataService {
             raft: self.raft.clone(),
             shared: Arc::clone(&self.shared),
             events: self.events.clone(),
+            rounds: self.rounds,
             guide: Arc::clone(&self.guide),
         })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
