@@ -4,6 +4,7 @@
 #![expect(unsafe_code, reason = "calls into a C library that is loaded at run time")]
 
 use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ops::Range;
 
 use weft_erasure::coefficient;
 
@@ -18,14 +19,17 @@ const RTLD_NOW: c_int = 2;
 type InitTables = unsafe extern "C" fn(c_int, c_int, *const u8, *mut u8);
 /// `ec_encode_data(bytes, k, rows, tables, data, coding)`.
 type EncodeData = unsafe extern "C" fn(c_int, c_int, c_int, *const u8, *const *const u8, *const *mut u8);
+/// `gf_invert_matrix(matrix, inverse, n)`: 0 if there is one. The matrix is used up.
+type InvertMatrix = unsafe extern "C" fn(*mut u8, *mut u8, c_int) -> c_int;
 
 /// The library, loaded for the rest of the process.
 pub(crate) struct IsaL {
     init_tables: InitTables,
     encode_data: EncodeData,
+    invert_matrix: InvertMatrix,
 }
 
-/// It, for one k and m.
+/// It, for one matrix: m outputs of k sources.
 pub(crate) struct Encoder<'a> {
     isal: &'a IsaL,
     k: usize,
@@ -46,20 +50,34 @@ impl IsaL {
             (!found.is_null()).then_some(found)
         };
         let (init_tables, encode_data) = (find(c"ec_init_tables")?, find(c"ec_encode_data")?);
+        let invert_matrix = find(c"gf_invert_matrix")?;
         // SAFETY: the signatures are those of erasure_code.h, the same in every version of libisal.so.2.
         unsafe {
             Some(Self {
                 init_tables: std::mem::transmute::<*mut c_void, InitTables>(init_tables),
                 encode_data: std::mem::transmute::<*mut c_void, EncodeData>(encode_data),
+                invert_matrix: std::mem::transmute::<*mut c_void, InvertMatrix>(invert_matrix),
             })
         }
     }
 
     /// With our coefficients, so that the parity is ours.
     pub(crate) fn encoder(&self, k: usize, m: usize) -> Encoder<'_> {
-        let coefficients: Vec<u8> = (0..m)
-            .flat_map(|parity| (0..k).map(move |data| coefficient(parity, data)))
-            .collect();
+        self.with_matrix(k, &rows(k, k..k + m))
+    }
+
+    /// For the first `lost` shards, from the k that follow them. ISA-L reconstructs by encoding with rows of an inverse.
+    pub(crate) fn decoder(&self, k: usize, lost: usize) -> Encoder<'_> {
+        let (mut present, mut inverse) = (rows(k, lost..lost + k), vec![0; k * k]);
+        // SAFETY: both are k × k.
+        let singular =
+            unsafe { (self.invert_matrix)(present.as_mut_ptr(), inverse.as_mut_ptr(), k as c_int) };
+        assert_eq!(singular, 0, "any k shards give the others");
+        self.with_matrix(k, &inverse[..lost * k])
+    }
+
+    fn with_matrix(&self, k: usize, coefficients: &[u8]) -> Encoder<'_> {
+        let m = coefficients.len() / k;
         let mut tables = vec![0; 32 * k * m];
         // SAFETY: m × k coefficients, and 32 bytes of table for each.
         unsafe { (self.init_tables)(k as c_int, m as c_int, coefficients.as_ptr(), tables.as_mut_ptr()) };
@@ -70,6 +88,17 @@ impl IsaL {
             tables,
         }
     }
+}
+
+/// The rows of our generator matrix that make `shards` of k data shards.
+fn rows(k: usize, shards: Range<usize>) -> Vec<u8> {
+    let entry = move |shard: usize, data| match shard.checked_sub(k) {
+        Some(parity) => coefficient(parity, data),
+        None => u8::from(shard == data),
+    };
+    shards
+        .flat_map(|shard| (0..k).map(move |data| entry(shard, data)))
+        .collect()
 }
 
 impl Encoder<'_> {

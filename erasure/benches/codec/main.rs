@@ -7,7 +7,8 @@
 //! memory.
 //!
 //! ISA-L is not a dependency: `libisal.so.2` is loaded if there is one (`LD_LIBRARY_PATH` can name another than the
-//! system's), and its parity is compared with ours byte by byte before it is measured.
+//! system's), and what it makes is compared with ours byte by byte before it is measured. To reconstruct, it gets its
+//! tables once, while ours makes a plan for each stripe.
 
 mod isal;
 
@@ -120,19 +121,27 @@ impl Work {
             };
             competitors.push((format!("{kernel:?}"), step));
         }
-        if let Some(isal) = isal.filter(|_| !self.reconstruct) {
-            let encoder = isal.encoder(self.k, self.m);
+        if let Some(isal) = isal {
+            let (encoder, made) = if self.reconstruct {
+                let lost = self.m.min(self.k);
+                (isal.decoder(self.k, lost), lost)
+            } else {
+                (isal.encoder(self.k, self.m), self.m)
+            };
+            let step = move |sources: &[&[u8]], outputs: &mut [&mut [u8]]| {
+                encoder.encode(sources, &mut outputs[..made])
+            };
+            let (_, kernel) = competitors.last_mut().expect("a kernel");
             self.with_stripe(arena, 0, &mut |sources, outputs| {
-                Codec::new(m).expect("1 to 4").encode(sources, outputs);
-                let ours: Vec<Vec<u8>> = outputs.iter().map(|shard| shard.to_vec()).collect();
+                kernel(sources, outputs);
+                let ours: Vec<Vec<u8>> = outputs[..made].iter().map(|shard| shard.to_vec()).collect();
                 outputs.iter_mut().for_each(|shard| shard.fill(0));
-                encoder.encode(sources, outputs);
+                step(sources, outputs);
                 assert!(
                     outputs.iter().zip(&ours).all(|(theirs, ours)| **theirs == **ours),
-                    "the same parity"
+                    "the same shards"
                 );
             });
-            let step = move |sources: &[&[u8]], outputs: &mut [&mut [u8]]| encoder.encode(sources, outputs);
             competitors.push(("ISA-L".into(), Box::new(step)));
         }
         competitors
