@@ -87,19 +87,26 @@ impl Agents {
                 .iter()
                 .all(|port| TcpStream::connect((probe, *port)).is_err());
             if free {
-                return Ok(Self {
-                    folder: folder.to_owned(),
-                    subnet,
-                    options,
-                    list: Vec::new(),
-                    released: false,
-                });
+                return Ok(Self::in_subnet(folder, options, subnet));
             }
         }
         bail!("no free loopback subnet found for the agents")
     }
 
-    /// Makes the files of one more node and starts its agent. Returns its index.
+    /// Uses the given loopback subnet: for a cluster whose stored state names its addresses.
+    #[must_use]
+    pub fn in_subnet(folder: &Path, options: Options, subnet: [u8; 3]) -> Self {
+        Self {
+            folder: folder.to_owned(),
+            subnet,
+            options,
+            list: Vec::new(),
+            released: false,
+        }
+    }
+
+    /// Starts the agent of one more node, and returns its index. Drive files and a data directory that exist are used
+    /// as they are; missing ones are created.
     ///
     /// # Errors
     /// The files cannot be made or the process cannot be started.
@@ -120,9 +127,11 @@ impl Agents {
         let mut drives = Vec::new();
         for drive in 1..=self.options.drives {
             let path = folder.join(format!("drive{drive}.img"));
-            let file = fs::File::create(&path).with_context(|| format!("create {}", path.display()))?;
-            file.set_len(self.options.drive_bytes)
-                .with_context(|| format!("size {}", path.display()))?;
+            if !path.exists() {
+                let file = fs::File::create(&path).with_context(|| format!("create {}", path.display()))?;
+                file.set_len(self.options.drive_bytes)
+                    .with_context(|| format!("size {}", path.display()))?;
+            }
             drives.push(DriveConfig {
                 path,
                 class: DriveClass::Tlc,

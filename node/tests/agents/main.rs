@@ -5,6 +5,7 @@
 mod bad_days;
 mod bad_input;
 mod common;
+mod fixtures;
 mod full_pool;
 mod ghost_writes;
 mod guests;

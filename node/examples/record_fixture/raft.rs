@@ -1,0 +1,357 @@
+//! Records a Raft log that exercises `apply`, up to the first snapshot: that is the state the log replays to.
+//!
+//! One real agent leads. The other nodes and their drives exist only in the metadata, so pools can be large, and they
+//! are kept nearly full, where the reserve decides which grants are refused.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+use rand::rngs::SmallRng;
+use rand::seq::{IndexedRandom as _, IteratorRandom as _};
+use rand::{Rng as _, SeedableRng as _};
+use tokio::sync::watch;
+use weft_metadata::{ClientError, MetadataClient};
+use weft_node::local_cluster::{Agents, Options};
+use weft_proto::band::{Band, BandPurpose, ChunkSize, DriveClass, Geometry, RootPointer, RootUpdate};
+use weft_proto::id::{DriveUuid, HostId, NodeId, StripeNumber, VolumeId};
+use weft_state::command::{BandProposal, NewDrive, NewNode, NewPool, NewVolume, ReplacementRequest};
+use weft_state::map::{DomainLevel, DriveHome, IncarnationState, Phase, Presentation, Volume};
+use weft_state::{ClusterMap, Command, Reply};
+
+const NODES: u8 = 7;
+
+/// A pool with one drive on each node.
+struct PoolPlan {
+    class: DriveClass,
+    geometry: Geometry,
+    drive_mib: u32,
+    /// GiB of each volume.
+    volumes: &'static [u64],
+}
+
+/// Each pool has another term of the reserve as its largest.
+const POOLS: [PoolPlan; 3] = [
+    PoolPlan {
+        class: DriveClass::Tlc,
+        geometry: Geometry { k: 4, m: 2 },
+        drive_mib: 2000,
+        volumes: &[1],
+    },
+    PoolPlan {
+        class: DriveClass::Qlc,
+        geometry: Geometry { k: 2, m: 1 },
+        drive_mib: 300,
+        volumes: &[1, 8],
+    },
+    PoolPlan {
+        class: DriveClass::Scm,
+        geometry: Geometry { k: 3, m: 2 },
+        drive_mib: 16,
+        volumes: &[1, 1, 1, 1, 1, 1],
+    },
+];
+
+struct Driver {
+    client: MetadataClient,
+    random: SmallRng,
+    /// The sessions that keep the simulated nodes alive.
+    sessions: BTreeMap<NodeId, watch::Receiver<bool>>,
+    root_versions: BTreeMap<VolumeId, u64>,
+    /// How often each kind of reply came, for the summary.
+    replies: BTreeMap<String, u32>,
+}
+
+/// Returns a directory with `log` and `snapshots`.
+pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> anyhow::Result<PathBuf> {
+    let options = Options {
+        drives: 0,
+        ..crate::contents::options(weft.to_owned())
+    };
+    let mut agents = Agents::in_subnet(directory, options, subnet);
+    agents.add()?;
+    agents.form(1)?;
+    let mut driver = Driver {
+        client: MetadataClient::new(agents.control_addresses()),
+        random: SmallRng::seed_from_u64(1),
+        sessions: BTreeMap::new(),
+        root_versions: BTreeMap::new(),
+        replies: BTreeMap::new(),
+    };
+    driver.build_cluster(&agents.control_addresses()[0]).await?;
+    let metadata = agents.list[0].config.data_dir.join("metadata");
+    for step in 0.. {
+        ensure!(step < 20_000, "no snapshot was written");
+        if metadata.join("snapshots/current.snapshot").exists() {
+            break;
+        }
+        driver.step().await?;
+    }
+    // Entries after the snapshot, for a member that starts from it.
+    for _ in 0..50 {
+        driver.step().await?;
+    }
+    agents.kill(0)?;
+    println!("replies: {:?}", driver.replies);
+    fs::remove_dir_all(metadata.join("state"))?;
+    Ok(metadata)
+}
+
+impl Driver {
+    /// A refusal is a reply like any other here: the command is in the log all the same.
+    async fn propose(&mut self, command: Command) -> anyhow::Result<Reply> {
+        let (reply, text) = match self.client.propose(command).await {
+            Ok(reply) => (reply.clone(), format!("{reply:?}")),
+            Err(ClientError::Refused(refusal)) => (Reply::Refused(refusal.clone()), format!("{refusal:?}")),
+            Err(error) => return Err(error.into()),
+        };
+        let kind = text.split([' ', '(']).next().unwrap_or_default();
+        *self.replies.entry(kind.to_owned()).or_default() += 1;
+        Ok(reply)
+    }
+
+    /// The nodes have the real agent's address, so the leader's probes never find a closed port.
+    async fn build_cluster(&mut self, address: &str) -> anyhow::Result<()> {
+        let mut nodes = Vec::new();
+        for index in 1..=NODES {
+            let new = NewNode {
+                name: format!("simulated{index}"),
+                rack: None,
+                control_address: address.to_owned(),
+                nvme_address: address.replace(":7420", ":1"),
+                data_dir: 1,
+            };
+            let Reply::Node(node) = self.propose(Command::AddNode(new)).await? else {
+                bail!("node {index} was refused");
+            };
+            for plan in &POOLS {
+                let new = NewDrive {
+                    uuid: DriveUuid(self.random.random()),
+                    name: format!("{}{index}", plan.class),
+                    home: DriveHome::Node(node),
+                    class: plan.class,
+                    start_mib: 1,
+                    end_mib: 1 + plan.drive_mib + u32::from(index),
+                    registrants_max: 64,
+                };
+                self.propose(Command::AddDrive(new)).await?.accepted()?;
+            }
+            nodes.push(node);
+        }
+        for node in nodes {
+            self.restart(node).await?;
+        }
+        for plan in &POOLS {
+            let new = NewPool {
+                name: plan.class.to_string(),
+                geometry: plan.geometry,
+                domain: DomainLevel::Node,
+                classes: BTreeSet::from([plan.class]),
+            };
+            let Reply::Pool(pool) = self.propose(Command::CreatePool(new)).await? else {
+                bail!("pool {} was refused", plan.class);
+            };
+            for (index, gib) in plan.volumes.iter().enumerate() {
+                let name = format!("{}-{index}", plan.class);
+                let new = NewVolume {
+                    subnqn: format!("nqn.2026-11.io.weft:fixture:{name}").parse()?,
+                    name,
+                    pool,
+                    size_bytes: gib << 30,
+                    block_bytes: 4096,
+                    geometry: None,
+                    uuid: self.random.random(),
+                    allowed_hosts: BTreeSet::new(),
+                    presentation: Presentation::Nodes(BTreeSet::new()),
+                    preferred: None,
+                };
+                self.propose(Command::CreateVolume(new)).await?.accepted()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a new incarnation of the node, registered on every drive. The previous one is dead from then on.
+    async fn restart(&mut self, node: NodeId) -> anyhow::Result<()> {
+        let start = Command::StartIncarnation {
+            node,
+            host_id: HostId(self.random.random()),
+            key: self.random.random_range(1..u64::MAX),
+        };
+        let Reply::Incarnation(incarnation) = self.propose(start).await? else {
+            bail!("node {node} did not start");
+        };
+        self.sessions.insert(node, self.client.session(incarnation));
+        let drives = self.client.map().await?.drives.into_keys().collect();
+        self.propose(Command::RecordRegistrations { incarnation, drives })
+            .await?;
+        Ok(())
+    }
+
+    async fn step(&mut self) -> anyhow::Result<()> {
+        let map = self.client.map().await?;
+        let pools = map.pools.values().filter(|pool| pool.name != "default");
+        let pool = pools.choose(&mut self.random).context("no pool")?.id;
+        let volumes = map.volumes.values().filter(|volume| volume.pool == pool);
+        let volume = volumes.choose(&mut self.random).context("no volume")?;
+        let node = *self.sessions.keys().choose(&mut self.random).context("no node")?;
+        let bands = self.client.bands(volume.id).await?.unwrap_or_default();
+        let dead = map
+            .incarnations
+            .values()
+            .find(|found| found.state == IncarnationState::Dead);
+        let (id, epoch) = (volume.id, volume.epoch);
+        let command = match (volume.phase, self.random.random_range(0..200), dead) {
+            (_, 0..40, Some(dead)) => Command::RecordFenced {
+                incarnation: dead.id,
+                drives: map
+                    .drives
+                    .keys()
+                    .copied()
+                    .filter(|_| self.random.random_bool(0.8))
+                    .collect(),
+            },
+            (Phase::Recovering { .. }, ..) | (_, 40..70, _) => {
+                return self.checkpoint(&map, volume, &bands).await;
+            }
+            (_, 70..72, _) => return self.restart(node).await,
+            (_, 72..80, _) => return self.rebuild(volume, &bands).await,
+            (_, 80..82, _) => Command::Handover {
+                volume: id,
+                epoch,
+                last_stripe: StripeNumber(self.random.random_range(1..1000)),
+                unsettled: Vec::new(),
+                to: node,
+            },
+            (_, 82..84, _) => Command::RequestMove {
+                volume: id,
+                to: Some(node),
+            },
+            (_, 84, _) => Command::ResizeVolume {
+                volume: id,
+                size_bytes: volume.size_bytes + (1 << 20),
+            },
+            // Just beyond the largest volume of this geometry.
+            (_, 88, _) => Command::ResizeVolume {
+                volume: id,
+                size_bytes: (u64::from(volume.geometry.k) << 44) + (1 << 20),
+            },
+            (_, 85..88, _) => Command::ReturnBands {
+                volume: id,
+                epoch,
+                bands: bands.last().map(|band| band.id).into_iter().collect(),
+            },
+            _ => self.grant(&map, volume, BandPurpose::User),
+        };
+        self.propose(command).await.map(drop)
+    }
+
+    fn grant(&mut self, map: &ClusterMap, volume: &Volume, purpose: BandPurpose) -> Command {
+        let classes = &map.pools[&volume.pool].classes;
+        let drives = || map.drives.values().filter(|drive| classes.contains(&drive.class));
+        let drive_mib = drives().map(|drive| drive.capacity_mib()).min().unwrap_or(0);
+        let sizes = [
+            ChunkSize::Mib1,
+            ChunkSize::Mib1,
+            ChunkSize::Mib8,
+            ChunkSize::Mib64,
+        ];
+        let sizes = sizes
+            .into_iter()
+            .filter(|size| u64::from(size.mib()) * 10 < drive_mib);
+        let (chunk_size, count) = match purpose {
+            BandPurpose::User => (sizes.choose(&mut self.random), self.random.random_range(1..=2)),
+            BandPurpose::Internal => (None, 1),
+        };
+        let width = usize::from(volume.geometry.n());
+        let proposal = |_| BandProposal {
+            geometry: volume.geometry,
+            drives: drives()
+                .map(|drive| drive.id)
+                .choose_multiple(&mut self.random, width),
+        };
+        Command::GrantBands {
+            volume: volume.id,
+            epoch: volume.epoch,
+            proposals: (0..count).map(proposal).collect(),
+            request: self.random.random(),
+            purpose,
+            chunk_size: chunk_size.unwrap_or(ChunkSize::Mib1),
+        }
+    }
+
+    /// Publishes a root in a new band and frees a few others. That finishes a takeover too.
+    async fn checkpoint(&mut self, map: &ClusterMap, volume: &Volume, bands: &[Band]) -> anyhow::Result<()> {
+        let grant = self.grant(map, volume, BandPurpose::Internal);
+        let Reply::Bands(granted) = self.propose(grant).await? else {
+            return Ok(());
+        };
+        let freed: Vec<&Band> = bands.choose_multiple(&mut self.random, 2).collect();
+        let chunks = freed.iter().flat_map(|band| band.columns.iter().copied());
+        let stripe = StripeNumber(self.random.random_range(1..1000));
+        let update = RootUpdate {
+            volume: volume.id,
+            epoch: volume.epoch,
+            expected_version: self.root_versions.get(&volume.id).copied().unwrap_or(0),
+            root: RootPointer {
+                band: granted[0].id,
+                row: 0,
+                start: 0,
+                w: 1,
+                d: 1,
+                stripe,
+            },
+            freed: freed.iter().map(|band| band.id).collect(),
+            unsettled: chunks.filter(|_| self.random.random_bool(0.05)).collect(),
+        };
+        let command = match volume.phase {
+            Phase::Recovering { recover, .. } => Command::FinishTakeover {
+                update,
+                recovered: recover,
+                ended_at: stripe,
+            },
+            _ => Command::PublishRoot { update },
+        };
+        if let Reply::Root { version } = self.propose(command).await? {
+            self.root_versions.insert(volume.id, version);
+        }
+        Ok(())
+    }
+
+    /// Replaces the first column of a band, or gives the attempt up.
+    async fn rebuild(&mut self, volume: &Volume, bands: &[Band]) -> anyhow::Result<()> {
+        let Some(band) = bands.choose(&mut self.random) else {
+            return Ok(());
+        };
+        let (volume, epoch, settled) = (volume.id, volume.epoch, self.random.random());
+        let request = ReplacementRequest {
+            volume,
+            epoch,
+            request: self.random.random(),
+            band: band.id,
+            column: 0,
+            version: band.version,
+        };
+        let replacement = match self.client.grant_replacement(request).await {
+            Ok(replacement) => replacement,
+            Err(ClientError::Refused(_)) => return Ok(()),
+            Err(error) => return Err(error.into()),
+        };
+        let command = match self.random.random_bool(0.7) {
+            true => Command::InstallReplacement {
+                volume,
+                epoch,
+                replacement,
+                settled,
+            },
+            false => Command::ReturnReplacement {
+                volume,
+                epoch,
+                replacement,
+                settled,
+            },
+        };
+        self.propose(command).await.map(drop)
+    }
+}

@@ -1,0 +1,99 @@
+//! Drives and data directories that earlier releases wrote (`fixtures/README.md`) open, whole.
+
+mod contents;
+
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::Path;
+use std::time::Duration;
+
+use weft_node::local_cluster::Agents;
+
+use crate::common::{folder, on_host};
+use contents::{Contents, Image, NODES};
+
+/// A recorded cluster that runs again.
+struct Restored {
+    agents: Agents,
+    volumes: Vec<Image>,
+    /// Keeps other test processes off the fixture's addresses.
+    _claim: TcpListener,
+}
+
+impl Restored {
+    fn start(directory: &Path, level: u32) -> Self {
+        let archive = format!(
+            "{}/../fixtures/level-{level}/cluster.tar.gz",
+            env!("CARGO_MANIFEST_DIR")
+        );
+        let archive = flate2::read::GzDecoder::new(File::open(archive).unwrap());
+        tar::Archive::new(archive).unpack(directory).unwrap();
+        let Contents { subnet, volumes } =
+            serde_json::from_slice(&fs::read(directory.join("contents.json")).unwrap()).unwrap();
+        // The first node finds its cached state, as after a restart of the agent; the others, as after a reboot, do not.
+        let state = directory.join("n1/data/metadata/state");
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+        fs::rename(state.join("boot"), state.join(boot.trim())).unwrap();
+
+        let claim = loop {
+            match TcpListener::bind((Ipv4Addr::new(subnet[0], subnet[1], subnet[2], 254), 7420)) {
+                Ok(claim) => break claim,
+                Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
+                    std::thread::sleep(Duration::from_millis(200));
+                }
+                Err(error) => panic!("{error}"),
+            }
+        };
+        let options = contents::options(env!("CARGO_BIN_EXE_weft").into());
+        let mut agents = Agents::in_subnet(directory, options, subnet);
+        for _ in 0..NODES {
+            agents.add().unwrap();
+        }
+        Self {
+            agents,
+            volumes,
+            _claim: claim,
+        }
+    }
+
+    /// Compares every byte, and then writes over a part of each volume and deallocates another.
+    fn verify_and_write(&mut self, round: u32) {
+        for image in &mut self.volumes {
+            self.agents.wait_until_served(&image.name).unwrap();
+            on_host(async {
+                let device = contents::connect(&self.agents, &image.subnqn).await.unwrap();
+                image.verify(&device).await.unwrap();
+                for (index, blocks) in (round..).zip(image.commands()) {
+                    // Part of the command's blocks, so that old and new data share stripes and 4 KiB blocks.
+                    let part = blocks.start + 1..blocks.end - 2;
+                    match index % 5 {
+                        0 | 2 => image.write(&device, part, round << 24 | index).await.unwrap(),
+                        1 if index % 2 == 0 => image.write(&device, part, 0).await.unwrap(),
+                        _ => {}
+                    }
+                }
+                image.verify(&device).await.unwrap();
+            });
+        }
+    }
+
+    fn kill_and_restart(&mut self) {
+        (0..NODES).for_each(|node| self.agents.kill(node).unwrap());
+        (0..NODES).for_each(|node| self.agents.start(node).unwrap());
+    }
+}
+
+#[test]
+fn a_cluster_of_level_0_opens_takes_writes_and_restarts() {
+    let directory = folder();
+    let mut cluster = Restored::start(directory.path(), 0);
+    let in_doubt = cluster.volumes.iter().map(|image| image.in_doubt.len());
+    assert!(in_doubt.min() > Some(0), "it was killed under load");
+    cluster.verify_and_write(1);
+    cluster.kill_and_restart();
+    cluster.verify_and_write(2);
+    // Old parity is still right.
+    cluster.agents.wait_for_drives(NODES).unwrap();
+    cluster.agents.kill(0).unwrap();
+    cluster.verify_and_write(3);
+}
