@@ -1,0 +1,1 @@
+//! The benchmarks behind `weft bench`.
