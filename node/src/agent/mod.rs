@@ -9,30 +9,20 @@
 //!  metrics                    └─ cluster map (watch) ─► Member follows
 //! ```
 
-mod alarm;
 mod control;
-mod drive_record;
-pub(crate) mod env;
-mod guest_record;
-mod guests;
-mod identity;
-mod life;
-mod local_drives;
-mod member;
-mod metadata;
-mod present;
-mod remote_reach;
+mod data;
+mod drives;
 pub(crate) mod route;
-mod slice;
-mod third_party;
-mod thread;
+mod state_file;
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::config::Config;
-use life::Ending;
+use control::Ending;
+
+pub(crate) use data::env;
 
 /// What the live state of an agent says that waits for `init` or `join`.
 pub(crate) const IN_NO_CLUSTER: &str = "in no cluster";
@@ -45,7 +35,7 @@ pub(crate) fn main(config: &Path, exit_with_stdin: bool) -> u8 {
         process = std::process::id(),
         "starting"
     );
-    let ending = Config::load(config).and_then(|config| life::run(config, exit_with_stdin));
+    let ending = Config::load(config).and_then(|config| control::run(config, exit_with_stdin));
     match ending {
         Ok(Ending::Asked) => 0,
         Ok(Ending::Fenced) => {

@@ -5,6 +5,7 @@
 mod bad_days;
 mod bad_input;
 mod common;
+mod external_drives;
 mod fixtures;
 mod full_pool;
 mod ghost_writes;
@@ -13,4 +14,3 @@ mod interrupted;
 mod log_budget;
 mod replaced;
 mod resize;
-mod third_party;

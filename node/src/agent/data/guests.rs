@@ -1,6 +1,6 @@
 //! The guests of this server: volumes presented as emulated NVMe controllers on vfio-user sockets.
 //!
-//! An attachment outlives the agent: it is on record in the data folder (`guest_record`) until it is detached, and
+//! An attachment outlives the agent: it is on record in the data folder (`persisted_guests`) until it is detached, and
 //! after a restart its socket is there again as soon as this node presents the volume. A monitor cannot reconnect to a
 //! guest's running controller, so the guest itself has to be started anew.
 //!
@@ -28,7 +28,7 @@ use weft_state::map::Volume;
 use weft_target::Registry;
 use weft_target::vfio_user::{Attachment, Doorbells, serve};
 
-use super::guest_record::{self, Recorded, Records};
+use super::persisted_guests::{self, Recorded, Records};
 use crate::view;
 
 /// How long an attachment waits for this node to hear of the volume and of its guest.
@@ -85,7 +85,7 @@ impl Guests {
 
     /// Serves what is on record, each as soon as its volume is presented.
     pub(crate) fn restore(&self) {
-        let records = guest_record::read(&self.record).unwrap_or_else(|error| {
+        let records = persisted_guests::read(&self.record).unwrap_or_else(|error| {
             tracing::error!("guests have to be attached again: {error:#}");
             Records::new()
         });
@@ -248,7 +248,7 @@ impl Guests {
             .collect();
         let record = self.record.clone();
         // The I/O of this thread does not wait for a disk that stalls.
-        tokio::task::spawn_blocking(move || guest_record::write(&record, &records)).await?
+        tokio::task::spawn_blocking(move || persisted_guests::write(&record, &records)).await?
     }
 
     /// The live state as a tree.

@@ -14,9 +14,8 @@ use weft_state::Command;
 use weft_state::command::{NewNode, Refusal, Reply};
 use weft_state::map::ClusterMap;
 
-use super::Plane;
-use crate::agent::member::{self, Member, MemberOptions};
-use crate::agent::thread::DataThread;
+use crate::agent::data::thread::DataThread;
+use crate::agent::data::{Member, MemberOptions, Plane, draw_key};
 
 /// What is needed to start an incarnation.
 pub(super) struct MemberStart {
@@ -57,7 +56,7 @@ impl MemberStart {
         insist(|| self.client.propose(update.clone()))
             .await
             .context("update the node's addresses")?;
-        let (host_id, key) = (HostId(rand::random()), member::draw_key());
+        let (host_id, key) = (HostId(rand::random()), draw_key());
         let start = Command::StartIncarnation {
             node: self.node,
             host_id,

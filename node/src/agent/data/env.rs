@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use weft_buffer::PooledFuture;
 use weft_volume::seams::{Env, Timestamp};
 
-use super::alarm::Alarm;
-use super::slice::Slice;
+use super::time_slice::Slice;
+use super::timer_table::Alarm;
 
 /// Of one data thread. Tasks are spawned on that thread's runtime.
 pub(crate) struct TokioEnv {

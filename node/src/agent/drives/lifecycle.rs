@@ -20,20 +20,20 @@ use weft_state::Command;
 use weft_state::map::{ClusterMap, Drive, DriveHome, DriveState};
 use weft_target::reservation::ReservedNamespace;
 
-use super::Member;
-use crate::agent::drive_record;
-use crate::agent::local_drives::LocalDrive;
-use crate::agent::remote_reach::{Foreign, RemoteReach};
+use super::local::LocalDrive;
+use super::persisted_drives;
+use super::remote_transport::{Foreign, RemoteReach};
+use crate::agent::data::Member;
 use crate::view;
 
 /// A drive of this server in service.
-pub(super) struct InService {
+pub(crate) struct InService {
     drive: Rc<LocalDrive>,
     namespace: ReservedNamespace,
 }
 
 /// What is left of a drive of this server that has failed.
-pub(super) struct Failed {
+pub(crate) struct Failed {
     path: PathBuf,
     /// What metrics call it.
     name: String,
@@ -50,7 +50,7 @@ impl Member {
 
     /// Says of the drives that this server should have, and that could not be brought into service, that they are not
     /// there: nothing is granted on them, and an operator sees it.
-    pub(super) async fn report_absent_drives(&self) {
+    pub(crate) async fn report_absent_drives(&self) {
         let map = self.map.borrow().clone();
         let absent = view::drives(&map).filter(|drive| {
             drive.home == DriveHome::Node(self.node)
@@ -102,8 +102,8 @@ impl Member {
 
     /// Does not open a drive again that the cluster has no more: it may be somebody else's by the next start.
     async fn forget(self: Rc<Self>, path: PathBuf) {
-        let record = self.data_dir.join(drive_record::FILE);
-        let forgotten = tokio::task::spawn_blocking(move || drive_record::forget(&record, &path)).await;
+        let record = self.data_dir.join(persisted_drives::FILE);
+        let forgotten = tokio::task::spawn_blocking(move || persisted_drives::forget(&record, &path)).await;
         if let Ok(Err(error)) = forgotten {
             tracing::error!("a removed drive is opened again at the next start: {error:#}");
         }
@@ -174,7 +174,7 @@ impl Member {
     }
 
     /// Fences whoever has died on the drives of this server.
-    pub(super) fn fence_dead(self: &Rc<Self>, map: &Arc<ClusterMap>) {
+    pub(crate) fn fence_dead(self: &Rc<Self>, map: &Arc<ClusterMap>) {
         let local = self.local.borrow();
         for drive in local
             .keys()
@@ -245,7 +245,7 @@ impl Member {
     }
 
     /// Reaches the drives of other nodes and of third parties where they are now, and forgets those that were removed.
-    pub(super) fn follow_drives(self: &Rc<Self>, map: &ClusterMap) {
+    pub(crate) fn follow_drives(self: &Rc<Self>, map: &ClusterMap) {
         for drive in view::drives(map) {
             let (address, subnqn, nsid, foreign) = match &drive.home {
                 DriveHome::Node(node) if *node == self.node => continue,

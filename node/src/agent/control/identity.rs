@@ -1,13 +1,13 @@
 //! The agent's data folder, and what is written there once: who this agent is.
 
 use std::fs;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{ClusterId, NodeId};
+
+use crate::agent::state_file;
 
 /// The agent's place in a cluster. Its incarnations come and go; this stays.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ impl DataDir {
     /// # Errors
     /// The file is there and cannot be read.
     pub(crate) fn identity(&self) -> anyhow::Result<Option<NodeIdentity>> {
-        read_whole(&self.join("identity.json"))
+        state_file::read(&self.join("identity.json"))
     }
 
     /// Writes the identity so that it is there whole after a crash, or not at all.
@@ -65,39 +65,8 @@ impl DataDir {
     pub(crate) async fn write_identity(&self, identity: &NodeIdentity) -> anyhow::Result<()> {
         let (path, bytes) = (self.join("identity.json"), serde_json::to_vec_pretty(identity)?);
         // Raft and the session of this incarnation do not wait for a disk that stalls.
-        tokio::task::spawn_blocking(move || write_whole(&path, &bytes)).await?
+        tokio::task::spawn_blocking(move || state_file::write(&path, &bytes)).await?
     }
-}
-
-/// Reads a file of [`write_whole`]; `None` if it was never written.
-///
-/// # Errors
-/// It is there and cannot be read.
-pub(super) fn read_whole<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
-    let read = || format!("read {}", path.display());
-    match fs::read(path) {
-        Ok(bytes) => serde_json::from_slice(&bytes).with_context(read),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(read),
-    }
-}
-
-/// Writes a file so that after a crash it is the new one or the former one, and whole.
-///
-/// # Errors
-/// The file system refuses.
-pub(super) fn write_whole(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let mut fresh = path.as_os_str().to_owned();
-    fresh.push(".new");
-    let write = || -> std::io::Result<()> {
-        let mut file = fs::File::create(&fresh)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&fresh, path)?;
-        path.parent()
-            .map_or(Ok(()), |folder| fs::File::open(folder)?.sync_all())
-    };
-    write().with_context(|| format!("write {}", path.display()))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use weft_initiator::{ConnectOptions, Controller, RemoteDrive, ReservationError};
 use weft_proto::id::DriveUuid;
 use weft_state::map::Cluster;
 
-use super::third_party::{Target, restore_reservation};
+use super::external::{Target, restore_reservation};
 
 /// See the module.
 pub(crate) struct RemoteReach {

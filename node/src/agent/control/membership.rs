@@ -12,9 +12,9 @@ use weft_state::Command;
 use weft_state::command::{NewPool, Refusal, Reply};
 use weft_state::map::{Cluster, DomainLevel, DriveClass, Settings};
 
+use super::identity::NodeIdentity;
 use super::{LEADER_WAIT, Life, METADATA, Membership, propose};
-use crate::agent::identity::NodeIdentity;
-use crate::agent::member;
+use crate::agent::data::draw_key;
 
 /// The first node of a cluster is always the first number.
 const FIRST: NodeId = NodeId(1);
@@ -199,7 +199,7 @@ fn draw_cluster(name: String, voters: u8) -> Cluster {
         name,
         authentication_key: rand::random(),
         fencing_host_id: HostId(rand::random()),
-        fencing_key: member::draw_key().0,
+        fencing_key: draw_key().0,
         settings: Settings {
             voters,
             ..Settings::default()

@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-use super::identity::{read_whole, write_whole};
+use crate::agent::state_file;
 use crate::config::DriveConfig;
 
 /// The file, in the data folder.
-pub(super) const FILE: &str = "drives.json";
+pub(crate) const FILE: &str = "drives.json";
 
 /// One change at a time: each reads the file and writes it anew.
 static CHANGING: Mutex<()> = Mutex::new(());
@@ -16,27 +16,27 @@ static CHANGING: Mutex<()> = Mutex::new(());
 ///
 /// # Errors
 /// The file is there and cannot be read.
-pub(super) fn read(record: &Path) -> anyhow::Result<Vec<DriveConfig>> {
-    Ok(read_whole(record)?.unwrap_or_default())
+pub(crate) fn read(record: &Path) -> anyhow::Result<Vec<DriveConfig>> {
+    Ok(state_file::read(record)?.unwrap_or_default())
 }
 
 /// Records a drive, in place of what was added at its path before. Waits for the disk.
 ///
 /// # Errors
 /// The file system refuses.
-pub(super) fn add(record: &Path, added: DriveConfig) -> anyhow::Result<()> {
+pub(crate) fn add(record: &Path, added: DriveConfig) -> anyhow::Result<()> {
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
     let mut drives = read(record)?;
     drives.retain(|drive| drive.path != added.path);
     drives.push(added);
-    write_whole(record, &serde_json::to_vec_pretty(&drives)?)
+    state_file::write(record, &serde_json::to_vec_pretty(&drives)?)
 }
 
 /// Takes the drive at `path` off the record. Waits for the disk.
 ///
 /// # Errors
 /// The file system refuses.
-pub(super) fn forget(record: &Path, path: &Path) -> anyhow::Result<()> {
+pub(crate) fn forget(record: &Path, path: &Path) -> anyhow::Result<()> {
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
     let mut drives = read(record)?;
     let before = drives.len();
@@ -44,5 +44,5 @@ pub(super) fn forget(record: &Path, path: &Path) -> anyhow::Result<()> {
     if drives.len() == before {
         return Ok(());
     }
-    write_whole(record, &serde_json::to_vec_pretty(&drives)?)
+    state_file::write(record, &serde_json::to_vec_pretty(&drives)?)
 }

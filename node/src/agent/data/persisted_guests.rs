@@ -8,40 +8,40 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::identity::{read_whole, write_whole};
+use crate::agent::state_file;
 
 /// The file, in the data folder.
-pub(super) const FILE: &str = "guests.json";
+pub(crate) const FILE: &str = "guests.json";
 
 /// A guest of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Recorded {
+pub(crate) struct Recorded {
     /// Of the volume: another one may have its name by now.
-    pub(super) uuid: [u8; 16],
+    pub(crate) uuid: [u8; 16],
     /// Of the socket.
-    pub(super) path: PathBuf,
+    pub(crate) path: PathBuf,
     /// Its doorbells are mapped.
     #[serde(default)]
-    pub(super) map_doorbells: bool,
+    pub(crate) map_doorbells: bool,
 }
 
 /// By the names of volumes.
-pub(super) type Records = BTreeMap<String, Recorded>;
+pub(crate) type Records = BTreeMap<String, Recorded>;
 
 /// Reads the file; there is none before the first guest.
 ///
 /// # Errors
 /// It is there and cannot be read.
-pub(super) fn read(file: &Path) -> anyhow::Result<Records> {
-    Ok(read_whole(file)?.unwrap_or_default())
+pub(crate) fn read(file: &Path) -> anyhow::Result<Records> {
+    Ok(state_file::read(file)?.unwrap_or_default())
 }
 
 /// Replaces the file.
 ///
 /// # Errors
 /// The file system refuses.
-pub(super) fn write(file: &Path, records: &Records) -> anyhow::Result<()> {
-    write_whole(file, &serde_json::to_vec_pretty(records)?)
+pub(crate) fn write(file: &Path, records: &Records) -> anyhow::Result<()> {
+    state_file::write(file, &serde_json::to_vec_pretty(records)?)
 }
 
 #[cfg(test)]

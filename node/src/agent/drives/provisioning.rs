@@ -17,10 +17,10 @@ use weft_state::Command;
 use weft_state::command::{NewDrive, Refusal, Reply};
 use weft_state::map::{Cluster, DriveHome};
 
-use super::{LEADER_WAIT, Life, Plane};
-use crate::agent::drive_record;
-use crate::agent::local_drives::{self, LocalDrive, metric_name, short_name};
-use crate::agent::third_party;
+use super::local::{LocalDrive, cluster_name, metric_name, short_name};
+use super::{external, persisted_drives};
+use crate::agent::control::{LEADER_WAIT, Life};
+use crate::agent::data::Plane;
 use crate::config::DriveConfig;
 use crate::view;
 
@@ -49,9 +49,9 @@ impl Life {
     /// Opens and locks the drives of the configuration, and those that were added by command. One that cannot be opened
     /// is an error before the agent is a member, and a loss to be logged afterwards: the other drives of the server
     /// have to serve.
-    pub(super) async fn open_drives(&self) -> anyhow::Result<()> {
+    pub(crate) async fn open_drives(&self) -> anyhow::Result<()> {
         let mut configs = self.config.drives.clone();
-        for added in drive_record::read(&self.data_dir.join(drive_record::FILE))? {
+        for added in persisted_drives::read(&self.data_dir.join(persisted_drives::FILE))? {
             if configs.iter().all(|config| config.path != added.path) {
                 configs.push(added);
             }
@@ -88,7 +88,7 @@ impl Life {
         opened.await?
     }
 
-    pub(super) async fn check_drives(&self, cluster: &Cluster, force: bool) -> anyhow::Result<()> {
+    pub(crate) async fn check_drives(&self, cluster: &Cluster, force: bool) -> anyhow::Result<()> {
         let cluster = cluster.clone();
         self.data
             .call(async move |plane| {
@@ -102,7 +102,7 @@ impl Life {
     }
 
     /// Labels the drives of the configuration and adds them to the cluster.
-    pub(super) async fn label_drives(
+    pub(crate) async fn label_drives(
         &self,
         client: &MetadataClient,
         cluster: &Cluster,
@@ -139,7 +139,7 @@ impl Life {
                 anyhow::Ok((label, short_name(&drive.path), drive.bytes()))
             })
             .await??;
-        let name = local_drives::cluster_name(&self.config.name, &name);
+        let name = cluster_name(&self.config.name, &name);
         let new = NewDrive {
             uuid: label.drive_uuid,
             name,
@@ -154,7 +154,7 @@ impl Life {
         Ok(Added { drive, name, bytes })
     }
 
-    pub(super) async fn add_drive(&self, request: AddDriveRequest) -> anyhow::Result<AddDriveReply> {
+    pub(crate) async fn add_drive(&self, request: AddDriveRequest) -> anyhow::Result<AddDriveReply> {
         let membership = self
             .membership
             .as_ref()
@@ -185,7 +185,7 @@ impl Life {
                 let new = self
                     .data
                     .call(async move |_| {
-                        third_party::prove(source, class, &map, &prove_cluster, host, force).await
+                        external::prove(source, class, &map, &prove_cluster, host, force).await
                     })
                     .await??;
                 let bytes = u64::from(new.end_mib - new.start_mib) << 20;
@@ -275,8 +275,8 @@ impl Life {
             .await?;
         // Before it serves: a drive that is missing after the next start would be missed.
         if self.config.drives.iter().all(|known| known.path != path) {
-            let record = self.data_dir.join(drive_record::FILE);
-            tokio::task::spawn_blocking(move || drive_record::add(&record, recorded)).await??;
+            let record = self.data_dir.join(persisted_drives::FILE);
+            tokio::task::spawn_blocking(move || persisted_drives::add(&record, recorded)).await??;
         }
         let wanted = added.drive;
         self.data

@@ -1,5 +1,5 @@
 //! The agent's own gRPC service: what an operator asks of this one server. It carries requests to the agent's
-//! life ([`super::life`]) and answers back; it decides nothing.
+//! life ([`super::Life`]) and answers back; it decides nothing.
 
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status};
@@ -9,7 +9,7 @@ use weft_proto::grpc::admin::{
     DetachGuestRequest, InitReply, InitRequest, InspectReply, InspectRequest, JoinReply, JoinRequest,
 };
 
-use super::life::Inspector;
+use super::inspector::Inspector;
 
 /// A request with the place for its answer.
 pub(crate) enum Order {

@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use weft_metadata::service::MetadataService;
 use weft_state::ClusterMap;
 
-use super::Plane;
-use crate::agent::thread::{DataThread, Ended};
-use crate::agent::{IN_NO_CLUSTER, guest_record};
+use crate::agent::IN_NO_CLUSTER;
+use crate::agent::data::thread::{DataThread, Ended};
+use crate::agent::data::{Plane, persisted_guests};
 
 /// Looks at the agent's parts. Cheap to clone.
 #[derive(Clone)]
@@ -67,7 +67,7 @@ impl Inspector {
         });
         let mut tree = serving.await?.unwrap_or_else(|| {
             // Guests are there again as soon as it serves, and count as there.
-            let guests = guest_record::read(&self.guest_record).unwrap_or_default();
+            let guests = persisted_guests::read(&self.guest_record).unwrap_or_default();
             let paths = guests.into_iter().map(|(volume, guest)| (volume, guest.path));
             json!({ "state": "starting", "guests": paths.collect::<BTreeMap<_, _>>() })
         });

@@ -24,7 +24,8 @@ use weft_proto::units::Lba;
 use weft_state::command::NewDrive;
 use weft_state::map::{Cluster, ClusterMap, DriveHome};
 
-use super::local_drives::labelled;
+use super::local::labelled;
+use crate::agent::data::draw_key;
 use crate::view;
 
 /// Registrants assumed of a target that does not say: some allow 16.
@@ -247,7 +248,7 @@ async fn prove_fencing(target: &Target, own: &Connected, key: u64) -> anyhow::Re
         .connect(HostId(rand::random()))
         .await
         .context("connect as a test host")?;
-    let victim_key = super::member::draw_key().0;
+    let victim_key = draw_key().0;
     let info = own.device.info();
     // The block before the last MiB: label copies are in the first and the last one, and no chunk is granted yet.
     let scratch = Lba((info.bytes() - (1 << 20)) / u64::from(info.block_bytes) - 1);

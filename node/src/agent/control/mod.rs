@@ -1,13 +1,12 @@
 //! The control side of an agent, from its first start to its end.
 
-mod drives;
+mod admin;
+mod identity;
 mod incarnation;
 mod inspector;
 mod membership;
 
-use std::cell::RefCell;
 use std::net::TcpListener;
-use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -26,23 +25,20 @@ use weft_state::Command;
 use weft_state::command::{NewNode, Reply};
 use weft_state::map::member as member_number;
 
-use super::control::{AdminService, Order, Refused};
-use super::guest_record;
-use super::identity::{DataDir, NodeIdentity};
-use super::local_drives::{LocalDrive, OpenDrives};
-use super::member::Member;
-use super::thread::DataThread;
+use super::data::thread::DataThread;
+use super::data::{Member, Plane, persisted_guests};
 use crate::config::Config;
 use crate::signals::Signals;
+use admin::{AdminService, Order, Refused};
+use identity::{DataDir, NodeIdentity};
 use incarnation::MemberStart;
-
-pub(crate) use inspector::Inspector;
+use inspector::Inspector;
 
 /// Where the metadata service keeps its files, in the data folder.
 const METADATA: &str = "metadata";
 
 /// How long `init` and `join` wait for a leader.
-const LEADER_WAIT: Duration = Duration::from_secs(20);
+pub(super) const LEADER_WAIT: Duration = Duration::from_secs(20);
 
 /// Between looks whether the metadata service has stopped, and so between attempts to start it again: the disk under
 /// `data_dir` may have room by then.
@@ -58,22 +54,6 @@ pub(crate) enum Ending {
     Asked,
     /// This incarnation has been fenced.
     Fenced,
-}
-
-/// What the data thread holds.
-#[derive(Default)]
-pub(crate) struct Plane {
-    drives: OpenDrives,
-    member: RefCell<Option<Rc<Member>>>,
-}
-
-impl Plane {
-    /// The open drive at `path`, which may have failed since it was opened.
-    fn drive(&self, path: &Path) -> anyhow::Result<Rc<LocalDrive>> {
-        let drives = self.drives.borrow();
-        let found = drives.iter().find(|drive| drive.path == path).cloned();
-        found.with_context(|| format!("drive {} is not there any more", path.display()))
-    }
 }
 
 /// Starts an agent and runs it to its end.
@@ -125,10 +105,10 @@ fn asked_by(what: &str) -> Ending {
     Ending::Asked
 }
 
-struct Life {
-    config: Config,
-    data_dir: DataDir,
-    data: DataThread<Plane>,
+pub(super) struct Life {
+    pub(super) config: Config,
+    pub(super) data_dir: DataDir,
+    pub(super) data: DataThread<Plane>,
     control_listener: TcpListener,
     nvme_listener: TcpListener,
     discovery_listener: TcpListener,
@@ -136,15 +116,15 @@ struct Life {
     inspector: Inspector,
     /// The running gRPC server; dropping the sender ends it.
     server: Option<tokio::sync::oneshot::Sender<()>>,
-    membership: Option<Membership>,
+    pub(super) membership: Option<Membership>,
     /// How the incarnation has ended: fenced, or why it cannot serve.
     ended: mpsc::Sender<anyhow::Result<()>>,
 }
 
 /// What the control side of a member holds.
-struct Membership {
-    identity: NodeIdentity,
-    client: MetadataClient,
+pub(super) struct Membership {
+    pub(super) identity: NodeIdentity,
+    pub(super) client: MetadataClient,
     /// `None` while it cannot be started again.
     service: Option<MetadataService>,
 }
@@ -166,7 +146,7 @@ impl Life {
         let nvme_listener = listen("nvme_listen", config.nvme_listen)?;
         let discovery_listener = listen("discovery_listen", config.discovery_listen)?;
         crate::metrics::serve(config.metrics_listen)?;
-        let inspector = Inspector::new(data.clone(), data_dir.join(guest_record::FILE));
+        let inspector = Inspector::new(data.clone(), data_dir.join(persisted_guests::FILE));
         let (admin, orders) = AdminService::new(inspector.clone());
         let (ended, has_ended) = mpsc::channel(1);
         let mut life = Self {

@@ -29,7 +29,7 @@ use weft_volume::engine::TRANSFER_BYTES_MAX;
 use weft_volume::seams::Env;
 use weft_volume::sub_block::{self, SUB_BLOCK_BYTES, SubBlock};
 
-use super::route::{Served, Slot};
+use crate::agent::route::{Served, Slot};
 use crate::metrics::{OPENING_VOLUMES, SILENCED_VOLUMES};
 use crate::view;
 

@@ -1,12 +1,19 @@
 //! The data side of a member: one incarnation's drives, fabric, presentation and ownership, all following the cluster
 //! map.
 
-mod drives;
+pub(crate) mod env;
+mod guests;
+mod metadata;
+pub(super) mod persisted_guests;
+mod presenter;
+pub(super) mod thread;
+mod time_slice;
+mod timer_table;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,16 +30,15 @@ use weft_state::map::{Cluster, ClusterMap, NODES_MAX, Node};
 use weft_target::{Registry, RegistryConfig};
 use weft_volume::seams::Env;
 
-use super::env::TokioEnv;
-use super::guest_record;
-use super::guests::Guests;
-use super::local_drives::OpenDrives;
-use super::metadata::OverGrpc;
-use super::present::Presenter;
-use super::remote_reach::RemoteReach;
+use super::drives::lifecycle::{Failed, InService};
+use super::drives::local::{LocalDrive, OpenDrives};
+use super::drives::remote_transport::RemoteReach;
 use super::route::COMMAND_QUIESCE;
 use crate::config::EngineConfig;
-use drives::{Failed, InService};
+use env::TokioEnv;
+use guests::Guests;
+use metadata::OverGrpc;
+use presenter::Presenter;
 
 /// Controller identifiers of one node in each subsystem: nodes present the same subsystems, and their ranges must not
 /// meet.
@@ -43,6 +49,22 @@ const _: () = assert!(NODES_MAX as u32 * CNTLIDS_PER_NODE as u32 <= 0xfff0);
 /// An incarnation does not end sooner because a task has panicked. What makes one panic may follow its volume, and would end
 /// one agent after the other, again and again.
 const PANICS_APART: Duration = Duration::from_secs(600);
+
+/// What the data thread holds.
+#[derive(Default)]
+pub(crate) struct Plane {
+    pub(super) drives: OpenDrives,
+    pub(super) member: RefCell<Option<Rc<Member>>>,
+}
+
+impl Plane {
+    /// The open drive at `path`, which may have failed since it was opened.
+    pub(super) fn drive(&self, path: &Path) -> anyhow::Result<Rc<LocalDrive>> {
+        let drives = self.drives.borrow();
+        let found = drives.iter().find(|drive| drive.path == path).cloned();
+        found.with_context(|| format!("drive {} is not there any more", path.display()))
+    }
+}
 
 /// Everything the control side knows when it starts the data side.
 pub(crate) struct MemberOptions {
@@ -63,28 +85,28 @@ pub(crate) struct MemberOptions {
 
 /// A member's data side.
 pub(crate) struct Member {
-    cluster: Cluster,
-    node: NodeId,
-    node_name: String,
-    client: MetadataClient,
-    map: watch::Receiver<Arc<ClusterMap>>,
+    pub(super) cluster: Cluster,
+    pub(super) node: NodeId,
+    pub(super) node_name: String,
+    pub(super) client: MetadataClient,
+    pub(super) map: watch::Receiver<Arc<ClusterMap>>,
     /// The map as this thread has acted upon it.
     followed: Rc<Published<Arc<ClusterMap>>>,
-    data_dir: PathBuf,
-    keep_alive: Duration,
-    fabric: Rc<Fabric>,
-    presenter: Rc<Presenter>,
+    pub(super) data_dir: PathBuf,
+    pub(super) keep_alive: Duration,
+    pub(super) fabric: Rc<Fabric>,
+    pub(super) presenter: Rc<Presenter>,
     ownership: Rc<Ownership>,
     guests: Guests,
-    open_drives: OpenDrives,
+    pub(super) open_drives: OpenDrives,
     /// Those of the open drives that are in service.
-    local: RefCell<BTreeMap<DriveId, InService>>,
+    pub(super) local: RefCell<BTreeMap<DriveId, InService>>,
     /// Drives of this server that have failed, until they are taken out of the cluster.
-    failed: RefCell<BTreeMap<DriveId, Failed>>,
+    pub(super) failed: RefCell<BTreeMap<DriveId, Failed>>,
     /// Those that were not there when it started, until they are in service.
-    missed: RefCell<BTreeSet<DriveId>>,
+    pub(super) missed: RefCell<BTreeSet<DriveId>>,
     /// Drives of other nodes and of third parties.
-    remote: RefCell<BTreeMap<DriveId, Rc<RemoteReach>>>,
+    pub(super) remote: RefCell<BTreeMap<DriveId, Rc<RemoteReach>>>,
 }
 
 impl Member {
@@ -135,7 +157,7 @@ impl Member {
             registry.clone(),
             cluster.id,
             map.clone(),
-            data_dir.join(guest_record::FILE),
+            data_dir.join(persisted_guests::FILE),
         );
         let member = Rc::new(Self {
             cluster,

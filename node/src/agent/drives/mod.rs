@@ -1,0 +1,15 @@
+//! The drives that an agent uses: its own, those of other nodes, and external NVMe/TCP namespaces.
+//!
+//! - [`provisioning`]: the control plane opens drives at startup and adds them to the cluster;
+//! - [`lifecycle`]: the data plane puts them into service, fences dead incarnations and handles failure and removal;
+//! - [`local`]: an open drive of this server and its label;
+//! - [`persisted_drives`]: the local drives that were added with `weft drive add`;
+//! - [`remote_transport`]: access to a drive over NVMe/TCP;
+//! - [`external`]: the fencing test that an external namespace must pass.
+
+mod external;
+pub(super) mod lifecycle;
+pub(super) mod local;
+mod persisted_drives;
+mod provisioning;
+pub(super) mod remote_transport;
