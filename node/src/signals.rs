@@ -1,36 +1,39 @@
-//! Being asked to end: SIGTERM, or SIGINT from a terminal.
+//! Shutdown signals: SIGTERM, and SIGINT from a terminal.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// How long after a failure a signal may come that explains it: a terminal sends one to all that it has started.
-const TOGETHER: Duration = Duration::from_millis(100);
+/// How long to wait after a failure for a signal that explains it. A terminal signals the whole process group, so a
+/// child may die before this process sees its own signal.
+const SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
-/// The signal that came before the work was done.
+/// A signal arrived before the work finished.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted by {0}")]
 pub(crate) struct Interrupted(&'static str);
 
-/// Both signals. From when it is made on, neither ends the process by itself.
+/// Handlers for SIGTERM and SIGINT. Once they are installed, neither signal terminates the process by itself.
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
 }
 
 impl Signals {
+    /// Installs the handlers.
+    ///
     /// # Errors
-    /// The system refuses.
+    /// A handler cannot be installed.
     pub(crate) fn listen() -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("listen for signals");
+        let listen = |kind| signal(kind).context("install the signal handlers");
         Ok(Self {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,
         })
     }
 
-    /// Waits for either, and returns its name.
+    /// Waits for the next signal and returns its name.
     pub(crate) async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
@@ -38,10 +41,10 @@ impl Signals {
         }
     }
 
-    /// Works until a signal comes.
+    /// Runs `work` until it finishes or a signal arrives.
     ///
     /// # Errors
-    /// The work's, or [`Interrupted`].
+    /// The error of `work`, or [`Interrupted`].
     pub(crate) async fn interrupt<T>(
         &mut self,
         work: impl Future<Output = anyhow::Result<T>>,
@@ -52,7 +55,7 @@ impl Signals {
             outcome = work => outcome,
         };
         if outcome.is_err()
-            && let Ok(name) = tokio::time::timeout(TOGETHER, self.next()).await
+            && let Ok(name) = tokio::time::timeout(SIGNAL_GRACE_PERIOD, self.next()).await
         {
             return Err(Interrupted(name).into());
         }

@@ -1,12 +1,15 @@
-//! One server's life: it starts, waits to be initialised or to join, becomes a member, and ends or comes back as a
-//! new incarnation.
+//! The agent of one server. It starts, waits for `weft init` or `weft join`, and then serves until it is shut down, or
+//! until it is fenced and restarts as a new incarnation.
+//!
+//! [`control`] is the control plane, [`data`] the data plane, and [`drives`] the drive handling of both. [`route`]
+//! sends a host's command to the volume's owner.
 //!
 //! ```text
-//!  control runtime                                   data thread
-//!  ───────────────                                   ───────────
-//!  Admin service ─ orders ─► Life                     Plane: drives, member
-//!  metadata service (Raft)    │  DataThread::call ───►
-//!  metrics                    └─ cluster map (watch) ─► Member follows
+//!  control runtime                                                data thread
+//!  ───────────────                                                ───────────
+//!  AdminService ─ AdminRequest ─► ControlPlane
+//!  metadata service (Raft)          ├─ DataThread::call ────────► DataThreadState (open drives)
+//!  metrics                          └─ cluster map (watch) ─────► DataPlane
 //! ```
 
 mod control;
@@ -20,45 +23,47 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::config::Config;
-use control::Ending;
+use control::ExitReason;
 
 pub(crate) use data::env;
 
-/// What the live state of an agent says that waits for `init` or `join`.
+/// The `state` that `Inspect` reports while the agent waits for `weft init` or `weft join`.
 pub(crate) const IN_NO_CLUSTER: &str = "in no cluster";
 
-/// Runs the agent until it is told to end. Returns the exit code.
+/// Runs the agent until it is shut down. Returns the exit code.
 pub(crate) fn main(config: &Path, exit_with_stdin: bool) -> u8 {
-    // First of all: whoever looks for a missing agent sees whether its program began.
+    // Logged first, so that the log of a missing agent shows whether its process started at all.
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         process = std::process::id(),
-        "starting"
+        "agent starting"
     );
-    let ending = Config::load(config).and_then(|config| control::run(config, exit_with_stdin));
-    match ending {
-        Ok(Ending::Asked) => 0,
-        Ok(Ending::Fenced) => {
-            // A fenced incarnation never serves again: the same process image starts anew, with the same arguments.
-            tracing::warn!("fenced: coming back as a new incarnation");
-            let error = std::process::Command::new(own_program())
+    let exit = Config::load(config).and_then(|config| control::run(config, exit_with_stdin));
+    match exit {
+        Ok(ExitReason::Shutdown) => 0,
+        Ok(ExitReason::Fenced) => {
+            // A fenced incarnation never serves again, so re-execute the same binary with the same arguments.
+            tracing::warn!("agent fenced; coming back as a new incarnation");
+            let error = std::process::Command::new(running_binary())
                 .args(std::env::args_os().skip(1))
                 .exec();
-            complain(&format!("cannot start again: {error}"))
+            report_fatal(&format!(
+                "cannot re-execute the agent after it was fenced: {error}; start it again"
+            ))
         }
-        Err(error) => complain(&format!("{error:#}")),
+        Err(error) => report_fatal(&format!("{error:#}")),
     }
 }
 
-/// The last words, and the exit code. A standard error that is full, or that nobody reads, is no reason to panic.
-fn complain(why: &str) -> u8 {
-    let _ = writeln!(std::io::stderr(), "weft agent: {why}");
+/// Prints a fatal error and returns the exit code. Does not panic if standard error is full or closed.
+fn report_fatal(message: &str) -> u8 {
+    let _ = writeln!(std::io::stderr(), "weft agent: {message}");
     1
 }
 
-/// The file of this program, or what is left of it in memory: an upgrade has replaced the file, and the new one is for
-/// whoever starts the agent.
-fn own_program() -> PathBuf {
-    let program = std::env::current_exe().ok().filter(|program| program.exists());
-    program.unwrap_or_else(|| "/proc/self/exe".into())
+/// The path of the running binary. If an upgrade has replaced that file, this is the image that is still in memory: the
+/// new version must only run when the operator restarts the agent.
+fn running_binary() -> PathBuf {
+    let binary = std::env::current_exe().ok().filter(|binary| binary.exists());
+    binary.unwrap_or_else(|| "/proc/self/exe".into())
 }

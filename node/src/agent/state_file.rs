@@ -7,10 +7,10 @@ use std::path::Path;
 use anyhow::Context as _;
 use serde::de::DeserializeOwned;
 
-/// Reads a file of [`write`]; `None` if it was never written.
+/// Reads a JSON file that [`write()`] stored. Returns `None` if the file does not exist.
 ///
 /// # Errors
-/// It is there and cannot be read.
+/// The file exists but cannot be read or parsed.
 pub(super) fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
     let context = || format!("read {}", path.display());
     match fs::read(path) {
@@ -20,20 +20,20 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>
     }
 }
 
-/// Writes a file so that after a crash it is the new one or the former one, and whole.
+/// Replaces a file atomically: after a crash it has either the old or the new contents. Blocks on the disk.
 ///
 /// # Errors
-/// The file system refuses.
+/// The file cannot be written, synced or renamed.
 pub(super) fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let mut fresh = path.as_os_str().to_owned();
-    fresh.push(".new");
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".new");
     let replace = || -> std::io::Result<()> {
-        let mut file = fs::File::create(&fresh)?;
+        let mut file = fs::File::create(&temporary)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&fresh, path)?;
+        fs::rename(&temporary, path)?;
         path.parent()
-            .map_or(Ok(()), |folder| fs::File::open(folder)?.sync_all())
+            .map_or(Ok(()), |directory| fs::File::open(directory)?.sync_all())
     };
     replace().with_context(|| format!("write {}", path.display()))
 }

@@ -1,5 +1,5 @@
-//! Bad days: drives that vanish or rot, agents that are stopped or killed, one or all. After each, every
-//! acknowledged byte is there.
+//! Faults: drives that vanish or are corrupted, and agents that are paused or killed, one or all. Every acknowledged
+//! byte survives each of them.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::common::{
-    PATIENCE, cluster, connect, connect_by, expect_chunk, folder, metric, on_host, online, path_options,
-    patient_cluster, volume, volume_with, write_chunk,
+    IO_TIMEOUT, cluster, cluster_with_long_keep_alive, connect, connect_by, expect_chunk, folder, metric,
+    on_host, online, path_options, volume, volume_with, write_chunk,
 };
 use weft_block::{BlockError, Device};
 use weft_initiator::{Controller, Multipath};
@@ -17,7 +17,7 @@ use weft_node::local_cluster::Agents;
 use weft_proto::nvme::log::AnaState;
 use weft_state::command::{Command, NewNode};
 
-/// What the test of a stopped owner writes, in commands.
+/// Number of writes per round in the tests of a paused or isolated owner.
 const CHUNKS: u64 = 64;
 
 #[test]
@@ -53,19 +53,19 @@ fn all_agents_killed_at_once_lose_nothing() {
 fn an_owner_that_was_stopped_past_its_takeover_changes_nothing_when_it_resumes() {
     const CONFLICTS: &str = "weft_target_reservation_conflicts_total";
     let folder = folder();
-    let agents = patient_cluster(folder.path(), 7, 256);
+    let agents = cluster_with_long_keep_alive(folder.path(), 7, 256);
     let subnqn = volume(&agents, "v", "64MiB");
     on_host(async {
         let device = connect(&agents, &subnqn).await;
         for chunk in 0..CHUNKS {
             write_chunk(&device, chunk, 1).await.unwrap();
         }
-        // Where the owner stops is for the scheduler to say: now and then it has nothing left to write.
+        // The scheduler decides where the owner is paused, and sometimes it has nothing left to write. So repeat.
         let mut round = 1;
         while metric(&agents, CONFLICTS) == 0.0 {
             assert!(round < 20, "a stopped owner never wrote late");
             let stopped = agents.owner("v").unwrap();
-            // Writes are under way when the owner stops: what becomes of them is for the host's multipath to find out.
+            // Writes are in flight when the owner is paused. The host's multipath has to retry them.
             let writes: Vec<_> = (0..CHUNKS)
                 .map(|chunk| {
                     let device = device.clone();
@@ -87,12 +87,12 @@ fn an_owner_that_was_stopped_past_its_takeover_changes_nothing_when_it_resumes()
                 stopped,
                 "the volume has not been taken over"
             );
-            let lives = former_lives(&agents, stopped);
+            let fenced_before = times_fenced(&agents, stopped);
             agents.resume(stopped).unwrap();
-            // What it still has under way must change nothing, and it must not serve again as who it was.
+            // Its writes in flight must have no effect, and it must not serve again as the same incarnation.
             agents
                 .wait_until("the former owner has come back as a new incarnation", |agents| {
-                    former_lives(agents, stopped) > lives
+                    times_fenced(agents, stopped) > fenced_before
                 })
                 .unwrap();
             agents.wait_for_drives(7).unwrap();
@@ -104,7 +104,7 @@ fn an_owner_that_was_stopped_past_its_takeover_changes_nothing_when_it_resumes()
 }
 
 #[test]
-fn an_owner_that_has_lost_its_drives_sends_its_hosts_to_other_paths() {
+fn an_owner_without_its_lease_sends_hosts_to_other_paths() {
     let folder = folder();
     let agents = cluster(folder.path(), 7, 256);
     let subnqn = volume(&agents, "v", "64MiB");
@@ -115,15 +115,14 @@ fn an_owner_that_has_lost_its_drives_sends_its_hosts_to_other_paths() {
         for chunk in 0..CHUNKS {
             write_chunk(&device, chunk, 1).await.unwrap();
         }
-        // A host that does not give up by itself what it has sent to the owner, and one that says how it sees that
-        // path.
+        // One host that never times out its commands to the owner, and one that reports the path's ANA state.
         let mut options = path_options(address, &subnqn);
-        options.command_timeout = 10 * PATIENCE;
-        // This thread stands still while others are stopped.
-        options.kato = PATIENCE;
-        options.connect_timeout = PATIENCE;
-        let patient = Controller::connect(options).await.unwrap();
-        let patient: Device = patient.namespace(1).await.unwrap();
+        options.command_timeout = 10 * IO_TIMEOUT;
+        // This thread blocks while it pauses agents.
+        options.kato = IO_TIMEOUT;
+        options.connect_timeout = IO_TIMEOUT;
+        let waiting_host = Controller::connect(options).await.unwrap();
+        let waiting_host: Device = waiting_host.namespace(1).await.unwrap();
         let watching = connect_by(vec![address], &subnqn).await;
         seen_as(&watching, AnaState::OPTIMIZED).await;
         // The lease of a 4+2 volume rests on three drives; two are left.
@@ -131,12 +130,12 @@ fn an_owner_that_has_lost_its_drives_sends_its_hosts_to_other_paths() {
         for index in &others {
             agents.pause(*index).unwrap();
         }
-        // What the owner had begun has no known outcome, and then it begins nothing. On a machine that is slow for
-        // seconds it may take its silence back for a moment.
+        // Commands in flight end with an unknown outcome, and later ones are refused. On a machine that stalls for
+        // seconds, the owner may briefly regain its lease.
         let mut refused = 0;
         loop {
-            let answer = tokio::time::timeout(PATIENCE, write_chunk(&patient, refused, 2)).await;
-            match answer.expect("the owner says something") {
+            let completion = tokio::time::timeout(IO_TIMEOUT, write_chunk(&waiting_host, refused, 2)).await;
+            match completion.expect("the owner says something") {
                 Err(BlockError::NotReady) => break,
                 Err(BlockError::Unknown) => refused += 1,
                 other => panic!("{other:?} without drives"),
@@ -148,7 +147,7 @@ fn an_owner_that_has_lost_its_drives_sends_its_hosts_to_other_paths() {
             agents.resume(*index).unwrap();
         }
         agents.wait_for_drives(7).unwrap();
-        // What was refused has changed nothing; what is repeated is what counts.
+        // The refused write had no effect, and retried writes take effect.
         expect_chunk(&device, refused, 1).await;
         for round in [2, 3] {
             for chunk in 0..=refused {
@@ -161,9 +160,9 @@ fn an_owner_that_has_lost_its_drives_sends_its_hosts_to_other_paths() {
     });
 }
 
-/// As the README begins: a 2+1 volume on three servers, in a pool whose default would need six.
+/// The README's first example: a 2+1 volume on three servers, in a pool whose default would need six.
 #[test]
-fn three_servers_are_lost_in_turn_and_their_host_goes_on() {
+fn io_continues_while_three_servers_fail_one_after_another() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 256);
     let subnqn = volume_with(&agents, "v", "64MiB", "2+1");
@@ -176,7 +175,7 @@ fn three_servers_are_lost_in_turn_and_their_host_goes_on() {
             let lost = (first + round + 2) % 3;
             agents.kill(lost).unwrap();
             let round = round as u64;
-            // The volume was idle before, and is read before anybody writes.
+            // The volume was idle, and is read before the next write.
             expect_chunk(&device, 0, round).await;
             write_chunk(&device, 0, round + 1).await.unwrap();
             agents.start(lost).unwrap();
@@ -214,18 +213,18 @@ async fn seen_as(host: &Multipath, state: AnaState) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let seen = tokio::time::timeout(PATIENCE, seen).await;
+    let seen = tokio::time::timeout(IO_TIMEOUT, seen).await;
     assert!(seen.is_ok(), "{:?} instead of {state:?}", host.paths());
 }
 
 /// How often an agent was fenced and came back.
-fn former_lives(agents: &Agents, index: usize) -> usize {
+fn times_fenced(agents: &Agents, index: usize) -> usize {
     let log = fs::read_to_string(agents.list[index].log_path()).unwrap();
     log.matches("coming back as a new incarnation").count()
 }
 
 #[test]
-fn an_agent_whose_metadata_cannot_be_written_lives_on_and_takes_part_again() {
+fn an_agent_survives_an_unwritable_raft_log_and_restarts_its_metadata_service() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 256);
     let agent = &agents.list[0];
@@ -237,7 +236,7 @@ fn an_agent_whose_metadata_cannot_be_written_lives_on_and_takes_part_again() {
         let said = fs::read_to_string(agents.list[0].log_path()).unwrap();
         said.contains(what)
     };
-    // A command that no segment has room for: the log has to begin another one, and what is refused is in it as well.
+    // A command larger than a log segment forces the log to create a new one. Refused commands are logged too.
     let node = NewNode {
         name: "x".repeat(5 << 20),
         rack: None,
@@ -246,16 +245,16 @@ fn an_agent_whose_metadata_cannot_be_written_lives_on_and_takes_part_again() {
         data_dir: 0,
     };
     let refused = on_host(async {
-        let client = MetadataClient::new(agents.control_addresses()).with_deadline(PATIENCE);
+        let client = MetadataClient::new(agents.control_addresses()).with_deadline(IO_TIMEOUT);
         client.propose(Command::AddNode(node)).await.unwrap_err()
     });
     assert!(matches!(refused, ClientError::Refused(_)), "{refused}");
     agents
         .wait_until("it says that it cannot take part", |agents| {
-            says(agents, "takes no part in the metadata service")
+            says(agents, "local metadata service is down")
         })
         .unwrap();
-    // Neither does that keep it from starting, with its drive.
+    // The broken log does not keep the agent from starting and serving its drive.
     agents.kill(0).unwrap();
     agents
         .wait_until("its drive is missed", |agents| online(agents, 2))
@@ -266,7 +265,7 @@ fn an_agent_whose_metadata_cannot_be_written_lives_on_and_takes_part_again() {
     fs::rename(&aside, &log).unwrap();
     agents
         .wait_until("it takes part again", |agents| {
-            says(agents, "takes part in the metadata service again")
+            says(agents, "local metadata service restarted")
         })
         .unwrap();
     agents
@@ -278,7 +277,7 @@ fn an_agent_whose_metadata_cannot_be_written_lives_on_and_takes_part_again() {
     assert_eq!(agents.first_dead(), None);
 }
 
-/// The disk that its log goes to is full.
+/// The disk that holds the agent's log output is full.
 #[test]
 fn an_agent_that_cannot_write_its_log_starts_and_serves() {
     let folder = folder();
@@ -345,7 +344,8 @@ fn a_flipped_bit_is_corrected_repaired_and_counted() {
         for chunk in 0..16 {
             write_chunk(&device, chunk, 1).await.unwrap();
         }
-        // A drive may hold nothing but parity, which no read looks at: then the rot is undone and the next one has it.
+        // A drive may hold only parity, which reads do not touch. In that case undo the corruption and try the next
+        // drive.
         let mut counted = false;
         for agent in &agents.list {
             let path = &agent.config.drives[0].path;

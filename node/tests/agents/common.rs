@@ -18,12 +18,11 @@ use weft_proto::units::{Lba, LbaRange};
 
 pub(crate) const HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:7e570000-0000-4000-8000-000000000001";
 
-/// How long the host waits for an answer: as long as these tests wait for anything, whatever the machine does to seven
-/// agents on its two cores meanwhile.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+/// The host's I/O timeout. It is as long as any other wait in these tests, because seven agents may share two busy
+/// cores.
+pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A folder for one cluster, removed at the end; `WEFT_KEEP=1` keeps it with the agents' logs, for a look at what
-/// failed.
+/// A temporary directory for one cluster. `WEFT_KEEP=1` keeps it, with the agents' logs, for debugging.
 pub(crate) fn folder() -> TempDir {
     let mut folder = tempfile::tempdir().unwrap();
     if std::env::var_os("WEFT_KEEP").is_some() {
@@ -38,7 +37,7 @@ pub(crate) fn agents(folder: &Path, nodes: u32, drive_mib: u64) -> Agents {
     agents_with(folder, nodes, drive_mib, engine(), FabricConfig::default())
 }
 
-/// What the engines of these tests are bound by.
+/// The engine limits of these tests.
 pub(crate) fn engine() -> EngineConfig {
     EngineConfig {
         log_budget_mib: 8,
@@ -78,7 +77,7 @@ pub(crate) fn cluster(folder: &Path, nodes: u32, drive_mib: u64) -> Agents {
 }
 
 /// A cluster whose associations with drives outlast a node that is stopped for a while.
-pub(crate) fn patient_cluster(folder: &Path, nodes: u32, drive_mib: u64) -> Agents {
+pub(crate) fn cluster_with_long_keep_alive(folder: &Path, nodes: u32, drive_mib: u64) -> Agents {
     let fabric = FabricConfig {
         keep_alive_ms: 60_000,
         ..FabricConfig::default()
@@ -88,7 +87,7 @@ pub(crate) fn patient_cluster(folder: &Path, nodes: u32, drive_mib: u64) -> Agen
     agents
 }
 
-/// A cluster whose engines are bound otherwise.
+/// A cluster with other engine limits.
 pub(crate) fn cluster_with(folder: &Path, nodes: u32, drive_mib: u64, engine: EngineConfig) -> Agents {
     let agents = agents_with(folder, nodes, drive_mib, engine, FabricConfig::default());
     agents.form(3).unwrap();
@@ -100,7 +99,7 @@ pub(crate) fn volume(agents: &Agents, name: &str, size: &str) -> Nqn {
     volume_with(agents, name, size, "4+2")
 }
 
-/// The same with another erasure code.
+/// Like [`volume`], with the given erasure code.
 pub(crate) fn volume_with(agents: &Agents, name: &str, size: &str, ec: &str) -> Nqn {
     agents
         .weft_ok(&["volume", "create", name, "--size", size, "--ec", ec])
@@ -112,7 +111,7 @@ pub(crate) fn volume_with(agents: &Agents, name: &str, size: &str, ec: &str) -> 
     attached["subnqn"].as_str().unwrap().parse().unwrap()
 }
 
-/// Sum of a metric over all agents that answer.
+/// Sum of a metric over all agents that respond.
 pub(crate) fn metric(agents: &Agents, name: &str) -> f64 {
     (0..agents.list.len())
         .filter_map(|index| agents.metric(index, name, ""))
@@ -125,7 +124,7 @@ pub(crate) fn on_host<T>(work: impl Future<Output = T>) -> T {
     runtime.block_on(work)
 }
 
-/// Whether so many drives are in service.
+/// Whether exactly `drives` drives are online.
 pub(crate) fn online(agents: &Agents, drives: u32) -> bool {
     agents
         .weft_json(&["status"])
@@ -139,9 +138,9 @@ pub(crate) fn serves(agents: &Agents, node: &str) -> bool {
         .is_ok_and(|shown| shown["live"]["incarnation"].is_string())
 }
 
-/// None of these agents was fenced, unless one was silent for so long that all the others are right to do without it: a
-/// test may keep it from the processor for a second.
-pub(crate) fn expect_no_new_lives(agents: &[Agent]) {
+/// Asserts that no agent was fenced, unless one missed its heartbeats: a loaded machine may starve an agent for a
+/// second, and fencing it is then correct.
+pub(crate) fn expect_no_fencing(agents: &[Agent]) {
     let logs = agents
         .iter()
         .map(|agent| fs::read_to_string(agent.log_path()).unwrap());
@@ -161,7 +160,7 @@ pub(crate) async fn connect(agents: &Agents, subnqn: &Nqn) -> Device {
 /// Connects to the volume by these paths.
 pub(crate) async fn connect_by(addresses: Vec<SocketAddr>, subnqn: &Nqn) -> Multipath {
     let options = MultipathOptions {
-        retry_timeout: PATIENCE,
+        retry_timeout: IO_TIMEOUT,
         ..MultipathOptions::new(path_options(addresses[0], subnqn), addresses, 1)
     };
     Multipath::connect(options).await.unwrap()
@@ -176,14 +175,14 @@ pub(crate) fn path_options(address: SocketAddr, subnqn: &Nqn) -> ConnectOptions 
     ConnectOptions::new(address, subnqn.clone(), host)
 }
 
-/// Bytes of one command of these tests, in blocks.
+/// Size of one command of these tests, in blocks.
 pub(crate) const CHUNK_BLOCKS: u64 = 32;
 
 pub(crate) fn chunk_start(chunk: u64) -> Lba {
     Lba(chunk * CHUNK_BLOCKS)
 }
 
-/// What round `round` writes into a chunk: differs in every block, chunk and round, and never compresses to zeroes.
+/// The data that `round` writes to a chunk. It differs in every block, chunk and round, and is never all zeroes.
 pub(crate) fn pattern(chunk: u64, round: u64) -> Bytes {
     let mut state = (chunk << 20 | round).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut bytes = Vec::with_capacity((CHUNK_BLOCKS * 4096) as usize);

@@ -1,4 +1,4 @@
-//! Somebody else's NVMe/TCP box as a drive of the cluster.
+//! An external NVMe/TCP target as a drive of the cluster.
 
 use std::net::SocketAddr;
 use std::sync::mpsc as blocking;
@@ -12,41 +12,41 @@ use weft_proto::nvme::log::AnaState;
 use weft_target::reservation::ReservedNamespace;
 use weft_target::{AllowedHosts, NamespaceConfig, Registry, RegistryConfig, Source, SubsystemConfig, serve};
 
-use crate::common::{cluster, expect_no_new_lives, folder, on_host};
+use crate::common::{cluster, expect_no_fencing, folder, on_host};
 
 const SUBNQN: &str = "nqn.2026-01.org.example:box";
 
-/// A target with one namespace, which keeps its data when its power fails, and not its reservations, nor the
-/// namespace's identifier.
-struct ForeignBox {
+/// A target with one namespace. A power loss keeps its data, but loses its reservations and changes the namespace
+/// identifier.
+struct ExternalTarget {
     failures: mpsc::UnboundedSender<Failure>,
 }
 
 enum Failure {
     Power,
-    /// And another drive has the place of the one that was there.
-    Mixup,
+    /// A power loss after which the namespace holds another drive.
+    DriveSwap,
 }
 
-impl ForeignBox {
-    /// At an address that nobody else takes while it is away.
+impl ExternalTarget {
+    /// Starts the target. `address` stays bound while the target is down.
     fn start(address: SocketAddr) -> Self {
         let (started, listens) = blocking::channel();
-        let (failures, to_come) = mpsc::unbounded_channel();
-        std::thread::spawn(move || on_host(Self::live(address, started, to_come)));
+        let (failures, pending) = mpsc::unbounded_channel();
+        std::thread::spawn(move || on_host(Self::run(address, started, pending)));
         listens.recv().unwrap();
         Self { failures }
     }
 
-    async fn live(
+    async fn run(
         address: SocketAddr,
         started: blocking::Sender<()>,
         mut failures: mpsc::UnboundedReceiver<Failure>,
     ) {
         let mut device = MemoryDrive::device(128 << 20);
         let subnqn: Nqn = SUBNQN.parse().unwrap();
-        // Bound once: a command that this process starts may hold the socket a moment longer than we do, and the
-        // address with it.
+        // Bind only once: a child process may inherit the socket and keep the address in use for a moment after we
+        // close it.
         let socket = std::net::TcpListener::bind(address).unwrap();
         socket.set_nonblocking(true).unwrap();
         loop {
@@ -70,12 +70,12 @@ impl ForeignBox {
             };
             registry.add_namespace(&subnqn, namespace).unwrap();
             let listener = TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
-            // Asked for once.
+            // Only the first start is waited for.
             let _ = started.send(());
             let serving = tokio::task::spawn_local(serve(listener, registry));
             match failures.recv().await {
                 Some(Failure::Power) => {}
-                Some(Failure::Mixup) => device = MemoryDrive::device(128 << 20),
+                Some(Failure::DriveSwap) => device = MemoryDrive::device(128 << 20),
                 None => return,
             }
             serving.abort();
@@ -84,18 +84,18 @@ impl ForeignBox {
     }
 }
 
-/// How each agent stands with drive 4, the box's.
-fn standings(agents: &Agents) -> Vec<String> {
-    let standing = |node| {
+/// Each agent's registration state on drive 4, the external drive.
+fn registration_states(agents: &Agents) -> Vec<String> {
+    let state = |node| {
         let shown = agents.weft_json(&["node", "show", node]).unwrap_or_default();
-        let standing = &shown["live"]["drives"]["d4"]["standing"];
-        standing.as_str().unwrap_or_default().to_owned()
+        let state = &shown["live"]["drives"]["d4"]["standing"];
+        state.as_str().unwrap_or_default().to_owned()
     };
-    ["n1", "n2", "n3"].map(standing).to_vec()
+    ["n1", "n2", "n3"].map(state).to_vec()
 }
 
 #[test]
-fn a_box_that_forgets_its_reservations_comes_back_with_its_data_and_nobody_begins_anew() {
+fn an_external_drive_recovers_from_lost_reservations_without_fencing_an_agent() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 128);
     let mut address = agents.list[0].config.nvme_listen;
@@ -104,7 +104,7 @@ fn a_box_that_forgets_its_reservations_comes_back_with_its_data_and_nobody_begin
     };
     let [a, b, c, _] = v4.ip().octets();
     v4.set_ip([a, b, c, 200].into());
-    let foreign = ForeignBox::start(address);
+    let target = ExternalTarget::start(address);
     let address = address.to_string();
     let control = &agents.control_addresses()[0];
     let add = [
@@ -120,41 +120,44 @@ fn a_box_that_forgets_its_reservations_comes_back_with_its_data_and_nobody_begin
         "1",
     ];
     agents.weft_ok(&add).unwrap();
-    let all_are = |standing: &'static str| move |agents: &Agents| standings(agents) == [standing; 3];
-    // What lasts for some seconds is gone when the last of them is asked.
-    let all_log = |sentence: &'static str| {
+    let all_are = |state: &'static str| move |agents: &Agents| registration_states(agents) == [state; 3];
+    // Check the logs: a state that lasts only seconds may be over before the last agent is queried.
+    let all_log = |message: &'static str| {
         move |agents: &Agents| {
             let logs = agents
                 .list
                 .iter()
                 .map(|agent| std::fs::read_to_string(agent.log_path()));
-            logs.flatten().filter(|log| log.contains(sentence)).count() == agents.list.len()
+            logs.flatten().filter(|log| log.contains(message)).count() == agents.list.len()
         }
     };
     agents
         .wait_until("all are registered with it", all_are("registered"))
         .unwrap();
 
-    // To prove it once more would cost everybody the registration, if it failed.
+    // A second fencing test would clear all registrations if it failed, so adding the drive again is rejected.
     let again = agents.weft(&add).unwrap();
     assert_eq!(again.status.code(), Some(4));
-    let sentence = String::from_utf8_lossy(&again.stderr);
-    assert!(sentence.contains("of this cluster already"), "{sentence}");
+    let message = String::from_utf8_lossy(&again.stderr);
+    assert!(message.contains("is already drive"), "{message}");
     agents
         .wait_until("all are registered still", all_are("registered"))
         .unwrap();
 
-    foreign.failures.send(Failure::Power).unwrap();
+    target.failures.send(Failure::Power).unwrap();
     agents
-        .wait_until("nobody trusts it", all_log("the drive has lost its reservation"))
+        .wait_until(
+            "all agents distrust it",
+            all_log("the drive has lost its reservation"),
+        )
         .unwrap();
     agents
         .wait_until("all trust it again", all_are("registered"))
         .unwrap();
 
-    // Whatever is there instead is neither read nor written, though it has everything else that the drive had.
-    foreign.failures.send(Failure::Mixup).unwrap();
-    let another = "another drive is in the place of one of the cluster";
+    // The substituted drive is neither read nor written, although it has the same address, NQN and NSID.
+    target.failures.send(Failure::DriveSwap).unwrap();
+    let another = "does not have the expected drive label";
     agents
         .wait_until("all notice another drive", all_log(another))
         .unwrap();
@@ -164,5 +167,5 @@ fn a_box_that_forgets_its_reservations_comes_back_with_its_data_and_nobody_begin
             shown.is_ok_and(|shown| shown["live"]["drives"]["d4"]["reachable"] == false)
         })
         .unwrap();
-    expect_no_new_lives(&agents.list);
+    expect_no_fencing(&agents.list);
 }

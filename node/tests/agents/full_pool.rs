@@ -5,7 +5,8 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use crate::common::{
-    CHUNK_BLOCKS, PATIENCE, chunk_start, cluster, connect, expect_chunk, folder, on_host, volume, write_chunk,
+    CHUNK_BLOCKS, IO_TIMEOUT, chunk_start, cluster, connect, expect_chunk, folder, on_host, volume,
+    write_chunk,
 };
 use futures_util::future::join_all;
 use weft_block::BlockError;
@@ -41,7 +42,7 @@ fn a_full_pool_refuses_what_needs_space_and_takes_it_again_after_trim() {
         let began = Instant::now();
         while left_for_hosts(&agents).is_none_or(|left| left > 0.05) {
             assert!(
-                began.elapsed() < PATIENCE,
+                began.elapsed() < IO_TIMEOUT,
                 "the metrics do not say that it is full"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -75,7 +76,10 @@ fn a_full_pool_refuses_what_needs_space_and_takes_it_again_after_trim() {
                     progressed = Instant::now();
                 }
                 Err(BlockError::CapacityExceeded | BlockError::Unknown) => {
-                    assert!(progressed.elapsed() < PATIENCE, "space did not return after TRIM");
+                    assert!(
+                        progressed.elapsed() < IO_TIMEOUT,
+                        "space did not return after TRIM"
+                    );
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
                 Err(error) => panic!("{error}"),
@@ -126,7 +130,7 @@ fn a_small_pool_survives_five_times_its_capacity_and_kills_at_80_percent_full() 
                     let may_pass = killed_after
                         .get()
                         .is_some_and(|after| written.get() < after + 100);
-                    assert!(may_pass && begun.elapsed() < PATIENCE, "{error}");
+                    assert!(may_pass && begun.elapsed() < IO_TIMEOUT, "{error}");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
                 written.set(written.get() + 1);

@@ -1,5 +1,5 @@
-//! Ghost writes: a command that its host has given up and repeated elsewhere never takes effect afterwards, wherever
-//! it waited meanwhile. `WEFT_STOPPED_SECONDS` makes it wait for longer than it takes to repeat and overwrite it.
+//! Ghost writes: a command that the host has timed out and retried on another path never takes effect later, wherever
+//! it was held up. `WEFT_STOPPED_SECONDS` holds it up for longer than the retry and the overwrite take.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::common::{
-    HOSTNQN, PATIENCE, chunk_start, cluster, connect, expect_chunk, folder, on_host, pattern, volume,
+    HOSTNQN, IO_TIMEOUT, chunk_start, cluster, connect, expect_chunk, folder, on_host, pattern, volume,
     write_chunk,
 };
 use weft_block::{BlockDevice as _, Durability};
@@ -19,12 +19,12 @@ use weft_node::local_cluster::Agents;
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 
-/// What each test writes, in commands.
+/// Number of writes in each test.
 const CHUNKS: u64 = 48;
 
-/// One path of the host, in a thread of its own: it writes when told to, says so when its next Keep Alive has been sent
-/// as well, and is then deaf and mute until it is told to end. Its connections stay open meanwhile, as they do when the
-/// network loses a host's farewell.
+/// One path of the host, on its own thread. It writes on request, reports when its next Keep Alive has been sent too,
+/// and then neither sends nor receives until it is told to end. Its connections stay open, as when the network loses a
+/// host's disconnect.
 struct LostPath {
     go: mpsc::Sender<()>,
     sent: mpsc::Receiver<()>,
@@ -77,7 +77,7 @@ impl LostPath {
     }
 
     fn wait(&self) {
-        self.sent.recv_timeout(PATIENCE).unwrap();
+        self.sent.recv_timeout(IO_TIMEOUT).unwrap();
     }
 
     fn write(&self) {
@@ -91,7 +91,8 @@ impl LostPath {
     }
 }
 
-/// Stops an agent with writes in its sockets, repeats and overwrites them on other paths, resumes it, and looks.
+/// Pauses an agent with writes in its sockets, retries and overwrites them on other paths, resumes it, and checks the
+/// data.
 fn writes_left_in_a_socket_never_land(victim: impl Fn(&Agents) -> usize) {
     let seconds = std::env::var("WEFT_STOPPED_SECONDS").map_or(0, |text| text.parse().unwrap());
     let longer = Duration::from_secs(seconds);
@@ -108,7 +109,7 @@ fn writes_left_in_a_socket_never_land(victim: impl Fn(&Agents) -> usize) {
             let path = LostPath::connect(agents.list[stopped].config.nvme_listen, &subnqn, round);
             agents.pause(stopped).unwrap();
             path.write();
-            // What has no answer is given up after the keep-alive timeout, and then repeated here.
+            // A command without a completion times out after the keep-alive timeout, and is then retried here.
             tokio::time::sleep(Duration::from_secs(1)).await;
             for chunk in 0..CHUNKS {
                 write_chunk(&device, chunk, round + 1).await.unwrap();
@@ -132,11 +133,11 @@ fn writes_left_in_a_socket_never_land(victim: impl Fn(&Agents) -> usize) {
 }
 
 #[test]
-fn what_lay_in_the_sockets_of_a_stopped_owner_never_lands() {
+fn writes_in_the_sockets_of_a_paused_owner_never_land() {
     writes_left_in_a_socket_never_land(|agents| agents.owner("v").unwrap());
 }
 
 #[test]
-fn what_lay_in_the_sockets_of_a_stopped_forwarder_never_lands() {
+fn writes_in_the_sockets_of_a_paused_forwarder_never_land() {
     writes_left_in_a_socket_never_land(|agents| (agents.owner("v").unwrap() + 1) % agents.list.len());
 }

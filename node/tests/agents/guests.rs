@@ -35,7 +35,7 @@ fn a_guest_finds_its_volume_after_its_agent_was_killed_until_it_is_detached() {
     let attach = ["volume", "attach", "disk", "--vfio-user", path.as_str()];
     agents.weft_ok(&attach).unwrap();
     assert!(serves(&socket));
-    // After a server has started, the folder of its sockets may be made later than its agent.
+    // After a reboot, the socket's directory may be created later than the agent starts.
     for folder_is_late in [false, true] {
         agents.kill(0).unwrap();
         assert!(!serves(&socket));
@@ -46,7 +46,7 @@ fn a_guest_finds_its_volume_after_its_agent_was_killed_until_it_is_detached() {
         if folder_is_late {
             let tried = |agents: &Agents| {
                 let log = std::fs::read_to_string(agents.list[0].log_path()).unwrap();
-                log.contains("not attached again yet")
+                log.contains("cannot bind the guest's socket")
             };
             agents.wait_until("the agent has tried", tried).unwrap();
             std::fs::create_dir(&run).unwrap();
@@ -56,7 +56,7 @@ fn a_guest_finds_its_volume_after_its_agent_was_killed_until_it_is_detached() {
             .unwrap();
     }
     let refused = agents.weft(&attach).unwrap();
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("has a guest on this node already"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("already has a guest on this node"));
     agents
         .weft_ok(&["volume", "detach", "disk", "--vfio-user", &path])
         .unwrap();
@@ -65,7 +65,7 @@ fn a_guest_finds_its_volume_after_its_agent_was_killed_until_it_is_detached() {
     assert_eq!(std::fs::read_to_string(record).unwrap(), "{}");
 }
 
-/// How often something is done on a machine that may stand still.
+/// Attempts of a step that can fail when the machine stalls.
 const ATTEMPTS: usize = 10;
 
 /// What happens when a server comes back after its guest was started on another one.
@@ -99,7 +99,7 @@ fn a_guest_keeps_its_drive_when_it_is_detached_from_another_server() {
                 .is_ok_and(|shown| shown.contains(&guest))
         })
         .unwrap();
-    // An agent that does not answer for two seconds, as on a machine that stands still, has no say: then once more.
+    // An agent that does not reply within two seconds, as on a stalled machine, is skipped. Retry in that case.
     let refused = (0..ATTEMPTS).find_map(|_| match on("attach", 1) {
         Err(refused) => Some(refused.to_string()),
         Ok(_) => on("detach", 1).map(|_| None).unwrap(),

@@ -1,4 +1,4 @@
-//! Who is asked to end takes along what it has made.
+//! A command that is interrupted by a signal removes what it has created.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// While it forms its cluster, when its thread waits for commands.
+/// The signal arrives while the demo forms its cluster, when its thread is blocked on child commands.
 #[test]
 fn an_interrupted_demo_leaves_nothing_behind() {
     let folder = tempfile::tempdir().unwrap();

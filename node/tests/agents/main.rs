@@ -1,4 +1,4 @@
-//! Black-box tests on real agents. One program, so that what waits in one of them leaves the processors to the others.
+//! Black-box tests on real agents. They are one binary, so that other tests use the CPUs while one waits.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

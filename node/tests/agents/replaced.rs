@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use weft_node::config::Config;
 use weft_node::local_cluster::Agents;
 
-use crate::common::{agents, cluster, expect_no_new_lives, online, serves};
+use crate::common::{agents, cluster, expect_no_fencing, online, serves};
 
 /// Adds the drive at `path` to the server of the agent at `control`.
 fn add_command<'a>(control: &'a str, path: &'a Path) -> [&'a str; 6] {
@@ -32,7 +32,7 @@ fn a_new_drive_takes_the_place_of_one_that_is_not_there_when_its_agent_starts() 
     agents.kill(2).unwrap();
     fs::remove_file(path).unwrap();
     agents.start(2).unwrap();
-    // The cluster misses it as soon as the agent is away, and the agent once it is back.
+    // The drive goes offline when its agent stops, and the agent reports it missing after the restart.
     agents
         .wait_until("the drive is missed", |agents| {
             online(agents, 2) && agents.metric(2, "weft_block_drive_gone", "drive1") == Some(1.0)
@@ -56,7 +56,7 @@ fn a_new_drive_takes_the_place_of_one_that_is_not_there_when_its_agent_starts() 
     assert_eq!(agents.metric(2, "weft_block_drive_gone", "drive1"), Some(0.0));
     let again = agents.weft(&add).unwrap();
     assert_eq!(again.status.code(), Some(4));
-    assert!(String::from_utf8_lossy(&again.stderr).contains("is in service already"));
+    assert!(String::from_utf8_lossy(&again.stderr).contains("is already in service"));
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_drive_whose_reservation_file_is_damaged_serves_again_without_that_file() {
     agents.wait_for_drives(3).unwrap();
 }
 
-/// It was pulled and put back, or the slot has a new one: nobody starts the agent again for that.
+/// The drive was pulled and reinserted, or replaced. Neither needs an agent restart.
 #[test]
 fn a_failed_drive_can_be_added_again_and_replaced_while_its_agent_runs() {
     let folder = tempfile::tempdir().unwrap();
@@ -125,14 +125,14 @@ fn a_failed_drive_can_be_added_again_and_replaced_while_its_agent_runs() {
     let aside = folder.path().join("aside.img");
     let control = config.control_listen.to_string();
     let add = add_command(&control, path);
-    // Not "two are online": another agent may have been silent for a moment.
+    // Do not wait for "two are online": another agent may have missed its heartbeats for a moment.
     let missed = |agents: &Agents| {
         let drives = agents.weft_ok(&["drive", "list"]);
         drives.is_ok_and(|drives| drives.contains("failed"))
     };
 
     fs::copy(path, &aside).unwrap();
-    // As two paths to one drive would be, of which each checks reservations by itself.
+    // The same happens with two paths to one drive, each of which would check reservations separately.
     let copied = agents.weft(&add_command(&control, &aside)).unwrap();
     assert_eq!(copied.status.code(), Some(4));
     let sentence = String::from_utf8_lossy(&copied.stderr);
@@ -153,7 +153,7 @@ fn a_failed_drive_can_be_added_again_and_replaced_while_its_agent_runs() {
     agents.wait_for_drives(3).unwrap();
 }
 
-/// An agent that was killed holds the lock until its last operation has ended, and that may take a drive long.
+/// A killed agent holds the lock until the drive completes its last operation, which may take long.
 #[test]
 fn a_drive_whose_lock_is_held_at_the_start_comes_into_service_later() {
     let folder = tempfile::tempdir().unwrap();
@@ -240,7 +240,7 @@ fn the_first_node_is_found_when_its_control_port_is_another_one() {
 
 /// The system disk died, and the drives did not.
 #[test]
-fn a_server_that_lost_its_data_folder_comes_back_and_nobody_else_begins_anew() {
+fn a_server_that_lost_its_data_directory_rejoins_without_fencing_others() {
     let folder = tempfile::tempdir().unwrap();
     let mut agents = cluster(folder.path(), 3, 128);
     agents.kill(2).unwrap();
@@ -263,7 +263,7 @@ fn a_server_that_lost_its_data_folder_comes_back_and_nobody_else_begins_anew() {
             ["n1", "n2", "n3"].iter().all(|node| confirmed(agents, node))
         })
         .unwrap();
-    expect_no_new_lives(&agents.list[..2]);
+    expect_no_fencing(&agents.list[..2]);
     agents
         .wait_until("its vote is somebody's again", has_voters)
         .unwrap();
@@ -274,9 +274,9 @@ fn has_voters(agents: &Agents) -> bool {
     status["voters"].as_array().map_or(0, Vec::len) == 3
 }
 
-/// It does not know any more whom it voted for, nor what it had acknowledged.
+/// The node has forgotten its votes and its acknowledgements.
 #[test]
-fn a_server_that_lost_its_raft_log_takes_part_as_another_member() {
+fn a_server_that_lost_its_raft_log_rejoins_as_a_new_raft_member() {
     let folder = tempfile::tempdir().unwrap();
     let mut agents = cluster(folder.path(), 3, 128);
     agents.wait_until("all vote", has_voters).unwrap();
@@ -327,7 +327,7 @@ fn a_drive_that_was_added_by_command_is_there_after_a_restart_and_stays_with_its
     let sentence = String::from_utf8_lossy(&refused.stderr);
     assert!(sentence.contains("n3-more of node n3"), "{sentence}");
 
-    // Once the cluster has it no more, whoever pulled it may use it for something else.
+    // After its removal from the cluster, the drive may be put to another use.
     agents.start(2).unwrap();
     agents.wait_for_drives(4).unwrap();
     agents.weft_ok(&["drive", "remove", "n3-more"]).unwrap();
@@ -343,15 +343,15 @@ fn a_drive_that_was_added_by_command_is_there_after_a_restart_and_stays_with_its
         })
         .unwrap();
 
-    // It comes back as another drive. Whoever was registered on it before is nobody's business any more.
+    // It returns under a new drive ID, and its old registrations are discarded.
     fs::write(&of_the_drive, "of a former life").unwrap();
     agents.weft_ok(&add(2)).unwrap();
     agents.wait_for_drives(4).unwrap();
 }
 
-/// Whoever started it has to hear of it: to start anew would not change anything.
+/// A restart would not help, so the agent has to exit and tell the operator.
 #[test]
-fn an_agent_that_can_never_serve_ends_and_says_why() {
+fn an_agent_that_can_never_serve_exits_with_the_reason() {
     let folder = tempfile::tempdir().unwrap();
     let mut agents = agents(folder.path(), 1, 128);
     agents.form(1).unwrap();
@@ -367,7 +367,7 @@ fn an_agent_that_can_never_serve_ends_and_says_why() {
     });
     let ended = ended.expect("it ends");
     assert!(ended.contains("exit status: 1"), "{ended}");
-    assert!(ended.contains("a node keeps its name"), "{ended}");
+    assert!(ended.contains("a node cannot be renamed"), "{ended}");
 }
 
 #[test]
@@ -393,7 +393,7 @@ fn a_node_without_data_is_taken_out_and_another_one_votes_in_its_place() {
     agents.wait_until("another one votes", is_replaced).unwrap();
     let says_why = |agents: &Agents| {
         let log = fs::read_to_string(agents.list[1].log_path()).unwrap();
-        log.contains("is not in the cluster any more; remove its data_dir and join again")
+        log.contains("is no longer in the cluster; remove its data_dir and run `weft join` again")
     };
     agents.wait_until("its agent says why it ends", says_why).unwrap();
 }

@@ -1,4 +1,4 @@
-//! A volume grows under its hosts: what is new can be written and read at once, by every path.
+//! Online resize: the added range can be written and read at once, through every path.
 
 use std::time::Duration;
 
@@ -32,7 +32,8 @@ fn a_volume_that_grows_takes_commands_past_its_former_end_by_every_path() {
             .weft_ok(&["volume", "resize", "v", "--size", "96MiB"])
             .unwrap();
         for (number, path) in paths.iter().enumerate() {
-            // This node hears of it in its own time; from then on nothing refuses what it shows.
+            // Each node learns of the new size in its own time. Once it reports that size, it accepts commands up to
+            // it.
             while path.info().bytes() < 96 << 20 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
@@ -50,7 +51,7 @@ fn a_volume_that_grows_takes_commands_past_its_former_end_by_every_path() {
 }
 
 #[test]
-fn a_volume_of_short_blocks_takes_the_longest_command_that_it_says_it_takes() {
+fn a_512_byte_volume_accepts_its_advertised_maximum_transfer() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 256);
     let create = ["volume", "create", "v", "--size", "64MiB", "--ec", "2+1"];
@@ -64,7 +65,7 @@ fn a_volume_of_short_blocks_takes_the_longest_command_that_it_says_it_takes() {
     on_host(async {
         for agent in &agents.list {
             let path = connect_by(vec![agent.config.nvme_listen], &subnqn).await;
-            // Not where a block of the volume begins.
+            // Not aligned to a 4 KiB block of the volume.
             let range = LbaRange {
                 start: Lba(3),
                 count: u64::from(path.info().transfer_bytes_max) / 512,

@@ -1,5 +1,5 @@
-//! The agent's own gRPC service: what an operator asks of this one server. It carries requests to the agent's
-//! life ([`super::Life`]) and answers back; it decides nothing.
+//! The admin gRPC service, for operations on this one server. It passes requests to the
+//! [`ControlPlane`](super::ControlPlane) and returns the replies. It makes no decisions.
 
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status};
@@ -11,73 +11,78 @@ use weft_proto::grpc::admin::{
 
 use super::inspector::Inspector;
 
-/// A request with the place for its answer.
-pub(crate) enum Order {
-    Init(InitRequest, Answer<InitReply>),
-    Join(JoinRequest, Answer<JoinReply>),
-    AddDrive(AddDriveRequest, Answer<AddDriveReply>),
-    AttachGuest(AttachGuestRequest, Answer<AttachGuestReply>),
-    DetachGuest(DetachGuestRequest, Answer<DetachGuestReply>),
+/// An admin request and the channel for its reply.
+pub(crate) enum AdminRequest {
+    Init(InitRequest, ReplySender<InitReply>),
+    Join(JoinRequest, ReplySender<JoinReply>),
+    AddDrive(AddDriveRequest, ReplySender<AddDriveReply>),
+    AttachGuest(AttachGuestRequest, ReplySender<AttachGuestReply>),
+    DetachGuest(DetachGuestRequest, ReplySender<DetachGuestReply>),
 }
 
-/// Where an answer goes.
-pub(crate) type Answer<T> = oneshot::Sender<Result<T, Refused>>;
+/// The channel for the reply to an [`AdminRequest`].
+pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, AdminError>>;
 
-/// Why an order was not carried out, in terms of gRPC's codes.
+/// Why an admin request failed, by gRPC status code.
 #[derive(Debug)]
-pub(crate) enum Refused {
-    /// The operator asked for something that cannot be: names the thing, the value and the way out.
+pub(crate) enum AdminError {
+    /// The request cannot be fulfilled. The message names the object, the value and the remedy.
     Precondition(String),
-    /// Others did not answer.
+    /// The metadata service did not reply.
     Unavailable(String),
 }
 
-impl From<Refused> for Status {
-    fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::Precondition(sentence) => Self::failed_precondition(sentence),
-            Refused::Unavailable(sentence) => Self::unavailable(sentence),
+impl From<AdminError> for Status {
+    fn from(error: AdminError) -> Self {
+        match error {
+            AdminError::Precondition(message) => Self::failed_precondition(message),
+            AdminError::Unavailable(message) => Self::unavailable(message),
         }
     }
 }
 
-/// The service; a mailbox to the agent's life, which takes one order after the other. Whoever only looks does not wait
-/// for them.
+/// Queues admin requests for the control plane, which handles them one at a time. `Inspect` bypasses the queue.
 #[derive(Clone)]
 pub(crate) struct AdminService {
-    orders: mpsc::Sender<Order>,
+    requests: mpsc::Sender<AdminRequest>,
     inspector: Inspector,
 }
 
 impl AdminService {
-    /// The service and the end where its orders arrive.
-    pub(crate) fn new(inspector: Inspector) -> (Self, mpsc::Receiver<Order>) {
-        let (orders, receiver) = mpsc::channel(16);
-        (Self { orders, inspector }, receiver)
+    /// Returns the service and the receiving end of its request queue.
+    pub(crate) fn new(inspector: Inspector) -> (Self, mpsc::Receiver<AdminRequest>) {
+        let (requests, receiver) = mpsc::channel(16);
+        (Self { requests, inspector }, receiver)
     }
 
-    async fn order<T>(&self, order: impl FnOnce(Answer<T>) -> Order) -> Result<Response<T>, Status> {
+    async fn submit<T>(
+        &self,
+        request: impl FnOnce(ReplySender<T>) -> AdminRequest,
+    ) -> Result<Response<T>, Status> {
         let (sender, receiver) = oneshot::channel();
-        let ending = || Status::unavailable("the agent is ending");
-        self.orders.send(order(sender)).await.map_err(|_| ending())?;
-        Ok(Response::new(receiver.await.map_err(|_| ending())??))
+        let shutting_down = || Status::unavailable("the agent is shutting down");
+        self.requests
+            .send(request(sender))
+            .await
+            .map_err(|_| shutting_down())?;
+        Ok(Response::new(receiver.await.map_err(|_| shutting_down())??))
     }
 }
 
 #[tonic::async_trait]
 impl Admin for AdminService {
     async fn init(&self, request: Request<InitRequest>) -> Result<Response<InitReply>, Status> {
-        self.order(|answer| Order::Init(request.into_inner(), answer))
+        self.submit(|reply| AdminRequest::Init(request.into_inner(), reply))
             .await
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        self.order(|answer| Order::Join(request.into_inner(), answer))
+        self.submit(|reply| AdminRequest::Join(request.into_inner(), reply))
             .await
     }
 
     async fn add_drive(&self, request: Request<AddDriveRequest>) -> Result<Response<AddDriveReply>, Status> {
-        self.order(|answer| Order::AddDrive(request.into_inner(), answer))
+        self.submit(|reply| AdminRequest::AddDrive(request.into_inner(), reply))
             .await
     }
 
@@ -85,7 +90,7 @@ impl Admin for AdminService {
         &self,
         request: Request<AttachGuestRequest>,
     ) -> Result<Response<AttachGuestReply>, Status> {
-        self.order(|answer| Order::AttachGuest(request.into_inner(), answer))
+        self.submit(|reply| AdminRequest::AttachGuest(request.into_inner(), reply))
             .await
     }
 
@@ -93,7 +98,7 @@ impl Admin for AdminService {
         &self,
         request: Request<DetachGuestRequest>,
     ) -> Result<Response<DetachGuestReply>, Status> {
-        self.order(|answer| Order::DetachGuest(request.into_inner(), answer))
+        self.submit(|reply| AdminRequest::DetachGuest(request.into_inner(), reply))
             .await
     }
 

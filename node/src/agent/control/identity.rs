@@ -1,4 +1,4 @@
-//! The agent's data folder, and what is written there once: who this agent is.
+//! The agent's data directory, and the node identity that is stored in it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,19 +9,19 @@ use weft_proto::id::{ClusterId, NodeId};
 
 use crate::agent::state_file;
 
-/// The agent's place in a cluster. Its incarnations come and go; this stays.
+/// The node's identity in its cluster. It outlives incarnations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeIdentity {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
-    /// The number of this data folder: [`NewNode`](weft_state::command::NewNode).
+    /// The ID of this data directory, as in [`NewNode`](weft_state::command::NewNode).
     #[serde(default)]
     pub(crate) data_dir: u32,
-    /// Control addresses of members known when this was written: where to look for the leader first.
+    /// Seeds for finding the leader: the control addresses that were known when the identity was written.
     pub(crate) members: Vec<String>,
 }
 
-/// The exclusive right to a data folder, held while the agent lives.
+/// A data directory, locked exclusively for as long as this value exists.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
@@ -29,42 +29,46 @@ pub(crate) struct DataDir {
 }
 
 impl DataDir {
-    /// Creates the folder if needed and locks it.
+    /// Creates the directory if needed and locks it.
     ///
     /// # Errors
-    /// The folder cannot be made, or another agent holds it.
+    /// The directory cannot be created, or another agent has locked it.
     pub(crate) fn open(path: &Path) -> anyhow::Result<Self> {
         fs::create_dir_all(path).with_context(|| format!("create data_dir {}", path.display()))?;
         let lock_path = path.join("lock");
         let lock = fs::File::create(&lock_path).with_context(|| format!("open {}", lock_path.display()))?;
-        lock.try_lock()
-            .map_err(|_| anyhow::anyhow!("data_dir {} is in use by another agent", path.display()))?;
+        lock.try_lock().map_err(|_| {
+            anyhow::anyhow!(
+                "data_dir {} is in use by another agent; stop that agent or configure another data_dir",
+                path.display()
+            )
+        })?;
         Ok(Self {
             path: path.to_owned(),
             _lock: lock,
         })
     }
 
-    /// A path within.
+    /// The path of `name` in the directory.
     pub(crate) fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
-    /// The identity, or `None` before `init` or `join`.
+    /// Reads the identity. Returns `None` before `weft init` or `weft join`.
     ///
     /// # Errors
-    /// The file is there and cannot be read.
+    /// The file exists but cannot be read or parsed.
     pub(crate) fn identity(&self) -> anyhow::Result<Option<NodeIdentity>> {
         state_file::read(&self.join("identity.json"))
     }
 
-    /// Writes the identity so that it is there whole after a crash, or not at all.
+    /// Replaces the identity atomically.
     ///
     /// # Errors
-    /// The file system refuses.
+    /// The file cannot be written.
     pub(crate) async fn write_identity(&self, identity: &NodeIdentity) -> anyhow::Result<()> {
         let (path, bytes) = (self.join("identity.json"), serde_json::to_vec_pretty(identity)?);
-        // Raft and the session of this incarnation do not wait for a disk that stalls.
+        // On a blocking thread, so that a stalled disk does not hold up Raft or the incarnation's session.
         tokio::task::spawn_blocking(move || state_file::write(&path, &bytes)).await?
     }
 }
@@ -74,19 +78,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_agent_is_refused_the_data_folder_by_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = DataDir::open(folder.path()).unwrap();
-        let error = DataDir::open(folder.path()).unwrap_err().to_string();
+    fn a_second_agent_cannot_lock_the_data_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let first = DataDir::open(directory.path()).unwrap();
+        let error = DataDir::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("in use by another agent"), "{error}");
         drop(first);
-        DataDir::open(folder.path()).unwrap();
+        DataDir::open(directory.path()).unwrap();
     }
 
     #[test]
-    fn an_identity_survives_the_agent() {
-        let folder = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::open(folder.path()).unwrap();
+    fn the_identity_is_persisted() {
+        let directory = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(directory.path()).unwrap();
         assert_eq!(data_dir.identity().unwrap(), None);
         let identity = NodeIdentity {
             cluster: ClusterId([7; 16]),

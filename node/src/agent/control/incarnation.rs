@@ -1,4 +1,4 @@
-//! One incarnation, from the command that starts it to its end.
+//! Registers a new incarnation with the metadata service, starts its data plane and waits for its end.
 
 use std::net::TcpListener;
 use std::rc::Rc;
@@ -15,10 +15,10 @@ use weft_state::command::{NewNode, Refusal, Reply};
 use weft_state::map::ClusterMap;
 
 use crate::agent::data::thread::DataThread;
-use crate::agent::data::{Member, MemberOptions, Plane, draw_key};
+use crate::agent::data::{DataPlane, DataPlaneOptions, DataThreadState, random_reservation_key};
 
-/// What is needed to start an incarnation.
-pub(super) struct MemberStart {
+/// The inputs for starting an incarnation.
+pub(super) struct IncarnationStart {
     pub(super) client: MetadataClient,
     pub(super) node: NodeId,
     pub(super) new_node: NewNode,
@@ -27,25 +27,26 @@ pub(super) struct MemberStart {
     pub(super) discovery: TcpListener,
     pub(super) engine: crate::config::EngineConfig,
     pub(super) fabric: crate::config::FabricConfig,
-    pub(super) data: DataThread<Plane>,
+    pub(super) data: DataThread<DataThreadState>,
 }
 
-impl MemberStart {
+impl IncarnationStart {
     /// Starts the incarnation and returns when it has been fenced or declared dead.
     pub(super) async fn run(self, ended: &mpsc::Sender<anyhow::Result<()>>) -> anyhow::Result<()> {
-        let map = insist(|| self.client.map())
+        let map = retry_until_reply(|| self.client.map())
             .await
             .context("read the cluster map")?;
-        let cluster = map.cluster.clone().context("the cluster has no identity")?;
+        let cluster = map.cluster.clone().context("the cluster map has no cluster ID")?;
         let node = map.nodes.get(&self.node).with_context(|| {
             format!(
-                "node {} is not in the cluster any more; remove its data_dir and join again",
+                "node {} is no longer in the cluster; remove its data_dir and run `weft join` again",
                 self.node
             )
         })?;
         ensure!(
             node.name == self.new_node.name,
-            "name = \"{}\": this data_dir belongs to node {}; a node keeps its name",
+            "name = \"{}\": this data_dir belongs to node {}, and a node cannot be renamed; restore that \
+             name",
             self.new_node.name,
             node.name
         );
@@ -53,32 +54,36 @@ impl MemberStart {
             node: self.node,
             update: self.new_node.clone(),
         };
-        insist(|| self.client.propose(update.clone()))
+        retry_until_reply(|| self.client.propose(update.clone()))
             .await
             .context("update the node's addresses")?;
-        let (host_id, key) = (HostId(rand::random()), draw_key());
+        let (host_id, key) = (HostId(rand::random()), random_reservation_key());
         let start = Command::StartIncarnation {
             node: self.node,
             host_id,
             key: key.0,
         };
-        let reply = insist(|| self.client.propose(start.clone()))
+        let reply = retry_until_reply(|| self.client.propose(start.clone()))
             .await
             .context("start an incarnation")?;
         let Reply::Incarnation(incarnation) = reply else {
-            bail!("a new incarnation was answered with something else than its number");
+            bail!("unexpected metadata reply to the start of an incarnation");
         };
         tracing::info!(node = %self.node, %incarnation, "incarnation started");
         let mut live = self.client.session(incarnation);
         let map = tokio::select! {
             map = self.follow_map(incarnation) => map?,
-            // Whoever died before a drive knew of it is forgotten at once, and comes in no map.
+            // An incarnation that dies before it has registered on a drive is dropped at once, and never appears in a
+            // map.
             _ = live.wait_for(|live| !*live) => {
-                tracing::error!(%incarnation, "the leader has declared this incarnation dead before it began");
+                tracing::error!(
+                    %incarnation,
+                    "leader declared this incarnation dead during startup; the agent restarts"
+                );
                 return Ok(());
             }
         };
-        let options = MemberOptions {
+        let options = DataPlaneOptions {
             cluster,
             node: self.node,
             node_name: self.new_node.name,
@@ -97,18 +102,19 @@ impl MemberStart {
         };
         let ended = ended.clone();
         self.data
-            .call(async move |plane| {
-                let early = plane.drives.borrow().clone();
-                let member = Member::start(options, Rc::clone(&plane.drives)).await?;
-                *plane.member.borrow_mut() = Some(member.clone());
-                // Those that were opened meanwhile. Whatever is opened from now on finds the member.
-                let mut late = plane.drives.borrow().clone();
+            .call(async move |state| {
+                let early = state.drives.borrow().clone();
+                let data_plane = DataPlane::start(options, Rc::clone(&state.drives)).await?;
+                *state.data_plane.borrow_mut() = Some(data_plane.clone());
+                // Add the drives that were opened during the start. Drives opened from here on find the data plane
+                // themselves.
+                let mut late = state.drives.borrow().clone();
                 late.retain(|drive| early.iter().all(|known| !Rc::ptr_eq(known, drive)));
                 for drive in late {
-                    member.take_in(drive).await;
+                    data_plane.add_local_or_skip(drive).await;
                 }
                 tokio::task::spawn_local(async move {
-                    member.wait_until_fenced().await;
+                    data_plane.wait_until_fenced().await;
                     let _ = ended.send(Ok(())).await;
                 });
                 anyhow::Ok(())
@@ -116,11 +122,11 @@ impl MemberStart {
             .await??;
         // The session ends only with the runtime.
         let _ = live.wait_for(|live| !*live).await;
-        tracing::error!(%incarnation, "the leader has declared this incarnation dead");
+        tracing::error!(%incarnation, "leader declared this incarnation dead; the agent restarts");
         Ok(())
     }
 
-    /// The cluster map from the version that knows this incarnation on.
+    /// Watches the cluster map, starting at the first version that contains this incarnation.
     async fn follow_map(
         &self,
         incarnation: IncarnationId,
@@ -133,19 +139,20 @@ impl MemberStart {
     }
 }
 
-/// Asks until there is an answer, and says once why there is none: each request takes its time before it gives up.
-async fn insist<T, F>(ask: impl Fn() -> F) -> Result<T, Refusal>
+/// Retries a request until the metadata service accepts or refuses it. Logs only the first failure. Each attempt has
+/// its own deadline.
+async fn retry_until_reply<T, F>(request: impl Fn() -> F) -> Result<T, Refusal>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
-    let mut told = false;
+    let mut logged = false;
     loop {
-        match ask().await {
-            Ok(answer) => return Ok(answer),
+        match request().await {
+            Ok(reply) => return Ok(reply),
             Err(ClientError::Refused(refusal)) => return Err(refusal),
             Err(error) => {
-                if !std::mem::replace(&mut told, true) {
-                    tracing::warn!("this agent starts once the metadata service has a leader: {error}");
+                if !std::mem::replace(&mut logged, true) {
+                    tracing::warn!("metadata service unavailable; startup waits for a leader: {error}");
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }

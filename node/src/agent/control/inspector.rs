@@ -1,5 +1,5 @@
-//! What an agent says of itself, whatever else it is doing: an order may take as long as a drive that hangs, and that
-//! is when somebody looks.
+//! The `Inspect` RPC. It bypasses the admin request queue, because a request may be blocked on a hung drive, which is
+//! just when an operator needs to see the agent's state.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,68 +11,68 @@ use weft_metadata::service::MetadataService;
 use weft_state::ClusterMap;
 
 use crate::agent::IN_NO_CLUSTER;
-use crate::agent::data::thread::{DataThread, Ended};
-use crate::agent::data::{Plane, persisted_guests};
+use crate::agent::data::thread::{DataThread, DataThreadStopped};
+use crate::agent::data::{DataThreadState, persisted_guests};
 
-/// Looks at the agent's parts. Cheap to clone.
+/// Collects the agent's live state. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Inspector {
-    data: DataThread<Plane>,
-    guest_record: PathBuf,
-    standing: Arc<Mutex<Standing>>,
+    data: DataThread<DataThreadState>,
+    guests_file: PathBuf,
+    control: Arc<Mutex<ControlState>>,
 }
 
-/// What the control side knows.
+/// The control plane's part of the live state.
 #[derive(Default)]
-struct Standing {
-    is_member: bool,
-    /// As this node's part of the metadata service has applied it last.
+struct ControlState {
+    in_cluster: bool,
+    /// The cluster map as last applied by the local metadata service.
     map: Option<watch::Receiver<Arc<ClusterMap>>>,
 }
 
 impl Inspector {
-    pub(super) fn new(data: DataThread<Plane>, guest_record: PathBuf) -> Self {
+    pub(super) fn new(data: DataThread<DataThreadState>, guests_file: PathBuf) -> Self {
         Self {
             data,
-            guest_record,
-            standing: Arc::default(),
+            guests_file,
+            control: Arc::default(),
         }
     }
 
-    /// The agent has a place in a cluster.
-    pub(super) fn becomes_member(&self) {
-        self.standing().is_member = true;
+    /// Notes that the node belongs to a cluster.
+    pub(super) fn set_in_cluster(&self) {
+        self.control().in_cluster = true;
     }
 
-    /// This node takes part in the metadata service.
-    pub(super) fn takes_part(&self, service: &MetadataService) {
-        self.standing().map = Some(service.local_map());
+    /// Notes that the local metadata service is running.
+    pub(super) fn set_metadata_service(&self, service: &MetadataService) {
+        self.control().map = Some(service.local_map());
     }
 
-    fn standing(&self) -> std::sync::MutexGuard<'_, Standing> {
-        self.standing.lock().unwrap_or_else(PoisonError::into_inner)
+    fn control(&self) -> std::sync::MutexGuard<'_, ControlState> {
+        self.control.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The live state as a tree.
+    /// Returns the live state as JSON.
     ///
     /// # Errors
-    /// The agent is ending.
-    pub(crate) async fn inspect(&self) -> Result<Value, Ended> {
-        if !self.standing().is_member {
+    /// The agent is shutting down.
+    pub(crate) async fn inspect(&self) -> Result<Value, DataThreadStopped> {
+        if !self.control().in_cluster {
             return Ok(json!({ "state": IN_NO_CLUSTER }));
         }
-        let serving = self.data.call(async move |plane| {
-            let member = plane.member.borrow().clone();
-            member.map(|member| member.inspect())
+        let serving = self.data.call(async move |state| {
+            let data_plane = state.data_plane.borrow().clone();
+            data_plane.map(|data_plane| data_plane.inspect())
         });
         let mut tree = serving.await?.unwrap_or_else(|| {
-            // Guests are there again as soon as it serves, and count as there.
-            let guests = persisted_guests::read(&self.guest_record).unwrap_or_default();
+            // Persisted guests are reattached as soon as the agent serves, so they count as attached.
+            let guests = persisted_guests::read(&self.guests_file).unwrap_or_default();
             let paths = guests.into_iter().map(|(volume, guest)| (volume, guest.path));
             json!({ "state": "starting", "guests": paths.collect::<BTreeMap<_, _>>() })
         });
-        // For when there is no leader to ask.
-        if let Some(map) = &self.standing().map {
+        // Lets the client list the nodes when there is no leader.
+        if let Some(map) = &self.control().map {
             let map = map.borrow();
             let members = map.nodes.values().map(|node| (&node.name, &node.control_address));
             tree["members"] = json!(members.collect::<BTreeMap<_, _>>());

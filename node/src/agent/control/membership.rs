@@ -1,4 +1,4 @@
-//! How an agent becomes a member: of a new cluster, or of an existing one.
+//! `weft init` and `weft join`: creating a cluster, and joining an existing one.
 
 use std::collections::BTreeSet;
 
@@ -13,36 +13,37 @@ use weft_state::command::{NewPool, Refusal, Reply};
 use weft_state::map::{Cluster, DomainLevel, DriveClass, Settings};
 
 use super::identity::NodeIdentity;
-use super::{LEADER_WAIT, Life, METADATA, Membership, propose};
-use crate::agent::data::draw_key;
+use super::{ControlPlane, LEADER_TIMEOUT, METADATA_DIR, Membership, propose};
+use crate::agent::data::random_reservation_key;
 
-/// The first node of a cluster is always the first number.
-const FIRST: NodeId = NodeId(1);
+/// The ID of the node that creates a cluster.
+const FIRST_NODE: NodeId = NodeId(1);
 
-/// The pool every cluster begins with.
+/// The pool that is created with every cluster.
 const DEFAULT_POOL: &str = "default";
 
-impl Life {
-    /// Makes a new cluster.
+impl ControlPlane {
+    /// Creates a new cluster.
     pub(super) async fn init(&mut self, request: InitRequest) -> anyhow::Result<InitReply> {
-        self.expect_no_member()?;
+        self.expect_no_cluster()?;
         crate::config::check_name("cluster name", &request.cluster_name)?;
         ensure!(
             matches!(request.voters, 1 | 3 | 5),
             "voters is {}, expected 1, 3 or 5",
             request.voters
         );
-        let service = self.start_metadata(None, FIRST, 0).await?;
-        let (identity, client) = match self.begin_cluster(&service, request).await {
-            Ok(begun) => begun,
+        let service = self.start_metadata(None, FIRST_NODE, 0).await?;
+        let (identity, client) = match self.bootstrap_cluster(&service, request).await {
+            Ok(bootstrapped) => bootstrapped,
             Err(error) => {
-                // Whoever tries again finds the metadata service's files free, and goes on from there.
+                // Release the metadata service's files, so that a retry can continue from them.
                 self.serve_control(None)?;
-                let is_begun = service.is_initialized().await.unwrap_or(true);
+                let is_bootstrapped = service.is_initialized().await.unwrap_or(true);
                 service.shutdown().await;
-                if !is_begun {
-                    // Nothing was promised in them, and this agent may join another cluster instead.
-                    let unused = self.data_dir.join(METADATA);
+                if !is_bootstrapped {
+                    // The files hold no Raft state yet. Remove them, so that this agent can join another cluster
+                    // instead.
+                    let unused = self.data_dir.join(METADATA_DIR);
                     tokio::task::spawn_blocking(move || std::fs::remove_dir_all(unused)).await??;
                 }
                 return Err(error);
@@ -52,7 +53,7 @@ impl Life {
             cluster_id: identity.cluster.to_string(),
             node_id: identity.node.0,
         };
-        self.start_member(Membership {
+        self.start_incarnation(Membership {
             identity,
             client,
             service: Some(service),
@@ -61,8 +62,8 @@ impl Life {
         Ok(reply)
     }
 
-    /// Makes a cluster of this node, or finishes one whose making was interrupted.
-    async fn begin_cluster(
+    /// Bootstraps a cluster on this node, or finishes an interrupted bootstrap.
+    async fn bootstrap_cluster(
         &mut self,
         service: &MetadataService,
         request: InitRequest,
@@ -72,36 +73,37 @@ impl Life {
             voters,
             force,
         } = request;
-        let mut cluster = draw_cluster(cluster_name.clone(), u8::try_from(voters)?);
-        let is_begun = service.is_initialized().await?;
-        if !is_begun {
+        let mut cluster = new_cluster(cluster_name.clone(), u8::try_from(voters)?);
+        let is_bootstrapped = service.is_initialized().await?;
+        if !is_bootstrapped {
             self.check_drives(&cluster, force).await?;
         }
         let first = self.new_node(0);
-        let begun = service.bootstrap(cluster.clone(), first.clone()).await;
-        if let Err(ServiceError::Refused(Refusal::AlreadyInitialised(_))) = begun {
+        let bootstrapped = service.bootstrap(cluster.clone(), first.clone()).await;
+        if let Err(ServiceError::Refused(Refusal::AlreadyInitialised(_))) = bootstrapped {
             let known = service.local_map().borrow().cluster.clone();
             cluster = known.context("the metadata service has no cluster")?;
             ensure!(
                 cluster.name == cluster_name,
-                "an interrupted `weft init` has begun cluster `{}` here: finish it by that name, or remove data_dir {} first",
+                "an interrupted `weft init` has begun cluster `{}` here; run `weft init` again with that \
+                 name, or remove data_dir {} first",
                 cluster.name,
                 self.config.data_dir.display()
             );
             service
                 .bootstrap(cluster.clone(), first)
                 .await
-                .context("finish the metadata service")?;
+                .context("finish bootstrapping the metadata service")?;
         } else {
-            begun.context("begin the metadata service")?;
+            bootstrapped.context("bootstrap the metadata service")?;
         }
-        if is_begun {
+        if is_bootstrapped {
             self.check_drives(&cluster, force).await?;
         }
         self.serve_control(Some(service))?;
         let identity = NodeIdentity {
             cluster: cluster.id,
-            node: FIRST,
+            node: FIRST_NODE,
             data_dir: 0,
             members: vec![self.control_address()],
         };
@@ -115,49 +117,55 @@ impl Life {
             classes,
         };
         propose(&client, Command::CreatePool(pool)).await?;
-        self.label_drives(&client, &cluster, FIRST, force).await?;
+        self.label_drives(&client, &cluster, FIRST_NODE, force).await?;
         self.data_dir.write_identity(&identity).await?;
         Ok((identity, client))
     }
 
-    /// Takes part in an existing cluster from now on.
+    /// Joins an existing cluster.
     pub(super) async fn join(&mut self, request: JoinRequest) -> anyhow::Result<JoinReply> {
-        self.expect_no_member()?;
-        ensure!(!request.members.is_empty(), "no member to join was named");
-        // Its log would be taken for a part of the other cluster's.
+        self.expect_no_cluster()?;
         ensure!(
-            !service::has_log(&self.data_dir.join(METADATA)),
-            "an interrupted `weft init` has begun a cluster here: to join another one, stop this agent, remove data_dir {} and start it again",
+            !request.members.is_empty(),
+            "no node to join was given; pass the control address of a node of the cluster"
+        );
+        // The leftover Raft log would be mistaken for a part of the other cluster's log.
+        ensure!(
+            !service::has_log(&self.data_dir.join(METADATA_DIR)),
+            "an interrupted `weft init` has begun a cluster here: to join another one, stop this agent, \
+             remove data_dir {} and start it again",
             self.config.data_dir.display()
         );
         let client = MetadataClient::new(request.members.clone());
         let map = client
             .clone()
-            .with_deadline(LEADER_WAIT)
+            .with_deadline(LEADER_TIMEOUT)
             .map()
             .await
-            .with_context(|| format!("ask {}", request.members.join(", ")))?;
+            .with_context(|| format!("read the cluster map from {}", request.members.join(", ")))?;
         let cluster = map
             .cluster
             .clone()
-            .context("that cluster has not been initialised")?;
+            .context("the cluster to join has not been initialised; run `weft init` first")?;
         if let Some(known) = map.node_named(&self.config.name)
             && known.control_address != self.control_address()
         {
             bail!(
-                "a server called `{}` is in the cluster already, at {}: give this one another `name` in its configuration",
+                "the cluster already has a node named `{}`, at {}; set another `name` in this agent's \
+                 configuration",
                 known.name,
                 known.control_address
             );
         }
         self.check_drives(&cluster, request.force).await?;
-        // Whoever had this name before has lost it, if anybody had: its votes and promises are not this one's.
-        let data_dir = draw_data_dir();
+        // A new Raft member ID: if an earlier node had this name, its votes and acknowledgements are lost and must not
+        // count for this one.
+        let data_dir = random_data_dir_id();
         let Reply::Node(node) = propose(&client, Command::AddNode(self.new_node(data_dir))).await? else {
-            bail!("the cluster answered the new node with something else than its number");
+            bail!("unexpected metadata reply to adding the node");
         };
         self.label_drives(&client, &cluster, node, request.force).await?;
-        // As they were named first: it was there that they could be reached.
+        // The operator's seeds come first, since they are known to be reachable.
         let mut members = request.members;
         members.extend(map.nodes.values().map(|node| node.control_address.clone()));
         let identity = NodeIdentity {
@@ -167,17 +175,18 @@ impl Life {
             members,
         };
         self.data_dir.write_identity(&identity).await?;
-        self.become_member(identity).await?;
+        self.start_cluster_services(identity).await?;
         Ok(JoinReply {
             cluster_id: cluster.id.to_string(),
             node_id: node.0,
         })
     }
 
-    fn expect_no_member(&self) -> anyhow::Result<()> {
+    fn expect_no_cluster(&self) -> anyhow::Result<()> {
         if let Some(membership) = &self.membership {
             bail!(
-                "this agent is node {} of cluster {} already; to use it elsewhere, stop it and remove its data_dir {}",
+                "this agent is already node {} of cluster {}; to use it elsewhere, stop it and remove its \
+                 data_dir {}",
                 membership.identity.node,
                 membership.identity.cluster,
                 self.config.data_dir.display()
@@ -187,19 +196,19 @@ impl Life {
     }
 }
 
-/// The number of a data folder, and so of its member of the metadata service.
-pub(super) fn draw_data_dir() -> u32 {
+/// A random nonzero ID for a data directory. It is part of the node's Raft member ID.
+pub(super) fn random_data_dir_id() -> u32 {
     rand::random::<u32>().max(1)
 }
 
-/// The identity of a new cluster.
-fn draw_cluster(name: String, voters: u8) -> Cluster {
+/// Generates the ID and the keys of a new cluster.
+fn new_cluster(name: String, voters: u8) -> Cluster {
     Cluster {
         id: ClusterId(rand::random()),
         name,
         authentication_key: rand::random(),
         fencing_host_id: HostId(rand::random()),
-        fencing_key: draw_key().0,
+        fencing_key: random_reservation_key().0,
         settings: Settings {
             voters,
             ..Settings::default()

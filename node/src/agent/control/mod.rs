@@ -1,4 +1,4 @@
-//! The control side of an agent, from its first start to its end.
+//! The control plane: starts the agent, handles admin requests, runs the metadata service and shuts the agent down.
 
 mod admin;
 mod identity;
@@ -26,68 +26,69 @@ use weft_state::command::{NewNode, Reply};
 use weft_state::map::member as member_number;
 
 use super::data::thread::DataThread;
-use super::data::{Member, Plane, persisted_guests};
+use super::data::{DataPlane, DataThreadState, persisted_guests};
 use crate::config::Config;
 use crate::signals::Signals;
-use admin::{AdminService, Order, Refused};
+use admin::{AdminError, AdminRequest, AdminService};
 use identity::{DataDir, NodeIdentity};
-use incarnation::MemberStart;
+use incarnation::IncarnationStart;
 use inspector::Inspector;
 
-/// Where the metadata service keeps its files, in the data folder.
-const METADATA: &str = "metadata";
+/// The metadata service's subdirectory of the data directory.
+const METADATA_DIR: &str = "metadata";
 
 /// How long `init` and `join` wait for a leader.
-pub(super) const LEADER_WAIT: Duration = Duration::from_secs(20);
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Between looks whether the metadata service has stopped, and so between attempts to start it again: the disk under
-/// `data_dir` may have room by then.
-const METADATA_LOOK: Duration = Duration::from_secs(10);
+/// How often the agent checks whether its metadata service has stopped, and tries to restart it. A full disk under
+/// `data_dir` may have space again by then.
+const METADATA_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long an ending agent waits for its data thread, which lets go of drives and connections meanwhile.
-const DATA_THREAD_WAIT: Duration = Duration::from_secs(2);
+/// How long an exiting agent waits for the data thread to close its drives and connections.
+const DATA_THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why an agent ended.
+/// Why the control plane stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
-    /// By signal, or because standard input ended.
-    Asked,
+pub(crate) enum ExitReason {
+    /// A signal arrived, or standard input was closed.
+    Shutdown,
     /// This incarnation has been fenced.
     Fenced,
 }
 
-/// Starts an agent and runs it to its end.
+/// Starts an agent and runs it until it is shut down or fenced.
 ///
 /// # Errors
-/// Names the configuration key, file or address that stands in the way.
-pub(crate) fn run(config: Config, exit_with_stdin: bool) -> anyhow::Result<Ending> {
+/// The agent cannot start or serve. The error names the configuration key, file or address at fault.
+pub(crate) fn run(config: Config, exit_with_stdin: bool) -> anyhow::Result<ExitReason> {
     raise_file_limit();
     let data_dir = DataDir::open(&config.data_dir)?;
-    // One thread, this one: whatever waits for a disk has threads of its own, and a second one would spend more on
-    // waking the first than on work.
+    // Single-threaded: disk I/O runs on blocking threads, and a second worker would spend more time on waking the first
+    // than on work.
     let control = tokio::runtime::Builder::new_current_thread()
         .thread_name("weft-blocking")
         .enable_all()
         .build()
         .context("start the control runtime")?;
     let polling = Duration::from_micros(config.fabric.polling_us);
-    let (data, thread) = DataThread::spawn(polling, Plane::default).context("start the data thread")?;
+    let (data, thread) =
+        DataThread::spawn(polling, DataThreadState::default).context("start the data thread")?;
     if let Some(cpu) = config.fabric.data_cpu {
         let pinned = control.block_on(data.call(move |_| async move { crate::affinity::pin(cpu) }))?;
         pinned.with_context(|| format!("fabric.data_cpu = {cpu}"))?;
     }
-    let ending = control.block_on(Life::live(config, data_dir, data, exit_with_stdin));
-    // Whatever still runs has nobody to answer to.
+    let exit = control.block_on(ControlPlane::run(config, data_dir, data, exit_with_stdin));
+    // No caller is left for the remaining tasks, so do not wait for them.
     control.shutdown_background();
-    // What comes next, an exit or a new program image, ends all threads: better one that has let go of its drives.
-    if !thread.joined_within(DATA_THREAD_WAIT) {
-        tracing::warn!("the data thread does not end");
+    // The exit or exec that follows kills all threads. Let the data thread close its drives first.
+    if !thread.joined_within(DATA_THREAD_EXIT_TIMEOUT) {
+        tracing::warn!("data thread did not stop in time; exiting without it");
     }
-    ending
+    exit
 }
 
-/// Each host has a socket for each of its processors, on each path of each volume: the 1024 files that a shell or a
-/// service manager gives by default are those of some sixty volumes.
+/// Raises the soft limit on open files to the hard limit. A host opens one socket per CPU on each path of each volume,
+/// so the usual default of 1024 is enough for only about sixty volumes.
 fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
@@ -96,46 +97,47 @@ fn raise_file_limit() {
         ..limit
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, "the limit of open files stays as it is");
+        tracing::warn!(%error, "cannot raise the open file limit; host connections may be refused");
     }
 }
 
-fn asked_by(what: &str) -> Ending {
-    tracing::info!(by = what, "asked to end");
-    Ending::Asked
+fn shutdown_by(cause: &str) -> ExitReason {
+    tracing::info!(by = cause, "shutdown requested; agent exiting");
+    ExitReason::Shutdown
 }
 
-pub(super) struct Life {
+/// The state of the control runtime. It handles one admin request at a time.
+pub(super) struct ControlPlane {
     pub(super) config: Config,
     pub(super) data_dir: DataDir,
-    pub(super) data: DataThread<Plane>,
+    pub(super) data: DataThread<DataThreadState>,
     control_listener: TcpListener,
     nvme_listener: TcpListener,
     discovery_listener: TcpListener,
     admin: AdminService,
     inspector: Inspector,
-    /// The running gRPC server; dropping the sender ends it.
+    /// Dropping this sender stops the running gRPC server.
     server: Option<tokio::sync::oneshot::Sender<()>>,
     pub(super) membership: Option<Membership>,
-    /// How the incarnation has ended: fenced, or why it cannot serve.
+    /// Reports the end of the incarnation: `Ok` if it was fenced, or the error that keeps it from serving.
     ended: mpsc::Sender<anyhow::Result<()>>,
 }
 
-/// What the control side of a member holds.
+/// The control plane's state once the node belongs to a cluster.
 pub(super) struct Membership {
     pub(super) identity: NodeIdentity,
     pub(super) client: MetadataClient,
-    /// `None` while it cannot be started again.
+    /// `None` while the local metadata service is down and cannot be restarted.
     service: Option<MetadataService>,
 }
 
-impl Life {
-    async fn live(
+impl ControlPlane {
+    async fn run(
         config: Config,
         data_dir: DataDir,
-        data: DataThread<Plane>,
+        data: DataThread<DataThreadState>,
         exit_with_stdin: bool,
-    ) -> anyhow::Result<Ending> {
+    ) -> anyhow::Result<ExitReason> {
         let listen = |key: &str, address| -> anyhow::Result<TcpListener> {
             let listener = TcpListener::bind(address)
                 .with_context(|| format!("{key} = \"{address}\": cannot listen"))?;
@@ -147,9 +149,9 @@ impl Life {
         let discovery_listener = listen("discovery_listen", config.discovery_listen)?;
         crate::metrics::serve(config.metrics_listen)?;
         let inspector = Inspector::new(data.clone(), data_dir.join(persisted_guests::FILE));
-        let (admin, orders) = AdminService::new(inspector.clone());
+        let (admin, requests) = AdminService::new(inspector.clone());
         let (ended, has_ended) = mpsc::channel(1);
-        let mut life = Self {
+        let mut control_plane = Self {
             config,
             data_dir,
             data,
@@ -162,27 +164,33 @@ impl Life {
             membership: None,
             ended,
         };
-        life.open_drives().await?;
-        match life.data_dir.identity()? {
+        control_plane.open_drives().await?;
+        match control_plane.data_dir.identity()? {
             Some(identity) => {
-                let identity = life.with_log(identity).await?;
-                life.become_member(identity).await?;
+                let identity = control_plane.renew_if_log_lost(identity).await?;
+                control_plane.start_cluster_services(identity).await?;
             }
             None => {
-                life.serve_control(None)?;
-                tracing::info!(control = %life.config.control_listen, "waiting for `weft init` or `weft join`");
+                control_plane.serve_control(None)?;
+                tracing::info!(
+                    control = %control_plane.config.control_listen,
+                    "agent is in no cluster; waiting for `weft init` or `weft join`"
+                );
             }
         }
-        life.attend(orders, has_ended, exit_with_stdin).await
+        control_plane
+            .event_loop(requests, has_ended, exit_with_stdin)
+            .await
     }
 
-    /// Carries out orders until the end. That waits for none of them: one may take as long as a drive that hangs.
-    async fn attend(
+    /// Handles admin requests until the agent has to exit. The exit does not wait for the current request, which may be
+    /// blocked on a hung drive.
+    async fn event_loop(
         &mut self,
-        mut orders: mpsc::Receiver<Order>,
+        mut requests: mpsc::Receiver<AdminRequest>,
         mut ended: mpsc::Receiver<anyhow::Result<()>>,
         exit_with_stdin: bool,
-    ) -> anyhow::Result<Ending> {
+    ) -> anyhow::Result<ExitReason> {
         let mut signals = Signals::listen()?;
         let stdin = async {
             if exit_with_stdin {
@@ -192,110 +200,118 @@ impl Life {
                 std::future::pending::<()>().await;
             }
         };
-        let mut looks = tokio::time::interval(METADATA_LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut poll = tokio::time::interval(METADATA_POLL_INTERVAL);
+        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let work = async {
             loop {
                 tokio::select! {
-                    order = orders.recv() => match order {
-                        Some(order) => self.carry_out(order).await,
+                    request = requests.recv() => match request {
+                        Some(request) => self.handle(request).await,
                         None => break,
                     },
-                    _ = looks.tick() => {
-                        if let Err(error) = self.record_members().await {
-                            tracing::warn!("where the members are is not on record: {error:#}");
+                    _ = poll.tick() => {
+                        if let Err(error) = self.persist_seeds().await {
+                            tracing::warn!(
+                                "cannot persist the nodes' control addresses; will retry: {error:#}"
+                            );
                         }
-                        if let Err(error) = self.keep_metadata().await {
-                            tracing::error!("this node takes no part in the metadata service: {error:#}");
+                        if let Err(error) = self.restart_metadata_if_stopped().await {
+                            tracing::error!(
+                                "local metadata service is down; drives and volumes stay in service: \
+                                 {error:#}"
+                            );
                         }
                     },
                 }
             }
         };
         tokio::select! {
-            () = work => bail!("the control service has ended"),
-            // Its sender is part of this value.
-            Some(ended) = ended.recv() => ended.map(|()| Ending::Fenced),
-            name = signals.next() => Ok(asked_by(name)),
-            () = stdin => Ok(asked_by("the end of standard input")),
+            () = work => bail!("the admin service stopped unexpectedly"),
+            // `self` holds a sender, so this channel never closes.
+            Some(ended) = ended.recv() => ended.map(|()| ExitReason::Fenced),
+            name = signals.next() => Ok(shutdown_by(name)),
+            () = stdin => Ok(shutdown_by("end of standard input")),
         }
     }
 
-    async fn carry_out(&mut self, order: Order) {
-        // Nobody may be waiting for the answer any more; what was done stays done.
-        match order {
-            Order::Init(request, answer) => {
-                let _ = answer.send(self.init(request).await.map_err(refused));
+    async fn handle(&mut self, request: AdminRequest) {
+        // The client may have disconnected. The request's effects stay even if the reply cannot be sent.
+        match request {
+            AdminRequest::Init(request, reply) => {
+                let _ = reply.send(self.init(request).await.map_err(admin_error));
             }
-            Order::Join(request, answer) => {
-                let _ = answer.send(self.join(request).await.map_err(refused));
+            AdminRequest::Join(request, reply) => {
+                let _ = reply.send(self.join(request).await.map_err(admin_error));
             }
-            Order::AddDrive(request, answer) => {
-                let _ = answer.send(self.add_drive(request).await.map_err(refused));
+            AdminRequest::AddDrive(request, reply) => {
+                let _ = reply.send(self.add_drive(request).await.map_err(admin_error));
             }
-            Order::AttachGuest(request, answer) => {
-                let _ = answer.send(self.attach_guest(request).await.map_err(refused));
+            AdminRequest::AttachGuest(request, reply) => {
+                let _ = reply.send(self.attach_guest(request).await.map_err(admin_error));
             }
-            Order::DetachGuest(request, answer) => {
-                let _ = answer.send(self.detach_guest(request).await.map_err(refused));
+            AdminRequest::DetachGuest(request, reply) => {
+                let _ = reply.send(self.detach_guest(request).await.map_err(admin_error));
             }
         }
     }
 
-    /// Starts the gRPC server, or replaces it: a member serves metadata beside administration.
+    /// Starts or replaces the gRPC server. It serves the admin service, and also the metadata service if one is given.
     fn serve_control(&mut self, service: Option<&MetadataService>) -> anyhow::Result<()> {
         let listener = self
             .control_listener
             .try_clone()
-            .context("share control_listen")?;
+            .context("duplicate the control_listen socket")?;
         let listener = tokio::net::TcpListener::from_std(listener).context("control_listen")?;
         let mut routes = Routes::new(AdminServer::new(self.admin.clone()));
         if let Some(service) = service {
             routes = service.add_to(routes);
-            self.inspector.takes_part(service);
+            self.inspector.set_metadata_service(service);
         }
         let router = tonic::transport::Server::builder().add_routes(routes);
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-        // The former server, if any, finishes the request it is answering and lets go of its clone of the listener.
+        // The previous server, if any, finishes its requests in flight and closes its clone of the listener.
         self.server = Some(stop);
         tokio::spawn(async move {
             let ended = router
                 .serve_with_incoming_shutdown(service::incoming(listener), stopped.map(drop))
                 .await;
             if let Err(error) = ended {
-                tracing::error!(%error, "the control service has failed");
+                tracing::error!(%error, "gRPC server failed; control_listen is no longer served");
             }
         });
         Ok(())
     }
 
-    /// What this node has promised as a voter was in its log. Where that is lost, another member of the metadata
-    /// service is here from now on.
-    async fn with_log(&self, mut identity: NodeIdentity) -> anyhow::Result<NodeIdentity> {
-        if !service::has_log(&self.data_dir.join(METADATA)) {
+    /// Gives the node a new Raft member ID if its log is lost. The log held its votes and acknowledgements, so it must
+    /// not return under the old ID.
+    async fn renew_if_log_lost(&self, mut identity: NodeIdentity) -> anyhow::Result<NodeIdentity> {
+        if !service::has_log(&self.data_dir.join(METADATA_DIR)) {
             tracing::warn!(
-                "the Raft log is gone: this node takes part as another member, if the others have a leader"
+                "Raft log is missing; this node rejoins as a new Raft member once the other nodes have a \
+                 leader"
             );
-            identity.data_dir = membership::draw_data_dir();
+            identity.data_dir = membership::random_data_dir_id();
             self.data_dir.write_identity(&identity).await?;
         }
         Ok(identity)
     }
 
-    /// Starts the metadata service and everything that follows. Where its files cannot be used, drives and volumes are
-    /// served without it, and it is tried again every [`METADATA_LOOK`].
-    async fn become_member(&mut self, identity: NodeIdentity) -> anyhow::Result<()> {
+    /// Starts the metadata service and the incarnation. If the service cannot use its files, drives and volumes are
+    /// served without it, and it is retried every [`METADATA_POLL_INTERVAL`].
+    async fn start_cluster_services(&mut self, identity: NodeIdentity) -> anyhow::Result<()> {
         let service = self
             .start_metadata(Some(identity.cluster), identity.node, identity.data_dir)
             .await;
         let service = service
             .inspect_err(|error| {
-                tracing::error!("this node takes no part in the metadata service: {error:#}")
+                tracing::error!(
+                    "local metadata service is down; drives and volumes stay in service: {error:#}"
+                )
             })
             .ok();
         self.serve_control(service.as_ref())?;
         let client = self.client(&identity, service.as_ref());
-        self.start_member(Membership {
+        self.start_incarnation(Membership {
             identity,
             client,
             service,
@@ -303,24 +319,24 @@ impl Life {
         .await
     }
 
-    /// `cluster` is `None` until this node has begun it.
+    /// Starts the local metadata service. `cluster` is `None` during `weft init`, before the cluster exists.
     async fn start_metadata(
         &self,
         cluster: Option<ClusterId>,
         node: NodeId,
         data_dir: u32,
     ) -> anyhow::Result<MetadataService> {
-        let member = member_number(node, data_dir);
-        let mut config = weft_metadata::Config::new(self.data_dir.join(METADATA), member);
+        let raft_member = member_number(node, data_dir);
+        let mut config = weft_metadata::Config::new(self.data_dir.join(METADATA_DIR), raft_member);
         config.cluster = cluster;
         MetadataService::start(config)
             .await
             .context("start the metadata service")
     }
 
-    /// Starts the metadata service again if it has stopped. Drives and volumes are served all the while: they need a
-    /// leader, and not this node's member.
-    async fn keep_metadata(&mut self) -> anyhow::Result<()> {
+    /// Restarts the local metadata service if it has stopped. Drives and volumes stay in service meanwhile: they need a
+    /// leader, but not this node's Raft member.
+    async fn restart_metadata_if_stopped(&mut self) -> anyhow::Result<()> {
         let Some(membership) = &mut self.membership else {
             return Ok(());
         };
@@ -331,8 +347,8 @@ impl Life {
             return Ok(());
         }
         ensure!(
-            service::has_log(&self.data_dir.join(METADATA)),
-            "its log is gone; start the agent again, and it takes part as another member"
+            service::has_log(&self.data_dir.join(METADATA_DIR)),
+            "the Raft log is missing; restart the agent to rejoin as a new Raft member"
         );
         let NodeIdentity {
             cluster,
@@ -345,7 +361,7 @@ impl Life {
             service.shutdown().await;
             return Err(error);
         }
-        tracing::info!("this node takes part in the metadata service again");
+        tracing::info!("local metadata service restarted");
         if let Some(membership) = &mut self.membership {
             service.set_guide(&membership.client);
             membership.service = Some(service);
@@ -353,9 +369,9 @@ impl Life {
         Ok(())
     }
 
-    /// Has on record where the members are, for a start without the metadata service, which knows them from its own
-    /// files.
-    async fn record_members(&mut self) -> anyhow::Result<()> {
+    /// Persists the nodes' control addresses. The metadata service has them in its own files, but the agent also has to
+    /// find the leader when it starts without that service.
+    async fn persist_seeds(&mut self) -> anyhow::Result<()> {
         let Some(membership) = &mut self.membership else {
             return Ok(());
         };
@@ -372,7 +388,7 @@ impl Life {
     }
 
     fn client(&self, identity: &NodeIdentity, service: Option<&MetadataService>) -> MetadataClient {
-        // Members may have moved since the identity was written, this one too.
+        // Any node's address may have changed since the identity was written, including this node's.
         let members = identity.members.iter().cloned().chain([self.control_address()]);
         let client = MetadataClient::new(members).for_cluster(identity.cluster);
         if let Some(service) = service {
@@ -381,34 +397,37 @@ impl Life {
         client
     }
 
-    /// Starts the incarnation in the background: it needs a leader, and orders are answered meanwhile.
-    async fn start_member(&mut self, membership: Membership) -> anyhow::Result<()> {
+    /// Starts the incarnation in the background. It needs a leader, and admin requests are handled while it waits for
+    /// one.
+    async fn start_incarnation(&mut self, membership: Membership) -> anyhow::Result<()> {
         if let Some(service) = &membership.service {
             service.set_guide(&membership.client);
         }
-        let start = MemberStart {
+        let start = IncarnationStart {
             client: membership.client.clone(),
             node: membership.identity.node,
             new_node: self.new_node(membership.identity.data_dir),
             data_dir: self.config.data_dir.clone(),
-            nvme: self.nvme_listener.try_clone().context("share nvme_listen")?,
+            nvme: self
+                .nvme_listener
+                .try_clone()
+                .context("duplicate the nvme_listen socket")?,
             discovery: self
                 .discovery_listener
                 .try_clone()
-                .context("share discovery_listen")?,
+                .context("duplicate the discovery_listen socket")?,
             engine: self.config.engine.clone(),
             fabric: self.config.fabric.clone(),
             data: self.data.clone(),
         };
         let ended = self.ended.clone();
         tokio::spawn(async move {
-            // What is wrong would be wrong again: it is not for another incarnation, but for whoever started this
-            // agent.
-            let how = start.run(&ended).await.context("the agent cannot serve");
-            let _ = ended.send(how).await;
+            // A new incarnation would fail the same way, so an error ends the agent and goes to the operator.
+            let outcome = start.run(&ended).await.context("the agent cannot serve");
+            let _ = ended.send(outcome).await;
         });
         self.membership = Some(membership);
-        self.inspector.becomes_member();
+        self.inspector.set_in_cluster();
         Ok(())
     }
 
@@ -418,28 +437,36 @@ impl Life {
             path,
             map_doorbells,
         } = request;
-        let attach =
-            async move |member: Rc<Member>| member.guests().attach(&volume, path.into(), map_doorbells).await;
-        self.on_member(attach).await?;
+        let attach = async move |data_plane: Rc<DataPlane>| {
+            data_plane
+                .guests()
+                .attach(&volume, path.into(), map_doorbells)
+                .await
+        };
+        self.on_data_plane(attach).await?;
         Ok(AttachGuestReply {})
     }
 
     async fn detach_guest(&self, request: DetachGuestRequest) -> anyhow::Result<DetachGuestReply> {
         let DetachGuestRequest { volume, path } = request;
-        let detach = async move |member: Rc<Member>| member.guests().detach(&volume, path.as_ref()).await;
-        let was_there = self.on_member(detach).await?;
+        let detach =
+            async move |data_plane: Rc<DataPlane>| data_plane.guests().detach(&volume, path.as_ref()).await;
+        let was_there = self.on_data_plane(detach).await?;
         Ok(DetachGuestReply { was_there })
     }
 
-    /// Does something with the data side of this member.
-    async fn on_member<T: Send + 'static, F: Future<Output = anyhow::Result<T>> + 'static>(
+    /// Runs `work` on the data thread with the current data plane.
+    async fn on_data_plane<T: Send + 'static, F: Future<Output = anyhow::Result<T>> + 'static>(
         &self,
-        work: impl FnOnce(Rc<Member>) -> F + Send + 'static,
+        work: impl FnOnce(Rc<DataPlane>) -> F + Send + 'static,
     ) -> anyhow::Result<T> {
-        let done = self.data.call(async move |plane| {
-            let member = plane.member.borrow().clone();
-            let member = member.context("this agent is not a member that serves, yet")?;
-            work(member).await
+        let done = self.data.call(async move |state| {
+            let data_plane = state.data_plane.borrow().clone();
+            let data_plane = data_plane.context(
+                "this agent is not serving yet; wait until it has started, or run `weft init` or `weft \
+                 join` if it is in no cluster",
+            )?;
+            work(data_plane).await
         });
         done.await?
     }
@@ -460,18 +487,23 @@ impl Life {
 }
 
 async fn propose(client: &MetadataClient, command: Command) -> anyhow::Result<Reply> {
-    Ok(client.clone().with_deadline(LEADER_WAIT).propose(command).await?)
+    Ok(client
+        .clone()
+        .with_deadline(LEADER_TIMEOUT)
+        .propose(command)
+        .await?)
 }
 
-fn refused(error: anyhow::Error) -> Refused {
+/// Maps an error to its gRPC status class.
+fn admin_error(error: anyhow::Error) -> AdminError {
     let unavailable = matches!(
         error.downcast_ref::<ClientError>(),
         Some(ClientError::Unavailable { .. })
     );
-    let sentence = format!("{error:#}");
+    let message = format!("{error:#}");
     if unavailable {
-        Refused::Unavailable(sentence)
+        AdminError::Unavailable(message)
     } else {
-        Refused::Precondition(sentence)
+        AdminError::Precondition(message)
     }
 }

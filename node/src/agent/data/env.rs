@@ -1,4 +1,4 @@
-//! The engine's clock, timers, tasks and randomness, as tokio's `LocalRuntime` gives them.
+//! The engine's [`Env`] (clock, timers, tasks and randomness) on tokio's `LocalRuntime`.
 
 use std::cell::RefCell;
 use std::panic::AssertUnwindSafe;
@@ -14,33 +14,33 @@ use tokio::time::Instant;
 use weft_buffer::PooledFuture;
 use weft_volume::seams::{Env, Timestamp};
 
-use super::time_slice::Slice;
-use super::timer_table::Alarm;
+use super::time_slice::TimeSlice;
+use super::timer_table::TimerTable;
 
-/// Of one data thread. Tasks are spawned on that thread's runtime.
+/// The environment of one data thread. Tasks are spawned on that thread's runtime.
 pub(crate) struct TokioEnv {
     origin: Instant,
-    alarm: Alarm,
-    slice: Rc<Slice>,
+    timers: TimerTable,
+    slice: Rc<TimeSlice>,
     random: RefCell<SmallRng>,
-    /// Told when a task has panicked.
+    /// Notified when a task panics.
     panicked: Rc<Notify>,
 }
 
 impl TokioEnv {
-    /// Timestamps count from now.
+    /// Creates an environment whose timestamps count from now.
     pub(crate) fn new() -> Self {
         Self {
             origin: Instant::now(),
-            alarm: Alarm::default(),
-            slice: Rc::new(Slice::new()),
+            timers: TimerTable::default(),
+            slice: Rc::new(TimeSlice::new()),
             random: RefCell::new(SmallRng::from_os_rng()),
             panicked: Rc::default(),
         }
     }
 
-    /// Completes when a task has panicked. The runtime drops such a task and goes on, but an engine without one of its own
-    /// does not: it would serve its volume without checkpoints, or without space.
+    /// Completes when a task has panicked. The runtime drops such a task and continues, but an engine cannot: it would
+    /// serve its volume without checkpoints, or run out of space.
     pub(crate) fn panicked(&self) -> impl Future<Output = ()> + use<> {
         let panicked = Rc::clone(&self.panicked);
         async move { panicked.notified().await }
@@ -57,7 +57,7 @@ impl Env for TokioEnv {
     }
 
     fn sleep_until(&self, deadline: Timestamp) -> PooledFuture<()> {
-        PooledFuture::new(self.alarm.at(self.origin + Duration::from_nanos(deadline.0)))
+        PooledFuture::new(self.timers.at(self.origin + Duration::from_nanos(deadline.0)))
     }
 
     fn give_way(&self) -> PooledFuture<()> {
@@ -71,7 +71,7 @@ impl Env for TokioEnv {
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
         let panicked = Rc::clone(&self.panicked);
-        // Whatever the task has left half done is not looked at any more.
+        // Unwind safety: a panic ends the incarnation, which discards the state that the task left behind.
         let task = AssertUnwindSafe(task).catch_unwind();
         tokio::task::spawn_local(async move {
             if task.await.is_err() {
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "local")]
-    async fn it_is_told_when_a_task_has_panicked() {
+    async fn a_task_panic_is_reported() {
         let env = TokioEnv::new();
         env.spawn(async {}.boxed_local());
         env.spawn(async { panic!("on purpose") }.boxed_local());

@@ -1,11 +1,11 @@
 //! The guests of this server: volumes presented as emulated NVMe controllers on vfio-user sockets.
 //!
-//! An attachment outlives the agent: it is on record in the data folder (`persisted_guests`) until it is detached, and
-//! after a restart its socket is there again as soon as this node presents the volume. A monitor cannot reconnect to a
-//! guest's running controller, so the guest itself has to be started anew.
+//! An attachment is persisted in the data directory ([`persisted_guests`]) until it is detached. After an agent
+//! restart, its socket returns as soon as this node presents the volume. A virtual machine monitor cannot reconnect a
+//! running guest's controller, so the guest has to be restarted too.
 //!
-//! A guest is known by a name and an identifier that belong to the volume and not to the node, so that what it had
-//! reserved is still its own after it moved. Hence one guest for each volume of a node.
+//! A guest's host NQN and host ID derive from the volume and not from the node, so it keeps its reservations when it
+//! migrates. A node therefore has at most one guest per volume.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,35 +28,35 @@ use weft_state::map::Volume;
 use weft_target::Registry;
 use weft_target::vfio_user::{Attachment, Doorbells, serve};
 
-use super::persisted_guests::{self, Recorded, Records};
+use super::persisted_guests::{self, PersistedGuest, PersistedGuests};
 use crate::view;
 
-/// How long an attachment waits for this node to hear of the volume and of its guest.
-const MAP_WAIT: Duration = Duration::from_secs(10);
+/// How long an attach request waits for the volume and its guest to appear in this node's cluster map.
+const PRESENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Between attempts to listen where a guest was attached before a restart.
-const LISTEN_RETRY: Duration = Duration::from_secs(1);
+/// Interval between attempts to bind the socket of a restored attachment.
+const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest path of a socket: `sun_path` with its end.
+/// Maximum length of a socket path: the size of `sun_path` without the terminating NUL.
 const PATH_BYTES_MAX: usize = 107;
 
 struct Guest {
-    recorded: Recorded,
+    persisted: PersistedGuest,
     stop: oneshot::Sender<()>,
     serving: JoinHandle<anyhow::Result<()>>,
 }
 
-/// The guests of one member.
+/// The guest attachments of one data plane.
 pub(crate) struct Guests {
     presented: Presented,
-    /// Where they are on record.
-    record: PathBuf,
+    /// The file in which the attachments are persisted.
+    state_file: PathBuf,
     writing: tokio::sync::Mutex<()>,
-    /// By volume.
+    /// Attachments by volume name.
     guests: RefCell<BTreeMap<String, Guest>>,
 }
 
-/// What this node presents, and to which guests.
+/// Resolves a volume name to the subsystem that this node presents to the volume's guest.
 #[derive(Clone)]
 struct Presented {
     registry: Rc<Registry>,
@@ -69,7 +69,7 @@ impl Guests {
         registry: Rc<Registry>,
         cluster: ClusterId,
         map: watch::Receiver<Arc<ClusterMap>>,
-        record: PathBuf,
+        state_file: PathBuf,
     ) -> Self {
         Self {
             presented: Presented {
@@ -77,57 +77,59 @@ impl Guests {
                 cluster,
                 map,
             },
-            record,
+            state_file,
             writing: tokio::sync::Mutex::default(),
             guests: RefCell::default(),
         }
     }
 
-    /// Serves what is on record, each as soon as its volume is presented.
+    /// Restores the persisted attachments, each as soon as its volume is presented.
     pub(crate) fn restore(&self) {
-        let records = persisted_guests::read(&self.record).unwrap_or_else(|error| {
-            tracing::error!("guests have to be attached again: {error:#}");
-            Records::new()
+        let attachments = persisted_guests::read(&self.state_file).unwrap_or_else(|error| {
+            tracing::error!(
+                "cannot read the persisted guests; attach them again with `weft volume attach`: {error:#}"
+            );
+            PersistedGuests::new()
         });
-        for (volume, recorded) in records {
+        for (volume, persisted) in attachments {
             let (stop, stopped) = oneshot::channel::<()>();
             let presented = self.presented.clone();
             let name = volume.clone();
-            let Recorded {
+            let PersistedGuest {
                 uuid,
                 path: socket,
                 map_doorbells,
-            } = recorded.clone();
+            } = persisted.clone();
             let serving = tokio::task::spawn_local(async move {
                 let registry = Rc::clone(&presented.registry);
                 let mut stopped = stopped;
                 let attachment = tokio::select! {
-                    // The end of its sender too.
+                    // Also completes when the sender is dropped.
                     _ = &mut stopped => return Ok(()),
                     attachment = presented.wait(&name, map_doorbells) => attachment,
                 };
-                // Without one this member has ended.
+                // `None` means that the data plane has stopped.
                 let Some(attachment) = attachment else {
                     return Ok(());
                 };
                 if attachment.hostid.0 != uuid {
                     tracing::warn!(
                         volume = name,
-                        "not attached again: this is another volume of that name"
+                        "guest not reattached: its volume was deleted and the name reused"
                     );
                     return Ok(());
                 }
                 let (listener, file) = tokio::select! {
                     _ = &mut stopped => return Ok(()),
-                    listening = listen_in_time(&socket, &name) => listening,
+                    listening = listen_with_retry(&socket, &name) => listening,
                 };
-                tracing::info!(volume = name, path = %socket.display(), "attached again");
+                tracing::info!(volume = name, path = %socket.display(), "guest reattached");
                 let served = serve(listener, registry, attachment, async { drop(stopped.await) }).await;
                 file.remove().await;
-                served.context("a guest's socket")
+                served.context("serve the guest's socket")
             });
             let guest = Guest {
-                recorded,
+                persisted,
                 stop,
                 serving,
             };
@@ -138,7 +140,8 @@ impl Guests {
     /// Presents a volume on a socket.
     ///
     /// # Errors
-    /// The volume is not there or has a guest, there can be no socket at that path, or it cannot be put on record.
+    /// The volume is not presented here or already has a guest, the socket cannot be bound, or the attachment cannot be
+    /// persisted.
     pub(crate) async fn attach(
         &self,
         volume: &str,
@@ -149,34 +152,34 @@ impl Guests {
             && !guest.serving.is_finished()
         {
             bail!(
-                "volume {volume} has a guest on this node already, at {}; detach it first",
-                guest.recorded.path.display()
+                "volume {volume} already has a guest on this node, at {}; detach it first",
+                guest.persisted.path.display()
             );
         }
         let attachment = self.presented.attachment(volume, map_doorbells).await?;
         let (listener, socket) = listen(&path).await?;
-        let recorded = Recorded {
+        let persisted = PersistedGuest {
             uuid: attachment.hostid.0,
             path,
             map_doorbells,
         };
         let (stop, stopped) = oneshot::channel();
-        // The end of its sender is the end of this member.
+        // The sender is dropped when the data plane stops.
         let stopped = async move { drop(stopped.await) };
         let registry = Rc::clone(&self.presented.registry);
         let serving = tokio::task::spawn_local(async move {
             let served = serve(listener, registry, attachment, stopped).await;
             socket.remove().await;
-            served.context("a guest's socket")
+            served.context("serve the guest's socket")
         });
         let guest = Guest {
-            recorded,
+            persisted,
             stop,
             serving,
         };
         self.guests.borrow_mut().insert(volume.to_owned(), guest);
-        if let Err(error) = self.write_record().await {
-            // As it was before: an attachment that a restart forgets is none.
+        if let Err(error) = self.persist().await {
+            // Roll back: an attachment must survive a restart.
             let guest = self.guests.borrow_mut().remove(volume);
             if let Some(Guest { stop, serving, .. }) = guest {
                 drop(stop);
@@ -184,87 +187,90 @@ impl Guests {
             }
             return Err(error);
         }
-        // Whoever follows the map may have looked for guests of deleted volumes a moment too early.
-        let deleted = self.of_deleted(&self.presented.map.borrow());
+        // The task that follows the map may have checked for guests of deleted volumes just before this one was added.
+        let deleted = self.of_deleted_volumes(&self.presented.map.borrow());
         if let Some((_, path)) = deleted.iter().find(|(name, _)| name == volume) {
             self.detach(volume, path).await?;
-            bail!("volume {volume} was deleted meanwhile");
+            bail!("volume {volume} was deleted while its guest was being attached");
         }
         Ok(())
     }
 
-    /// Ends a guest's controller, removes its socket and takes it off the record. False if the volume has none here, as
-    /// when this is repeated.
+    /// Stops a guest's controller, and removes its socket and its persisted attachment. Returns false if the volume has
+    /// no guest here, as on a repeated request.
     ///
     /// # Errors
-    /// Its guest is at another path, or the record cannot be written.
+    /// The guest is attached at another path, or the change cannot be persisted.
     pub(crate) async fn detach(&self, volume: &str, path: &Path) -> anyhow::Result<bool> {
         let guest = {
             let mut guests = self.guests.borrow_mut();
             if let Some(guest) = guests.get(volume) {
                 ensure!(
-                    guest.recorded.path == path,
-                    "volume {volume} has its guest at {} on this node, and none at {}",
-                    guest.recorded.path.display(),
+                    guest.persisted.path == path,
+                    "the guest of volume {volume} on this node is at {}, not at {}; detach that path",
+                    guest.persisted.path.display(),
                     path.display()
                 );
             }
             guests.remove(volume)
         };
-        let was_there = guest.is_some();
+        let was_attached = guest.is_some();
         if let Some(guest) = guest {
-            // Whoever is gone already needs no telling.
+            // The task may have exited already.
             let _ = guest.stop.send(());
-            let served = guest.serving.await.context("the guest's controller")?;
+            let served = guest.serving.await.context("stop the guest's controller")?;
             if let Err(error) = served {
-                tracing::warn!(volume, "the guest that is detached had ended: {error:#}");
+                tracing::warn!(
+                    volume,
+                    "guest detached; its controller had already failed: {error:#}"
+                );
             }
         }
-        self.write_record().await?;
-        Ok(was_there)
+        self.persist().await?;
+        Ok(was_attached)
     }
 
-    /// Guests whose volume the cluster has no more.
-    pub(crate) fn of_deleted(&self, map: &ClusterMap) -> Vec<(String, PathBuf)> {
+    /// Returns the volume name and the socket path of each guest whose volume has been deleted.
+    pub(crate) fn of_deleted_volumes(&self, map: &ClusterMap) -> Vec<(String, PathBuf)> {
         let guests = self.guests.borrow();
-        let is_there = |name: &str, guest: &Guest| {
+        let exists = |name: &str, guest: &Guest| {
             map.volume_named(name)
-                .is_some_and(|volume| volume.uuid == guest.recorded.uuid)
+                .is_some_and(|volume| volume.uuid == guest.persisted.uuid)
         };
-        let deleted = guests.iter().filter(|(name, guest)| !is_there(name, guest));
+        let deleted = guests.iter().filter(|(name, guest)| !exists(name, guest));
         deleted
-            .map(|(name, guest)| (name.clone(), guest.recorded.path.clone()))
+            .map(|(name, guest)| (name.clone(), guest.persisted.path.clone()))
             .collect()
     }
 
-    async fn write_record(&self) -> anyhow::Result<()> {
-        // One at a time, so that the latest is what stays.
+    async fn persist(&self) -> anyhow::Result<()> {
+        // Serialize the writes, so that the latest state is written last.
         let _writing = self.writing.lock().await;
-        let records = self
+        let attachments = self
             .guests
             .borrow()
             .iter()
-            .map(|(volume, guest)| (volume.clone(), guest.recorded.clone()))
+            .map(|(volume, guest)| (volume.clone(), guest.persisted.clone()))
             .collect();
-        let record = self.record.clone();
-        // The I/O of this thread does not wait for a disk that stalls.
-        tokio::task::spawn_blocking(move || persisted_guests::write(&record, &records)).await?
+        let state_file = self.state_file.clone();
+        // On a blocking thread, so that a stalled disk does not hold up the data thread.
+        tokio::task::spawn_blocking(move || persisted_guests::write(&state_file, &attachments)).await?
     }
 
-    /// The live state as a tree.
+    /// Returns the socket path of each volume's guest as JSON.
     pub(crate) fn inspect(&self) -> serde_json::Value {
         let guests = self.guests.borrow();
         let paths = guests
             .iter()
-            .map(|(volume, guest)| (volume, guest.recorded.path.display().to_string()));
+            .map(|(volume, guest)| (volume, guest.persisted.path.display().to_string()));
         serde_json::json!(paths.collect::<BTreeMap<_, _>>())
     }
 }
 
 impl Presented {
-    /// Waits until this node presents the volume to its guest, for a while.
+    /// Waits up to [`PRESENT_TIMEOUT`] until this node presents the volume to its guest.
     async fn attachment(&self, volume: &str, map_doorbells: bool) -> anyhow::Result<Attachment> {
-        let found = tokio::time::timeout(MAP_WAIT, self.wait(volume, map_doorbells)).await;
+        let found = tokio::time::timeout(PRESENT_TIMEOUT, self.wait(volume, map_doorbells)).await;
         found.ok().flatten().with_context(|| {
             format!(
                 "this node does not present volume {volume} to {}; see `weft volume show {volume}`",
@@ -273,7 +279,7 @@ impl Presented {
         })
     }
 
-    /// Waits until this node presents the volume to its guest; `None` if the map ends.
+    /// Waits until this node presents the volume to its guest. Returns `None` if the map watch closes.
     async fn wait(&self, volume: &str, map_doorbells: bool) -> Option<Attachment> {
         let hostnqn = view::guest_nqn(self.cluster, volume);
         let mut map = self.map.clone();
@@ -305,13 +311,13 @@ impl Presented {
     }
 }
 
-/// The file of a socket that this agent listens on. Dropping it takes the file away.
+/// The file of a socket that this agent listens on. Dropping it removes the file.
 struct SocketFile(PathBuf);
 
 impl SocketFile {
-    /// Takes the file away beside the I/O of this thread: its file system may hang by now.
+    /// Removes the file on a blocking thread, because its file system may hang.
     async fn remove(self) {
-        // It fails only with the runtime.
+        // This fails only when the runtime shuts down.
         let _ = tokio::task::spawn_blocking(move || drop(self)).await;
     }
 }
@@ -319,30 +325,36 @@ impl SocketFile {
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.0) {
-            tracing::debug!(path = %self.0.display(), %error, "socket not removed");
+            tracing::debug!(
+                path = %self.0.display(),
+                %error,
+                "cannot remove the guest's socket file; it stays behind"
+            );
         }
     }
 }
 
-/// A socket at `path` as soon as there can be one: after a server has started, its folder may be made later than this
-/// agent.
-async fn listen_in_time(path: &Path, volume: &str) -> (UnixListener, SocketFile) {
-    let mut is_known = false;
+/// Binds a socket at `path`, retrying until that succeeds. After a reboot, its directory may be created later than the
+/// agent starts.
+async fn listen_with_retry(path: &Path, volume: &str) -> (UnixListener, SocketFile) {
+    let mut logged = false;
     loop {
         match listen(path).await {
             Ok(listening) => return listening,
-            Err(error) if is_known => tracing::debug!(volume, "not attached again yet: {error:#}"),
-            Err(error) => tracing::error!(volume, "not attached again yet: {error:#}"),
+            Err(error) if logged => {
+                tracing::debug!(volume, "cannot bind the guest's socket; will retry: {error:#}")
+            }
+            Err(error) => tracing::error!(volume, "cannot bind the guest's socket; will retry: {error:#}"),
         }
-        is_known = true;
-        tokio::time::sleep(LISTEN_RETRY).await;
+        logged = true;
+        tokio::time::sleep(LISTEN_RETRY_INTERVAL).await;
     }
 }
 
-/// A socket at `path`, in place of one that nobody listens on.
+/// Binds a socket at `path`, replacing a stale socket file.
 async fn listen(path: &Path) -> anyhow::Result<(UnixListener, SocketFile)> {
     let path = path.to_owned();
-    // Beside the I/O of this thread: the path may lead to a file system that hangs.
+    // On a blocking thread, because the path may be on a file system that hangs.
     let (listener, socket) = tokio::task::spawn_blocking(move || bind(&path)).await??;
     Ok((UnixListener::from_std(listener)?, socket))
 }
@@ -352,27 +364,30 @@ fn bind(path: &Path) -> anyhow::Result<(net::UnixListener, SocketFile)> {
     ensure!(path.is_absolute(), "{shown} is not an absolute path");
     ensure!(
         path.as_os_str().len() <= PATH_BYTES_MAX,
-        "{shown} is longer than the {PATH_BYTES_MAX} bytes that a socket's path may have"
+        "socket path {shown} is longer than {PATH_BYTES_MAX} bytes; choose a shorter one"
     );
     if let Ok(found) = std::fs::symlink_metadata(path) {
         ensure!(
             found.file_type().is_socket(),
-            "{shown} exists and is not a socket"
+            "{shown} exists and is not a socket; remove it or choose another path"
         );
-        ensure!(!is_listened_at(path)?, "somebody listens at {shown} already");
+        ensure!(
+            !has_listener(path)?,
+            "socket {shown} is already in use; stop its listener or choose another path"
+        );
         drop(SocketFile(path.to_owned()));
     }
     let listener = net::UnixListener::bind(path).with_context(|| format!("listen at {shown}"))?;
     let socket = SocketFile(path.to_owned());
     listener.set_nonblocking(true)?;
-    // Whoever may connect has the volume.
+    // Any process that can connect has full access to the volume.
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
         .with_context(|| format!("set the permissions of {shown}"))?;
     Ok((listener, socket))
 }
 
-/// Whether anybody listens there, or has connections that wait to be taken.
-fn is_listened_at(path: &Path) -> anyhow::Result<bool> {
+/// Whether a process listens on the socket, even with a full backlog.
+fn has_listener(path: &Path) -> anyhow::Result<bool> {
     let socket = socket_with(
         AddressFamily::UNIX,
         SocketType::STREAM,

@@ -1,4 +1,4 @@
-//! The metadata service as this agent's incarnation asks it: over gRPC.
+//! The incarnation's [`Metadata`] dependency, implemented over gRPC.
 
 use futures_util::FutureExt as _;
 use weft_incarnation::metadata::{Answer, Metadata, MetadataError};
@@ -9,44 +9,44 @@ use weft_state::command::ReplacementRequest;
 use weft_state::propose::BandRequest;
 use weft_state::{Command, Reply};
 
-/// See the module.
-pub(super) struct OverGrpc(pub(super) MetadataClient);
+/// Adapts a [`MetadataClient`] to the [`Metadata`] trait.
+pub(super) struct GrpcMetadata(pub(super) MetadataClient);
 
-impl OverGrpc {
-    fn ask<T, F>(&self, question: impl FnOnce(MetadataClient) -> F) -> Answer<T>
+impl GrpcMetadata {
+    fn call<T, F>(&self, request: impl FnOnce(MetadataClient) -> F) -> Answer<T>
     where
         F: Future<Output = Result<T, ClientError>> + 'static,
     {
-        let answer = question(self.0.clone());
-        async move { answer.await.map_err(outcome) }.boxed_local()
+        let reply = request(self.0.clone());
+        async move { reply.await.map_err(metadata_error) }.boxed_local()
     }
 }
 
-fn outcome(error: ClientError) -> MetadataError {
+fn metadata_error(error: ClientError) -> MetadataError {
     match error {
         ClientError::Refused(refusal) => MetadataError::Refused(refusal),
         error => MetadataError::Unanswered(error.to_string()),
     }
 }
 
-impl Metadata for OverGrpc {
+impl Metadata for GrpcMetadata {
     fn propose(&self, command: Command) -> Answer<Reply> {
-        self.ask(|client| async move { client.propose(command).await })
+        self.call(|client| async move { client.propose(command).await })
     }
 
     fn grant_bands(&self, request: BandRequest) -> Answer<Vec<Band>> {
-        self.ask(|client| async move { client.grant_bands(request).await })
+        self.call(|client| async move { client.grant_bands(request).await })
     }
 
     fn grant_replacement(&self, request: ReplacementRequest) -> Answer<Replacement> {
-        self.ask(|client| async move { client.grant_replacement(request).await })
+        self.call(|client| async move { client.grant_replacement(request).await })
     }
 
     fn epoch_grant(&self, volume: VolumeId) -> Answer<Option<EpochGrant>> {
-        self.ask(|client| async move { client.epoch_grant(volume).await })
+        self.call(|client| async move { client.epoch_grant(volume).await })
     }
 
     fn bands(&self, volume: VolumeId) -> Answer<Option<Vec<Band>>> {
-        self.ask(|client| async move { client.bands(volume).await })
+        self.call(|client| async move { client.bands(volume).await })
     }
 }

@@ -1,5 +1,5 @@
-//! The data side of a member: one incarnation's drives, fabric, presentation and ownership, all following the cluster
-//! map.
+//! The data plane: one incarnation's drives, NVMe target and volume engines. They run on the data thread and follow the
+//! cluster map.
 
 pub(crate) mod env;
 mod guests;
@@ -30,67 +30,66 @@ use weft_state::map::{Cluster, ClusterMap, NODES_MAX, Node};
 use weft_target::{Registry, RegistryConfig};
 use weft_volume::seams::Env;
 
-use super::drives::lifecycle::{Failed, InService};
+use super::drives::lifecycle::{ActiveDrive, FailedDrive};
 use super::drives::local::{LocalDrive, OpenDrives};
-use super::drives::remote_transport::RemoteReach;
+use super::drives::remote_transport::RemoteTransport;
 use super::route::COMMAND_QUIESCE;
 use crate::config::EngineConfig;
 use env::TokioEnv;
 use guests::Guests;
-use metadata::OverGrpc;
+use metadata::GrpcMetadata;
 use presenter::Presenter;
 
-/// Controller identifiers of one node in each subsystem: nodes present the same subsystems, and their ranges must not
-/// meet.
+/// Controller IDs per node in each subsystem. Nodes present the same subsystems, so their ranges must not overlap.
 const CNTLIDS_PER_NODE: u16 = 512;
 // Controller identifiers from 0xfff0 on are reserved.
 const _: () = assert!(NODES_MAX as u32 * CNTLIDS_PER_NODE as u32 <= 0xfff0);
 
-/// An incarnation does not end sooner because a task has panicked. What makes one panic may follow its volume, and would end
-/// one agent after the other, again and again.
-const PANICS_APART: Duration = Duration::from_secs(600);
+/// Minimum uptime before a task panic ends the incarnation. The cause of a panic may move with its volume, and would
+/// otherwise restart one agent after another in a tight loop.
+const MIN_UPTIME_BEFORE_PANIC_RESTART: Duration = Duration::from_secs(600);
 
-/// What the data thread holds.
+/// The state that the data thread owns. Drives are opened before the data plane starts.
 #[derive(Default)]
-pub(crate) struct Plane {
+pub(crate) struct DataThreadState {
     pub(super) drives: OpenDrives,
-    pub(super) member: RefCell<Option<Rc<Member>>>,
+    pub(super) data_plane: RefCell<Option<Rc<DataPlane>>>,
 }
 
-impl Plane {
+impl DataThreadState {
     /// The open drive at `path`, which may have failed since it was opened.
     pub(super) fn drive(&self, path: &Path) -> anyhow::Result<Rc<LocalDrive>> {
         let drives = self.drives.borrow();
         let found = drives.iter().find(|drive| drive.path == path).cloned();
-        found.with_context(|| format!("drive {} is not there any more", path.display()))
+        found.with_context(|| format!("drive {} is no longer open", path.display()))
     }
 }
 
-/// Everything the control side knows when it starts the data side.
-pub(crate) struct MemberOptions {
+/// The control plane's inputs for starting the data plane.
+pub(crate) struct DataPlaneOptions {
     pub(crate) cluster: Cluster,
     pub(crate) node: NodeId,
     pub(crate) node_name: String,
     pub(crate) identity: IncarnationIdentity,
     pub(crate) client: MetadataClient,
     pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
-    /// What this server has on record of its drives and guests.
+    /// The directory with the persisted drives, reservations and guests.
     pub(crate) data_dir: PathBuf,
     pub(crate) nvme: TcpListener,
     pub(crate) discovery: TcpListener,
     pub(crate) engine: EngineConfig,
-    /// Of associations with drives.
+    /// Keep-alive timeout of associations with remote drives.
     pub(crate) keep_alive: Duration,
 }
 
-/// A member's data side.
-pub(crate) struct Member {
+/// The data plane of one incarnation. Its drive handling is in [`lifecycle`](super::drives::lifecycle).
+pub(crate) struct DataPlane {
     pub(super) cluster: Cluster,
     pub(super) node: NodeId,
     pub(super) node_name: String,
     pub(super) client: MetadataClient,
     pub(super) map: watch::Receiver<Arc<ClusterMap>>,
-    /// The map as this thread has acted upon it.
+    /// The map version that the data thread has applied.
     followed: Rc<Published<Arc<ClusterMap>>>,
     pub(super) data_dir: PathBuf,
     pub(super) keep_alive: Duration,
@@ -99,23 +98,26 @@ pub(crate) struct Member {
     ownership: Rc<Ownership>,
     guests: Guests,
     pub(super) open_drives: OpenDrives,
-    /// Those of the open drives that are in service.
-    pub(super) local: RefCell<BTreeMap<DriveId, InService>>,
-    /// Drives of this server that have failed, until they are taken out of the cluster.
-    pub(super) failed: RefCell<BTreeMap<DriveId, Failed>>,
-    /// Those that were not there when it started, until they are in service.
-    pub(super) missed: RefCell<BTreeSet<DriveId>>,
-    /// Drives of other nodes and of third parties.
-    pub(super) remote: RefCell<BTreeMap<DriveId, Rc<RemoteReach>>>,
+    /// The local drives that are in service.
+    pub(super) local: RefCell<BTreeMap<DriveId, ActiveDrive>>,
+    /// Local drives that have failed and are not yet removed from the cluster.
+    pub(super) failed: RefCell<BTreeMap<DriveId, FailedDrive>>,
+    /// Local drives that were missing at startup and are not yet in service.
+    pub(super) missing: RefCell<BTreeSet<DriveId>>,
+    /// Drives of other nodes, and external drives.
+    pub(super) remote: RefCell<BTreeMap<DriveId, Rc<RemoteTransport>>>,
 }
 
-impl Member {
+impl DataPlane {
     /// Brings this server's drives into service, then listens, then follows the map.
     ///
     /// # Errors
-    /// A listener cannot be used. A drive that cannot be used is logged and left out: the others serve.
-    pub(crate) async fn start(options: MemberOptions, open_drives: OpenDrives) -> anyhow::Result<Rc<Self>> {
-        let MemberOptions {
+    /// A listener cannot be used. An unusable drive is not an error: it is logged and left out.
+    pub(crate) async fn start(
+        options: DataPlaneOptions,
+        open_drives: OpenDrives,
+    ) -> anyhow::Result<Rc<Self>> {
+        let DataPlaneOptions {
             cluster,
             node,
             node_name,
@@ -139,13 +141,13 @@ impl Member {
         let panicked = env.panicked();
         let env: Rc<dyn Env> = env;
         let fabric = Fabric::new(identity, env.clone());
-        tokio::task::spawn_local(give_up_after_panic(panicked, fabric.clone()));
+        tokio::task::spawn_local(restart_after_panic(panicked, fabric.clone()));
         let followed = Published::new(map.borrow().clone());
         let presenter = Presenter::new(registry.clone(), cluster.id, node, env.clone(), followed.clone());
         let ownership = Ownership::new(Parts {
             cluster: cluster.clone(),
             node,
-            metadata: Rc::new(OverGrpc(client.clone())),
+            metadata: Rc::new(GrpcMetadata(client.clone())),
             env,
             fabric: fabric.clone(),
             observer: presenter.clone(),
@@ -159,7 +161,7 @@ impl Member {
             map.clone(),
             data_dir.join(persisted_guests::FILE),
         );
-        let member = Rc::new(Self {
+        let data_plane = Rc::new(Self {
             cluster,
             node,
             node_name,
@@ -175,27 +177,27 @@ impl Member {
             open_drives: Rc::clone(&open_drives),
             local: RefCell::default(),
             failed: RefCell::default(),
-            missed: RefCell::default(),
+            missing: RefCell::default(),
             remote: RefCell::default(),
         });
         let drives = open_drives.borrow().clone();
         for drive in drives {
-            member.take_in(drive).await;
+            data_plane.add_local_or_skip(drive).await;
         }
-        member.report_absent_drives().await;
-        // Only now can others reach these drives, when everything dead has been fenced on them.
+        data_plane.report_absent_drives().await;
+        // Accept connections only now, after all dead incarnations have been fenced on the local drives.
         let nvme = tokio::net::TcpListener::from_std(nvme).context("nvme_listen")?;
         let discovery = tokio::net::TcpListener::from_std(discovery).context("discovery_listen")?;
         tokio::task::spawn_local(weft_target::serve(nvme, registry.clone()));
         tokio::task::spawn_local(weft_target::serve(discovery, registry));
-        tokio::task::spawn_local(member.clone().follow());
-        let metadata = Rc::new(OverGrpc(member.client.clone()));
-        tokio::task::spawn_local(member.fabric.clone().keep_registrations_on_record(metadata));
-        tokio::task::spawn_local(member.ownership.clone().keep_within_bounds());
-        tokio::task::spawn_local(member.ownership.clone().watch_leases());
-        tokio::task::spawn_local(member.ownership.clone().fence_on_third_parties());
-        member.guests.restore();
-        Ok(member)
+        tokio::task::spawn_local(data_plane.clone().follow());
+        let metadata = Rc::new(GrpcMetadata(data_plane.client.clone()));
+        tokio::task::spawn_local(data_plane.fabric.clone().keep_registrations_on_record(metadata));
+        tokio::task::spawn_local(data_plane.ownership.clone().keep_within_bounds());
+        tokio::task::spawn_local(data_plane.ownership.clone().watch_leases());
+        tokio::task::spawn_local(data_plane.ownership.clone().fence_on_third_parties());
+        data_plane.guests.restore();
+        Ok(data_plane)
     }
 
     /// Completes when this incarnation has been fenced.
@@ -208,14 +210,14 @@ impl Member {
         &self.guests
     }
 
-    /// Waits until the map knows a drive.
+    /// Waits until the cluster map contains `drive`.
     pub(crate) async fn wait_for_drive(&self, drive: DriveId) {
         let mut map = self.map.clone();
-        // The map ends with the agent.
+        // The watch closes only when the agent exits.
         let _ = map.wait_for(|map| map.drives.contains_key(&drive)).await;
     }
 
-    /// The live state as a tree.
+    /// Returns the live state as JSON.
     pub(crate) fn inspect(&self) -> serde_json::Value {
         serde_json::json!({
             "incarnation": self.fabric.identity().incarnation.to_string(),
@@ -225,7 +227,7 @@ impl Member {
         })
     }
 
-    /// Acts on every version of the map.
+    /// Applies each new version of the cluster map.
     async fn follow(self: Rc<Self>) {
         let mut receiver = self.map.clone();
         loop {
@@ -235,12 +237,15 @@ impl Member {
             self.presenter.follow(&map);
             self.ownership.follow(&map);
             self.fence_dead(&map);
-            for (volume, path) in self.guests.of_deleted(&map) {
+            for (volume, path) in self.guests.of_deleted_volumes(&map) {
                 let this = self.clone();
                 tokio::task::spawn_local(async move {
                     match this.guests.detach(&volume, &path).await {
-                        Ok(_) => tracing::info!(volume, "its guest is detached: the volume was deleted"),
-                        Err(error) => tracing::warn!(volume, "the guest of a deleted volume: {error:#}"),
+                        Ok(_) => tracing::info!(volume, "volume deleted; guest detached"),
+                        Err(error) => tracing::warn!(
+                            volume,
+                            "volume deleted, but detaching its guest failed: {error:#}"
+                        ),
                     }
                 });
             }
@@ -251,20 +256,20 @@ impl Member {
     }
 }
 
-/// Ends this incarnation when a task has panicked, so that others serve its volumes whole.
-async fn give_up_after_panic(panicked: impl Future<Output = ()>, fabric: Rc<Fabric>) {
-    let began = Instant::now();
+/// Ends the incarnation after a task panic, so that complete engines take over its volumes.
+async fn restart_after_panic(panicked: impl Future<Output = ()>, fabric: Rc<Fabric>) {
+    let started = Instant::now();
     panicked.await;
-    let left = PANICS_APART.saturating_sub(began.elapsed());
+    let delay = MIN_UPTIME_BEFORE_PANIC_RESTART.saturating_sub(started.elapsed());
     tracing::error!(
-        ?left,
-        "a task has panicked: this incarnation ends, so that its volumes are served whole"
+        ?delay,
+        "data plane task panicked; the agent restarts after the delay and its volumes fail over"
     );
-    tokio::time::sleep(left).await;
+    tokio::time::sleep(delay).await;
     fabric.give_up();
 }
 
-/// A key for an incarnation, never 0.
-pub(crate) fn draw_key() -> ReservationKey {
+/// A random nonzero reservation key.
+pub(crate) fn random_reservation_key() -> ReservationKey {
     ReservationKey(rand::random_range(1..=u64::MAX))
 }

@@ -1,7 +1,7 @@
-//! Which volumes have guests on this server, on disk, so that they have them after a restart of the agent.
+//! The persisted guest attachments of this server, which are restored when the agent restarts.
 //!
-//! It is what was asked for, not what is: a volume that is not presented here, or not yet, stays on record until it is
-//! detached.
+//! The file holds desired state: an attachment stays until it is detached, even while this node does not present its
+//! volume.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,38 +10,38 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::state_file;
 
-/// The file, in the data folder.
+/// The file's name in the data directory.
 pub(crate) const FILE: &str = "guests.json";
 
-/// A guest of a volume.
+/// The guest attachment of one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Recorded {
-    /// Of the volume: another one may have its name by now.
+pub(crate) struct PersistedGuest {
+    /// The volume's UUID, because another volume may have taken its name since.
     pub(crate) uuid: [u8; 16],
-    /// Of the socket.
+    /// The path of the vfio-user socket.
     pub(crate) path: PathBuf,
-    /// Its doorbells are mapped.
+    /// Whether the controller's doorbells are memory-mapped instead of trapped.
     #[serde(default)]
     pub(crate) map_doorbells: bool,
 }
 
-/// By the names of volumes.
-pub(crate) type Records = BTreeMap<String, Recorded>;
+/// Attachments by volume name.
+pub(crate) type PersistedGuests = BTreeMap<String, PersistedGuest>;
 
-/// Reads the file; there is none before the first guest.
+/// Reads the attachments. A missing file means that there are none.
 ///
 /// # Errors
-/// It is there and cannot be read.
-pub(crate) fn read(file: &Path) -> anyhow::Result<Records> {
+/// The file exists but cannot be read or parsed.
+pub(crate) fn read(file: &Path) -> anyhow::Result<PersistedGuests> {
     Ok(state_file::read(file)?.unwrap_or_default())
 }
 
-/// Replaces the file.
+/// Replaces the file atomically. Blocks on the disk.
 ///
 /// # Errors
-/// The file system refuses.
-pub(crate) fn write(file: &Path, records: &Records) -> anyhow::Result<()> {
-    state_file::write(file, &serde_json::to_vec_pretty(records)?)
+/// The file cannot be written.
+pub(crate) fn write(file: &Path, guests: &PersistedGuests) -> anyhow::Result<()> {
+    state_file::write(file, &serde_json::to_vec_pretty(guests)?)
 }
 
 #[cfg(test)]
@@ -49,18 +49,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guests_are_on_record_until_they_are_taken_off() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("guests.json");
-        assert_eq!(read(&file).unwrap(), Records::new());
-        let recorded = Recorded {
+    fn guests_round_trip_and_a_damaged_file_is_named() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("guests.json");
+        assert_eq!(read(&file).unwrap(), PersistedGuests::new());
+        let guest = PersistedGuest {
             uuid: [7; 16],
             path: "/run/guest".into(),
             map_doorbells: true,
         };
-        let records = Records::from([("disk".to_owned(), recorded)]);
-        write(&file, &records).unwrap();
-        assert_eq!(read(&file).unwrap(), records);
+        let guests = PersistedGuests::from([("disk".to_owned(), guest)]);
+        write(&file, &guests).unwrap();
+        assert_eq!(read(&file).unwrap(), guests);
         std::fs::write(&file, "{").unwrap();
         assert!(format!("{:#}", read(&file).unwrap_err()).contains("guests.json"));
     }

@@ -1,7 +1,8 @@
-//! What this node presents, as the cluster map says: its drives to members, and volumes to the hosts they list.
+//! Keeps this node's NVMe subsystems in line with the cluster map: local drives for the other nodes, and volumes for
+//! their allowed hosts.
 //!
-//! Each map is compared with what is presented, and only differences are acted upon: nothing here remembers how it
-//! came about.
+//! Each map version is compared with the current subsystems, and only the differences are applied. The result does not
+//! depend on earlier versions.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +37,7 @@ use crate::view;
 /// NSID of the one namespace of every subsystem we present.
 const NSID: u32 = 1;
 
-/// What a volume's device says of itself; its size follows the map.
+/// The device parameters of a volume. The size follows the cluster map.
 fn volume_info(volume: &Volume) -> DeviceInfo {
     let transfer_bytes_max = if volume.block_bytes == SUB_BLOCK_BYTES {
         sub_block::transfer_bytes_max(TRANSFER_BYTES_MAX, BLOCK_BYTES as u32)
@@ -52,6 +53,7 @@ fn volume_info(volume: &Volume) -> DeviceInfo {
     }
 }
 
+/// A volume that this node presents.
 struct Presented {
     slot: Rc<Slot>,
     subnqn: Nqn,
@@ -59,17 +61,17 @@ struct Presented {
     size_bytes: u64,
 }
 
-/// An engine of this node.
+/// A volume engine that runs on this node.
 struct Engine {
     device: Device,
-    /// Whether it has been without its lease for so long that hosts should not wait for it.
-    silenced: bool,
+    /// The engine has been without its lease for so long that hosts should use another path.
+    lease_lost: bool,
 }
 
 impl Engine {
-    /// Where its volume is served as long as it is here, and what hosts are told of this path.
+    /// The route for the volume's commands, and the ANA state of this node's path.
     fn path(&self) -> (Served, AnaState) {
-        if self.silenced {
+        if self.lease_lost {
             (Served::Nowhere, AnaState::INACCESSIBLE)
         } else {
             (Served::Here(self.device.clone()), AnaState::OPTIMIZED)
@@ -77,7 +79,7 @@ impl Engine {
     }
 }
 
-/// The presenter of one node.
+/// Manages the NVMe subsystems and the discovery log of one node.
 pub(crate) struct Presenter {
     registry: Rc<Registry>,
     cluster: ClusterId,
@@ -88,11 +90,12 @@ pub(crate) struct Presenter {
     /// Volumes with an engine here.
     engines: RefCell<BTreeMap<VolumeId, Engine>>,
     drives: RefCell<BTreeMap<DriveId, DriveUuid>>,
-    members: RefCell<BTreeSet<Nqn>>,
+    /// Host NQNs of the cluster's nodes, which may connect to the local drives.
+    node_nqns: RefCell<BTreeSet<Nqn>>,
 }
 
 impl Presenter {
-    /// Presents nothing yet.
+    /// Creates a presenter without subsystems.
     pub(crate) fn new(
         registry: Rc<Registry>,
         cluster: ClusterId,
@@ -110,14 +113,14 @@ impl Presenter {
             volumes: RefCell::default(),
             engines: RefCell::default(),
             drives: RefCell::default(),
-            members: RefCell::default(),
+            node_nqns: RefCell::default(),
         })
     }
 
-    /// Presents a drive of this server to members.
+    /// Presents a local drive to the cluster's nodes.
     ///
     /// # Errors
-    /// It is presented already.
+    /// The drive is already presented.
     pub(crate) fn add_drive(
         &self,
         drive: DriveId,
@@ -129,7 +132,7 @@ impl Presenter {
             nqn: subnqn.clone(),
             serial: serial(uuid.0),
             model: "Weft drive".to_owned(),
-            hosts: AllowedHosts::List(self.members.borrow().clone()),
+            hosts: AllowedHosts::List(self.node_nqns.borrow().clone()),
             namespaces_max: NSID,
             traffic_keeps_alive: true,
         })?;
@@ -146,31 +149,31 @@ impl Presenter {
         )
     }
 
-    /// A drive of this server is gone.
+    /// Stops presenting a local drive.
     pub(crate) fn remove_drive(&self, drive: DriveId) {
         if let Some(uuid) = self.drives.borrow_mut().remove(&drive) {
-            // It was presented, unless its own start has failed.
+            // The subsystem exists unless adding the drive failed.
             let _ = self
                 .registry
                 .remove_subsystem(&view::drive_subnqn(self.cluster, uuid));
         }
     }
 
-    /// Whether there is such an engine: one that has stopped serving, in a hand-over, says nothing of the volume's path
-    /// any more.
-    fn set_silenced(&self, volume: VolumeId, silenced: bool) -> bool {
+    /// Returns whether the volume has an engine here. An engine that has stopped serving during a handover no longer
+    /// affects the path.
+    fn set_lease_lost(&self, volume: VolumeId, lease_lost: bool) -> bool {
         match self.engines.borrow_mut().get_mut(&volume) {
-            Some(engine) => engine.silenced = silenced,
+            Some(engine) => engine.lease_lost = lease_lost,
             None => return false,
         }
         self.follow_engine(volume);
         true
     }
 
-    /// Makes a volume's path agree with its engine here, or with there being none. Not left to the next map: that may
-    /// have named this owner long before, and not change again.
+    /// Updates a volume's route and ANA state after its local engine started, stopped or changed lease state. This
+    /// cannot wait for the next map: the map may have named this owner long ago and not change again.
     fn follow_engine(&self, volume: VolumeId) {
-        self.count_silenced();
+        self.update_lease_lost_gauge();
         let volumes = self.volumes.borrow();
         let Some(presented) = volumes.get(&volume) else {
             return;
@@ -182,19 +185,23 @@ impl Presenter {
             .map_or((Served::Nowhere, AnaState::NON_OPTIMIZED), Engine::path);
         presented.slot.set_served(served);
         if let Err(error) = self.registry.set_ana_state(&presented.subnqn, NSID, state) {
-            tracing::error!(subnqn = %presented.subnqn, %error, "access state not changed");
+            tracing::error!(
+                subnqn = %presented.subnqn,
+                %error,
+                "cannot update the ANA state; hosts keep seeing the previous one"
+            );
         }
     }
 
-    fn count_silenced(&self) {
+    fn update_lease_lost_gauge(&self) {
         let engines = self.engines.borrow();
-        let silenced = engines.values().filter(|engine| engine.silenced).count();
-        gauge!(SILENCED_VOLUMES).set(silenced as f64);
+        let lease_lost = engines.values().filter(|engine| engine.lease_lost).count();
+        gauge!(SILENCED_VOLUMES).set(lease_lost as f64);
     }
 
-    /// Makes what is presented agree with the map.
+    /// Applies a cluster map to the subsystems and the discovery log.
     pub(crate) fn follow(&self, map: &ClusterMap) {
-        self.follow_members(map);
+        self.follow_nodes(map);
         let wanted: BTreeMap<VolumeId, &Volume> = map
             .volumes
             .iter()
@@ -215,8 +222,12 @@ impl Presenter {
         }
         for (id, volume) in &wanted {
             if let Err(error) = self.present(*id, volume, map) {
-                // Two volumes never share a name, so this would be our own mistake; the other volumes go on.
-                tracing::error!(volume = %volume.name, %error, "volume not presented");
+                // Volume names are unique, so this would be a bug in Weft. Continue with the other volumes.
+                tracing::error!(
+                    volume = %volume.name,
+                    %error,
+                    "cannot present the volume; hosts may not reach it through this node"
+                );
             }
         }
         self.registry.set_discovery(discovery_records(map));
@@ -226,23 +237,27 @@ impl Presenter {
         gauge!(OPENING_VOLUMES).set(opening.count() as f64);
     }
 
-    fn follow_members(&self, map: &ClusterMap) {
-        let members: BTreeSet<Nqn> = map
+    fn follow_nodes(&self, map: &ClusterMap) {
+        let node_nqns: BTreeSet<Nqn> = map
             .nodes
             .values()
             .map(|node| view::node_host_nqn(self.cluster, &node.name))
             .collect();
-        if *self.members.borrow() == members {
+        if *self.node_nqns.borrow() == node_nqns {
             return;
         }
-        self.members.borrow_mut().clone_from(&members);
+        self.node_nqns.borrow_mut().clone_from(&node_nqns);
         for uuid in self.drives.borrow().values() {
             let subnqn = view::drive_subnqn(self.cluster, *uuid);
             if let Err(error) = self
                 .registry
-                .set_hosts(&subnqn, AllowedHosts::List(members.clone()))
+                .set_hosts(&subnqn, AllowedHosts::List(node_nqns.clone()))
             {
-                tracing::error!(%subnqn, %error, "members not updated");
+                tracing::error!(
+                    %subnqn,
+                    %error,
+                    "cannot update the drive's allowed hosts; new nodes cannot connect to it"
+                );
             }
         }
     }
@@ -301,7 +316,7 @@ impl Presenter {
                     AnaState::NON_OPTIMIZED,
                 )
             }
-            // Being taken over: this path will serve again in a moment, so it does not pretend to be gone.
+            // A takeover is in progress. The path will serve again shortly, so it is not reported as inaccessible.
             (None, _) => (Served::Nowhere, AnaState::NON_OPTIMIZED),
         };
         presented.slot.set_served(served);
@@ -320,7 +335,7 @@ impl Presenter {
             model: "Weft volume".to_owned(),
             hosts: AllowedHosts::List(volume.allowed_hosts.clone()),
             namespaces_max: NSID,
-            // The owner's is for the agents that forward to it.
+            // True for the owner subsystem, which forwarding agents connect to.
             traffic_keeps_alive: *subnqn != volume.subnqn,
         })?;
         self.registry.add_namespace(
@@ -341,14 +356,14 @@ impl Presenter {
         };
         for subnqn in [view::owner_subnqn(&gone.subnqn), gone.subnqn] {
             if let Err(error) = self.registry.remove_subsystem(&subnqn) {
-                tracing::error!(%subnqn, %error, "subsystem not withdrawn");
+                tracing::error!(%subnqn, %error, "cannot remove the subsystem; hosts may still see it");
             }
         }
     }
 }
 
 impl Observer for Presenter {
-    /// Hosts see it in their logical blocks.
+    /// Routes the volume to its new local engine, with 512-byte emulation if the volume has such blocks.
     fn serves(&self, volume: VolumeId, _owner: Owner, engine: &weft_volume::engine::Engine) {
         let map = self.map.borrow();
         let block_bytes = map.volumes.get(&volume).map(|found| found.block_bytes);
@@ -359,7 +374,7 @@ impl Observer for Presenter {
         };
         let engine = Engine {
             device,
-            silenced: false,
+            lease_lost: false,
         };
         self.engines.borrow_mut().insert(volume, engine);
         self.follow_engine(volume);
@@ -370,9 +385,9 @@ impl Observer for Presenter {
         self.follow_engine(volume);
     }
 
-    /// What waits for it ends with an unknown outcome, and its path says that it does not serve.
+    /// Fails the commands in flight with an unknown outcome, and reports the path as inaccessible.
     fn silenced(&self, volume: VolumeId) {
-        if self.set_silenced(volume, true)
+        if self.set_lease_lost(volume, true)
             && let Some(presented) = self.volumes.borrow().get(&volume)
         {
             presented.slot.silence();
@@ -380,11 +395,11 @@ impl Observer for Presenter {
     }
 
     fn speaks_again(&self, volume: VolumeId) {
-        let _ = self.set_silenced(volume, false);
+        let _ = self.set_lease_lost(volume, false);
     }
 }
 
-/// One record for each path of each volume, shown to the volume's hosts.
+/// One discovery record per path of each volume, visible to the volume's allowed hosts.
 fn discovery_records(map: &ClusterMap) -> Vec<DiscoveryRecord> {
     let mut records = Vec::new();
     for volume in map.volumes.values() {

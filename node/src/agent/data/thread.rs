@@ -1,6 +1,6 @@
-//! The data thread: one `LocalRuntime` on which connections, drives and engines live.
+//! The data thread: one `LocalRuntime` that runs all connections, drives and engines.
 //!
-//! Others reach it by sending it work: a closure that runs there and whose answer comes back.
+//! Other threads send it closures to run, and receive their results.
 
 use std::rc::Rc;
 use std::thread::JoinHandle;
@@ -13,7 +13,7 @@ use weft_block::polling::keep_awake;
 
 type Work<S> = Box<dyn FnOnce(Rc<S>) -> LocalBoxFuture<'static, ()> + Send>;
 
-/// A handle to the data thread, which holds an `S`. The thread ends when the last handle is gone.
+/// A handle to the data thread, which owns an `S`. The thread exits when the last handle is dropped.
 pub(crate) struct DataThread<S> {
     work: mpsc::UnboundedSender<Work<S>>,
 }
@@ -26,51 +26,52 @@ impl<S> Clone for DataThread<S> {
     }
 }
 
-/// The thread itself, for whoever waits for its end.
-pub(crate) struct Running(JoinHandle<()>);
+/// The join handle of the data thread.
+pub(crate) struct DataThreadJoin(JoinHandle<()>);
 
-impl Running {
-    /// Waits until the thread has ended, for `limit` at most. Returns whether it has.
+impl DataThreadJoin {
+    /// Waits up to `limit` for the thread to exit. Returns whether it did.
     pub(crate) fn joined_within(self, limit: Duration) -> bool {
-        const POLL: Duration = Duration::from_millis(1);
+        const POLL_INTERVAL: Duration = Duration::from_millis(1);
         let deadline = Instant::now() + limit;
         while !self.0.is_finished() {
             if Instant::now() >= deadline {
                 return false;
             }
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         if self.0.join().is_err() {
-            tracing::error!("the data thread has panicked");
+            tracing::error!("data thread panicked; drives and connections were not closed cleanly");
         }
         true
     }
 }
 
-/// The data thread has ended.
+/// The data thread has exited and accepts no more work.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the data thread has ended")]
-pub(crate) struct Ended;
+#[error("the data thread has stopped")]
+pub(crate) struct DataThreadStopped;
 
 impl<S: 'static> DataThread<S> {
-    /// Starts the thread, which stays awake for `polling` after each activity; `make` runs on it.
+    /// Starts the thread and builds its state there with `make`. The thread busy-polls for `polling` after each
+    /// activity.
     ///
     /// # Errors
-    /// The operating system gives no thread or no event queue.
+    /// The thread or its event queue cannot be created.
     pub(crate) fn spawn(
         polling: Duration,
         make: impl FnOnce() -> S + Send + 'static,
-    ) -> std::io::Result<(Self, Running)> {
+    ) -> std::io::Result<(Self, DataThreadJoin)> {
         let (sender, mut receiver) = mpsc::unbounded_channel::<Work<S>>();
-        let (begun, has_begun) = std::sync::mpsc::channel();
+        let (started, has_started) = std::sync::mpsc::channel();
         let thread = std::thread::Builder::new()
             .name("weft-data".to_owned())
             .spawn(move || {
                 let runtime = match LocalRuntime::new() {
                     Ok(runtime) => runtime,
-                    Err(error) => return drop(begun.send(Err(error))),
+                    Err(error) => return drop(started.send(Err(error))),
                 };
-                drop(begun.send(Ok(())));
+                drop(started.send(Ok(())));
                 runtime.block_on(async move {
                     tokio::task::spawn_local(keep_awake(polling));
                     let state = Rc::new(make());
@@ -79,27 +80,27 @@ impl<S: 'static> DataThread<S> {
                     }
                 });
             })?;
-        has_begun.recv().map_err(std::io::Error::other)??;
-        Ok((Self { work: sender }, Running(thread)))
+        has_started.recv().map_err(std::io::Error::other)??;
+        Ok((Self { work: sender }, DataThreadJoin(thread)))
     }
 
-    /// Runs `work` on the thread and waits for its answer.
+    /// Runs `work` on the data thread and returns its result.
     ///
     /// # Errors
-    /// [`Ended`] if the thread is gone, or ends before it has answered.
+    /// [`DataThreadStopped`] if the thread exits before `work` completes.
     pub(crate) async fn call<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
         work: impl FnOnce(Rc<S>) -> F + Send + 'static,
-    ) -> Result<T, Ended> {
+    ) -> Result<T, DataThreadStopped> {
         let (sender, receiver) = oneshot::channel();
         let work: Work<S> = Box::new(move |state| {
             Box::pin(async move {
-                // Whoever asked may have gone away; the work is done all the same.
+                // The work runs to completion even if the caller has stopped waiting.
                 let _ = sender.send(work(state).await);
             })
         });
-        self.work.send(work).map_err(|_| Ended)?;
-        receiver.await.map_err(|_| Ended)
+        self.work.send(work).map_err(|_| DataThreadStopped)?;
+        receiver.await.map_err(|_| DataThreadStopped)
     }
 }
 
@@ -110,20 +111,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn work_runs_on_the_thread_and_may_keep_things_that_never_leave_it() {
+    async fn calls_share_the_state_of_the_thread() {
         let (data, thread) = DataThread::spawn(Duration::ZERO, || Cell::new(6)).unwrap();
-        let answer = data
+        let previous = data
             .call(async |state| state.replace(state.get() + 1))
             .await
             .unwrap();
-        assert_eq!(answer, 6);
+        assert_eq!(previous, 6);
         assert_eq!(data.call(async |state| state.get()).await.unwrap(), 7);
         drop(data);
         assert!(thread.joined_within(Duration::from_secs(20)));
     }
 
     #[tokio::test]
-    async fn a_thread_that_somebody_may_still_send_work_to_is_not_waited_for_in_vain() {
+    async fn joining_times_out_while_a_handle_exists() {
         let (_data, thread) = DataThread::spawn(Duration::ZERO, || ()).unwrap();
         assert!(!thread.joined_within(Duration::from_millis(5)));
     }

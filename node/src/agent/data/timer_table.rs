@@ -1,12 +1,11 @@
-//! Deadlines of which hardly any is ever reached, behind one timer of the runtime.
+//! Cheap timeouts that rarely expire, multiplexed onto one runtime timer.
 //!
-//! An engine waits for each read of a drive with a deadline that is seconds away, and drops the deadline when the
-//! answer comes, less than a millisecond later. A timer of the runtime takes a lock and a place in a wheel for that,
-//! and a lock to give it back. Here it is an entry in a table: one task sleeps until the earliest deadline that it
-//! knew, and whoever comes with a later one wakes nobody. That task looks at the whole table when it wakes, once for
-//! each such sleep.
+//! An engine sets a timeout of seconds on each drive read, and cancels it when the read completes, less than a
+//! millisecond later. A tokio timer takes a lock and a slot in the timer wheel to start, and the lock again to cancel.
+//! Here a timeout is a table entry. One task sleeps until the earliest known deadline, and adding a later deadline
+//! wakes no task. The whole table is scanned once per sleep.
 //!
-//! One thread's; its tasks are of the runtime that deadlines are waited for on.
+//! The table is single-threaded. It spawns its task on the runtime that polls the deadlines.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -17,17 +16,18 @@ use std::task::{Context, Poll, Waker};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-/// See the module.
+/// A set of deadlines that share one runtime timer.
 #[derive(Default)]
-pub(crate) struct Alarm(Rc<Table>);
+pub(crate) struct TimerTable(Rc<Table>);
 
 #[derive(Default)]
 struct Table {
     entries: RefCell<Vec<Entry>>,
-    /// Of entries that can be taken.
+    /// Indices of the free entries.
     free: RefCell<Vec<usize>>,
-    /// The sleep under way: until when, and its task.
+    /// The deadline and the task of the current sleep.
     sleep: RefCell<Option<(Instant, AbortHandle)>>,
+    /// Number of runtime timers started so far.
     sleeps: Cell<u64>,
 }
 
@@ -37,8 +37,8 @@ enum Entry {
     Due,
 }
 
-impl Alarm {
-    /// Waits until then.
+impl TimerTable {
+    /// Returns a future that completes at `deadline`.
     pub(crate) fn at(&self, deadline: Instant) -> Deadline {
         Deadline {
             table: Rc::clone(&self.0),
@@ -48,7 +48,7 @@ impl Alarm {
     }
 }
 
-/// [`Alarm::at`]. Nobody is woken for one that was dropped.
+/// The future of [`TimerTable::at`]. Dropping it cancels the wakeup.
 pub(crate) struct Deadline {
     table: Rc<Table>,
     deadline: Instant,
@@ -69,7 +69,7 @@ impl Future for Deadline {
         };
         if !waker.will_wake(context.waker()) {
             let stale = std::mem::replace(waker, context.waker().clone());
-            // Not under the borrow, here and below: what goes with a waker may have a deadline too.
+            // Drop wakers outside the borrow, here and below: a waker may own a task that holds another deadline.
             drop(entries);
             drop(stale);
         }
@@ -87,7 +87,7 @@ impl Drop for Deadline {
 }
 
 impl Table {
-    /// Answers the index of the new entry.
+    /// Adds an entry and returns its index.
     fn add(self: &Rc<Self>, deadline: Instant, waker: &Waker) -> usize {
         let entry = Entry::Waiting(deadline, waker.clone());
         let index = match self.free.borrow_mut().pop() {
@@ -108,14 +108,14 @@ impl Table {
         index
     }
 
-    /// Looks at the table then, instead of when it was going to be looked at.
+    /// Schedules the next scan for `deadline`, in place of the one that was scheduled.
     fn sleep_until(self: &Rc<Self>, deadline: Instant) {
         self.sleeps.set(self.sleeps.get() + 1);
         let table: Weak<Self> = Rc::downgrade(self);
         let task = tokio::task::spawn_local(async move {
             tokio::time::sleep_until(deadline).await;
             if let Some(table) = table.upgrade() {
-                table.look();
+                table.scan();
             }
         });
         if let Some((_, before)) = self.sleep.replace(Some((deadline, task.abort_handle()))) {
@@ -123,8 +123,8 @@ impl Table {
         }
     }
 
-    /// Wakes whoever is due, and sleeps until the next one is.
-    fn look(self: &Rc<Self>) {
+    /// Wakes the tasks whose deadlines have passed, and schedules the next scan.
+    fn scan(self: &Rc<Self>) {
         self.sleep.take();
         let now = Instant::now();
         let mut next: Option<Instant> = None;
@@ -164,13 +164,13 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_woken_early_whatever_order_deadlines_come_in() {
+    fn deadlines_in_any_order_never_fire_early() {
         run(async {
-            let alarm = Alarm::default();
+            let timers = TimerTable::default();
             let start = Instant::now();
             let wait = async |ms| {
                 let deadline = start + Duration::from_millis(ms);
-                alarm.at(deadline).await;
+                timers.at(deadline).await;
                 assert!(Instant::now() >= deadline);
             };
             tokio::join!(wait(30), wait(10), wait(20), wait(10), wait(40), wait(0));
@@ -178,16 +178,16 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_that_are_dropped_take_no_timer_and_no_place() {
+    fn dropped_deadlines_share_one_timer_and_one_entry() {
         run(async {
-            let alarm = Alarm::default();
+            let timers = TimerTable::default();
             let far = Instant::now() + Duration::from_secs(3600);
             for later in 0..1000 {
-                let deadline = alarm.at(far + Duration::from_micros(later));
+                let deadline = timers.at(far + Duration::from_micros(later));
                 assert!(deadline.now_or_never().is_none());
             }
-            assert_eq!(alarm.0.sleeps.get(), 1);
-            assert_eq!(alarm.0.entries.borrow().len(), 1);
+            assert_eq!(timers.0.sleeps.get(), 1);
+            assert_eq!(timers.0.entries.borrow().len(), 1);
         });
     }
 }

@@ -1,8 +1,8 @@
-//! A third-party NVMe/TCP namespace as a drive: proved before it is trusted.
+//! External drives: namespaces of NVMe/TCP targets other than Weft, which are tested before they are trusted.
 //!
-//! Safety rests on the drive refusing a preempted host. So before anything of the cluster is written there, two test
-//! identifiers show that it does; a target without working reservations is refused by name, and no flag
-//! overrides that. `docs/design/overview.md`, "Third-party drives".
+//! Safety depends on the target rejecting writes from a preempted host. So before any cluster data is written, a test
+//! with two host IDs verifies that it does. A target without working reservations is rejected, and no flag overrides
+//! that. See `docs/design/overview.md`.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -24,19 +24,19 @@ use weft_proto::units::Lba;
 use weft_state::command::NewDrive;
 use weft_state::map::{Cluster, ClusterMap, DriveHome};
 
-use super::local::labelled;
-use crate::agent::data::draw_key;
+use super::local::ensure_label;
+use crate::agent::data::random_reservation_key;
 use crate::view;
 
-/// Registrants assumed of a target that does not say: some allow 16.
+/// Reservation registrants assumed for an external target. Targets do not report their limit, and some allow only 16.
 const REGISTRANTS_MAX: u32 = 16;
 
-/// Proves, labels and reserves a third-party namespace. Returns the drive as metadata is to record it.
+/// Tests fencing on an external namespace, then labels and reserves it. Returns the drive to add to the cluster.
 ///
 /// # Errors
-/// Names the target, the namespace and what it does not do. Nothing has been written then, but for a block of an
-/// unlabelled drive that the proof used.
-pub(crate) async fn prove(
+/// The error names the target, the namespace and the failed requirement. Nothing has been written then, except for the
+/// one block that the fencing test uses.
+pub(crate) async fn verify_and_label(
     source: ThirdParty,
     class: DriveClass,
     map: &ClusterMap,
@@ -62,7 +62,7 @@ pub(crate) async fn prove(
         hostnqn: host.hostnqn,
     };
     let label = target
-        .take_in(class, map, cluster, host.hostid, force)
+        .verify_and_label(class, map, cluster, host.hostid, force)
         .await
         .context(name)?;
     Ok(NewDrive {
@@ -81,7 +81,7 @@ pub(crate) async fn prove(
     })
 }
 
-/// Where a third-party namespace is, and who is connected to it.
+/// The location of an external namespace, and the host NQN to connect with.
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) address: SocketAddr,
@@ -90,10 +90,10 @@ pub(crate) struct Target {
     pub(crate) hostnqn: Nqn,
 }
 
-/// Puts the reservation back in force on the drive `uuid`, which was proved, and has forgotten it since.
+/// Restores the cluster's reservation on the external drive `uuid`, which has lost it since it was added.
 ///
 /// # Errors
-/// The target cannot be reached or refuses, or another drive is there.
+/// The target is unreachable or fails a command, or the namespace holds another drive.
 pub(crate) async fn restore_reservation(
     target: Target,
     cluster: &Cluster,
@@ -103,7 +103,7 @@ pub(crate) async fn restore_reservation(
     let found = label::read(&own.device).await?;
     ensure!(
         found.label.drive_uuid == uuid,
-        "another drive of the cluster is in its place: {}",
+        "the namespace now holds another drive, with label {}",
         found.label.drive_uuid
     );
     own.register(cluster.fencing_key).await?;
@@ -120,8 +120,8 @@ struct Connected {
 }
 
 impl Target {
-    /// Proves the namespace, and labels it.
-    async fn take_in(
+    /// Tests fencing on the namespace, and labels it.
+    async fn verify_and_label(
         &self,
         class: DriveClass,
         map: &ClusterMap,
@@ -135,8 +135,8 @@ impl Target {
         if let Ok(found) = &found
             && let Some(known) = view::drives(map).find(|drive| drive.uuid == found.label.drive_uuid)
         {
-            // The proof writes there, and takes every registration with it if it fails.
-            bail!("it is drive {} of this cluster already", known.name);
+            // The test writes to the drive, and clears all registrations if it fails.
+            bail!("it is already drive {} of this cluster", known.name);
         }
         match &found {
             Ok(found) if !force => found
@@ -144,13 +144,18 @@ impl Target {
                 .expect_cluster(cluster.id)
                 .map_err(|error| anyhow!("{error}; use --force to overwrite it"))?,
             Ok(_) | Err(LabelError::Absent) => {}
-            Err(error) if force => tracing::warn!(%error, "overwritten by force"),
+            Err(error) if force => {
+                tracing::warn!(
+                    %error,
+                    "external drive has an unusable label; overwriting it because of --force"
+                )
+            }
             Err(error) => bail!("{error}"),
         }
         let key = cluster.fencing_key;
         own.register(key).await?;
         let report = own.acquire(key).await?;
-        if let Err(error) = prove_fencing(self, &own, key).await {
+        if let Err(error) = verify_fencing(self, &own, key).await {
             // Leave the drive as it was found.
             let _ = own
                 .controller
@@ -163,10 +168,11 @@ impl Target {
                 address = %self.address,
                 subsystem = %self.subnqn,
                 nsid = self.nsid,
-                "registrations do not survive its power loss; the drive is not used then until they are restored"
+                "external target does not persist reservations (PTPL); after a power loss the drive is \
+                 unused until they are restored"
             );
         }
-        let found = labelled(&own.device, found.ok(), cluster, class, force).await?;
+        let found = ensure_label(&own.device, found.ok(), cluster, class, force).await?;
         own.controller.disconnect().await;
         Ok(found.label)
     }
@@ -191,13 +197,14 @@ impl Target {
 }
 
 impl Connected {
-    /// Refuses a target that does not even claim to have the reservation that is needed.
+    /// Rejects a target that does not advertise the required reservation type.
     async fn expect_reservations(&self) -> anyhow::Result<()> {
         let identify = self.controller.identify_namespace(self.nsid).await?;
         let needed = 1 << RESERVATION.to_wire();
         ensure!(
             self.controller.info().reservations && identify.rescap & needed != 0,
-            "it does not support reservations (RESCAP {:#04x}); the cluster could not fence a failed node there",
+            "it does not support reservations (RESCAP {:#04x}); the cluster could not fence a failed node \
+             there",
             identify.rescap
         );
         Ok(())
@@ -209,9 +216,9 @@ impl Connected {
                 .reservation_register(self.nsid, RegisterAction::Register, 0, key, true, persist)
         };
         match register(PersistChange::Set).await {
-            // Not all targets can persist; what that means is said in the report.
+            // Not all targets support PTPL. The caller sees that in the reservation report, and warns.
             Err(ReservationError::Refused(_)) => register(PersistChange::Keep).await,
-            answer => answer,
+            result => result,
         }
         .context("Reservation Register")
     }
@@ -235,29 +242,32 @@ impl Connected {
             .context("Reservation Report")?;
         ensure!(
             report.rtype == Some(RESERVATION),
-            "it answered Reservation Acquire with success, and its report shows {:?}",
+            "Reservation Acquire succeeded, but the reservation report shows type {:?}; the target cannot \
+             be used",
             report.rtype
         );
         Ok(report)
     }
 }
 
-/// Two test identifiers: one is registered, writes, is preempted, and must not write any more.
-async fn prove_fencing(target: &Target, own: &Connected, key: u64) -> anyhow::Result<()> {
+/// Verifies fencing: a test host must be able to write while it is registered, but not before, and not after it was
+/// preempted.
+async fn verify_fencing(target: &Target, own: &Connected, key: u64) -> anyhow::Result<()> {
     let victim = target
         .connect(HostId(rand::random()))
         .await
         .context("connect as a test host")?;
-    let victim_key = draw_key().0;
+    let victim_key = random_reservation_key().0;
     let info = own.device.info();
-    // The block before the last MiB: label copies are in the first and the last one, and no chunk is granted yet.
+    // The block before the last MiB. The label copies are in the first and the last MiB, and no chunk is allocated yet.
     let scratch = Lba((info.bytes() - (1 << 20)) / u64::from(info.block_bytes) - 1);
     let block = Bytes::from(vec![0; info.block_bytes as usize]);
     let write = |device: &Device| device.write(scratch, std::slice::from_ref(&block), Durability::Durable);
     let before = write(&victim.device).await;
     ensure!(
         before == Err(BlockError::ReservationConflict),
-        "a host that is not registered may write there (it answered {before:?})"
+        "an unregistered host's write returned {before:?} instead of a reservation conflict; the target \
+         cannot fence"
     );
     victim
         .register(victim_key)
@@ -273,7 +283,8 @@ async fn prove_fencing(target: &Target, own: &Connected, key: u64) -> anyhow::Re
     let after = write(&victim.device).await;
     ensure!(
         after == Err(BlockError::ReservationConflict),
-        "a host that was preempted may still write there (it answered {after:?})"
+        "a preempted host's write returned {after:?} instead of a reservation conflict; the target cannot \
+         fence"
     );
     let report = own
         .controller
@@ -282,7 +293,7 @@ async fn prove_fencing(target: &Target, own: &Connected, key: u64) -> anyhow::Re
         .context("Reservation Report")?;
     ensure!(
         report.registrants.iter().all(|found| found.key != victim_key) && report.rtype == Some(RESERVATION),
-        "Preempt and Abort left the test host registered, or ended the reservation"
+        "Preempt and Abort left the test host registered or released the reservation; the target cannot fence"
     );
     victim.controller.disconnect().await;
     Ok(())

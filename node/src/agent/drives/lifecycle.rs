@@ -1,4 +1,5 @@
-//! The drives of a member: this server's in service, the others' within reach.
+//! The data plane's drive handling: puts local drives into service, fences dead incarnations on them, reports their
+//! failures, and connects to remote drives.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -22,24 +23,24 @@ use weft_target::reservation::ReservedNamespace;
 
 use super::local::LocalDrive;
 use super::persisted_drives;
-use super::remote_transport::{Foreign, RemoteReach};
-use crate::agent::data::Member;
+use super::remote_transport::{ExternalDrive, RemoteTransport};
+use crate::agent::data::DataPlane;
 use crate::view;
 
-/// A drive of this server in service.
-pub(crate) struct InService {
+/// A local drive that is in service.
+pub(crate) struct ActiveDrive {
     drive: Rc<LocalDrive>,
     namespace: ReservedNamespace,
 }
 
-/// What is left of a drive of this server that has failed.
-pub(crate) struct Failed {
+/// A local drive that has failed and was closed.
+pub(crate) struct FailedDrive {
     path: PathBuf,
-    /// What metrics call it.
+    /// The drive's name in metrics.
     name: String,
 }
 
-impl Member {
+impl DataPlane {
     /// Whether the drive at `path` is in service.
     pub(crate) fn serves_drive(&self, path: &Path) -> bool {
         let local = self.local.borrow();
@@ -48,8 +49,8 @@ impl Member {
             .any(|local| local.drive.path == path && !local.drive.is_gone())
     }
 
-    /// Says of the drives that this server should have, and that could not be brought into service, that they are not
-    /// there: nothing is granted on them, and an operator sees it.
+    /// Marks offline the local drives that the map expects but that are not in service, so that no space is allocated
+    /// on them and the operator sees it.
     pub(crate) async fn report_absent_drives(&self) {
         let map = self.map.borrow().clone();
         let absent = view::drives(&map).filter(|drive| {
@@ -58,14 +59,15 @@ impl Member {
                 && !self.local.borrow().contains_key(&drive.id)
         });
         for drive in absent {
-            tracing::error!(drive = drive.name, "a drive of this server is missing");
-            self.missed.borrow_mut().insert(drive.id);
+            tracing::error!(drive = drive.name, "local drive is missing; marking it offline");
+            self.missing.borrow_mut().insert(drive.id);
             self.set_drive_state(drive.id, DriveState::Offline).await;
         }
     }
 
-    /// Puts a drive of this server into service, or says why not and lets go of it: the others serve without it.
-    pub(crate) async fn take_in(self: &Rc<Self>, drive: Rc<LocalDrive>) {
+    /// Puts a local drive into service. On failure, logs the reason and closes the drive; the other drives serve
+    /// without it.
+    pub(crate) async fn add_local_or_skip(self: &Rc<Self>, drive: Rc<LocalDrive>) {
         let Err(error) = self.add_local(drive.clone()).await else {
             return;
         };
@@ -85,34 +87,37 @@ impl Member {
         weft_block::metrics::not_opened(&drive.name);
         if let Some((id, _)) = known {
             let (path, name) = (drive.path.clone(), drive.name.clone());
-            self.failed.borrow_mut().insert(id, Failed { path, name });
+            self.failed.borrow_mut().insert(id, FailedDrive { path, name });
         }
     }
 
-    /// Lets go of a drive of this server, which may be pulled then, or added again.
+    /// Takes a drive out of service and closes it if it is local, so that it can be pulled or added again.
     fn release(&self, drive: DriveId) -> Option<Rc<LocalDrive>> {
         self.fabric.remove(drive);
         self.presenter.remove_drive(drive);
-        let InService { drive: released, .. } = self.local.borrow_mut().remove(&drive)?;
+        let ActiveDrive { drive: released, .. } = self.local.borrow_mut().remove(&drive)?;
         self.open_drives
             .borrow_mut()
             .retain(|open| !Rc::ptr_eq(open, &released));
         Some(released)
     }
 
-    /// Does not open a drive again that the cluster has no more: it may be somebody else's by the next start.
+    /// Drops a removed drive from the persisted list. The device may have another use by the next start.
     async fn forget(self: Rc<Self>, path: PathBuf) {
-        let record = self.data_dir.join(persisted_drives::FILE);
-        let forgotten = tokio::task::spawn_blocking(move || persisted_drives::forget(&record, &path)).await;
-        if let Ok(Err(error)) = forgotten {
-            tracing::error!("a removed drive is opened again at the next start: {error:#}");
+        let state_file = self.data_dir.join(persisted_drives::FILE);
+        let removed = tokio::task::spawn_blocking(move || persisted_drives::forget(&state_file, &path)).await;
+        if let Ok(Err(error)) = removed {
+            tracing::error!(
+                "cannot persist the drive's removal; it will be opened again at the next start: {error:#}"
+            );
         }
     }
 
-    /// Puts a labelled drive of this server into service: reservation in force, dead incarnations fenced, then online.
+    /// Puts a labelled local drive into service: establishes the reservation, fences dead incarnations, then marks the
+    /// drive online.
     ///
     /// # Errors
-    /// The label is not the cluster's, the map does not know the drive, or its reservations cannot be read.
+    /// The drive has no valid label, is not in the cluster map, or its reservations cannot be read.
     pub(crate) async fn add_local(self: &Rc<Self>, local: Rc<LocalDrive>) -> anyhow::Result<()> {
         let uuid = local.expect_label()?;
         let map = self.map.borrow().clone();
@@ -121,18 +126,22 @@ impl Member {
             .values()
             .find(|drive| drive.uuid == uuid && drive.state != DriveState::Removed);
         let known = known
-            .with_context(|| format!("its label {uuid} is not on record in this cluster"))?
+            .with_context(|| {
+                format!(
+                    "its label {uuid} matches no drive of this cluster; add it with `weft drive add --path`"
+                )
+            })?
             .clone();
-        local.expect_no_twin(&self.open_drives)?;
+        local.expect_unique_label(&self.open_drives)?;
         let reservations = self.data_dir.join("reservations");
         std::fs::create_dir_all(&reservations)
             .with_context(|| format!("create {}", reservations.display()))?;
         let file = reservations.join(format!("{uuid}.reservations"));
         if local.former_id().is_some_and(|former| former != known.id) {
-            // It was taken out of the cluster and is back as another drive: of who was registered before, nobody knows who is
-            // dead and has to be fenced.
-            let forgotten = std::fs::remove_file(&file);
-            forgotten.or_else(|error| match error.kind() {
+            // The drive was removed and added again under a new ID. Discard its old registrations: the cluster no
+            // longer tracks which of them are dead and have to be fenced.
+            let removed = std::fs::remove_file(&file);
+            removed.or_else(|error| match error.kind() {
                 ErrorKind::NotFound => Ok(()),
                 _ => Err(error).with_context(|| format!("remove {}", file.display())),
             })?;
@@ -144,36 +153,36 @@ impl Member {
             .context("restore the registrations")?;
         local_drive::enforce(&namespace, &self.cluster, PersistChange::Set)
             .await
-            .context("put the reservation in force")?;
-        local.record_id(known.id, self.node).await?;
+            .context("establish the reservation")?;
+        local.persist_id(known.id, self.node).await?;
         let identity = self.fabric.identity();
-        let reach = Rc::new(LocalReach {
+        let transport = Rc::new(LocalReach {
             namespace: namespace.clone(),
             host: identity.host_id,
         });
-        let in_service = InService {
+        let in_service = ActiveDrive {
             drive: local.clone(),
             namespace: namespace.clone(),
         };
         self.local.borrow_mut().insert(known.id, in_service);
-        self.fabric.add(known.id, reach);
+        self.fabric.add(known.id, transport);
         self.fence_local(known.id, &map).await;
         self.presenter.add_drive(known.id, uuid, namespace)?;
-        // This agent's map may not know yet that the drive had failed, or was missed.
+        // This agent's map may not show the drive as failed or offline yet.
         let had_failed = self.failed.borrow_mut().remove(&known.id).is_some();
-        let was_missed = self.missed.borrow_mut().remove(&known.id);
-        if had_failed || was_missed || known.state != DriveState::Online {
+        let was_missing = self.missing.borrow_mut().remove(&known.id);
+        if had_failed || was_missing || known.state != DriveState::Online {
             self.set_drive_state(known.id, DriveState::Online).await;
         }
-        let left = Failed {
+        let failed = FailedDrive {
             path: local.path.clone(),
             name: local.name.clone(),
         };
-        tokio::task::spawn_local(self.clone().watch_health(known.id, left, local.drive.health()));
+        tokio::task::spawn_local(self.clone().watch_health(known.id, failed, local.drive.health()));
         Ok(())
     }
 
-    /// Fences whoever has died on the drives of this server.
+    /// Starts fencing dead incarnations on all local drives.
     pub(crate) fn fence_dead(self: &Rc<Self>, map: &Arc<ClusterMap>) {
         let local = self.local.borrow();
         for drive in local
@@ -185,7 +194,7 @@ impl Member {
         }
     }
 
-    /// Fences dead incarnations on a drive of this server and has that recorded: their chunks are free again then.
+    /// Fences dead incarnations on a local drive and commits that to the metadata, which frees their chunks.
     async fn fence_local(&self, drive: DriveId, map: &ClusterMap) {
         let known = self
             .local
@@ -200,13 +209,24 @@ impl Member {
                     incarnation: dead.id,
                     drives: BTreeSet::from([drive]),
                 }),
-                Err(error) => tracing::error!(%drive, dead = %dead.id, %error, "not fenced"),
+                Err(error) => {
+                    tracing::error!(
+                        %drive,
+                        dead = %dead.id,
+                        %error,
+                        "cannot fence a dead incarnation on the drive; its chunks stay allocated"
+                    )
+                }
             }
         }
         if !commands.is_empty()
             && let Err(error) = self.client.propose(Command::Batch(commands)).await
         {
-            tracing::warn!(%drive, %error, "fences not recorded yet");
+            tracing::warn!(
+                %drive,
+                %error,
+                "cannot commit the drive's fences; will retry on the next map change"
+            );
         }
     }
 
@@ -215,39 +235,54 @@ impl Member {
             match self.client.propose(Command::SetDriveState { drive, state }).await {
                 Ok(_) => return,
                 Err(ClientError::Refused(refusal)) => {
-                    tracing::warn!(%drive, %refusal, "drive state refused");
+                    tracing::warn!(
+                        %drive,
+                        %refusal,
+                        "metadata service refused the drive's new state; the previous state stays"
+                    );
                     return;
                 }
                 Err(error) => {
-                    tracing::warn!(%drive, %error, "drive state not recorded yet");
+                    tracing::warn!(%drive, %error, "cannot commit the drive's new state; will retry");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
         }
     }
 
-    /// Ends with the drive, which it does not hold.
-    async fn watch_health(self: Rc<Self>, drive: DriveId, left: Failed, mut health: watch::Receiver<Health>) {
+    /// Takes a local drive out of service when it fails. Holds no reference to the drive, and returns when it is
+    /// closed.
+    async fn watch_health(
+        self: Rc<Self>,
+        drive: DriveId,
+        failed: FailedDrive,
+        mut health: watch::Receiver<Health>,
+    ) {
         let gone = health
             .wait_for(|health| matches!(health, Health::Gone(_)))
             .await
             .map(|health| *health);
         if let Ok(Health::Gone(reason)) = gone {
-            tracing::error!(%drive, path = %left.path.display(), %reason, "a drive has failed; replace it");
+            tracing::error!(
+                %drive,
+                path = %failed.path.display(),
+                %reason,
+                "drive failed and is out of service; replace it"
+            );
             self.release(drive);
-            self.failed.borrow_mut().insert(drive, left);
+            self.failed.borrow_mut().insert(drive, failed);
             self.set_drive_state(drive, DriveState::Failed).await;
-            // It may have been added again before that was on record.
+            // The drive may have been added again before the failure was committed.
             if self.local.borrow().contains_key(&drive) {
                 self.set_drive_state(drive, DriveState::Online).await;
             }
         }
     }
 
-    /// Reaches the drives of other nodes and of third parties where they are now, and forgets those that were removed.
+    /// Connects to remote and external drives at their current addresses, and drops the drives that were removed.
     pub(crate) fn follow_drives(self: &Rc<Self>, map: &ClusterMap) {
         for drive in view::drives(map) {
-            let (address, subnqn, nsid, foreign) = match &drive.home {
+            let (address, subnqn, nsid, external) = match &drive.home {
                 DriveHome::Node(node) if *node == self.node => continue,
                 DriveHome::Node(node) => {
                     let Some(node) = map.nodes.get(node) else { continue };
@@ -264,15 +299,19 @@ impl Member {
                     nsid,
                     ..
                 } => {
-                    let foreign = Foreign {
+                    let external = ExternalDrive {
                         cluster: self.cluster.clone(),
                         uuid: drive.uuid,
                     };
-                    (address.clone(), subnqn.clone(), *nsid, Some(foreign))
+                    (address.clone(), subnqn.clone(), *nsid, Some(external))
                 }
             };
             let Ok(address) = address.parse() else {
-                tracing::error!(drive = %drive.id, %address, "not an address");
+                tracing::error!(
+                    drive = %drive.id,
+                    %address,
+                    "drive has an invalid address in the cluster map; not connecting to it"
+                );
                 continue;
             };
             let host = HostIdentity {
@@ -283,12 +322,12 @@ impl Member {
             options.kato = self.keep_alive;
             options.connect_timeout = Duration::from_secs(1);
             let mut remote = self.remote.borrow_mut();
-            if let Some(reach) = remote.get(&drive.id) {
-                reach.follow(options, nsid);
+            if let Some(transport) = remote.get(&drive.id) {
+                transport.follow(options, nsid);
             } else {
-                let reach = RemoteReach::new(options, nsid, foreign);
-                remote.insert(drive.id, Rc::clone(&reach));
-                self.fabric.add(drive.id, reach);
+                let transport = RemoteTransport::new(options, nsid, external);
+                remote.insert(drive.id, Rc::clone(&transport));
+                self.fabric.add(drive.id, transport);
             }
         }
         let present: BTreeSet<DriveId> = view::drives(map).map(|drive| drive.id).collect();
@@ -299,8 +338,8 @@ impl Member {
             self.remote.borrow_mut().remove(drive);
         }
         let mut failed = self.failed.borrow_mut();
-        for (_, Failed { path, name }) in failed.extract_if(.., |drive, _| !present.contains(drive)) {
-            // Another one may have its place by now.
+        for (_, FailedDrive { path, name }) in failed.extract_if(.., |drive, _| !present.contains(drive)) {
+            // A replacement drive may be open at the same path by now.
             if self.open_drives.borrow().iter().all(|open| open.path != path) {
                 weft_block::metrics::taken_out(&name);
                 tokio::task::spawn_local(self.clone().forget(path));

@@ -1,5 +1,5 @@
-//! The drives of this server: opened and locked once, labelled when they join the cluster, and from then on known
-//! by their labels and not by their paths.
+//! Local drives. Each is opened and locked once and labelled when it is added to the cluster. From then on its label
+//! identifies it, not its path.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -15,28 +15,28 @@ use weft_state::map::Cluster;
 
 use crate::config::DriveConfig;
 
-/// Longest name of a drive in the cluster.
+/// Maximum length of a drive name in the cluster.
 const DRIVE_NAME_BYTES_MAX: usize = 64;
 
 /// A drive of this server that is open and locked.
 pub(crate) struct LocalDrive {
     pub(crate) path: PathBuf,
-    /// What metrics call it.
+    /// The drive's name in metrics.
     pub(crate) name: String,
     pub(crate) class: DriveClass,
     pub(crate) drive: Drive,
-    /// Or why there is none.
+    /// The drive's label, or the reason why it has none.
     pub(crate) label: RefCell<Result<Found, LabelError>>,
 }
 
-/// All of them, in service or not.
+/// All open local drives, in service or not.
 pub(crate) type OpenDrives = Rc<RefCell<Vec<Rc<LocalDrive>>>>;
 
 impl LocalDrive {
     /// Opens and locks the drive and reads its label. Writes nothing. `name` is for metrics.
     ///
     /// # Errors
-    /// Names the drive and what stands in the way.
+    /// The drive cannot be opened, locked or read. The error names the drive.
     pub(crate) async fn open(config: &DriveConfig, name: String) -> anyhow::Result<Rc<Self>> {
         let options = DriveOptions {
             name: Some(name.clone()),
@@ -56,31 +56,32 @@ impl LocalDrive {
         }))
     }
 
-    /// The drive below all checks.
+    /// The raw block device, without reservation checks.
     pub(crate) fn device(&self) -> Device {
         self.drive.device()
     }
 
-    /// Whether it has failed for good, or was pulled: another one may stand in its place.
+    /// Whether the drive has failed permanently or was pulled. A replacement may then use its path.
     pub(crate) fn is_gone(&self) -> bool {
         matches!(*self.drive.health().borrow(), Health::Gone(_))
     }
 
-    /// Refuses a drive whose label another one has that was opened before. Each would check commands against reservations
-    /// of its own, and a lease could rest on one whose fence nobody else sees.
+    /// Rejects a drive with the same label as one that was opened earlier. Each would check commands against its own
+    /// reservations, so a lease could rely on a copy that never sees the fence.
     ///
     /// # Errors
-    /// Names the other one.
-    pub(crate) fn expect_no_twin(self: &Rc<Self>, open: &OpenDrives) -> anyhow::Result<()> {
+    /// The label is a duplicate. The error names both paths.
+    pub(crate) fn expect_unique_label(self: &Rc<Self>, open: &OpenDrives) -> anyhow::Result<()> {
         let open = open.borrow();
         let before = open.iter().take_while(|other| !Rc::ptr_eq(other, self));
-        let mut twins = before.filter(|other| other.uuid() == self.uuid() && !other.is_gone());
-        match twins.next().filter(|_| self.uuid().is_some()) {
+        let mut duplicates = before.filter(|other| other.uuid() == self.uuid() && !other.is_gone());
+        match duplicates.next().filter(|_| self.uuid().is_some()) {
             None => Ok(()),
-            Some(twin) => bail!(
-                "drive {} has the label of {}: it is a second path to that drive, or a copy of it",
+            Some(duplicate) => bail!(
+                "drive {} has the label of {}: it is a second path to that drive, or a copy of it; use \
+                 only one of them",
                 self.path.display(),
-                twin.path.display()
+                duplicate.path.display()
             ),
         }
     }
@@ -90,10 +91,10 @@ impl LocalDrive {
         self.device().info().bytes()
     }
 
-    /// Refuses a drive that `cluster` cannot take, before anything is written.
+    /// Checks that `cluster` can use the drive. Writes nothing.
     ///
     /// # Errors
-    /// Another cluster's label or somebody's data without `force`, or a drive that is too small.
+    /// The drive is too small, or it holds another cluster's label or other data and `force` is not set.
     pub(crate) async fn check(&self, cluster: &Cluster, force: bool) -> anyhow::Result<()> {
         let context = || format!("drive {}", self.path.display());
         if !force {
@@ -108,13 +109,13 @@ impl LocalDrive {
         self.fresh_label(cluster).with_context(context).map(|_| ())
     }
 
-    /// Gives the drive a label of `cluster`, or keeps the one it has. Returns its identity.
+    /// Labels the drive for `cluster`, unless it already has that cluster's label. Returns the label.
     ///
     /// # Errors
-    /// As [`LocalDrive::check`], or the drive refuses the write.
+    /// As for [`LocalDrive::check`], or the write fails.
     pub(crate) async fn label(&self, cluster: &Cluster, force: bool) -> anyhow::Result<Label> {
         let known = self.label.borrow().clone().ok();
-        let found = labelled(&self.device(), known, cluster, self.class, force)
+        let found = ensure_label(&self.device(), known, cluster, self.class, force)
             .await
             .with_context(|| format!("drive {}", self.path.display()))?;
         let label = found.label.clone();
@@ -122,11 +123,11 @@ impl LocalDrive {
         Ok(label)
     }
 
-    /// Writes the number that metadata gave into the label, where it is not there yet.
+    /// Writes the drive ID and node ID to the label, unless both of its copies already have them.
     ///
     /// # Errors
-    /// The drive refuses the write.
-    pub(crate) async fn record_id(&self, drive: DriveId, node: NodeId) -> anyhow::Result<()> {
+    /// The drive has no label, or the write fails.
+    pub(crate) async fn persist_id(&self, drive: DriveId, node: NodeId) -> anyhow::Result<()> {
         let mut found = self
             .label
             .borrow()
@@ -147,15 +148,15 @@ impl LocalDrive {
         Ok(())
     }
 
-    /// The identity on its label.
+    /// The UUID in the drive's label, if it has one.
     pub(crate) fn uuid(&self) -> Option<DriveUuid> {
         self.expect_label().ok()
     }
 
-    /// The identity on its label, for a drive that must have one.
+    /// The UUID in the label of a drive that must have one.
     ///
     /// # Errors
-    /// It has none, or one that cannot be read: says what to do.
+    /// The label is missing or unreadable. The error names the remedy.
     pub(crate) fn expect_label(&self) -> anyhow::Result<DriveUuid> {
         match &*self.label.borrow() {
             Ok(found) => Ok(found.label.drive_uuid),
@@ -164,7 +165,7 @@ impl LocalDrive {
         }
     }
 
-    /// The number that the cluster gave it last.
+    /// The drive ID that was last written to the label.
     pub(crate) fn former_id(&self) -> Option<DriveId> {
         self.label.borrow().as_ref().ok()?.label.drive
     }
@@ -174,11 +175,11 @@ impl LocalDrive {
     }
 }
 
-/// The label of a drive: the one that it has, where that is the cluster's, and otherwise a new one.
+/// Returns the device's label if it belongs to `cluster`, and otherwise writes a new one.
 ///
 /// # Errors
-/// Without `force`, a drive that holds something. And what the drive refuses.
-pub(super) async fn labelled(
+/// The device holds data and `force` is not set, or I/O fails.
+pub(super) async fn ensure_label(
     device: &Device,
     known: Option<Found>,
     cluster: &Cluster,
@@ -207,8 +208,8 @@ fn new_label(cluster: &Cluster, class: DriveClass, bytes: u64) -> Result<Label, 
     )
 }
 
-/// The drive's name in metrics: its short name, unless one of the `others` has the same. Two drives of one name would
-/// share a series, and the one that is there would hide that the other is not.
+/// The drive's name in metrics: its short name, or its full path if one of the `others` has the same short name. Two
+/// drives of one name would share a time series, and the healthy one would hide the missing one.
 pub(crate) fn metric_name<'a>(path: &Path, mut others: impl Iterator<Item = &'a Path>) -> String {
     let short = short_name(path);
     if others.any(|other| other != path && short_name(other) == short) {
@@ -218,8 +219,8 @@ pub(crate) fn metric_name<'a>(path: &Path, mut others: impl Iterator<Item = &'a 
     }
 }
 
-/// The last part of a drive's path, and of a file's what comes before the extension. The names of devices
-/// have none: in `nvme-eui.0025385b71b0a6d2` it would be all that tells one from the other.
+/// The last component of a drive's path, without the extension for a regular file. Device names are kept whole: in
+/// `nvme-eui.0025385b71b0a6d2`, the part after the dot is what identifies the drive.
 pub(crate) fn short_name(path: &Path) -> String {
     let last = if path.starts_with("/dev") {
         path.file_name()
@@ -232,14 +233,14 @@ pub(crate) fn short_name(path: &Path) -> String {
     )
 }
 
-/// Its name in the cluster: the node's and its own, of what the cluster allows in names, and short enough for two
-/// digits more.
+/// The drive's name in the cluster, `NODE-DRIVE`. Characters that names cannot have are replaced, and room is left for
+/// a two-digit suffix.
 pub(crate) fn cluster_name(node: &str, drive: &str) -> String {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let drive: Vec<char> = drive.chars().map(|c| if allowed(c) { c } else { '-' }).collect();
-    // What tells it from others is at its end.
-    let most = DRIVE_NAME_BYTES_MAX.saturating_sub(node.len() + "-".len() + "-99".len());
-    let end: String = drive[drive.len().saturating_sub(most)..].iter().collect();
+    // Keep the end of the name, which is the part that differs between drives.
+    let length_max = DRIVE_NAME_BYTES_MAX.saturating_sub(node.len() + "-".len() + "-99".len());
+    let end: String = drive[drive.len().saturating_sub(length_max)..].iter().collect();
     format!("{node}-{end}")
 }
 
@@ -248,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drives_by_their_stable_paths_have_names_that_differ_and_are_allowed() {
+    fn stable_device_paths_give_distinct_valid_names() {
         let name = |path: &str| cluster_name("n1", &short_name(Path::new(path)));
         assert_eq!(name("/var/lib/weft/drive1.img"), "n1-drive1");
         assert_eq!(name("/dev/nvme0n1"), "n1-nvme0n1");
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn drives_of_one_name_have_metrics_of_their_own() {
+    fn drives_with_the_same_short_name_get_distinct_metric_names() {
         let paths = ["/srv/a/weft.img", "/srv/b/weft.img", "/srv/b/more.img"].map(Path::new);
         let names = paths.map(|path| metric_name(path, paths.into_iter()));
         assert_eq!(names, ["/srv/a/weft.img", "/srv/b/weft.img", "more"]);

@@ -1,4 +1,5 @@
-//! The drives that this server was given by command: on record, so that its configuration need not name them.
+//! The persisted list of local drives that were added with `weft drive add`, so that the configuration need not name
+//! them.
 
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
@@ -6,43 +7,43 @@ use std::sync::{Mutex, PoisonError};
 use crate::agent::state_file;
 use crate::config::DriveConfig;
 
-/// The file, in the data folder.
+/// The file's name in the data directory.
 pub(crate) const FILE: &str = "drives.json";
 
-/// One change at a time: each reads the file and writes it anew.
-static CHANGING: Mutex<()> = Mutex::new(());
+/// Serializes changes, each of which reads and rewrites the whole file.
+static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
-/// What is on record.
+/// Reads the list. A missing file means an empty list.
 ///
 /// # Errors
-/// The file is there and cannot be read.
-pub(crate) fn read(record: &Path) -> anyhow::Result<Vec<DriveConfig>> {
-    Ok(state_file::read(record)?.unwrap_or_default())
+/// The file exists but cannot be read or parsed.
+pub(crate) fn read(file: &Path) -> anyhow::Result<Vec<DriveConfig>> {
+    Ok(state_file::read(file)?.unwrap_or_default())
 }
 
-/// Records a drive, in place of what was added at its path before. Waits for the disk.
+/// Adds a drive, replacing any entry with the same path. Blocks on the disk.
 ///
 /// # Errors
-/// The file system refuses.
-pub(crate) fn add(record: &Path, added: DriveConfig) -> anyhow::Result<()> {
-    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut drives = read(record)?;
+/// The file cannot be read or written.
+pub(crate) fn add(file: &Path, added: DriveConfig) -> anyhow::Result<()> {
+    let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut drives = read(file)?;
     drives.retain(|drive| drive.path != added.path);
     drives.push(added);
-    state_file::write(record, &serde_json::to_vec_pretty(&drives)?)
+    state_file::write(file, &serde_json::to_vec_pretty(&drives)?)
 }
 
-/// Takes the drive at `path` off the record. Waits for the disk.
+/// Removes the entry for `path`, if there is one. Blocks on the disk.
 ///
 /// # Errors
-/// The file system refuses.
-pub(crate) fn forget(record: &Path, path: &Path) -> anyhow::Result<()> {
-    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut drives = read(record)?;
+/// The file cannot be read or written.
+pub(crate) fn forget(file: &Path, path: &Path) -> anyhow::Result<()> {
+    let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut drives = read(file)?;
     let before = drives.len();
     drives.retain(|drive| drive.path != path);
     if drives.len() == before {
         return Ok(());
     }
-    state_file::write(record, &serde_json::to_vec_pretty(&drives)?)
+    state_file::write(file, &serde_json::to_vec_pretty(&drives)?)
 }

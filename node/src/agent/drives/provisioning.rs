@@ -1,5 +1,5 @@
-//! This server's drives as the agent starts, and drives that come into the cluster: this server's, labelled, and third
-//! parties', proven.
+//! The control plane's drive handling: opens local drives at startup, and adds drives to the cluster. A local drive is
+//! labelled first, and an external drive has to pass a fencing test.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -19,36 +19,36 @@ use weft_state::map::{Cluster, DriveHome};
 
 use super::local::{LocalDrive, cluster_name, metric_name, short_name};
 use super::{external, persisted_drives};
-use crate::agent::control::{LEADER_WAIT, Life};
-use crate::agent::data::Plane;
+use crate::agent::control::{ControlPlane, LEADER_TIMEOUT};
+use crate::agent::data::DataThreadState;
 use crate::config::DriveConfig;
 use crate::view;
 
-/// Registrants that a drive of ours takes: many more than a cluster has agents.
+/// Reservation registrants that a local drive supports: many more than a cluster has agents.
 const REGISTRANTS_MAX: u32 = 1000;
 
-/// How long a member waits for its drives at the start. One that answers later comes into service then.
-const OPEN_WAIT: Duration = Duration::from_secs(5);
+/// How long a node of a cluster waits for its drives at startup. A drive that opens later goes into service then.
+const STARTUP_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a drive that is added by command may take to open. Other orders wait meanwhile.
-const ADD_WAIT: Duration = Duration::from_secs(15);
+/// How long `weft drive add` waits for a drive to open. Other admin requests are queued meanwhile.
+const ADD_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Between attempts to open a drive that is not there yet, or that somebody has locked: an agent that was killed does, for
-/// as long as the drive takes for its last operation.
-const OPEN_RETRY: Duration = Duration::from_secs(2);
+/// Interval between attempts to open a drive that is missing or locked. A killed agent keeps its lock until the drive
+/// completes its last operation.
+const OPEN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A drive that the cluster has taken.
-struct Added {
+/// A drive that was added to the cluster.
+struct AddedDrive {
     drive: DriveId,
-    /// In the cluster, which may have given it a number.
+    /// The drive's name in the cluster, with a numeric suffix if the plain name was taken.
     name: String,
     bytes: u64,
 }
 
-impl Life {
-    /// Opens and locks the drives of the configuration, and those that were added by command. One that cannot be opened
-    /// is an error before the agent is a member, and a loss to be logged afterwards: the other drives of the server
-    /// have to serve.
+impl ControlPlane {
+    /// Opens and locks the configured drives and those added with `weft drive add`. A drive that cannot be opened is an
+    /// error while the node is in no cluster. After that it is only logged, because the server's other drives have to
+    /// serve.
     pub(crate) async fn open_drives(&self) -> anyhow::Result<()> {
         let mut configs = self.config.drives.clone();
         for added in persisted_drives::read(&self.data_dir.join(persisted_drives::FILE))? {
@@ -56,31 +56,31 @@ impl Life {
                 configs.push(added);
             }
         }
-        let is_member = self.data_dir.identity()?.is_some();
-        let opened = self.data.call(async move |plane| {
+        let in_cluster = self.data_dir.identity()?.is_some();
+        let opened = self.data.call(async move |state| {
             let paths: Vec<PathBuf> = configs.iter().map(|config| config.path.clone()).collect();
             let name = |path: &Path| metric_name(path, paths.iter().map(PathBuf::as_path));
-            if is_member {
+            if in_cluster {
                 let open = |config: DriveConfig| {
                     let name = name(&config.path);
-                    // Nobody waits for one that is not there.
-                    let is_there = config.path.exists();
-                    let opening = tokio::task::spawn_local(open_for_member(Rc::clone(&plane), config, name));
-                    is_there.then_some(opening)
+                    // Startup does not wait for a missing drive.
+                    let exists = config.path.exists();
+                    let opening = tokio::task::spawn_local(open_with_retry(Rc::clone(&state), config, name));
+                    exists.then_some(opening)
                 };
                 let opening = join_all(configs.into_iter().filter_map(open));
-                if tokio::time::timeout(OPEN_WAIT, opening).await.is_err() {
-                    let is_open = |path: &&PathBuf| plane.drive(path).is_ok();
-                    let silent: Vec<&PathBuf> = paths.iter().filter(|path| !is_open(path)).collect();
+                if tokio::time::timeout(STARTUP_OPEN_TIMEOUT, opening).await.is_err() {
+                    let is_open = |path: &&PathBuf| state.drive(path).is_ok();
+                    let unopened: Vec<&PathBuf> = paths.iter().filter(|path| !is_open(path)).collect();
                     tracing::error!(
-                        ?silent,
-                        "these drives do not answer: this server starts without them"
+                        ?unopened,
+                        "drives did not open in time; the agent starts without them"
                     );
                 }
             } else {
                 for config in &configs {
                     let drive = LocalDrive::open(config, name(&config.path)).await?;
-                    plane.drives.borrow_mut().push(drive);
+                    state.drives.borrow_mut().push(drive);
                 }
             }
             Ok(())
@@ -88,11 +88,12 @@ impl Life {
         opened.await?
     }
 
+    /// Checks that `cluster` can use every open drive. Writes nothing.
     pub(crate) async fn check_drives(&self, cluster: &Cluster, force: bool) -> anyhow::Result<()> {
         let cluster = cluster.clone();
         self.data
-            .call(async move |plane| {
-                let drives = plane.drives.borrow().clone();
+            .call(async move |state| {
+                let drives = state.drives.borrow().clone();
                 for drive in drives {
                     drive.check(&cluster, force).await?;
                 }
@@ -101,7 +102,7 @@ impl Life {
             .await?
     }
 
-    /// Labels the drives of the configuration and adds them to the cluster.
+    /// Labels the open drives and adds them to the cluster.
     pub(crate) async fn label_drives(
         &self,
         client: &MetadataClient,
@@ -111,8 +112,8 @@ impl Life {
     ) -> anyhow::Result<()> {
         let paths: Vec<PathBuf> = self
             .data
-            .call(async move |plane| {
-                let drives = plane.drives.borrow();
+            .call(async move |state| {
+                let drives = state.drives.borrow();
                 drives.iter().map(|drive| drive.path.clone()).collect()
             })
             .await?;
@@ -129,12 +130,12 @@ impl Life {
         node: NodeId,
         path: PathBuf,
         force: bool,
-    ) -> anyhow::Result<Added> {
+    ) -> anyhow::Result<AddedDrive> {
         let cluster = cluster.clone();
         let (label, name, bytes) = self
             .data
-            .call(async move |plane| {
-                let drive = plane.drive(&path)?;
+            .call(async move |state| {
+                let drive = state.drive(&path)?;
                 let label = drive.label(&cluster, force).await?;
                 anyhow::Ok((label, short_name(&drive.path), drive.bytes()))
             })
@@ -149,16 +150,18 @@ impl Life {
             end_mib: label.chunks_end_mib,
             registrants_max: REGISTRANTS_MAX,
         };
-        // Its label learns the number when it comes into service, where the former one is still wanted.
+        // The new drive ID is written to the label when the drive goes into service, because that step still needs the
+        // previous ID.
         let (drive, name) = add_drive(client, new).await?;
-        Ok(Added { drive, name, bytes })
+        Ok(AddedDrive { drive, name, bytes })
     }
 
+    /// Handles `weft drive add`, for a local or an external drive.
     pub(crate) async fn add_drive(&self, request: AddDriveRequest) -> anyhow::Result<AddDriveReply> {
         let membership = self
             .membership
             .as_ref()
-            .context("this agent belongs to no cluster yet")?;
+            .context("this agent is in no cluster yet; run `weft init` or `weft join` first")?;
         let client = &membership.client;
         let map = client.map().await.context("read the cluster map")?;
         let cluster = map
@@ -166,7 +169,10 @@ impl Life {
             .clone()
             .context("the cluster has not been initialised")?;
         let class: DriveClass = request.class.parse().map_err(Error::msg)?;
-        let Added { drive, name, bytes } = match request.source.context("no drive was named")? {
+        let AddedDrive { drive, name, bytes } = match request
+            .source
+            .context("no drive was given; pass --path or --nvme-tcp")?
+        {
             add_drive_request::Source::Path(path) => {
                 let config = DriveConfig {
                     path: path.into(),
@@ -180,17 +186,17 @@ impl Life {
                     hostnqn: view::node_host_nqn(cluster.id, &self.config.name),
                     hostid: cluster.fencing_host_id,
                 };
-                let prove_cluster = cluster.clone();
+                let owned_cluster = cluster.clone();
                 let force = request.force;
                 let new = self
                     .data
                     .call(async move |_| {
-                        external::prove(source, class, &map, &prove_cluster, host, force).await
+                        external::verify_and_label(source, class, &map, &owned_cluster, host, force).await
                     })
                     .await??;
                 let bytes = u64::from(new.end_mib - new.start_mib) << 20;
                 let (drive, name) = add_drive(client, new).await?;
-                Added { drive, name, bytes }
+                AddedDrive { drive, name, bytes }
             }
         };
         Ok(AddDriveReply {
@@ -200,8 +206,7 @@ impl Life {
         })
     }
 
-    /// Opens a drive of this server, labels it and brings it into service. One that the cluster does not take is let go
-    /// of again.
+    /// Opens a local drive, labels it and puts it into service. Closes it again if the cluster rejects it.
     async fn add_local_drive(
         &self,
         client: &MetadataClient,
@@ -209,17 +214,17 @@ impl Life {
         node: NodeId,
         config: DriveConfig,
         force: bool,
-    ) -> anyhow::Result<Added> {
+    ) -> anyhow::Result<AddedDrive> {
         let path = config.path.clone();
         ensure!(path.is_absolute(), "{} is not an absolute path", path.display());
         let added = self
             .bring_into_service(client, cluster, node, config, force)
             .await;
         if added.is_err() {
-            let closed = self.data.call(async move |plane| {
-                let member = plane.member.borrow().clone();
-                if !member.is_some_and(|member| member.serves_drive(&path)) {
-                    plane.drives.borrow_mut().retain(|drive| drive.path != path);
+            let closed = self.data.call(async move |state| {
+                let data_plane = state.data_plane.borrow().clone();
+                if !data_plane.is_some_and(|data_plane| data_plane.serves_drive(&path)) {
+                    state.drives.borrow_mut().retain(|drive| drive.path != path);
                 }
             });
             closed.await?;
@@ -234,70 +239,79 @@ impl Life {
         node: NodeId,
         config: DriveConfig,
         force: bool,
-    ) -> anyhow::Result<Added> {
-        let (check, path, recorded) = (cluster.clone(), config.path.clone(), config.clone());
+    ) -> anyhow::Result<AddedDrive> {
+        let (check, path, persisted) = (cluster.clone(), config.path.clone(), config.clone());
         self.data
-            .call(async move |plane| {
-                let member = plane.member.borrow().clone();
-                let in_service =
-                    |path: &Path| member.as_ref().is_some_and(|member| member.serves_drive(path));
+            .call(async move |state| {
+                let data_plane = state.data_plane.borrow().clone();
+                let in_service = |path: &Path| {
+                    data_plane
+                        .as_ref()
+                        .is_some_and(|data_plane| data_plane.serves_drive(path))
+                };
                 ensure!(
                     !in_service(&config.path),
-                    "drive {} is in service already",
+                    "drive {} is already in service",
                     config.path.display()
                 );
-                // What was opened at the start, and had no label then, is locked by this very agent.
-                plane
+                // A drive that had no label at startup is still open, and locked by this agent. Close it first.
+                state
                     .drives
                     .borrow_mut()
                     .retain(|drive| drive.path != config.path);
                 let name = {
-                    let open = plane.drives.borrow();
+                    let open = state.drives.borrow();
                     metric_name(&config.path, open.iter().map(|drive| drive.path.as_path()))
                 };
                 let path = config.path.clone();
-                // Whoever gives up does not stop it: the drive may still have what it was asked for.
+                // In a task of its own, so that a timeout does not cancel I/O that the drive still has in flight.
                 let opening = tokio::task::spawn_local(async move {
                     let drive = LocalDrive::open(&config, name).await?;
                     drive.check(&check, force).await?;
                     anyhow::Ok(drive)
                 });
-                let opened = tokio::time::timeout(ADD_WAIT, opening).await;
-                let opened = opened.with_context(|| format!("drive {} does not answer", path.display()))?;
+                let opened = tokio::time::timeout(ADD_OPEN_TIMEOUT, opening).await;
+                let opened = opened.with_context(|| {
+                    format!(
+                        "drive {} did not open in time; check the device and try again",
+                        path.display()
+                    )
+                })?;
                 let drive = opened??;
-                drive.expect_no_twin(&plane.drives)?;
-                plane.drives.borrow_mut().push(drive);
+                drive.expect_unique_label(&state.drives)?;
+                state.drives.borrow_mut().push(drive);
                 anyhow::Ok(())
             })
             .await??;
         let added = self
             .label_drive(client, cluster, node, path.clone(), force)
             .await?;
-        // Before it serves: a drive that is missing after the next start would be missed.
+        // Persist the drive before it serves, or it could be missing after the next restart.
         if self.config.drives.iter().all(|known| known.path != path) {
-            let record = self.data_dir.join(persisted_drives::FILE);
-            tokio::task::spawn_blocking(move || persisted_drives::add(&record, recorded)).await??;
+            let state_file = self.data_dir.join(persisted_drives::FILE);
+            tokio::task::spawn_blocking(move || persisted_drives::add(&state_file, persisted)).await??;
         }
         let wanted = added.drive;
         self.data
-            .call(async move |plane| {
-                let member = plane
-                    .member
+            .call(async move |state| {
+                let data_plane = state
+                    .data_plane
                     .borrow()
                     .clone()
                     .context("the agent is starting; try again")?;
-                member.wait_for_drive(wanted).await;
-                member.add_local(plane.drive(&path)?).await
+                data_plane.wait_for_drive(wanted).await;
+                data_plane.add_local(state.drive(&path)?).await
             })
             .await??;
         Ok(added)
     }
 }
 
-/// Opens a drive and brings it into service, whether the incarnation has begun by then or not.
-async fn open_for_member(plane: Rc<Plane>, config: DriveConfig, name: String) {
+/// Opens a drive, retrying while it is missing or locked. Puts it into service if the data plane is running; otherwise
+/// the data plane does so when it starts.
+async fn open_with_retry(state: Rc<DataThreadState>, config: DriveConfig, name: String) {
     let is_open = || {
-        plane
+        state
             .drives
             .borrow()
             .iter()
@@ -307,38 +321,38 @@ async fn open_for_member(plane: Rc<Plane>, config: DriveConfig, name: String) {
     let drive = loop {
         match LocalDrive::open(&config, name.clone()).await {
             Ok(drive) => break drive,
-            // By command, meanwhile.
+            // `weft drive add` has opened it meanwhile.
             Err(_) if is_open() => return,
             Err(error) => {
-                let may_come = match error.downcast_ref() {
+                let is_transient = match error.downcast_ref() {
                     Some(DriveError::Locked { .. }) => true,
-                    // A server may start before its drives do.
+                    // A device may appear after the agent has started.
                     Some(DriveError::Open { source, .. }) => source.kind() == ErrorKind::NotFound,
                     _ => false,
                 };
                 if !is_reported {
-                    tracing::error!("drive {} left out: {error:#}", config.path.display());
+                    tracing::error!("drive left out: cannot open {}: {error:#}", config.path.display());
                     weft_block::metrics::not_opened(&name);
                 }
-                if !may_come {
+                if !is_transient {
                     return;
                 }
                 is_reported = true;
-                tokio::time::sleep(OPEN_RETRY).await;
+                tokio::time::sleep(OPEN_RETRY_INTERVAL).await;
             }
         }
     };
-    plane.drives.borrow_mut().push(Rc::clone(&drive));
-    let member = plane.member.borrow().clone();
-    if let Some(member) = member {
-        member.take_in(drive).await;
+    state.drives.borrow_mut().push(Rc::clone(&drive));
+    let data_plane = state.data_plane.borrow().clone();
+    if let Some(data_plane) = data_plane {
+        data_plane.add_local_or_skip(drive).await;
     }
 }
 
-/// Adds a drive, or finds the one that was added before a crash. Answers its name, too: where another drive has it, such
-/// as the failed one whose place it has taken, it gets a number.
+/// Adds a drive to the cluster, or finds it if it was added before a crash. Returns its ID and name. The name gets a
+/// numeric suffix if another drive has it, such as the failed drive that this one replaces.
 async fn add_drive(client: &MetadataClient, mut new: NewDrive) -> anyhow::Result<(DriveId, String)> {
-    let client = client.clone().with_deadline(LEADER_WAIT);
+    let client = client.clone().with_deadline(LEADER_TIMEOUT);
     let name = new.name.clone();
     let mut number = 1;
     let drive = loop {
@@ -358,14 +372,14 @@ async fn add_drive(client: &MetadataClient, mut new: NewDrive) -> anyhow::Result
     Ok((drive, name))
 }
 
-/// The name of a drive that is on record where it is now: everybody looks for it there, and goes on doing so when
-/// somebody else has it.
+/// Checks that the cluster map has the drive at `home`, and returns its name. All nodes connect to the location in the
+/// map, even after the drive was moved to another server.
 async fn expect_home(client: &MetadataClient, drive: DriveId, home: &DriveHome) -> anyhow::Result<String> {
     let map = client.map().await.context("read the cluster map")?;
     let known = map
         .drives
         .get(&drive)
-        .context("the drive was removed meanwhile")?;
+        .context("the drive was removed from the cluster while it was being added")?;
     let there = match &known.home {
         there if there == home => return Ok(known.name.clone()),
         DriveHome::Node(node) => map
@@ -375,7 +389,8 @@ async fn expect_home(client: &MetadataClient, drive: DriveId, home: &DriveHome) 
         DriveHome::ThirdParty { address, .. } => address.clone(),
     };
     bail!(
-        "this is drive {} of {there}, where all nodes look for it: put it back, or give this server that one's name and addresses",
+        "this is drive {} of {there}, where all nodes expect it; move it back, or give this server that \
+         node's name and addresses",
         known.name
     )
 }

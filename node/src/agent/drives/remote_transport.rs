@@ -1,8 +1,8 @@
-//! A drive of another server, or of a third party, reached over NVMe/TCP.
+//! The NVMe/TCP transport to a drive of another node, or to an external drive.
 //!
-//! Of a drive of ours, the subsystem's name says which it is. A third party's target may have another drive at the same
-//! place once it has started again, or the same one under another identifier. So its label is read after each connect,
-//! before anything else is made of it.
+//! The subsystem NQN identifies a drive of a Weft node. An external target, however, may come back from a restart with
+//! another drive at the same NSID, or with the same drive under another namespace identifier. So an external drive's
+//! label is read after each connect, before any other use.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -20,31 +20,32 @@ use weft_state::map::Cluster;
 
 use super::external::{Target, restore_reservation};
 
-/// See the module.
-pub(crate) struct RemoteReach {
-    way: RefCell<Rc<Way>>,
-    foreign: Option<Foreign>,
+/// Implements [`Reach`] for a drive over NVMe/TCP.
+pub(crate) struct RemoteTransport {
+    connection: RefCell<Rc<Connection>>,
+    external: Option<ExternalDrive>,
 }
 
-/// What is known of a third party's drive.
+/// The expected identity of an external drive.
 #[derive(Clone)]
-pub(crate) struct Foreign {
-    /// Whose reservation it has to hold.
+pub(crate) struct ExternalDrive {
+    /// The cluster whose reservation the drive has to hold.
     pub(crate) cluster: Cluster,
-    /// On its label.
+    /// The UUID in the drive's label.
     pub(crate) uuid: DriveUuid,
 }
 
-struct Way {
+/// The connection to a drive at one address. It is replaced when the address changes.
+struct Connection {
     target: Target,
     drive: Rc<RemoteDrive>,
-    /// Of a third party's drive.
+    /// The expected label UUID of an external drive.
     uuid: Option<DriveUuid>,
-    /// The connection on which the label was read last, and whether it was this drive's.
-    seen: RefCell<(Weak<Controller>, bool)>,
+    /// The controller through which the label was last read, and whether the label matched.
+    verified: RefCell<(Weak<Controller>, bool)>,
 }
 
-impl Way {
+impl Connection {
     fn new(options: ConnectOptions, nsid: u32, uuid: Option<DriveUuid>) -> Rc<Self> {
         Rc::new(Self {
             target: Target {
@@ -55,94 +56,111 @@ impl Way {
             },
             drive: RemoteDrive::open(options, nsid),
             uuid,
-            seen: RefCell::default(),
+            verified: RefCell::default(),
         })
     }
 
-    /// Whether this drive is there, if it is known.
-    fn is_there(&self) -> Option<bool> {
+    /// Whether the expected drive is connected. `None` if the label has not been read on the current controller yet.
+    fn is_expected_drive(&self) -> Option<bool> {
         let Some(controller) = self.drive.controller() else {
             return Some(false);
         };
         if self.uuid.is_none() {
             return Some(true);
         }
-        let (seen, is_this) = &*self.seen.borrow();
-        std::ptr::eq(seen.as_ptr(), Rc::as_ptr(&controller)).then_some(*is_this)
+        let (verified, matches) = &*self.verified.borrow();
+        std::ptr::eq(verified.as_ptr(), Rc::as_ptr(&controller)).then_some(*matches)
     }
 
-    /// The drive, once it is known to be there.
+    /// Returns the drive if it is connected and is the expected one. Reads the label first if necessary.
     async fn drive(&self) -> Result<Rc<RemoteDrive>, FenceError> {
-        if self.is_there().is_none()
+        if self.is_expected_drive().is_none()
             && let Some(controller) = self.drive.controller()
         {
             let device: Device = Rc::<RemoteDrive>::clone(&self.drive);
             let found = match label::read(&device).await {
                 Ok(found) => Some(found.label.drive_uuid),
                 Err(LabelError::Io(error)) => {
-                    tracing::debug!(address = %self.target.address, %error, "the label is not read yet");
+                    tracing::debug!(
+                        address = %self.target.address,
+                        %error,
+                        "cannot read the external drive's label; drive stays unused for now"
+                    );
                     return Err(FenceError::Unreachable);
                 }
                 Err(_) => None,
             };
-            let is_this = found == self.uuid;
-            if !is_this {
+            let matches = found == self.uuid;
+            if !matches {
                 let Target {
                     address,
                     subnqn,
                     nsid,
                     ..
                 } = &self.target;
-                tracing::error!(%address, subsystem = %subnqn, nsid, ?found, "another drive is in the place of one of the cluster");
+                tracing::error!(
+                    %address,
+                    subsystem = %subnqn,
+                    nsid,
+                    ?found,
+                    "external namespace does not have the expected drive label; not using it"
+                );
             }
-            *self.seen.borrow_mut() = (Rc::downgrade(&controller), is_this);
+            *self.verified.borrow_mut() = (Rc::downgrade(&controller), matches);
         }
-        match self.is_there() {
+        match self.is_expected_drive() {
             Some(true) => Ok(Rc::clone(&self.drive)),
             _ => Err(FenceError::Unreachable),
         }
     }
 }
 
-impl RemoteReach {
-    /// Starts to connect. `foreign` is given for a third party's drive.
-    pub(crate) fn new(options: ConnectOptions, nsid: u32, foreign: Option<Foreign>) -> Rc<Self> {
-        let uuid = foreign.as_ref().map(|foreign| foreign.uuid);
-        let way = RefCell::new(Way::new(options, nsid, uuid));
-        Rc::new(Self { way, foreign })
+impl RemoteTransport {
+    /// Starts connecting. `external` is set for an external drive.
+    pub(crate) fn new(options: ConnectOptions, nsid: u32, external: Option<ExternalDrive>) -> Rc<Self> {
+        let uuid = external.as_ref().map(|external| external.uuid);
+        let connection = RefCell::new(Connection::new(options, nsid, uuid));
+        Rc::new(Self { connection, external })
     }
 
-    /// The drive is at the address of `options` from now on. Whether this incarnation is registered there is a matter
-    /// of the drive, and not of the way to it.
+    /// Reconnects if `options` has a new address. The incarnation's registration is stored on the drive, so it is not
+    /// affected.
     pub(crate) fn follow(&self, options: ConnectOptions, nsid: u32) {
-        let former = self.way();
-        if former.target.address != options.address {
-            tracing::info!(address = %options.address, subsystem = %options.subnqn, "a drive is reached elsewhere");
-            *self.way.borrow_mut() = Way::new(options, nsid, former.uuid);
+        let previous = self.connection();
+        if previous.target.address != options.address {
+            tracing::info!(
+                address = %options.address,
+                subsystem = %options.subnqn,
+                "drive address changed; reconnecting"
+            );
+            *self.connection.borrow_mut() = Connection::new(options, nsid, previous.uuid);
         }
     }
 
-    fn way(&self) -> Rc<Way> {
-        Rc::clone(&self.way.borrow())
+    fn connection(&self) -> Rc<Connection> {
+        Rc::clone(&self.connection.borrow())
     }
 }
 
-impl Reach for RemoteReach {
+impl Reach for RemoteTransport {
     fn device(&self) -> Option<Device> {
-        let way = self.way.borrow();
-        (way.is_there() == Some(true)).then(|| Rc::<RemoteDrive>::clone(&way.drive) as Device)
+        let connection = self.connection.borrow();
+        (connection.is_expected_drive() == Some(true))
+            .then(|| Rc::<RemoteDrive>::clone(&connection.drive) as Device)
     }
 
     fn restore_reservation(&self) -> LocalBoxFuture<'static, Result<(), FenceError>> {
-        let target = self.way().target.clone();
-        let foreign = self.foreign.clone();
+        let target = self.connection().target.clone();
+        let external = self.external.clone();
         async move {
-            let Some(Foreign { cluster, uuid }) = foreign else {
+            let Some(ExternalDrive { cluster, uuid }) = external else {
                 return Ok(());
             };
             let restored = restore_reservation(target, &cluster, uuid).await;
             restored.map_err(|error| {
-                tracing::warn!("a drive's reservation is not back in force: {error:#}");
+                tracing::warn!(
+                    "cannot restore the external drive's reservation; drive stays unused: {error:#}"
+                );
                 FenceError::Unreachable
             })
         }
@@ -150,9 +168,9 @@ impl Reach for RemoteReach {
     }
 
     fn register(&self, own: ReservationKey) -> LocalBoxFuture<'static, Result<(), FenceError>> {
-        let way = self.way();
+        let connection = self.connection();
         async move {
-            let registered = way
+            let registered = connection
                 .drive()
                 .await?
                 .reservation_register(own.0, FENCE_TIMEOUT)
@@ -163,9 +181,9 @@ impl Reach for RemoteReach {
     }
 
     fn report(&self) -> LocalBoxFuture<'static, Result<ReservationReport, FenceError>> {
-        let way = self.way();
+        let connection = self.connection();
         async move {
-            let status = way.drive().await?.reservation_report(FENCE_TIMEOUT).await;
+            let status = connection.drive().await?.reservation_report(FENCE_TIMEOUT).await;
             Ok(reservation_report(&status.map_err(fence_error)?))
         }
         .boxed_local()
@@ -176,9 +194,10 @@ impl Reach for RemoteReach {
         own: ReservationKey,
         victim: ReservationKey,
     ) -> LocalBoxFuture<'static, Result<(), FenceError>> {
-        let way = self.way();
+        let connection = self.connection();
         async move {
-            way.drive()
+            connection
+                .drive()
                 .await?
                 .reservation_preempt_and_abort(RESERVATION, own.0, victim.0, FENCE_TIMEOUT)
                 .await
