@@ -13,6 +13,10 @@ use tokio::net::UnixListener;
 use tokio::runtime::LocalRuntime;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
+use weft_bench::testing::{
+    Clock, DRIVE_BYTES, GEOMETRY, GUEST_DEPTH_MAX, Guest, GuestLoad, Host, Idle, Load, Workload, World,
+    connect_drives, drive, hostnqn, noise, present, registry, subnqn,
+};
 use weft_block::Device;
 use weft_block::drive::{Drive, DriveOptions, create_file};
 use weft_block::memory::MemoryDrive;
@@ -23,13 +27,7 @@ use weft_target::vfio_user::{self, Attachment, Doorbells};
 use weft_target::{Source, serve};
 use weft_volume::settings::Settings;
 
-use super::floor::noise;
-use super::guest::{self, Guest};
-use super::host::{Host, Idle, Workload, hostnqn};
-use super::load::{Clock, Load};
-use super::peer::{DRIVE_BYTES, GEOMETRY, connect_drives};
-use super::target::{drive, present, registry, subnqn};
-use super::world::World;
+use crate::agent::env::TokioEnv;
 use crate::agent::route::{Served, Slot};
 
 const BLOCKS: u64 = MIB / BLOCK_BYTES as u64;
@@ -104,6 +102,7 @@ async fn volume() -> Source {
     }
     let drives = connect_drives(&addresses).await.unwrap();
     let world = World::new(
+        Rc::new(TokioEnv::new()),
         GEOMETRY,
         drives.into_iter().map(|drive| drive as Device).collect(),
     );
@@ -168,12 +167,12 @@ fn a_guest_s_command_to_a_volume_allocates_nothing() {
             let mut round = move |read, depth| {
                 drop(
                     guest
-                        .run(guest::Load { read, depth, blocks }, Duration::ZERO)
+                        .run(GuestLoad { read, depth, blocks }, Duration::ZERO)
                         .unwrap(),
                 )
             };
             // Its memory begins as zeroes, which would be written as records and not as blocks.
-            round(true, guest::DEPTH_MAX);
+            round(true, GUEST_DEPTH_MAX);
             move || round(read, depth)
         });
     }

@@ -1,0 +1,7 @@
+//! Measurement: interleaved pairs, their statistics, latencies, stripe shapes and round trips.
+
+pub(crate) mod histogram;
+pub(crate) mod pairs;
+pub(crate) mod statistics;
+pub(crate) mod stripes;
+pub(crate) mod trips;

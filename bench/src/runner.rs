@@ -1,0 +1,144 @@
+//! Runs the stages and collects their rows into a report.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use crate::Node;
+use crate::machine::{self, Cores};
+use crate::report::{Report, Row};
+use crate::stages::{Stage, against};
+
+/// Arguments of `weft bench`.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The stage to run, or `None` for all stages.
+    pub stage: Option<Stage>,
+    /// Use shorter windows and fewer pairs.
+    pub quick: bool,
+    /// Another `weft` binary to compare with, instead of running the stages.
+    pub against: Option<PathBuf>,
+    /// Print one JSON object instead of a table.
+    pub json: bool,
+}
+
+/// How long and how often.
+pub(crate) struct Plan {
+    /// Of one side of a pair.
+    pub(crate) window: Duration,
+    /// Pairs of a row, at least 9.
+    pub(crate) pairs: usize,
+    /// For which an idle agent is watched.
+    pub(crate) idle: Duration,
+    /// How much larger than with `--quick` what is written to a pool and mapped in a map is.
+    pub(crate) scale: u64,
+    /// How full the pools of `space` are, in per cent.
+    pub(crate) fill: &'static [u64],
+    pub(crate) cores: Cores,
+}
+
+/// Where rows go while the run goes on.
+pub(crate) struct Output {
+    pub(crate) rows: Vec<Row>,
+    pub(crate) notes: Vec<String>,
+    /// Prints each row as soon as it is measured. `None` with `--json`.
+    pub(crate) print: Option<fn(&str)>,
+}
+
+impl Output {
+    pub(crate) fn row(&mut self, row: Row) {
+        if let Some(print) = self.print {
+            print(&row.line());
+        }
+        self.rows.push(row);
+    }
+
+    pub(crate) fn note(&mut self, note: String) {
+        self.notes.push(note);
+    }
+}
+
+/// Runs the stages that were asked for and prints the report. Returns the exit code: 0 if every row passes, 1 if one
+/// does not or could not be measured.
+pub fn run(node: &Node, args: &Options) -> u8 {
+    let cores = Cores::choose(node);
+    let plan = if args.quick {
+        Plan {
+            window: Duration::from_millis(32),
+            pairs: 9,
+            idle: Duration::from_secs(3),
+            scale: 1,
+            cores,
+            // All stages shall take no more than a minute, and each of these takes a fifth of that.
+            fill: if args.stage.is_none() {
+                &[80]
+            } else {
+                &[70, 80, 85]
+            },
+        }
+    } else {
+        Plan {
+            window: Duration::from_millis(200),
+            pairs: 15,
+            idle: Duration::from_secs(15),
+            scale: 8,
+            cores,
+            fill: &[70, 80, 85],
+        }
+    };
+    // Nobody scrapes it, but an agent pays for its metrics too.
+    (node.install_recorder)();
+    let began = Instant::now();
+    let mut output = Output {
+        rows: Vec::new(),
+        notes: Vec::new(),
+        print: (!args.json).then_some(node.print),
+    };
+    let mut errors = Vec::new();
+    let idle_before = machine::idle_share();
+    if !args.json {
+        (node.print)(&Report::header());
+    }
+    if let Some(program) = &args.against {
+        run_alone("against", &mut errors, || {
+            against::run(node, program, &plan, &mut output)
+        });
+    } else {
+        let stages = args
+            .stage
+            .map_or_else(|| Stage::ALL.to_vec(), |stage| vec![stage]);
+        for stage in stages {
+            run_alone(&format!("{stage:?}"), &mut errors, || {
+                stage.run(node, &plan, &mut output)
+            });
+        }
+    }
+    let report = Report {
+        machine: machine::Machine::here(node.commit),
+        quick: args.quick,
+        optimised: !cfg!(debug_assertions),
+        idle_before,
+        idle_after: machine::idle_share(),
+        seconds: began.elapsed().as_secs_f64(),
+        rows: output.rows,
+        notes: output.notes,
+        errors,
+    };
+    if args.json {
+        match serde_json::to_string(&report) {
+            Ok(text) => (node.print)(&format!("{text}\n")),
+            Err(error) => eprintln!("weft: {error}"),
+        }
+    } else {
+        (node.print)(&report.footer());
+    }
+    u8::from(!report.passes())
+}
+
+/// Runs a stage in a thread of its own, so that its pinning ends with it.
+fn run_alone(name: &str, errors: &mut Vec<String>, stage: impl FnOnce() -> anyhow::Result<()> + Send) {
+    match std::thread::scope(|scope| scope.spawn(stage).join()) {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => errors.push(format!("{name}: {error:#}")),
+        Err(_) => errors.push(format!("{name}: panicked")),
+    }
+}

@@ -1,0 +1,74 @@
+//! `weft bench drive`: a drive on a file, beside a bare io_uring loop on the same file.
+
+use std::cell::RefCell;
+
+use anyhow::Context as _;
+use tokio::runtime::LocalRuntime;
+use weft_block::drive::{Drive, DriveOptions, create_file};
+use weft_buffer::AlignedBuf;
+use weft_proto::units::MIB;
+
+use crate::baseline::uring_file::RingFloor;
+use crate::load::device::{Clock, Load, PAYLOAD_BYTES, Pattern};
+use crate::load::payload::noise;
+use crate::measure::pairs::measure;
+use crate::report::{Heading, Required, Row};
+use crate::runner::{Output, Plan};
+
+/// Of the file, which is written whole first.
+const FILE_BYTES: u64 = 256 * MIB;
+
+/// Measures a drive on a temporary file.
+///
+/// # Errors
+/// The file cannot be made, or an I/O fails.
+pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
+    plan.cores.pin_to_subject()?;
+    let folder = tempfile::tempdir()?;
+    let path = folder.path().join("drive");
+    create_file(&path, FILE_BYTES)?;
+    let runtime = LocalRuntime::new()?;
+    let drive = runtime.block_on(Drive::open(&path, DriveOptions::default()))?;
+    // Aligned, for both: what a drive copies because it is not is not the drive's.
+    let payload = AlignedBuf::gather(&[noise(PAYLOAD_BYTES).into()]).freeze();
+    let load = Load::of(payload.clone(), drive.device(), Clock::Wall);
+    runtime.block_on(load.fill()).context("filling the file")?;
+    let floor = RefCell::new(RingFloor::open(&path, drive.is_direct(), payload)?);
+    let drive_kind = match (drive.is_direct(), drive.uses_threads()) {
+        (true, false) => "file, direct, io_uring",
+        (false, false) => "file, page cache, io_uring",
+        (_, true) => "file, threads",
+    };
+
+    for (random, depth) in [(true, 32), (false, 8)] {
+        for read in [true, false] {
+            let pattern = Pattern { read, random, depth };
+            let paired = measure(
+                plan.pairs,
+                || Ok(floor.borrow_mut().run(pattern, plan.window)?),
+                || runtime.block_on(load.run(pattern, plan.window)),
+            )?;
+            let heading = Heading {
+                stage: "drive",
+                workload: format!(
+                    "{} {}, depth {depth}",
+                    if random {
+                        "4 KiB random"
+                    } else {
+                        "128 KiB sequential"
+                    },
+                    if read { "read" } else { "durable write" },
+                ),
+                unit: pattern.unit(),
+                floor_is: "bare io_uring loop on the same file, the same flags",
+                required: Required::RatioAtLeast(0.9),
+                processes: 1,
+                drive_kind,
+            };
+            output.row(Row::new(heading, &paired));
+        }
+    }
+    drop(load);
+    runtime.block_on(drive.drained());
+    Ok(())
+}

@@ -1,0 +1,67 @@
+//! One module for each stage of `weft bench`, and one for `--against`.
+
+pub(crate) mod against;
+mod cluster;
+mod drive;
+mod engine;
+mod erasure;
+mod idle;
+mod memory;
+mod space;
+mod target;
+mod vfio_user;
+
+use crate::Node;
+use crate::runner::{Output, Plan};
+
+/// A part of Weft that can be measured by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// An NVMe/TCP target with a memory drive.
+    Target,
+    /// An emulated controller with a memory drive, and 128 idle controllers.
+    VfioUser,
+    /// A drive file, through io_uring.
+    Drive,
+    /// The volume engine on six memory drives.
+    Engine,
+    /// The erasure codec.
+    Erasure,
+    /// Six targets, the owner of a volume and a host, as separate processes.
+    Cluster,
+    /// Write amplification in pools that are 70, 80 and 85 % full.
+    Space,
+    /// Memory use of a page map.
+    Memory,
+    /// An agent with a hundred volumes and a hundred idle hosts.
+    Idle,
+}
+
+impl Stage {
+    /// All stages, in the order in which they run.
+    pub(crate) const ALL: [Self; 9] = [
+        Self::Target,
+        Self::VfioUser,
+        Self::Drive,
+        Self::Engine,
+        Self::Erasure,
+        Self::Cluster,
+        Self::Space,
+        Self::Memory,
+        Self::Idle,
+    ];
+
+    pub(crate) fn run(self, node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
+        match self {
+            Self::Target => target::run(plan, output),
+            Self::VfioUser => vfio_user::run(plan, output),
+            Self::Drive => drive::run(plan, output),
+            Self::Engine => engine::run(node, plan, output),
+            Self::Erasure => erasure::run(plan, output),
+            Self::Cluster => cluster::run(node, plan, output),
+            Self::Space => space::run(node, plan, output),
+            Self::Memory => memory::run(node, plan, output),
+            Self::Idle => idle::run(node, plan, output),
+        }
+    }
+}

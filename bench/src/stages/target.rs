@@ -1,0 +1,170 @@
+//! `weft bench target`: an NVMe/TCP target with a memory drive on one core, beside an echo of the same bytes on the
+//! same core; the load generator has the other core.
+
+use anyhow::Context as _;
+use weft_block::polling::SPAN_DEFAULT;
+use weft_buffer::Bytes;
+
+use crate::baseline::echo::{Echo, Table, Through};
+use crate::fixture::target::{SEQUENTIAL_AREA, Target, random, subnqn};
+use crate::load::host::{Host, Workload};
+use crate::load::payload::noise;
+use crate::machine::Cores;
+use crate::measure::pairs::{Paired, Window, measure};
+use crate::report::{Heading, Required, Row};
+use crate::runner::{Output, Plan};
+
+const ECHO: &str = "polled TCP echo of the same bytes, same cores, same load generator";
+const RING_ECHO: &str = "polled io_uring echo of the same bytes, same cores, same load generator";
+
+/// 128 KiB commands outstanding.
+const SEQUENTIAL_DEPTH: usize = 8;
+
+/// Measures the target.
+///
+/// # Errors
+/// A connection or a command fails, or a core cannot be had.
+pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
+    plan.cores.pin_to_host()?;
+    let payload: Bytes = noise(128 << 10).into();
+    let target = Target::start(plan.cores, SPAN_DEFAULT)?;
+    // As much of it as is read.
+    let table = Table::new(((SEQUENTIAL_AREA.0 + SEQUENTIAL_AREA.1) * 4096) as usize);
+
+    for connections in [1, 4] {
+        let bench = Bench::new(
+            plan.cores,
+            &target,
+            Through::Sockets,
+            connections,
+            &payload,
+            &table,
+        )?;
+        for depth in [32, 128] {
+            for (reads, name) in [(100, "read"), (0, "write"), (70, "70/30")] {
+                let workload = random(reads, depth);
+                let paired = bench.measure(plan, &workload, |_| {})?;
+                let name = format!("4 KiB random {name}, depth {depth}, {}", plural(connections));
+                output.row(Row::new(
+                    heading(name, "IOPS", Required::RatioAtLeast(0.75)),
+                    &paired,
+                ));
+            }
+        }
+        if connections == 1 {
+            for (reads, name) in [(100, "read"), (0, "write")] {
+                // The value compared is the latency, not the rate.
+                let paired = bench.measure(plan, &random(reads, 1), |window| {
+                    window.value = window.latency.quantile_us(0.5).unwrap_or(f64::NAN);
+                })?;
+                let name = format!("4 KiB random {name}, depth 1, p50");
+                output.row(Row::new(
+                    heading(name, "µs", Required::RatioAtMost(1.25)),
+                    &paired,
+                ));
+            }
+            for (reads, name) in [(100, "read"), (0, "write")] {
+                let workload = Workload {
+                    reads,
+                    blocks: 32,
+                    area: SEQUENTIAL_AREA,
+                    sequential: true,
+                    depth: SEQUENTIAL_DEPTH,
+                };
+                let paired = bench.measure(plan, &workload, |window| {
+                    window.value *= workload.bytes() as f64 / 1e9;
+                })?;
+                let name = format!("128 KiB sequential {name}, depth {SEQUENTIAL_DEPTH}");
+                output.row(Row::new(
+                    heading(name, "GB/s", Required::RatioAtLeast(0.8)),
+                    &paired,
+                ));
+            }
+        }
+    }
+    let bench = Bench::new(plan.cores, &target, Through::Ring, 16, &payload, &table)?;
+    for (reads, name) in [(100, "read"), (0, "write")] {
+        let paired = bench.measure(plan, &random(reads, 1), |_| {})?;
+        let name = format!("4 KiB random {name}, depth 1, {}", plural(16));
+        let heading = Heading {
+            floor_is: RING_ECHO,
+            ..heading(name, "IOPS", Required::RatioAtLeast(0.8))
+        };
+        output.row(Row::new(heading, &paired));
+    }
+    Ok(())
+}
+
+fn plural(connections: usize) -> String {
+    format!(
+        "{connections} connection{}",
+        if connections == 1 { "" } else { "s" }
+    )
+}
+
+fn heading(workload: String, unit: &'static str, required: Required) -> Heading {
+    Heading {
+        stage: "target",
+        workload,
+        unit,
+        floor_is: ECHO,
+        required,
+        processes: 1,
+        drive_kind: "memory",
+    }
+}
+
+/// The target and an echo, with the same number of connections to each.
+struct Bench {
+    // Hosts go before the echo: it ends by itself when it is told to, they by being dropped.
+    hosts: std::cell::RefCell<(Host, Host)>,
+    echo: Echo,
+}
+
+impl Bench {
+    fn new(
+        cores: Cores,
+        target: &Target,
+        through: Through,
+        connections: usize,
+        payload: &Bytes,
+        table: &Table,
+    ) -> anyhow::Result<Self> {
+        let echo = Echo::start(cores, through, connections, table.clone())?;
+        let hosts = (
+            Host::to_echo(echo.address, connections, payload)?,
+            Host::to_target(target.address, &subnqn(), connections, payload)?,
+        );
+        Ok(Self {
+            hosts: hosts.into(),
+            echo,
+        })
+    }
+
+    fn measure(
+        &self,
+        plan: &Plan,
+        workload: &Workload,
+        value: impl Fn(&mut Window),
+    ) -> anyhow::Result<Paired> {
+        let floor = || {
+            self.echo.set_active(true);
+            let window = self.hosts.borrow_mut().0.run(workload, plan.window);
+            self.echo.set_active(false);
+            let mut window = window.context("echo")?;
+            value(&mut window);
+            Ok(window)
+        };
+        let subject = || {
+            let mut window = self
+                .hosts
+                .borrow_mut()
+                .1
+                .run(workload, plan.window)
+                .context("target")?;
+            value(&mut window);
+            Ok(window)
+        };
+        measure(plan.pairs, floor, subject)
+    }
+}

@@ -1,0 +1,272 @@
+//! `weft bench vfio-user`: an emulated controller with a memory drive on one core, beside a loop on the same core that
+//! takes the same entries from the same memory, copies a block and completes; the guest polls on the other core.
+//!
+//! And 128 enabled controllers on one thread while their guests do nothing.
+
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use tempfile::TempDir;
+use tokio::net::UnixListener;
+use tokio::runtime::LocalRuntime;
+use tokio::sync::oneshot;
+use weft_block::memory::MemoryDrive;
+use weft_block::polling::{SPAN_DEFAULT, keep_awake};
+use weft_block::{Device, Durability};
+use weft_proto::id::HostId;
+use weft_proto::units::{Lba, MIB};
+use weft_target::vfio_user::{Attachment, Doorbells, serve};
+
+use crate::baseline::guest_queue::Floor;
+use crate::fixture::target::{drive, registry, subnqn};
+use crate::load::guest::{Guest, Load, Memory};
+use crate::load::payload::{BLOCK, noise};
+use crate::machine::{Cores, CpuClock};
+use crate::measure::pairs::{Paired, Window, measure};
+use crate::report::{Heading, Required, Row};
+use crate::runner::{Output, Plan};
+
+const DRIVE_BYTES: u64 = 256 * MIB;
+const BLOCKS: u64 = DRIVE_BYTES / BLOCK as u64;
+
+/// Idle controllers.
+const MANY: usize = 128;
+
+/// For what settles after the last controller was enabled.
+const SETTLE: Duration = Duration::from_millis(500);
+
+const COPY: &str = "a loop on the same core that copies a block for each entry of the same queue, same guest";
+
+/// Measures controllers of guests.
+///
+/// # Errors
+/// A controller or a command fails, or a core cannot be had.
+pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
+    plan.cores.pin_to_host()?;
+    let bench = Bench::new(plan.cores)?;
+    for (read, name) in [(true, "read"), (false, "write")] {
+        let load = Load {
+            read,
+            depth: 128,
+            blocks: BLOCKS,
+        };
+        let paired = bench.measure(plan, load, |_| {})?;
+        let workload = format!("4 KiB random {name}, depth 128");
+        output.row(Row::new(
+            heading(workload, "IOPS", Required::ValueAtLeast(1e6)),
+            &paired,
+        ));
+    }
+    for (read, name) in [(true, "read"), (false, "write")] {
+        let load = Load {
+            read,
+            depth: 1,
+            blocks: BLOCKS,
+        };
+        let paired = bench.measure(plan, load, |window| {
+            window.value = window.latency.quantile_us(0.5).unwrap_or(f64::NAN);
+        })?;
+        let workload = format!("4 KiB random {name}, depth 1, p50");
+        output.row(Row::new(
+            heading(workload, "µs", Required::ValueAtMost(5.0)),
+            &paired,
+        ));
+    }
+    drop(bench);
+    let percent = idle(plan.cores, plan.idle)? * 100.0;
+    let heading = Heading {
+        floor_is: "nothing",
+        ..heading(
+            format!("{MANY} idle controllers, CPU"),
+            "% core",
+            Required::ValueAtMost(2.0),
+        )
+    };
+    output.row(Row::counted(heading, percent, 0.0));
+    Ok(())
+}
+
+fn heading(workload: String, unit: &'static str, required: Required) -> Heading {
+    Heading {
+        stage: "vfio-user",
+        workload,
+        unit,
+        floor_is: COPY,
+        required,
+        processes: 1,
+        drive_kind: "memory",
+    }
+}
+
+/// A controller and its floor, with a guest each.
+struct Bench {
+    // Guests go before what serves them.
+    guests: std::cell::RefCell<(Guest, Guest)>,
+    floor: Floor,
+    _controllers: Controllers,
+}
+
+impl Bench {
+    fn new(cores: Cores) -> anyhow::Result<Self> {
+        let memory = Memory::new()?;
+        let floor = Floor::start(cores, &memory, DRIVE_BYTES as usize)?;
+        let controllers = Controllers::start(cores, 1, BLOCKS)?;
+        let guests = (Guest::on(memory), Guest::connect(&controllers.path(0))?);
+        Ok(Self {
+            guests: guests.into(),
+            floor,
+            _controllers: controllers,
+        })
+    }
+
+    fn measure(&self, plan: &Plan, load: Load, value: impl Fn(&mut Window)) -> anyhow::Result<Paired> {
+        let floor = || {
+            self.floor.set_active(true);
+            let window = self.guests.borrow_mut().0.run(load, plan.window);
+            self.floor.set_active(false);
+            let mut window = window.context("floor")?;
+            value(&mut window);
+            Ok(window)
+        };
+        let subject = || {
+            let window = self.guests.borrow_mut().1.run(load, plan.window);
+            let mut window = window.context("controller")?;
+            value(&mut window);
+            Ok(window)
+        };
+        measure(plan.pairs, floor, subject)
+    }
+}
+
+/// Share of a core that enabled controllers take whose guests do nothing.
+fn idle(cores: Cores, window: Duration) -> anyhow::Result<f64> {
+    let controllers = Controllers::start(cores, MANY, MIB / BLOCK as u64)?;
+    let guests = (0..MANY)
+        .map(|number| {
+            let mut guest = Guest::connect(&controllers.path(number))?;
+            // Each has worked before.
+            let load = Load {
+                read: true,
+                depth: 4,
+                blocks: 1,
+            };
+            guest.run(load, Duration::from_millis(1))?;
+            Ok(guest)
+        })
+        .collect::<anyhow::Result<Vec<_>>>()?;
+    std::thread::sleep(SETTLE);
+    let (clock, start) = (CpuClock::now(), Instant::now());
+    std::thread::sleep(window);
+    let share = clock.elapsed().1.as_secs_f64() / start.elapsed().as_secs_f64();
+    drop(guests);
+    Ok(share)
+}
+
+/// Controllers of one memory drive on a thread of their own.
+struct Controllers {
+    folder: TempDir,
+    stop: Option<oneshot::Sender<()>>,
+    join: Option<JoinHandle<anyhow::Result<()>>>,
+}
+
+impl Controllers {
+    fn start(cores: Cores, count: usize, blocks: u64) -> anyhow::Result<Self> {
+        let folder = tempfile::tempdir()?;
+        let (ready, is_ready) = std::sync::mpsc::channel();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let paths: Vec<PathBuf> = (0..count).map(|number| path(&folder, number)).collect();
+        let join = std::thread::Builder::new()
+            .name("controllers".into())
+            .spawn(move || {
+                cores.pin_to_subject()?;
+                let runtime = LocalRuntime::new()?;
+                runtime.block_on(async move {
+                    let device = MemoryDrive::preallocated(blocks * BLOCK as u64);
+                    fill(&device, blocks).await?;
+                    let registry = registry(drive(device)?)?;
+                    for path in paths {
+                        let attachment = Attachment {
+                            subsystem: subnqn(),
+                            hostnqn: "nqn.2014-08.org.nvmexpress:uuid:bench-guest".parse()?,
+                            hostid: HostId([9; 16]),
+                            doorbells: Doorbells::Trapped,
+                        };
+                        let listener = UnixListener::bind(&path)?;
+                        let registry = Rc::clone(&registry);
+                        // Ends with this thread.
+                        drop(tokio::task::spawn_local(serve(
+                            listener,
+                            registry,
+                            attachment,
+                            std::future::pending(),
+                        )));
+                    }
+                    tokio::task::spawn_local(keep_awake(SPAN_DEFAULT));
+                    ready.send(())?;
+                    // An error is the end of its sender.
+                    let _ = stopped.await;
+                    Ok(())
+                })
+            })?;
+        if is_ready.recv_timeout(Duration::from_secs(30)).is_err() {
+            match join.join() {
+                Ok(Err(error)) => return Err(error),
+                _ => bail!("the controllers did not start"),
+            }
+        }
+        Ok(Self {
+            folder,
+            stop: Some(stop),
+            join: Some(join),
+        })
+    }
+
+    fn path(&self, number: usize) -> PathBuf {
+        path(&self.folder, number)
+    }
+}
+
+fn path(folder: &TempDir, number: usize) -> PathBuf {
+    folder.path().join(format!("{number}.sock"))
+}
+
+impl Drop for Controllers {
+    fn drop(&mut self) {
+        drop(self.stop.take());
+        if let Some(join) = self.join.take() {
+            // What it answered has been measured already.
+            let _ = join.join();
+        }
+    }
+}
+
+async fn fill(device: &Device, blocks: u64) -> anyhow::Result<()> {
+    let payload = weft_buffer::Bytes::from(noise(BLOCK));
+    for block in 0..blocks {
+        device
+            .write(Lba(block), std::slice::from_ref(&payload), Durability::Durable)
+            .await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_guest_of_the_benchmark_is_served() {
+        let controllers = Controllers::start(Cores::unpinned(), 1, BLOCKS).unwrap();
+        let mut guest = Guest::connect(&controllers.path(0)).unwrap();
+        let load = Load {
+            read: false,
+            depth: 4,
+            blocks: BLOCKS,
+        };
+        let window = guest.run(load, Duration::from_millis(1)).unwrap();
+        assert!(window.latency.count() > 0);
+    }
+}

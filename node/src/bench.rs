@@ -1,0 +1,122 @@
+//! Connects `weft bench` and its hidden subcommands to the `weft-bench` crate.
+
+#[cfg(test)]
+mod allocations;
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::rc::Rc;
+
+use weft_bench::{MapOptions, Node, Stage};
+
+use crate::agent::env::TokioEnv;
+use crate::args::{BenchArgs, BenchMapArgs, BenchStage};
+use crate::config::{EngineConfig, FabricConfig};
+use crate::local_cluster::{Agents, Options};
+use crate::metrics::Recorder;
+use crate::{affinity, cli};
+
+/// Runs `weft bench` and returns its exit code.
+pub(crate) fn run(args: &BenchArgs, json: bool) -> u8 {
+    let options = weft_bench::Options {
+        stage: args.stage.map(stage),
+        quick: args.quick,
+        against: args.against.clone(),
+        json,
+    };
+    weft_bench::run(&node(), &options)
+}
+
+/// Runs `weft bench-peer` and returns its exit code.
+pub(crate) async fn peer(drives: Vec<SocketAddr>) -> u8 {
+    weft_bench::peer(&node(), drives).await
+}
+
+/// Runs `weft bench-map` and returns its exit code.
+pub(crate) fn fill_map(args: BenchMapArgs) -> u8 {
+    weft_bench::fill_map(MapOptions {
+        blocks: args.blocks,
+        cache_mib: args.cache_mib,
+        checkpoint_blocks: args.checkpoint_blocks,
+    })
+}
+
+fn stage(stage: BenchStage) -> Stage {
+    match stage {
+        BenchStage::Target => Stage::Target,
+        BenchStage::VfioUser => Stage::VfioUser,
+        BenchStage::Drive => Stage::Drive,
+        BenchStage::Engine => Stage::Engine,
+        BenchStage::Erasure => Stage::Erasure,
+        BenchStage::Cluster => Stage::Cluster,
+        BenchStage::Space => Stage::Space,
+        BenchStage::Memory => Stage::Memory,
+        BenchStage::Idle => Stage::Idle,
+    }
+}
+
+fn node() -> Node {
+    let engine = EngineConfig::default();
+    Node {
+        commit: env!("WEFT_COMMIT"),
+        cache_mib: engine.cache_mib,
+        log_budget_mib: engine.log_budget_mib,
+        print: cli::output::print_all,
+        install_recorder: || _ = Recorder::install(),
+        env: || Rc::new(TokioEnv::new()),
+        allowed_cpus: affinity::allowed,
+        pin: affinity::pin,
+        new_agents,
+        new_volume: |map, name, bytes, host| {
+            Ok(cli::new_volume(map, name, "default", bytes, None, 4096, [host])?)
+        },
+    }
+}
+
+fn new_agents(
+    binary: &Path,
+    directory: &Path,
+    drive_bytes: u64,
+) -> anyhow::Result<Box<dyn weft_bench::Agents>> {
+    let options = Options {
+        program: binary.to_owned(),
+        keep: false,
+        drives: 1,
+        drive_bytes,
+        engine: EngineConfig::default(),
+        fabric: FabricConfig::default(),
+        first_address: None,
+        namespaces: Vec::new(),
+    };
+    Ok(Box::new(Agents::new(directory, options)?))
+}
+
+impl weft_bench::Agents for Agents {
+    fn add(&mut self) -> anyhow::Result<()> {
+        Agents::add(self).map(drop)
+    }
+
+    fn form(&self, voters: u32) -> anyhow::Result<()> {
+        Agents::form(self, voters)
+    }
+
+    fn control_addresses(&self) -> Vec<String> {
+        Agents::control_addresses(self)
+    }
+
+    fn name(&self, index: usize) -> &str {
+        &self.list[index].config.name
+    }
+
+    fn nvme_address(&self, index: usize) -> SocketAddr {
+        self.list[index].config.nvme_listen
+    }
+
+    fn process_id(&self, index: usize) -> Option<u32> {
+        Agents::process_id(self, index)
+    }
+
+    fn explain(&mut self, error: anyhow::Error) -> anyhow::Error {
+        Agents::explain(self, error)
+    }
+}
