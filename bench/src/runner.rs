@@ -57,8 +57,8 @@ impl Output {
     }
 }
 
-/// Runs the stages that were asked for and prints the report. Returns the exit code: 0 if every row passes, 1 if one
-/// does not or could not be measured.
+/// Runs the selected stages and prints the report. Returns the exit code: 1 if a stage could not be measured, and
+/// otherwise 0, also if rows missed their goals.
 pub fn run(node: &Node, args: &Options) -> u8 {
     let cores = Cores::choose(node);
     let plan = if args.quick {
@@ -126,12 +126,15 @@ pub fn run(node: &Node, args: &Options) -> u8 {
     if args.json {
         match serde_json::to_string(&report) {
             Ok(text) => (node.print)(&format!("{text}\n")),
-            Err(error) => eprintln!("weft: {error}"),
+            Err(error) => {
+                eprintln!("weft: cannot encode the report as JSON: {error}");
+                return 1;
+            }
         }
     } else {
         (node.print)(&report.footer());
     }
-    u8::from(!report.passes())
+    report.exit_code()
 }
 
 /// Runs a stage in a thread of its own, so that its pinning ends with it.

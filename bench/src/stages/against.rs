@@ -18,7 +18,7 @@ use crate::fixture::target::{random, subnqn};
 use crate::load::host::{Host, Idle};
 use crate::load::payload::noise;
 use crate::measure::pairs::measure;
-use crate::report::{Heading, Required, Row};
+use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 use crate::{Agents, Node};
 
@@ -186,7 +186,7 @@ impl Pair {
                 workload: format!("4 KiB random {name}, depth {depth}, {connections} conn."),
                 unit: "IOPS",
                 floor_is: "the other program",
-                required: Required::RatioAtLeast(RATE_MIN),
+                goal: Some(Goal::RatioAtLeast(RATE_MIN)),
                 processes: self.processes,
                 drive_kind: self.drive_kind,
             },

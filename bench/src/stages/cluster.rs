@@ -17,7 +17,7 @@ use crate::load::host::{Host, Idle};
 use crate::load::payload::noise;
 use crate::measure::pairs::{Window, measure};
 use crate::measure::trips;
-use crate::report::{Heading, Required, Row};
+use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
 /// Measures the cluster.
@@ -35,7 +35,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
     // It polls as that of the floor does.
     whole.idle = Idle::GiveWay;
 
-    for (reads, name, required) in [(0, "write", 0.25), (100, "read", 0.35)] {
+    for (reads, name, goal) in [(0, "write", 0.25), (100, "read", 0.35)] {
         let workload = random(reads, 128);
         let paired = measure(
             plan.pairs,
@@ -48,7 +48,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
                 format!("4+2, 4 KiB random {name}, depth 128"),
                 "IOPS",
                 floor_is,
-                Required::RatioAtLeast(required),
+                Goal::RatioAtLeast(goal),
             ),
             &paired,
         ));
@@ -71,7 +71,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
             "4+2, 4 KiB random write, depth 1, p50".to_owned(),
             "µs",
             "one NVMe/TCP hop, both ends sleep",
-            Required::RatioAtMost(3.0),
+            Goal::RatioAtMost(3.0),
         ),
         &paired,
     ));
@@ -91,7 +91,7 @@ fn count_trips(node: &Node, cluster: &mut Cluster, host: Host, output: &mut Outp
             workload,
             "trips",
             "one to the owner, one to the drives",
-            Required::ValueAtMost(2.0),
+            Goal::ValueAtMost(2.0),
         ),
         (to_owner + owner.trips) as f64,
         2.0,
@@ -103,13 +103,13 @@ fn count_trips(node: &Node, cluster: &mut Cluster, host: Host, output: &mut Outp
     Ok(())
 }
 
-fn heading(workload: String, unit: &'static str, floor_is: &'static str, required: Required) -> Heading {
+fn heading(workload: String, unit: &'static str, floor_is: &'static str, goal: Goal) -> Heading {
     Heading {
         stage: "cluster",
         workload,
         unit,
         floor_is,
-        required,
+        goal: Some(goal),
         processes: DRIVES as u32 + 2,
         drive_kind: "memory",
     }

@@ -12,7 +12,7 @@ use crate::baseline::uring_file::RingFloor;
 use crate::load::device::{Clock, Load, PAYLOAD_BYTES, Pattern};
 use crate::load::payload::noise;
 use crate::measure::pairs::measure;
-use crate::report::{Heading, Required, Row};
+use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
 /// Of the file, which is written whole first.
@@ -61,7 +61,7 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
                 ),
                 unit: pattern.unit(),
                 floor_is: "bare io_uring loop on the same file, the same flags",
-                required: Required::RatioAtLeast(0.9),
+                goal: Some(Goal::RatioAtLeast(0.9)),
                 processes: 1,
                 drive_kind,
             };

@@ -23,7 +23,7 @@ use crate::load::payload::{BLOCK, noise};
 use crate::machine::CpuClock;
 use crate::measure::pairs::{Window, measure};
 use crate::measure::stripes::Stripes;
-use crate::report::{Heading, Required, Row};
+use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
 /// Four data and two parity shards, on as many devices.
@@ -74,7 +74,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
     let floor = StripeFloor::new(K, M, FLOOR_ROWS, 128 << 20).context("a codec of two parities")?;
     let floor = RefCell::new(floor);
     let payload = noise(4 << 20);
-    for (name, pattern, required) in [
+    for (name, pattern, goal) in [
         ("4+2, 4 KiB random write, depth 128", RANDOM_WRITE, 400e3),
         ("4+2, 4 KiB random read, depth 128", RANDOM_READ, 600e3),
         ("4+2, 128 KiB sequential write, depth 8", SEQUENTIAL_WRITE, 2.5),
@@ -92,7 +92,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
             },
             || runtime.block_on(load.run(pattern, plan.window)),
         )?;
-        let heading = |required| Heading {
+        let heading = |goal| Heading {
             stage: "engine",
             workload: name.to_owned(),
             unit: pattern.unit(),
@@ -101,14 +101,14 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
             } else {
                 "copies in and out, crc32c of block and shard, headers, parity of a full stripe"
             },
-            required,
+            goal: Some(goal),
             processes: 1,
             drive_kind: "memory",
         };
         if pattern == RANDOM_WRITE {
-            output.row(Row::new(heading(Required::RatioAtLeast(0.4)), &paired));
+            output.row(Row::new(heading(Goal::RatioAtLeast(0.4)), &paired));
         }
-        output.row(Row::new(heading(Required::ValueAtLeast(required)), &paired));
+        output.row(Row::new(heading(Goal::ValueAtLeast(goal)), &paired));
         if !pattern.read {
             output.note(format!("{name}: {}", drive_side(&before, &engine.stats())));
         }

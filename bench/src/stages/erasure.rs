@@ -11,11 +11,11 @@ use crate::load::payload::noise;
 use crate::machine::CpuClock;
 use crate::measure::histogram::Histogram;
 use crate::measure::pairs::{Window, measure};
-use crate::report::{Heading, Required, Row};
+use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
 /// Of memory bandwidth. `cargo bench -p weft-erasure` compares with ISA-L, where it is installed.
-const REQUIRED: f64 = 0.9;
+const RATIO_GOAL: f64 = 0.9;
 
 /// A window is so much shorter than those of other stages: there are many rows, and nobody else takes part.
 const WINDOW_PART: u32 = 3;
@@ -92,7 +92,7 @@ impl Stripe {
             workload: format!("{what} {}+{}, shards of {size}, cold", self.k, self.m),
             unit: "GB/s",
             floor_is: "reads the same k shards and writes the same m, without arithmetic",
-            required: Required::RatioAtLeast(REQUIRED),
+            goal: Some(Goal::RatioAtLeast(RATIO_GOAL)),
             processes: 1,
             drive_kind: "none",
         }

@@ -22,7 +22,7 @@ use weft_proto::id::HostId;
 use crate::fixture::agents::{self, NODES, PATIENCE, SETTLE, create_volumes, wait_until_served};
 use crate::load::host::hostnqn;
 use crate::machine::status_bytes;
-use crate::report::{Heading, Required, Row};
+use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 use crate::{Agents, Node};
 
@@ -55,7 +55,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
         workload: format!("agent with {VOLUMES} volumes and {VOLUMES} hosts, {workload}"),
         unit,
         floor_is: "nothing",
-        required: Required::ValueAtMost(most),
+        goal: Some(Goal::ValueAtMost(most)),
         processes: NODES as u32 + 1,
         drive_kind: "file",
     };

@@ -16,7 +16,7 @@ use weft_proto::units::{BLOCK_BYTES, MIB};
 
 use crate::Node;
 use crate::fixture::page_map::Filled;
-use crate::report::{Heading, Required, Row};
+use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
 /// Of the smaller cache. The larger one is an agent's.
@@ -71,12 +71,12 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
     let [(_, small), (most, whole)] = &grown[..] else {
         anyhow::bail!("two maps");
     };
-    let heading = |workload: String, unit, floor_is, required| Heading {
+    let heading = |workload: String, unit, floor_is, goal| Heading {
         stage: "memory",
         workload,
         unit,
         floor_is,
-        required,
+        goal: Some(goal),
         processes: 1,
         drive_kind: "memory",
     };
@@ -89,7 +89,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
                 format!("1 TiB mapped at random 4 KiB, cache {} MiB", node.cache_mib),
                 "MiB",
                 "nothing",
-                Required::ValueAtMost(SHARE_MAX * TIB / MIB as f64),
+                Goal::ValueAtMost(SHARE_MAX * TIB / MIB as f64),
             ),
             of_a_tib / MIB as f64,
             0.0,
@@ -110,7 +110,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
             ),
             "MiB",
             "the setting",
-            Required::RatioAtMost(1.25),
+            Goal::RatioAtMost(1.25),
         ),
         (mib(whole.resident_bytes) - mib(small.resident_bytes)) / setting,
         1.0,

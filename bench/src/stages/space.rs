@@ -28,7 +28,7 @@ use crate::baseline::greedy::greedy;
 use crate::fixture::world::World;
 use crate::load::device::{Clock, Load, Pattern};
 use crate::measure::stripes::Stripes;
-use crate::report::{Heading, Required, Row};
+use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
 const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
@@ -140,12 +140,12 @@ impl Pool {
         let user = (self.after.user_bytes - self.before.user_bytes).max(1) as f64;
         let per_user = |bytes: fn(&Stats) -> u64| (bytes(&self.after) - bytes(&self.before)) as f64 / user;
 
-        let heading = |workload: &str, unit, floor_is, required| Heading {
+        let heading = |workload: &str, unit, floor_is, goal| Heading {
             stage: "space",
             workload: format!("4+2, {percent} % full, random 4 KiB: {workload}"),
             unit,
             floor_is,
-            required,
+            goal: Some(goal),
             processes: 1,
             drive_kind: "memory",
         };
@@ -155,14 +155,14 @@ impl Pool {
                 "cost",
                 "B/B",
                 "greedy cleaning of the same bands (a model), times the cost of a full stripe",
-                Required::RatioAtMost(1.25),
+                Goal::RatioAtMost(1.25),
             ),
             cost,
             amplification * stripe_cost,
         ));
         let full = stripes.share(|w, d| w == k && d >= DEEP);
         output.row(Row::counted(
-            heading("full", "%", "nothing", Required::ValueAtLeast(90.0)),
+            heading("full", "%", "nothing", Goal::ValueAtLeast(90.0)),
             full * 100.0,
             0.0,
         ));

@@ -11,7 +11,7 @@ use crate::load::host::{Host, Workload};
 use crate::load::payload::noise;
 use crate::machine::Cores;
 use crate::measure::pairs::{Paired, Window, measure};
-use crate::report::{Heading, Required, Row};
+use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
 const ECHO: &str = "polled TCP echo of the same bytes, same cores, same load generator";
@@ -45,10 +45,7 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
                 let workload = random(reads, depth);
                 let paired = bench.measure(plan, &workload, |_| {})?;
                 let name = format!("4 KiB random {name}, depth {depth}, {}", plural(connections));
-                output.row(Row::new(
-                    heading(name, "IOPS", Required::RatioAtLeast(0.75)),
-                    &paired,
-                ));
+                output.row(Row::new(heading(name, "IOPS", Goal::RatioAtLeast(0.75)), &paired));
             }
         }
         if connections == 1 {
@@ -58,10 +55,7 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
                     window.value = window.latency.quantile_us(0.5).unwrap_or(f64::NAN);
                 })?;
                 let name = format!("4 KiB random {name}, depth 1, p50");
-                output.row(Row::new(
-                    heading(name, "µs", Required::RatioAtMost(1.25)),
-                    &paired,
-                ));
+                output.row(Row::new(heading(name, "µs", Goal::RatioAtMost(1.25)), &paired));
             }
             for (reads, name) in [(100, "read"), (0, "write")] {
                 let workload = Workload {
@@ -75,10 +69,7 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
                     window.value *= workload.bytes() as f64 / 1e9;
                 })?;
                 let name = format!("128 KiB sequential {name}, depth {SEQUENTIAL_DEPTH}");
-                output.row(Row::new(
-                    heading(name, "GB/s", Required::RatioAtLeast(0.8)),
-                    &paired,
-                ));
+                output.row(Row::new(heading(name, "GB/s", Goal::RatioAtLeast(0.8)), &paired));
             }
         }
     }
@@ -88,7 +79,7 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
         let name = format!("4 KiB random {name}, depth 1, {}", plural(16));
         let heading = Heading {
             floor_is: RING_ECHO,
-            ..heading(name, "IOPS", Required::RatioAtLeast(0.8))
+            ..heading(name, "IOPS", Goal::RatioAtLeast(0.8))
         };
         output.row(Row::new(heading, &paired));
     }
@@ -102,13 +93,13 @@ fn plural(connections: usize) -> String {
     )
 }
 
-fn heading(workload: String, unit: &'static str, required: Required) -> Heading {
+fn heading(workload: String, unit: &'static str, goal: Goal) -> Heading {
     Heading {
         stage: "target",
         workload,
         unit,
         floor_is: ECHO,
-        required,
+        goal: Some(goal),
         processes: 1,
         drive_kind: "memory",
     }

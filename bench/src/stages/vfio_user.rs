@@ -26,7 +26,7 @@ use crate::load::guest::{Guest, Load, Memory};
 use crate::load::payload::{BLOCK, noise};
 use crate::machine::{Cores, CpuClock};
 use crate::measure::pairs::{Paired, Window, measure};
-use crate::report::{Heading, Required, Row};
+use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
 const DRIVE_BYTES: u64 = 256 * MIB;
@@ -56,7 +56,7 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
         let paired = bench.measure(plan, load, |_| {})?;
         let workload = format!("4 KiB random {name}, depth 128");
         output.row(Row::new(
-            heading(workload, "IOPS", Required::ValueAtLeast(1e6)),
+            heading(workload, "IOPS", Goal::ValueAtLeast(1e6)),
             &paired,
         ));
     }
@@ -70,10 +70,7 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
             window.value = window.latency.quantile_us(0.5).unwrap_or(f64::NAN);
         })?;
         let workload = format!("4 KiB random {name}, depth 1, p50");
-        output.row(Row::new(
-            heading(workload, "µs", Required::ValueAtMost(5.0)),
-            &paired,
-        ));
+        output.row(Row::new(heading(workload, "µs", Goal::ValueAtMost(5.0)), &paired));
     }
     drop(bench);
     let percent = idle(plan.cores, plan.idle)? * 100.0;
@@ -82,20 +79,20 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
         ..heading(
             format!("{MANY} idle controllers, CPU"),
             "% core",
-            Required::ValueAtMost(2.0),
+            Goal::ValueAtMost(2.0),
         )
     };
     output.row(Row::counted(heading, percent, 0.0));
     Ok(())
 }
 
-fn heading(workload: String, unit: &'static str, required: Required) -> Heading {
+fn heading(workload: String, unit: &'static str, goal: Goal) -> Heading {
     Heading {
         stage: "vfio-user",
         workload,
         unit,
         floor_is: COPY,
-        required,
+        goal: Some(goal),
         processes: 1,
         drive_kind: "memory",
     }
