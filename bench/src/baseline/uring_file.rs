@@ -21,7 +21,7 @@ use weft_buffer::{AlignedBuf, Bytes};
 use crate::load::device::{Pattern, payload_at};
 use crate::load::payload::BLOCK;
 use crate::machine::CpuClock;
-use crate::measure::histogram::Histogram;
+use crate::measure::latency::Latencies;
 use crate::measure::pairs::{CpuPerIo, Window};
 
 /// A durable write, as the drive's.
@@ -85,7 +85,7 @@ impl RingFloor {
     ) -> io::Result<Window> {
         let places = self.bytes / (pattern.blocks() * BLOCK as u64);
         let mut next = 0;
-        let mut latency = Histogram::default();
+        let mut latency = Latencies::default();
         let mut sent_at = vec![Duration::ZERO; pattern.depth];
         let mut free: Vec<usize> = (0..pattern.depth).collect();
         let (clock, start) = (CpuClock::now(), Instant::now());

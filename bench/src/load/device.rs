@@ -15,7 +15,7 @@ use weft_proto::units::{Lba, LbaRange};
 
 use crate::load::payload::{BLOCK, noise};
 use crate::machine::CpuClock;
-use crate::measure::histogram::Histogram;
+use crate::measure::latency::Latencies;
 use crate::measure::pairs::{CpuPerIo, Window};
 
 /// What is done to the device.
@@ -127,7 +127,7 @@ impl Load {
             next
         };
         let mut running: Vec<(Instant, Running)> = Vec::with_capacity(pattern.depth);
-        let mut latency = Histogram::default();
+        let mut latency = Latencies::default();
         let (clock, start) = (CpuClock::now(), Instant::now());
         let mut done = 0u64;
         while goes_on(done) {
@@ -158,7 +158,7 @@ impl Load {
         }
         let (seconds, cpu) = (start.elapsed().as_secs_f64(), clock.elapsed());
         while !running.is_empty() {
-            finish_some(&mut running, &mut Histogram::default()).await?;
+            finish_some(&mut running, &mut Latencies::default()).await?;
         }
         let seconds = match self.clock {
             Clock::Cpu => cpu.0.as_secs_f64(),
@@ -224,7 +224,7 @@ impl Running {
 
 /// Waits until at least one of `running` is over and takes all that are: what completed together is refilled together.
 /// All of them are asked each time, which costs less than to keep books on who was woken.
-async fn finish_some(running: &mut Vec<(Instant, Running)>, latency: &mut Histogram) -> anyhow::Result<u64> {
+async fn finish_some(running: &mut Vec<(Instant, Running)>, latency: &mut Latencies) -> anyhow::Result<u64> {
     poll_fn(|context| {
         let now = Instant::now();
         let mut done = 0;

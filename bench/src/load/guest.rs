@@ -22,7 +22,7 @@ use weft_target::vfio_user::mapping::Mapping;
 
 use crate::load::payload::BLOCK;
 use crate::machine::CpuClock;
-use crate::measure::histogram::Histogram;
+use crate::measure::latency::Latencies;
 use crate::measure::pairs::{CpuPerIo, Window};
 
 /// Commands outstanding at most; each has a page of its own.
@@ -199,7 +199,7 @@ impl Guest {
     /// # Errors
     /// A command fails, or none completes any more.
     pub fn run(&mut self, load: Load, window: Duration) -> anyhow::Result<Window> {
-        let mut latency = Histogram::default();
+        let mut latency = Latencies::default();
         let (clock, start) = (CpuClock::now(), Instant::now());
         let (mut done, mut outstanding, mut last) = (0u64, 0, start);
         loop {
@@ -262,7 +262,7 @@ impl Guest {
     }
 
     /// Takes what has completed; answers how many.
-    fn take(&mut self, latency: &mut Histogram) -> anyhow::Result<usize> {
+    fn take(&mut self, latency: &mut Latencies) -> anyhow::Result<usize> {
         let before = self.head;
         let mut taken = 0;
         let mut now = None;

@@ -28,7 +28,7 @@ use crate::load::wire::{
     SUCCESS, header, u16_at, u32_at,
 };
 use crate::machine::CpuClock;
-use crate::measure::histogram::Histogram;
+use crate::measure::latency::Latencies;
 use crate::measure::pairs::{CpuPerIo, Window};
 
 /// Entries of an I/O queue, unless the target takes fewer. More than any depth here.
@@ -209,7 +209,7 @@ impl Host {
             connection.free = (0..workload.depth as u16).collect();
         }
         let (clock, start) = (CpuClock::now(), Instant::now());
-        let mut latency = Histogram::default();
+        let mut latency = Latencies::default();
         let mut done = 0u64;
         loop {
             let now = start.elapsed();
@@ -287,7 +287,7 @@ impl Host {
         workload: &Workload,
         batch: usize,
         start: Instant,
-        mut latency: Option<&mut Histogram>,
+        mut latency: Option<&mut Latencies>,
         submit: bool,
     ) -> anyhow::Result<u64> {
         let mut done = 0;

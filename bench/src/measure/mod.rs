@@ -1,6 +1,6 @@
 //! Measurement: interleaved pairs, their statistics, latencies, stripe shapes and round trips.
 
-pub(crate) mod histogram;
+pub(crate) mod latency;
 pub(crate) mod pairs;
 pub(crate) mod statistics;
 pub(crate) mod stripes;

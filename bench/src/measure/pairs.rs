@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::measure::histogram::Histogram;
+use crate::measure::latency::Latencies;
 use crate::measure::statistics::estimate;
 
 /// Microseconds of CPU per I/O on each side.
@@ -19,7 +19,7 @@ pub(crate) struct CpuPerIo {
 pub struct Window {
     /// What is compared: a rate, or a latency.
     pub(crate) value: f64,
-    pub(crate) latency: Histogram,
+    pub(crate) latency: Latencies,
     pub(crate) cpu: CpuPerIo,
 }
 
@@ -55,11 +55,11 @@ pub(crate) fn measure(
 }
 
 impl Paired {
-    pub(crate) fn subject_latency(&self) -> Histogram {
+    pub(crate) fn subject_latency(&self) -> Latencies {
         latency(&self.subjects)
     }
 
-    pub(crate) fn floor_latency(&self) -> Histogram {
+    pub(crate) fn floor_latency(&self) -> Latencies {
         latency(&self.floors)
     }
 
@@ -72,8 +72,8 @@ impl Paired {
     }
 }
 
-fn latency(windows: &[Window]) -> Histogram {
-    let mut all = Histogram::default();
+fn latency(windows: &[Window]) -> Latencies {
+    let mut all = Latencies::default();
     for window in windows {
         all.merge(&window.latency);
     }

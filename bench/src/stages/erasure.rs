@@ -9,7 +9,7 @@ use weft_erasure::Codec;
 use crate::baseline::stripe::move_bytes;
 use crate::load::payload::noise;
 use crate::machine::CpuClock;
-use crate::measure::histogram::Histogram;
+use crate::measure::latency::Latencies;
 use crate::measure::pairs::{Window, measure};
 use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
@@ -108,7 +108,7 @@ impl Stripe {
     ) -> Window {
         let (k, m, bytes) = (self.k, self.m, self.shard_bytes);
         let mut coded = 0usize;
-        let mut latency = Histogram::default();
+        let mut latency = Latencies::default();
         let (clock, start) = (CpuClock::now(), Instant::now());
         'window: loop {
             let mut last = start.elapsed();
