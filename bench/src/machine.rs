@@ -1,4 +1,4 @@
-//! The machine a run happened on, its idle CPU, and the clocks and cores of this process.
+//! The machine of a run: its description, idle time, cores, CPU clocks and memory use.
 
 use std::time::Duration;
 
@@ -8,21 +8,21 @@ use serde::Serialize;
 
 use crate::Node;
 
-/// What has to be known to compare two reports.
+/// The details needed to compare two reports.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Machine {
-    /// Processor model.
+    /// CPU model.
     pub(crate) machine: String,
-    /// Logical processors.
+    /// Logical CPUs.
     pub(crate) cores: usize,
     /// Kernel release.
     pub(crate) kernel: String,
-    /// That the program was built from, or `unknown`; with `-dirty` if the working tree had something else in it.
+    /// The commit that the binary was built from, or `unknown`. Ends in `-dirty` if the working tree had changes.
     pub(crate) commit: String,
 }
 
 impl Machine {
-    /// This one.
+    /// Describes this machine.
     pub(crate) fn here(commit: &str) -> Self {
         let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let model = cpuinfo.lines().find_map(|line| {
@@ -40,7 +40,7 @@ impl Machine {
     }
 }
 
-/// Share of all CPUs that nobody uses, over a fifth of a second. This thread sleeps meanwhile.
+/// Sleeps for 200 ms and returns the idle share of all CPUs during that time.
 pub(crate) fn idle_share() -> Option<f64> {
     let (idle_before, all_before) = cpu_ticks()?;
     std::thread::sleep(Duration::from_millis(200));
@@ -105,9 +105,9 @@ impl Cores {
     }
 }
 
-/// A line in kB of a process's status.
+/// Reads a field that is given in kB from a `/proc/PID/status` file, and returns it in bytes.
 pub(crate) fn status_bytes(path: &str, field: &str) -> anyhow::Result<u64> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("read {path}"))?;
+    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
     let kib: u64 = text
         .lines()
         .find_map(|line| line.strip_prefix(field))
@@ -116,18 +116,18 @@ pub(crate) fn status_bytes(path: &str, field: &str) -> anyhow::Result<u64> {
     Ok(kib << 10)
 }
 
-/// Has the first thread of `process` wait for its core when it is woken, and not take it from whoever runs there.
+/// Puts the main thread of `process` under `SCHED_BATCH`: when woken, it does not preempt the running thread.
 ///
 /// # Errors
-/// The system's.
+/// The system call fails.
 #[expect(unsafe_code, reason = "rustix does not have this call")]
-pub(crate) fn take_turns(process: u32) -> anyhow::Result<()> {
-    let none = libc::sched_param { sched_priority: 0 };
-    // SAFETY: it only reads `none`.
-    let result = unsafe { libc::sched_setscheduler(process.cast_signed(), libc::SCHED_BATCH, &none) };
+pub(crate) fn schedule_as_batch(process: u32) -> anyhow::Result<()> {
+    let param = libc::sched_param { sched_priority: 0 };
+    // SAFETY: the call only reads `param`, which outlives it.
+    let result = unsafe { libc::sched_setscheduler(process.cast_signed(), libc::SCHED_BATCH, &param) };
     anyhow::ensure!(
         result == 0,
-        "cannot have process {process} scheduled as a batch job: {}",
+        "cannot set SCHED_BATCH for process {process}: {}",
         std::io::Error::last_os_error()
     );
     Ok(())
@@ -148,7 +148,7 @@ impl CpuClock {
         }
     }
 
-    /// Since then: this thread's, and that of all other threads of the process.
+    /// Returns the CPU time since this reading: of the calling thread, and of all other threads of the process.
     pub(crate) fn elapsed(self) -> (Duration, Duration) {
         let now = Self::now();
         let thread = now.thread.saturating_sub(self.thread);

@@ -21,22 +21,22 @@ pub struct Options {
     pub json: bool,
 }
 
-/// How long and how often.
+/// Durations and sizes of a run.
 pub(crate) struct Plan {
-    /// Of one side of a pair.
+    /// Duration of one side of a pair.
     pub(crate) window: Duration,
-    /// Pairs of a row, at least 9.
+    /// Pairs per row, at least 9.
     pub(crate) pairs: usize,
-    /// For which an idle agent is watched.
+    /// How long an idle agent is observed.
     pub(crate) idle: Duration,
-    /// How much larger than with `--quick` what is written to a pool and mapped in a map is.
+    /// Size of the pools of `space` and the maps of `memory`, relative to `--quick`.
     pub(crate) scale: u64,
     /// How full the pools of `space` are, in per cent.
     pub(crate) fill: &'static [u64],
     pub(crate) cores: Cores,
 }
 
-/// Where rows go while the run goes on.
+/// Collects rows and notes during a run.
 pub(crate) struct Output {
     pub(crate) rows: Vec<Row>,
     pub(crate) notes: Vec<String>,
@@ -68,7 +68,7 @@ pub fn run(node: &Node, args: &Options) -> u8 {
             idle: Duration::from_secs(3),
             scale: 1,
             cores,
-            // All stages shall take no more than a minute, and each of these takes a fifth of that.
+            // All stages together should take a minute at most, and each fill level takes a fifth of that.
             fill: if args.stage.is_none() {
                 &[80]
             } else {
@@ -85,9 +85,9 @@ pub fn run(node: &Node, args: &Options) -> u8 {
             fill: &[70, 80, 85],
         }
     };
-    // Nobody scrapes it, but an agent pays for its metrics too.
+    // Nothing scrapes these metrics, but an agent pays for recording them, so the subjects do too.
     (node.install_recorder)();
-    let began = Instant::now();
+    let started = Instant::now();
     let mut output = Output {
         rows: Vec::new(),
         notes: Vec::new(),
@@ -98,16 +98,16 @@ pub fn run(node: &Node, args: &Options) -> u8 {
     if !args.json {
         (node.print)(&Report::header());
     }
-    if let Some(program) = &args.against {
-        run_alone("against", &mut errors, || {
-            against::run(node, program, &plan, &mut output)
+    if let Some(binary) = &args.against {
+        run_on_new_thread("against", &mut errors, || {
+            against::run(node, binary, &plan, &mut output)
         });
     } else {
         let stages = args
             .stage
             .map_or_else(|| Stage::ALL.to_vec(), |stage| vec![stage]);
         for stage in stages {
-            run_alone(&format!("{stage:?}"), &mut errors, || {
+            run_on_new_thread(&format!("{stage:?}"), &mut errors, || {
                 stage.run(node, &plan, &mut output)
             });
         }
@@ -118,7 +118,7 @@ pub fn run(node: &Node, args: &Options) -> u8 {
         optimised: !cfg!(debug_assertions),
         idle_before,
         idle_after: machine::idle_share(),
-        seconds: began.elapsed().as_secs_f64(),
+        seconds: started.elapsed().as_secs_f64(),
         rows: output.rows,
         notes: output.notes,
         errors,
@@ -137,8 +137,12 @@ pub fn run(node: &Node, args: &Options) -> u8 {
     report.exit_code()
 }
 
-/// Runs a stage in a thread of its own, so that its pinning ends with it.
-fn run_alone(name: &str, errors: &mut Vec<String>, stage: impl FnOnce() -> anyhow::Result<()> + Send) {
+/// Runs a stage on a new thread, so that it starts unpinned and its pinning ends with it.
+fn run_on_new_thread(
+    name: &str,
+    errors: &mut Vec<String>,
+    stage: impl FnOnce() -> anyhow::Result<()> + Send,
+) {
     match std::thread::scope(|scope| scope.spawn(stage).join()) {
         Ok(Ok(())) => {}
         Ok(Err(error)) => errors.push(format!("{name}: {error:#}")),

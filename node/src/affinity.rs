@@ -1,18 +1,18 @@
-//! Which processors a thread runs on.
+//! CPU affinity of the calling thread.
 
 use anyhow::{Context as _, ensure};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// The processors that the calling thread may use now, in ascending order.
+/// Returns the CPUs that the calling thread may use, in ascending order.
 pub(crate) fn allowed() -> Vec<usize> {
     let set = sched_getaffinity(None).unwrap_or_default();
     (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()
 }
 
-/// Keeps the calling thread, and threads and processes that it starts, on one processor.
+/// Pins the calling thread, and the threads and processes that it starts, to one CPU.
 ///
 /// # Errors
-/// The processor is not there, or not ours to use.
+/// The CPU does not exist, or this process may not use it.
 pub(crate) fn pin(cpu: usize) -> anyhow::Result<()> {
     let refusal = || format!("cannot run on processor {cpu}; choose one of {:?}", allowed());
     ensure!(cpu < CpuSet::MAX_CPU, refusal());
@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_thread_is_pinned_and_only_to_a_processor_that_is_there() {
+    fn pinning_affects_one_thread_and_rejects_unknown_cpus() {
         let all = allowed();
         let last = *all.last().unwrap();
         let pinned = std::thread::spawn(move || {

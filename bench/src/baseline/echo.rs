@@ -1,11 +1,11 @@
-//! The floor of a target: a peer on the same core that answers the same bytes and does nothing else. Over plain sockets
-//! here, over io_uring in `ring_echo`.
+//! The baseline of a target: an echo server that transfers the same bytes and does nothing else. This module uses plain
+//! sockets, and `echo_uring` uses io_uring.
 //!
-//! A read is answered from a table as large as the drive, at the place that was asked for: that a drive's bytes are not
-//! in a cache is no fault of the target. What is written is received and dropped.
+//! Reads are served from a table as large as the area under test, at the requested offset, so the baseline has the same
+//! cache misses as the target. Written data is received and dropped.
 //!
-//! It parses as much as says where a request ends and which of the two answers it wants, batches as the target does,
-//! and polls while it is measured. Between measurements it sleeps, so that it takes nothing from the subject.
+//! The server parses only the length of a request and whether it is a read. It batches like the target and polls while
+//! it is measured. Between its windows it sleeps, so that it takes no CPU time from the subject.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -14,27 +14,27 @@ use std::thread::{JoinHandle, Thread};
 use weft_block::huge::HugeMemory;
 use weft_buffer::Bytes;
 
-use crate::baseline::echo_common::{Signals, answer};
+use crate::baseline::echo_common::{Signals, response};
 use crate::baseline::echo_uring;
 use crate::load::payload::noise_in_huge_pages;
 use crate::load::wire::{Incoming, Outgoing};
 use crate::machine::Cores;
 
-/// How an echo reads and writes.
+/// How an echo server does its network I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Through {
-    /// A read and a vectored write for each connection: best for few connections with much to carry.
+pub(crate) enum Backend {
+    /// One read and one vectored write per connection: best for a few busy connections.
     Sockets,
-    /// One system call for all connections: best for many with little.
+    /// One system call for all connections: best for many connections with little traffic each.
     Ring,
 }
 
-/// What reads are answered from. Several echoes share one.
+/// The data that reads return. Several echo servers can share one table.
 #[derive(Clone)]
 pub(crate) struct Table(Arc<HugeMemory>);
 
 impl Table {
-    /// So many bytes, all of them touched.
+    /// Allocates `bytes` and touches every page.
     pub(crate) fn new(bytes: usize) -> Self {
         Self(Arc::new(noise_in_huge_pages(bytes)))
     }
@@ -46,7 +46,7 @@ impl AsRef<[u8]> for Table {
     }
 }
 
-/// A running echo of one connection set.
+/// A running echo server for one set of connections.
 pub(crate) struct Echo {
     pub(crate) address: SocketAddr,
     signals: Signals,
@@ -55,26 +55,26 @@ pub(crate) struct Echo {
 }
 
 impl Echo {
-    /// Listens for `connections`, which have to be made before it is first activated. Reads are answered from `table`.
+    /// Starts a server for `connections` connections, which must all be made before it is first activated.
     pub(crate) fn start(
         cores: Cores,
-        through: Through,
+        backend: Backend,
         connections: usize,
         table: Table,
     ) -> anyhow::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let address = listener.local_addr()?;
         let signals = Signals::default();
-        let heard = signals.clone();
+        let thread_signals = signals.clone();
         let join = std::thread::Builder::new().name("echo".into()).spawn(move || {
-            // An error ends the connections, which the load generator reports.
+            // An error closes the connections, which the load generator reports.
             let _ = serve(
                 cores,
                 &listener,
-                through,
+                backend,
                 connections,
                 &Bytes::from_owner(table),
-                &heard,
+                &thread_signals,
             );
         })?;
         Ok(Self {
@@ -85,7 +85,7 @@ impl Echo {
         })
     }
 
-    /// Polls from now on, or sleeps.
+    /// Makes the server poll, or sleep.
     pub(crate) fn set_active(&self, active: bool) {
         self.signals.set_active(active);
         self.thread.unpark();
@@ -97,7 +97,7 @@ impl Drop for Echo {
         self.signals.end();
         self.thread.unpark();
         if let Some(join) = self.join.take() {
-            // It panicked or not: the load generator has noticed.
+            // If the thread panicked, the load generator has already reported it.
             let _ = join.join();
         }
     }
@@ -112,7 +112,7 @@ struct Peer {
 fn serve(
     cores: Cores,
     listener: &TcpListener,
-    through: Through,
+    backend: Backend,
     connections: usize,
     table: &Bytes,
     signals: &Signals,
@@ -124,9 +124,9 @@ fn serve(
         stream.set_nodelay(true)?;
         streams.push(stream);
     }
-    match through {
-        Through::Sockets => serve_sockets(streams, table, signals),
-        Through::Ring => echo_uring::serve(streams, table, signals),
+    match backend {
+        Backend::Sockets => serve_sockets(streams, table, signals),
+        Backend::Ring => echo_uring::serve(streams, table, signals),
     }
 }
 
@@ -144,7 +144,7 @@ fn serve_sockets(streams: Vec<TcpStream>, table: &Bytes, signals: &Signals) -> a
         for peer in &mut peers {
             if peer.incoming.read(&peer.stream)? {
                 while let Some(request) = peer.incoming.next_pdu() {
-                    let (header, data) = answer(&request);
+                    let (header, data) = response(&request);
                     peer.outgoing.push(&header, data.start, data.len());
                 }
             }

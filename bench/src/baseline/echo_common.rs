@@ -1,4 +1,4 @@
-//! What both echoes share: when they work, and what they answer.
+//! Code shared by both echo servers: their control signals and their responses.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,14 +8,14 @@ use crate::load::wire::{
     C2H_DATA, CAPSULE_RESP, COMMAND_BYTES, LAST, SHORT_BYTES, SUCCESS, header, u16_at, u32_at,
 };
 
-/// Where the opcode, the command identifier and the number of blocks lie in a command capsule.
+/// Offsets of the opcode, command identifier, starting LBA and block count in a command capsule.
 const OPCODE: usize = 8;
 const CID: usize = 10;
 const SLBA: usize = 8 + 40;
 const NLB_Z: usize = 8 + 48;
 const READ: u8 = 0x02;
 
-/// What tells an echo's thread to poll, and to end.
+/// Tells an echo server's thread when to poll and when to exit.
 #[derive(Clone, Default)]
 pub(crate) struct Signals {
     active: Arc<AtomicBool>,
@@ -23,17 +23,17 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// What [`Self::wait`] waits for. The thread has to be unparked after it.
+    /// Starts or stops polling. The caller must then unpark the thread.
     pub(crate) fn set_active(&self, active: bool) {
         self.active.store(active, Ordering::Release);
     }
 
-    /// There is not going to be anything. The thread has to be unparked after it.
+    /// Tells the thread to exit. The caller must then unpark it.
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::Release);
     }
 
-    /// Sleeps until there is something to do. `false` when there is not going to be anything.
+    /// Sleeps until the server is active. Returns `false` if the thread should exit.
     pub(crate) fn wait(&self) -> bool {
         while !self.ended.load(Ordering::Acquire) {
             if self.active.load(Ordering::Acquire) {
@@ -45,8 +45,8 @@ impl Signals {
     }
 }
 
-/// The header of the answer to a request, and which part of the table follows it.
-pub(crate) fn answer(request: &[u8; COMMAND_BYTES]) -> ([u8; SHORT_BYTES], Range<usize>) {
+/// Returns the header of the response to `request`, and the range of the table to send after it.
+pub(crate) fn response(request: &[u8; COMMAND_BYTES]) -> ([u8; SHORT_BYTES], Range<usize>) {
     let cid = u16_at(request, CID).to_le_bytes();
     let (long, data) = if request[OPCODE] == READ {
         let data_bytes = (u32_at(request, NLB_Z) as usize & 0xffff) * 4096 + 4096;

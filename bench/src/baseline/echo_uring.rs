@@ -1,8 +1,8 @@
-//! The floor of a target with many connections that carry little each: the echo over io_uring. One system call hands in
-//! all answers and takes all requests, whichever connections they are of.
+//! The echo server on io_uring, which is the baseline for many connections with little traffic each. One system call
+//! submits all responses and collects all requests.
 //!
-//! An answer is copied together and sent as one piece: at 4 KiB that costs less than a gathered send. It polls the ring
-//! while it is measured, so that a request does not wait for a thread to wake up.
+//! Responses are copied into one buffer, which at 4 KiB is cheaper than a vectored send. The server polls the ring
+//! while it is measured, so that no request waits for a thread to wake up.
 
 #![allow(
     unsafe_code,
@@ -16,28 +16,28 @@ use std::os::fd::AsRawFd as _;
 use anyhow::ensure;
 use io_uring::{IoUring, opcode, squeue, types};
 
-use crate::baseline::echo_common::{Signals, answer};
+use crate::baseline::echo_common::{Signals, response};
 use crate::load::wire::Incoming;
 
-/// Entries of the ring: more than two for each connection there may be.
+/// Size of the ring. It must exceed two entries per connection.
 const ENTRIES: u32 = 256;
 
 struct Peer {
     stream: TcpStream,
     incoming: Incoming,
     receiving: bool,
-    /// What is with the kernel, and how much of it has been sent.
+    /// The buffer that the kernel is sending. `sent` counts the bytes that are done.
     sending: Vec<u8>,
     sent: usize,
-    /// What goes next.
-    answers: Vec<u8>,
+    /// Responses to send next.
+    responses: Vec<u8>,
 }
 
 /// Which of a connection's two operations has completed.
 const RECEIVED: u64 = 0;
 const SENT: u64 = 1;
 
-/// Answers what the connections ask until it is told to end.
+/// Serves the connections until `signals` says to exit.
 pub(crate) fn serve(streams: Vec<TcpStream>, table: &[u8], signals: &Signals) -> anyhow::Result<()> {
     ensure!(
         2 * streams.len() < ENTRIES as usize,
@@ -55,13 +55,13 @@ pub(crate) fn serve(streams: Vec<TcpStream>, table: &[u8], signals: &Signals) ->
             receiving: false,
             sending: Vec::new(),
             sent: 0,
-            answers: Vec::new(),
+            responses: Vec::new(),
         })
         .collect();
     let served =
-        serve_peers(&mut ring, &mut peers, table, signals).and_then(|()| settle(&mut ring, &mut peers));
+        serve_peers(&mut ring, &mut peers, table, signals).and_then(|()| drain(&mut ring, &mut peers));
     if served.is_err() {
-        // The kernel may still write into them.
+        // The kernel may still write into the peers' buffers.
         std::mem::forget(peers);
     }
     Ok(served?)
@@ -74,15 +74,15 @@ fn serve_peers(ring: &mut IoUring, peers: &mut [Peer], table: &[u8], signals: &S
                 push(ring, entry, index)?;
             }
         }
-        // Waits for nothing: whatever the kernel has to tell is told at the end of a system call.
+        // Does not block: pending completions are posted when the system call returns.
         ring.submit_and_wait(0)?;
-        take(ring, peers, table)?;
+        reap(ring, peers, table)?;
     }
     Ok(())
 }
 
-/// Ends the connections and waits until the kernel has let go of their buffers.
-fn settle(ring: &mut IoUring, peers: &mut [Peer]) -> io::Result<()> {
+/// Shuts the connections down and waits until the kernel has released their buffers.
+fn drain(ring: &mut IoUring, peers: &mut [Peer]) -> io::Result<()> {
     for peer in peers.iter() {
         // It may be closed already.
         let _ = peer.stream.shutdown(Shutdown::Both);
@@ -116,13 +116,13 @@ fn completions(ring: &mut IoUring) -> Vec<(u64, i32)> {
         .collect()
 }
 
-fn take(ring: &mut IoUring, peers: &mut [Peer], table: &[u8]) -> io::Result<()> {
+fn reap(ring: &mut IoUring, peers: &mut [Peer], table: &[u8]) -> io::Result<()> {
     for completion in ring.completion() {
         let peer = &mut peers[(completion.user_data() >> 1) as usize];
         let bytes = match completion.result() {
             ended @ ..=0 => {
-                // Only a receive of an ended connection answers 0. Either way the kernel has let go of this buffer, and
-                // of the others nobody knows: the caller leaks them.
+                // A result of 0 is a receive on a closed connection. The kernel has released this buffer, but may still
+                // use the others, so the caller leaks them.
                 return Err(io::Error::from_raw_os_error(-ended));
             }
             bytes => bytes as usize,
@@ -131,20 +131,20 @@ fn take(ring: &mut IoUring, peers: &mut [Peer], table: &[u8]) -> io::Result<()> 
             peer.receiving = false;
             peer.incoming.received(bytes);
             while let Some(request) = peer.incoming.next_pdu() {
-                let (header, data) = answer(&request);
-                peer.answers.extend_from_slice(&header);
-                peer.answers.extend_from_slice(&table[data]);
+                let (header, data) = response(&request);
+                peer.responses.extend_from_slice(&header);
+                peer.responses.extend_from_slice(&table[data]);
             }
         } else {
             peer.sent += bytes;
             if peer.sent == peer.sending.len() {
                 peer.sending.clear();
             } else {
-                // What is left goes first.
+                // After a short send, the remainder goes out first.
                 peer.sending.drain(..peer.sent);
-                let next = std::mem::take(&mut peer.answers);
-                peer.answers = std::mem::take(&mut peer.sending);
-                peer.answers.extend_from_slice(&next);
+                let next = std::mem::take(&mut peer.responses);
+                peer.responses = std::mem::take(&mut peer.sending);
+                peer.responses.extend_from_slice(&next);
             }
             peer.sent = 0;
         }
@@ -165,10 +165,10 @@ impl Peer {
     }
 
     fn send(&mut self) -> Option<(u64, squeue::Entry)> {
-        if !self.sending.is_empty() || self.answers.is_empty() {
+        if !self.sending.is_empty() || self.responses.is_empty() {
             return None;
         }
-        std::mem::swap(&mut self.sending, &mut self.answers);
+        std::mem::swap(&mut self.sending, &mut self.responses);
         let socket = types::Fd(self.stream.as_raw_fd());
         let entry = opcode::Send::new(socket, self.sending.as_ptr(), self.sending.len() as u32).build();
         Some((SENT, entry))
@@ -181,28 +181,28 @@ mod tests {
 
     use weft_buffer::Bytes;
 
-    use crate::baseline::echo::{Echo, Table, Through};
+    use crate::baseline::echo::{Backend, Echo, Table};
     use crate::fixture::target::random;
     use crate::load::host::Host;
     use crate::machine::Cores;
 
     #[test]
-    fn both_echoes_answer_reads_and_writes_of_all_connections() {
-        // Containers may have no io_uring, and no benchmark of what goes by it.
+    fn both_echo_servers_complete_reads_and_writes() {
+        // Containers may forbid io_uring. The socket server is tested regardless.
         let has_ring = io_uring::IoUring::new(1).is_ok();
-        for through in [Through::Sockets, Through::Ring]
+        for backend in [Backend::Sockets, Backend::Ring]
             .into_iter()
             .take(1 + usize::from(has_ring))
         {
             let payload: Bytes = vec![3; 128 << 10].into();
             let workload = |depth| random(50, depth);
             let table = Table::new((workload(1).area.1 * 4096) as usize);
-            let echo = Echo::start(Cores::unpinned(), through, 4, table).unwrap();
+            let echo = Echo::start(Cores::unpinned(), backend, 4, table).unwrap();
             let mut host = Host::to_echo(echo.address, 4, &payload).unwrap();
             echo.set_active(true);
             for depth in [1, 32] {
                 let window = host.run(&workload(depth), Duration::from_millis(1)).unwrap();
-                assert!(window.latency.count() > 0, "{through:?} {depth}");
+                assert!(window.latency.count() > 0, "{backend:?} {depth}");
             }
         }
     }

@@ -1,26 +1,26 @@
-//! A model of greedy cleaning: how often a block is written on average when uniform random overwrites are kept going
-//! in a log of equal bands, of which always the one with the fewest live blocks is emptied next.
+//! A model of greedy garbage collection: the write amplification of uniform random overwrites in a log of equal bands,
+//! where the band with the fewest live blocks is always compacted next.
 //!
-//! It is simulated, and not taken from a formula, because formulas are for logs of very many bands. With those it
-//! agrees with the known fixed point (see the tests): where a share `u` of a log is live, a band is emptied when `x`
-//! of it is, (x − 1) ⁄ ln x = u, and every block is written 1 ⁄ (1 − x) times. `docs/performance.md` has figures.
+//! The model is a simulation, because the known formula assumes very many bands. For such logs the tests show that both
+//! agree: if a share `u` of the log is live, a band is compacted when a share `x` of it is live, where (x − 1) ⁄ ln x =
+//! u, and each block is written 1 ⁄ (1 − x) times.
 //!
-//! What it leaves out: headers, parity, the map, checkpoints, age. It knows which band has the fewest live blocks,
-//! which an engine can only estimate.
+//! The model ignores headers, parity, the map, checkpoints and age. It knows exactly which band has the fewest live
+//! blocks, which an engine can only estimate.
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
-/// Times each block is written, the host's own write included, when `live` blocks are overwritten at random in a log of
-/// `bands` bands of `blocks` blocks each. Emptying goes on until one band is free, and has a band of its own for what
-/// it moves.
+/// Returns the write amplification, including the host's own write, when `live` blocks are overwritten at random in a
+/// log of `bands` bands of `blocks` blocks each. Compaction runs when only one band is free, and writes relocated
+/// blocks to a band of their own.
 ///
 /// # Panics
-/// If `live` blocks leave less than four bands of room: there would be nothing to work with.
+/// If `live` blocks leave fewer than four bands free, which is too little for compaction.
 pub(crate) fn greedy(bands: usize, blocks: usize, live: usize) -> f64 {
     assert!(
         live + 4 * blocks <= bands * blocks,
-        "{live} live blocks in {bands} bands of {blocks} leave nothing to clean with"
+        "{live} live blocks in {bands} bands of {blocks} leave no room for compaction"
     );
     let mut log = Log::new(bands, blocks, live);
     for lba in 0..live {
@@ -31,54 +31,54 @@ pub(crate) fn greedy(bands: usize, blocks: usize, live: usize) -> f64 {
     for _ in 0..2 * all {
         log.write(random.random_range(0..live));
     }
-    log.placed = 0;
+    log.appended = 0;
     for _ in 0..all {
         log.write(random.random_range(0..live));
     }
-    log.placed as f64 / all as f64
+    log.appended as f64 / all as f64
 }
 
-/// Never written.
-const NOWHERE: usize = usize::MAX;
+/// The location of a block that was never written.
+const UNWRITTEN: usize = usize::MAX;
 
 struct Log {
     blocks: usize,
-    /// Position of each block of the volume, counted through all bands.
-    places: Vec<usize>,
-    /// Block at each position of the bands.
+    /// Location of each block of the volume, as an offset into the whole log.
+    locations: Vec<usize>,
+    /// LBA stored at each location.
     contents: Vec<usize>,
     live: Vec<usize>,
     used: Vec<usize>,
     sealed: Vec<usize>,
     free: Vec<usize>,
-    /// Where the host's blocks go, and where moved ones do.
+    /// The open bands for host writes and for relocated blocks.
     open: [Option<usize>; 2],
-    placed: u64,
+    appended: u64,
 }
 
 impl Log {
     fn new(bands: usize, blocks: usize, volume: usize) -> Self {
         Self {
             blocks,
-            places: vec![NOWHERE; volume],
+            locations: vec![UNWRITTEN; volume],
             contents: vec![0; bands * blocks],
             live: vec![0; bands],
             used: vec![0; bands],
             sealed: Vec::new(),
             free: (0..bands).collect(),
             open: [None; 2],
-            placed: 0,
+            appended: 0,
         }
     }
 
     fn write(&mut self, lba: usize) {
         while self.free.len() <= 1 {
-            self.empty_one();
+            self.compact_one();
         }
-        self.place(lba, 0);
+        self.append(lba, 0);
     }
 
-    fn place(&mut self, lba: usize, stream: usize) {
+    fn append(&mut self, lba: usize, stream: usize) {
         let band = match self.open[stream] {
             Some(band) if self.used[band] < self.blocks => band,
             full => {
@@ -89,26 +89,26 @@ impl Log {
                 band
             }
         };
-        let place = band * self.blocks + self.used[band];
-        self.contents[place] = lba;
-        if self.places[lba] != NOWHERE {
-            self.live[self.places[lba] / self.blocks] -= 1;
+        let location = band * self.blocks + self.used[band];
+        self.contents[location] = lba;
+        if self.locations[lba] != UNWRITTEN {
+            self.live[self.locations[lba] / self.blocks] -= 1;
         }
-        self.places[lba] = place;
+        self.locations[lba] = location;
         self.used[band] += 1;
         self.live[band] += 1;
-        self.placed += 1;
+        self.appended += 1;
     }
 
-    fn empty_one(&mut self) {
+    fn compact_one(&mut self) {
         let victim = (0..self.sealed.len())
             .min_by_key(|index| self.live[self.sealed[*index]])
             .expect("bands that are not free are sealed");
         let band = self.sealed.swap_remove(victim);
-        for place in band * self.blocks..(band + 1) * self.blocks {
-            let lba = self.contents[place];
-            if self.places[lba] == place {
-                self.place(lba, 1);
+        for location in band * self.blocks..(band + 1) * self.blocks {
+            let lba = self.contents[location];
+            if self.locations[lba] == location {
+                self.append(lba, 1);
             }
         }
         self.free.push(band);
@@ -119,7 +119,7 @@ impl Log {
 mod tests {
     use super::*;
 
-    /// Of a log of infinitely many bands.
+    /// Returns the write amplification of a log with infinitely many bands.
     fn fixed_point(share_live: f64) -> f64 {
         let (mut low, mut high) = (1e-9, 1.0 - 1e-9);
         for _ in 0..60 {
@@ -144,7 +144,7 @@ mod tests {
     fn many_bands_agree_with_the_fixed_point() {
         for share in [0.6, 0.7, 0.8] {
             let (bands, blocks) = (512, 64);
-            // What is open or kept free takes part in nothing.
+            // The two open bands and the free band add no usable space.
             let live = ((bands - 3) * blocks) as f64 * share;
             let (simulated, known) = (greedy(bands, blocks, live as usize), fixed_point(share));
             assert!(

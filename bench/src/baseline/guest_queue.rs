@@ -10,31 +10,31 @@ use crate::load::guest::{ENTRIES, HEAD, Memory, TAIL, at, map};
 use crate::load::payload::{BLOCK, noise};
 use crate::machine::Cores;
 
-/// What cannot be avoided: entries are taken, blocks copied, completions written.
-pub(crate) struct Floor {
+/// A thread that does the minimum for each command: fetch the entry, copy the block, post the completion.
+pub(crate) struct QueueBaseline {
     active: Arc<AtomicBool>,
     ended: Arc<AtomicBool>,
     join: Option<JoinHandle<()>>,
 }
 
-impl Floor {
+impl QueueBaseline {
     pub(crate) fn start(cores: Cores, memory: &Memory, drive_bytes: usize) -> anyhow::Result<Self> {
         let file = memory.file()?;
         let (active, ended) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (is_active, has_ended) = (Arc::clone(&active), Arc::clone(&ended));
-        // Far from any doorbell: this side never has to be told.
+        // Event indexes beyond the queue size: the guest never has to notify this side.
         memory.mapping.store_u32(at::EVENTS + TAIL, 0x8000);
         memory.mapping.store_u32(at::EVENTS + HEAD, 0x8000);
         let join = std::thread::Builder::new().name("copy".into()).spawn(move || {
-            // The guest notices that nothing completes.
+            // On failure, the guest reports that its commands time out.
             let (Ok(()), Ok(memory)) = (cores.pin_to_subject(), map(&file)) else {
                 return;
             };
             let mut drive = noise(drive_bytes);
-            let mut queue = FloorQueue::default();
+            let mut queue = Queue::default();
             while !has_ended.load(Ordering::Acquire) {
                 if is_active.load(Ordering::Acquire) {
-                    queue.turn(&memory, &mut drive);
+                    queue.poll(&memory, &mut drive);
                 } else {
                     std::thread::park();
                 }
@@ -57,25 +57,25 @@ impl Floor {
     }
 }
 
-impl Drop for Floor {
+impl Drop for QueueBaseline {
     fn drop(&mut self) {
         self.ended.store(true, Ordering::Release);
         self.wake();
         if let Some(join) = self.join.take() {
-            // The guest has noticed if it panicked.
+            // If the thread panicked, the guest has already reported a timeout.
             let _ = join.join();
         }
     }
 }
 
 #[derive(Default)]
-struct FloorQueue {
+struct Queue {
     head: u32,
     completions: u32,
 }
 
-impl FloorQueue {
-    fn turn(&mut self, memory: &Mapping, drive: &mut [u8]) {
+impl Queue {
+    fn poll(&mut self, memory: &Mapping, drive: &mut [u8]) {
         let tail = memory.load_u32(at::DOORBELLS + TAIL);
         while self.head != tail {
             let mut entry = [0; 64];
@@ -92,8 +92,8 @@ impl FloorQueue {
             let cid = u64::from(u16::from_le_bytes([entry[2], entry[3]]));
             let phase = u64::from((self.completions / ENTRIES).is_multiple_of(2));
             let second = u64::from(self.head) | 1 << 16 | cid << 32 | phase << 48;
-            let place = self.completions % ENTRIES;
-            memory.store_pair(at::CQ + place as usize * 16, 0, second);
+            let slot = self.completions % ENTRIES;
+            memory.store_pair(at::CQ + slot as usize * 16, 0, second);
             self.completions = (self.completions + 1) % (2 * ENTRIES);
         }
     }

@@ -1,5 +1,5 @@
-//! What cannot be avoided: passes over memory that move, check and code bytes and do nothing else. They check with
-//! crc32c, the fastest there is, whatever the engine takes.
+//! Baselines of the engine and the codec: passes over memory that only copy, checksum and encode. They use crc32c, the
+//! fastest checksum available, regardless of which one the engine uses.
 
 use std::hint::black_box;
 
@@ -10,8 +10,8 @@ use weft_proto::tcp::crc32c;
 
 use crate::load::payload::{BLOCK, noise_in_huge_pages};
 
-/// Reads every source and writes every output, with as little work as there can be: as many sources as there are
-/// outputs are copied, the others are only read.
+/// Reads every source and writes every output with minimal work: the first sources are copied to the outputs, and the
+/// rest are only read.
 pub(crate) fn move_bytes(sources: &[&[u8]], outputs: &mut [&mut [u8]]) {
     for (output, source) in outputs.iter_mut().zip(sources) {
         output.copy_from_slice(source);
@@ -21,7 +21,7 @@ pub(crate) fn move_bytes(sources: &[&[u8]], outputs: &mut [&mut [u8]]) {
     }
 }
 
-/// Adds up the words of `bytes`, which the compiler makes vector instructions of.
+/// Sums the words of `bytes`. The compiler vectorizes this loop.
 fn sum(bytes: &[u8]) -> u64 {
     let (words, _) = bytes.as_chunks::<8>();
     words
@@ -29,24 +29,23 @@ fn sum(bytes: &[u8]) -> u64 {
         .fold(0, |sum, word| u64::wrapping_add(sum, u64::from_le_bytes(*word)))
 }
 
-/// What writing one full 4+2 stripe costs at the very least, done in one thread over preallocated memory: the blocks
-/// are copied in, each is checksummed; parity is computed; every shard is checksummed and copied, behind a header
-/// block, to its device.
-pub(crate) struct StripeFloor {
+/// The minimum work to write one full stripe, on one thread and in preallocated memory: copy and checksum each block,
+/// compute parity, then checksum each shard and copy it to its device after a header block.
+pub(crate) struct StripeBaseline {
     k: usize,
     m: usize,
-    /// Blocks of a shard.
+    /// Blocks per shard.
     d: usize,
     codec: Codec,
     staging: Vec<u8>,
-    /// One region per column, written round and round; of the memory that memory drives are made of.
+    /// One circular region per column, in the same kind of memory as a memory drive.
     devices: Vec<HugeMemory>,
     stores: Stores,
     at: usize,
 }
 
-impl StripeFloor {
-    /// `device_bytes` should exceed the caches: a drive's memory is cold.
+impl StripeBaseline {
+    /// `device_bytes` should exceed the CPU caches, because a drive's memory is not cached either.
     pub(crate) fn new(k: u8, m: u8, d: usize, device_bytes: usize) -> Option<Self> {
         let (columns, k) = (usize::from(k + m), usize::from(k));
         Some(Self {
@@ -63,7 +62,7 @@ impl StripeFloor {
         })
     }
 
-    /// Blocks of one stripe.
+    /// Returns the number of data blocks per stripe.
     pub(crate) fn blocks(&self) -> usize {
         self.k * self.d
     }
@@ -97,10 +96,10 @@ impl StripeFloor {
         self.at += BLOCK + shard_bytes;
     }
 
-    /// Reads the block at a place (taken modulo what there is): one copy out of a device and its checksum.
-    pub(crate) fn read(&self, place: u64, out: &mut [u8]) {
-        let device = &self.devices[place as usize % self.devices.len()];
-        let block = (place / self.devices.len() as u64) as usize % (device.len() / BLOCK);
+    /// Copies one block out of a device and checksums it. `location` wraps around at the total size.
+    pub(crate) fn read(&self, location: u64, out: &mut [u8]) {
+        let device = &self.devices[location as usize % self.devices.len()];
+        let block = (location / self.devices.len() as u64) as usize % (device.len() / BLOCK);
         Stores::Cached.copy_slices([(&device[block * BLOCK..(block + 1) * BLOCK], &mut *out)]);
         black_box(crc32c(out));
     }
@@ -112,17 +111,17 @@ mod tests {
     use crate::load::payload::noise;
 
     #[test]
-    fn the_stripe_floor_writes_header_and_shard_to_every_device() {
-        let mut floor = StripeFloor::new(4, 2, 2, 8 * BLOCK).unwrap();
+    fn the_stripe_baseline_writes_header_and_shard_to_every_device() {
+        let mut baseline = StripeBaseline::new(4, 2, 2, 8 * BLOCK).unwrap();
         let block = noise(BLOCK);
-        let blocks = vec![&block[..]; floor.blocks()];
-        floor.write(&blocks);
-        for device in &floor.devices[..4] {
+        let blocks = vec![&block[..]; baseline.blocks()];
+        baseline.write(&blocks);
+        for device in &baseline.devices[..4] {
             assert_eq!(device[BLOCK..2 * BLOCK], block[..]);
         }
         let mut out = vec![0; BLOCK];
         // Device 0, its second block: the first after the header.
-        floor.read(6, &mut out);
+        baseline.read(6, &mut out);
         assert_eq!(out, block);
     }
 

@@ -1,5 +1,4 @@
-//! The floor of a drive: an io_uring loop on the same file, with the same payload, its buffers made once and nothing
-//! around it.
+//! The baseline of a drive: a bare io_uring loop on the same file, with the same payload and preallocated buffers.
 
 #![allow(
     unsafe_code,
@@ -24,11 +23,11 @@ use crate::machine::CpuClock;
 use crate::measure::latency::Latencies;
 use crate::measure::pairs::{CpuPerIo, Window};
 
-/// A durable write, as the drive's.
+/// The flag for a durable write, which the drive uses too.
 const RWF_DSYNC: u32 = 2;
 
 /// A file and a ring.
-pub(crate) struct RingFloor {
+pub(crate) struct UringBaseline {
     ring: IoUring,
     file: File,
     bytes: u64,
@@ -36,11 +35,11 @@ pub(crate) struct RingFloor {
     random: SmallRng,
 }
 
-impl RingFloor {
-    /// Opens the file past the page cache, if the drive was opened so.
+impl UringBaseline {
+    /// Opens the file, with `O_DIRECT` if `direct` is set.
     ///
     /// # Errors
-    /// The system's.
+    /// The file cannot be opened, or io_uring is not available.
     pub(crate) fn open(path: &Path, direct: bool, payload: Bytes) -> io::Result<Self> {
         let flags = if direct {
             rustix::fs::OFlags::DIRECT
@@ -62,28 +61,28 @@ impl RingFloor {
         })
     }
 
-    /// Keeps `pattern` going for `window`.
+    /// Runs `pattern` for `window`.
     ///
     /// # Errors
-    /// The system's, or a transfer that was cut short.
+    /// An I/O fails or is short.
     pub(crate) fn run(&mut self, pattern: Pattern, window: Duration) -> io::Result<Window> {
         let bytes = pattern.blocks() as usize * BLOCK;
         let mut buffers: Vec<AlignedBuf> = (0..pattern.depth).map(|_| AlignedBuf::zeroed(bytes)).collect();
-        let outcome = self.keep_going(pattern, window, &mut buffers);
+        let outcome = self.run_with_buffers(pattern, window, &mut buffers);
         if outcome.is_err() {
-            // The kernel may still write into them.
+            // The kernel may still write into the buffers.
             std::mem::forget(buffers);
         }
         outcome
     }
 
-    fn keep_going(
+    fn run_with_buffers(
         &mut self,
         pattern: Pattern,
         window: Duration,
         buffers: &mut [AlignedBuf],
     ) -> io::Result<Window> {
-        let places = self.bytes / (pattern.blocks() * BLOCK as u64);
+        let locations = self.bytes / (pattern.blocks() * BLOCK as u64);
         let mut next = 0;
         let mut latency = Latencies::default();
         let mut sent_at = vec![Duration::ZERO; pattern.depth];
@@ -97,25 +96,25 @@ impl RingFloor {
             }
             if measured.is_none() {
                 for slot in free.drain(..) {
-                    let place = if pattern.random {
-                        self.random.random_range(0..places)
+                    let location = if pattern.random {
+                        self.random.random_range(0..locations)
                     } else {
-                        next = (next + 1) % places;
+                        next = (next + 1) % locations;
                         next
                     };
                     sent_at[slot] = now;
-                    let offset = place * pattern.blocks() * BLOCK as u64;
+                    let offset = location * pattern.blocks() * BLOCK as u64;
                     let buffer = &mut buffers[slot];
                     let entry = if pattern.read {
                         read(&self.file, buffer, offset)
                     } else {
-                        let at = payload_at(place, buffer.len());
+                        let at = payload_at(location, buffer.len());
                         write(&self.file, &self.payload[at..at + buffer.len()], offset)
                     };
                     let entry = entry.user_data(slot as u64);
                     // SAFETY: the entry points into a buffer that lives until its completion was seen: this function
-                    // returns before that only with an error, after which the caller leaks the buffers. What is written
-                    // is part of a payload that nobody changes, and `RingFloor` has it as long as it has the ring.
+                    // returns earlier only with an error, after which the caller leaks the buffers. Writes point into
+                    // the immutable payload, which `UringBaseline` holds as long as the ring.
                     unsafe { self.ring.submission().push(&entry) }.map_err(io::Error::other)?;
                 }
             } else if free.len() == pattern.depth {
@@ -126,7 +125,7 @@ impl RingFloor {
             for completion in self.ring.completion() {
                 if completion.result() != buffers[0].len() as i32 {
                     return Err(io::Error::other(format!(
-                        "a transfer answered {}",
+                        "an io_uring transfer failed or was short: result {}",
                         completion.result()
                     )));
                 }
@@ -136,7 +135,8 @@ impl RingFloor {
                 done += 1;
             }
         }
-        let (done, elapsed, cpu) = measured.ok_or_else(|| io::Error::other("nothing was measured"))?;
+        let (done, elapsed, cpu) =
+            measured.ok_or_else(|| io::Error::other("no I/O completed within the window"))?;
         Ok(Window {
             value: pattern.rate(done, elapsed.as_secs_f64()),
             latency,

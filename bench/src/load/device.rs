@@ -1,4 +1,4 @@
-//! Load on a block device of this thread: a fixed number of operations outstanding, refilled in batches.
+//! A load generator for a block device on the same thread. It keeps a fixed queue depth and refills in batches.
 
 use std::cell::RefCell;
 use std::future::{Future as _, poll_fn};
@@ -18,19 +18,19 @@ use crate::machine::CpuClock;
 use crate::measure::latency::Latencies;
 use crate::measure::pairs::{CpuPerIo, Window};
 
-/// What is done to the device.
+/// An I/O pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pattern {
-    /// Read, else durable writes.
+    /// Reads if set, and otherwise durable writes.
     pub(crate) read: bool,
-    /// One block each at random places, else 128 KiB one after another.
+    /// Random 4 KiB operations if set, and otherwise sequential 128 KiB operations.
     pub(crate) random: bool,
-    /// Outstanding.
+    /// Queue depth.
     pub(crate) depth: usize,
 }
 
 impl Pattern {
-    /// Of one operation.
+    /// Returns the number of blocks per operation.
     pub(crate) fn blocks(self) -> u64 {
         if self.random { 1 } else { 32 }
     }
@@ -49,25 +49,25 @@ impl Pattern {
     }
 }
 
-/// By which clock a rate is told.
+/// The clock that a rate is computed from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clock {
-    /// CPU time of this thread: for work that this thread does alone and never waits in, which a busy machine then
-    /// does not slow down.
+    /// CPU time of this thread. Suits work that runs on this thread alone and never waits, and is not affected by a
+    /// busy machine.
     Cpu,
-    /// The wall's: where others work too.
+    /// Wall-clock time, for work that involves other threads or the kernel.
     Wall,
 }
 
-/// What writes are cut from.
+/// Size of the payload that write data is sliced from.
 pub(crate) const PAYLOAD_BYTES: usize = 4 << 20;
 
-/// Where in it the `bytes` for the place numbered so are.
-pub(crate) fn payload_at(place: u64, bytes: usize) -> usize {
-    (place as usize * BLOCK) % (PAYLOAD_BYTES - bytes + BLOCK)
+/// Returns the payload offset of the `bytes` that are written to `location`.
+pub(crate) fn payload_at(location: u64, bytes: usize) -> usize {
+    (location as usize * BLOCK) % (PAYLOAD_BYTES - bytes + BLOCK)
 }
 
-/// See the module.
+/// Generates load on one block device.
 pub struct Load {
     device: Device,
     payload: Bytes,
@@ -76,13 +76,13 @@ pub struct Load {
 }
 
 impl Load {
-    /// Of bytes that lie anywhere, as those from a socket do.
+    /// Creates a generator with an unaligned payload, like data that comes from a socket.
     pub fn new(device: Device, clock: Clock) -> Self {
-        Self::of(Bytes::from(noise(PAYLOAD_BYTES)), device, clock)
+        Self::with_payload(Bytes::from(noise(PAYLOAD_BYTES)), device, clock)
     }
 
-    /// Of pieces of `payload`, [`PAYLOAD_BYTES`] long.
-    pub(crate) fn of(payload: Bytes, device: Device, clock: Clock) -> Self {
+    /// Creates a generator that writes slices of `payload`, which must be [`PAYLOAD_BYTES`] long.
+    pub(crate) fn with_payload(payload: Bytes, device: Device, clock: Clock) -> Self {
         Self {
             device,
             payload,
@@ -103,54 +103,53 @@ impl Load {
         Ok(())
     }
 
-    /// Keeps `pattern` going for `window`.
+    /// Runs `pattern` for `window`.
     pub(crate) async fn run(&self, pattern: Pattern, window: Duration) -> anyhow::Result<Window> {
         let start = Instant::now();
         self.run_while(pattern, |done| start.elapsed() < window || done == 0)
             .await
     }
 
-    /// Keeps `pattern` going while `goes_on` says so of the operations done. It is asked whenever some have completed.
+    /// Runs `pattern` until `proceed` returns false. It is called with the total completed, after each batch.
     pub(crate) async fn run_while(
         &self,
         pattern: Pattern,
-        mut goes_on: impl FnMut(u64) -> bool,
+        mut proceed: impl FnMut(u64) -> bool,
     ) -> anyhow::Result<Window> {
         let blocks = pattern.blocks();
-        let places = self.device.info().blocks / blocks;
+        let locations = self.device.info().blocks / blocks;
         let mut next = 0;
-        let mut place = || {
+        let mut location = || {
             if pattern.random {
-                return self.random.borrow_mut().random_range(0..places);
+                return self.random.borrow_mut().random_range(0..locations);
             }
-            next = (next + 1) % places;
+            next = (next + 1) % locations;
             next
         };
         let mut running: Vec<(Instant, Running)> = Vec::with_capacity(pattern.depth);
         let mut latency = Latencies::default();
         let (clock, start) = (CpuClock::now(), Instant::now());
         let mut done = 0u64;
-        while goes_on(done) {
-            // The clock is read where something has ended, and not twice for each operation: that would be a tenth of a
-            // read.
-            let mut began = Instant::now();
+        while proceed(done) {
+            // Read the clock once per completion. Two reads per operation would add a tenth to the cost of a read.
+            let mut started = Instant::now();
             for _ in running.len()..pattern.depth {
-                // As a target says it.
-                let _batch = Batch::begin(began);
-                match self.start(pattern, place()) {
-                    // What a device in memory answers at once is not waited for.
+                // Mark the batch, as a target does.
+                let _batch = Batch::begin(started);
+                match self.start(pattern, location()) {
+                    // A memory drive can complete at once, with no need to poll.
                     Started::Done(outcome) => {
                         outcome?;
                         let ended = Instant::now();
-                        latency.record((ended - began).as_nanos() as u64);
-                        began = ended;
+                        latency.record((ended - started).as_nanos() as u64);
+                        started = ended;
                         done += 1;
                     }
-                    Started::Running(answer) => running.push((began, answer)),
+                    Started::Running(operation) => running.push((started, operation)),
                 }
             }
             if running.is_empty() {
-                // The device's own tasks have their turn.
+                // Let the device's background tasks run.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -175,10 +174,10 @@ impl Load {
     }
 
     /// Starts one operation.
-    fn start(&self, pattern: Pattern, place: u64) -> Started {
+    fn start(&self, pattern: Pattern, location: u64) -> Started {
         let blocks = pattern.blocks();
         let range = LbaRange {
-            start: Lba(place * blocks),
+            start: Lba(location * blocks),
             count: blocks,
         };
         let bytes = blocks as usize * BLOCK;
@@ -188,7 +187,7 @@ impl Load {
                 Err(io) => Started::Running(Running::Read(io)),
             };
         }
-        let at = payload_at(place, bytes);
+        let at = payload_at(location, bytes);
         let data = [self.payload.slice(at..at + bytes)];
         match self
             .device
@@ -203,7 +202,7 @@ impl Load {
 
 /// An operation that was started.
 enum Started {
-    /// And is over.
+    /// It completed at once.
     Done(Result<(), BlockError>),
     Running(Running),
 }
@@ -222,19 +221,19 @@ impl Running {
     }
 }
 
-/// Waits until at least one of `running` is over and takes all that are: what completed together is refilled together.
-/// All of them are asked each time, which costs less than to keep books on who was woken.
+/// Waits for at least one operation and removes all that have completed, so that they are refilled as a batch. Polling
+/// all of them each time is cheaper than tracking which ones were woken.
 async fn finish_some(running: &mut Vec<(Instant, Running)>, latency: &mut Latencies) -> anyhow::Result<u64> {
     poll_fn(|context| {
         let now = Instant::now();
         let mut done = 0;
         let mut index = 0;
-        while let Some((began, answer)) = running.get_mut(index) {
-            match answer.poll(context) {
+        while let Some((started, operation)) = running.get_mut(index) {
+            match operation.poll(context) {
                 Poll::Pending => index += 1,
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error.into())),
                 Poll::Ready(Ok(())) => {
-                    latency.record((now - *began).as_nanos() as u64);
+                    latency.record((now - *started).as_nanos() as u64);
                     running.swap_remove(index);
                     done += 1;
                 }

@@ -1,8 +1,8 @@
-//! A guest that measures: one I/O queue in shared memory that it fills and polls, doorbells in that memory, no
-//! interrupts. The same loop drives a controller and its floor, so that what differs is the other side.
+//! A load generator that acts as a guest: it fills and polls one I/O queue in shared memory, with shadow doorbells and
+//! no interrupts. The same loop drives a controller and its baseline.
 //!
-//! It speaks as much vfio-user as it takes to enable a controller (QEMU's `docs/interop/vfio-user.rst`), and shares no
-//! code with the server but the mapping.
+//! It implements enough of vfio-user to enable a controller (QEMU's `docs/interop/vfio-user.rst`), and shares only the
+//! memory mapping code with the server.
 
 use std::io::{IoSlice, Read as _};
 use std::mem::MaybeUninit;
@@ -25,13 +25,13 @@ use crate::machine::CpuClock;
 use crate::measure::latency::Latencies;
 use crate::measure::pairs::{CpuPerIo, Window};
 
-/// Commands outstanding at most; each has a page of its own.
+/// Maximum queue depth. Each command has its own data page.
 pub const DEPTH_MAX: usize = 128;
 
-/// Entries of the I/O queues, as the Linux driver has them.
+/// Entries per I/O queue, as in the Linux driver.
 pub(crate) const ENTRIES: u32 = 1024;
 
-/// What lies where in the guest's memory.
+/// Offsets in the guest's memory.
 pub(crate) mod at {
     pub(crate) const ADMIN_SQ: usize = 0x1000;
     pub(crate) const ADMIN_CQ: usize = 0x2000;
@@ -42,13 +42,13 @@ pub(crate) mod at {
     pub(crate) const DATA: usize = 0x30000;
 }
 
-/// Of the shadow doorbells of queue 1.
+/// Offsets of the shadow doorbells of queue 1.
 pub(crate) const TAIL: usize = 8;
 pub(crate) const HEAD: usize = 12;
 
 const MEMORY_BYTES: usize = at::DATA + DEPTH_MAX * BLOCK;
 
-/// Messages.
+/// vfio-user message types.
 const VERSION: u16 = 1;
 const DMA_MAP: u16 = 2;
 const REGION_READ: u16 = 9;
@@ -57,8 +57,8 @@ const REGION_WRITE: u16 = 10;
 const BAR0: u32 = 0;
 const CONFIG: u32 = 7;
 
-/// How long the controller may take for anything.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for any request to the controller.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The memory of a guest.
 #[derive(Clone)]
@@ -69,13 +69,13 @@ pub(crate) struct Memory {
 
 impl Memory {
     /// # Errors
-    /// The kernel's.
+    /// A system call fails.
     pub(crate) fn new() -> anyhow::Result<Self> {
         let file = memfd_create("bench-guest", MemfdFlags::ALLOW_SEALING | MemfdFlags::CLOEXEC)?;
         ftruncate(&file, MEMORY_BYTES as u64)?;
         fcntl_add_seals(&file, SealFlags::SHRINK)?;
         let mapping = map(&file)?;
-        // All of it there before it is measured.
+        // Fault in every page before measuring.
         mapping.write(0, &vec![0; MEMORY_BYTES]);
         Ok(Self {
             file: Rc::new(file),
@@ -83,10 +83,10 @@ impl Memory {
         })
     }
 
-    /// What another thread maps the same memory by.
+    /// Returns a descriptor with which another thread can map the same memory.
     ///
     /// # Errors
-    /// The kernel's.
+    /// A system call fails.
     pub(crate) fn file(&self) -> anyhow::Result<OwnedFd> {
         Ok(self.file.try_clone()?)
     }
@@ -95,41 +95,43 @@ impl Memory {
 /// Maps the memory of a guest.
 ///
 /// # Errors
-/// The kernel's.
+/// A system call fails.
 pub(crate) fn map(file: &OwnedFd) -> anyhow::Result<Mapping> {
     Ok(Mapping::new(file.as_fd(), 0, MEMORY_BYTES, true)?)
 }
 
-/// What is asked.
+/// A workload of random 4 KiB commands.
 #[derive(Clone, Copy)]
 pub struct Load {
+    /// Reads if set, and otherwise writes.
     pub read: bool,
+    /// Queue depth.
     pub depth: usize,
-    /// Blocks of the namespace that are read and written, at random.
+    /// Size of the area that is accessed, in blocks from the start of the namespace.
     pub blocks: u64,
 }
 
-/// A connection that has enabled a controller.
+/// The vfio-user connection, in the role of the virtual machine monitor.
 struct Monitor {
     socket: UnixStream,
     id: u16,
 }
 
-/// See the module.
+/// A guest with one I/O queue pair.
 pub struct Guest {
     memory: Memory,
-    /// `None` where nobody has to be told of doorbells.
+    /// `None` for the baseline, which polls and needs no doorbell writes.
     monitor: Option<Monitor>,
     random: SmallRng,
     tail: u32,
     head: u32,
     phase: u32,
     free: Vec<u16>,
-    began: Vec<Instant>,
+    started: Vec<Instant>,
 }
 
 impl Guest {
-    /// Of a floor that looks into the same memory.
+    /// Creates a guest with no controller, for a baseline that polls `memory`.
     pub(crate) fn on(memory: Memory) -> Self {
         let now = Instant::now();
         Self {
@@ -140,19 +142,20 @@ impl Guest {
             head: 0,
             phase: 1,
             free: (0..DEPTH_MAX as u16).rev().collect(),
-            began: vec![now; DEPTH_MAX],
+            started: vec![now; DEPTH_MAX],
         }
     }
 
-    /// Connects, enables the controller, and makes an I/O queue pair with doorbells in memory.
+    /// Connects, enables the controller, and creates an I/O queue pair with shadow doorbells.
     ///
     /// # Errors
-    /// The socket's, or the controller refuses something.
+    /// The socket fails, or the controller rejects a request.
     pub fn connect(path: &Path) -> anyhow::Result<Self> {
         let memory = Memory::new()?;
         let mut guest = Self::on(memory.clone());
-        let socket = UnixStream::connect(path).with_context(|| path.display().to_string())?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        let socket =
+            UnixStream::connect(path).with_context(|| format!("cannot connect to {}", path.display()))?;
+        socket.set_read_timeout(Some(CONTROLLER_TIMEOUT))?;
         let mut monitor = Monitor { socket, id: 0 };
         monitor.request(VERSION, b"\0\0\x01\0", None)?;
         let mut map = [32u32, 3].map(u32::to_le_bytes).concat();
@@ -164,9 +167,12 @@ impl Guest {
         monitor.write(BAR0, 0x28, &(at::ADMIN_SQ as u64).to_le_bytes())?;
         monitor.write(BAR0, 0x30, &(at::ADMIN_CQ as u64).to_le_bytes())?;
         monitor.write(BAR0, 0x14, &0x0046_0001u32.to_le_bytes())?;
-        let began = Instant::now();
+        let started = Instant::now();
         while monitor.read_u32(BAR0, 0x1c)? & 1 == 0 {
-            ensure!(began.elapsed() < PATIENCE, "the controller does not get ready");
+            ensure!(
+                started.elapsed() < CONTROLLER_TIMEOUT,
+                "the controller did not become ready within {CONTROLLER_TIMEOUT:?}"
+            );
         }
         let size = (ENTRIES - 1) << 16 | 1;
         let commands = [
@@ -179,16 +185,23 @@ impl Guest {
         for (number, command) in commands.iter().enumerate() {
             guest.memory.mapping.write(at::ADMIN_SQ + number * 64, command);
             monitor.write(BAR0, 0x1000, &(number as u32 + 1).to_le_bytes())?;
-            let began = Instant::now();
+            let started = Instant::now();
             let status = loop {
                 let word = guest.memory.mapping.load_u32(at::ADMIN_CQ + number * 16 + 12);
                 if word >> 16 & 1 == 1 {
                     break word >> 17;
                 }
-                ensure!(began.elapsed() < PATIENCE, "an admin command never completes");
+                ensure!(
+                    started.elapsed() < CONTROLLER_TIMEOUT,
+                    "an admin command did not complete within {CONTROLLER_TIMEOUT:?}"
+                );
                 std::thread::yield_now();
             };
-            ensure!(status == 0, "admin command {:#x}: status {status:#x}", command[0]);
+            ensure!(
+                status == 0,
+                "admin command {:#x} failed with status {status:#x}",
+                command[0]
+            );
         }
         guest.monitor = Some(monitor);
         Ok(guest)
@@ -197,14 +210,14 @@ impl Guest {
     /// Keeps `load.depth` commands outstanding for `window`.
     ///
     /// # Errors
-    /// A command fails, or none completes any more.
+    /// A command fails or times out.
     pub fn run(&mut self, load: Load, window: Duration) -> anyhow::Result<Window> {
         let mut latency = Latencies::default();
         let (clock, start) = (CpuClock::now(), Instant::now());
         let (mut done, mut outstanding, mut last) = (0u64, 0, start);
         loop {
             let now = Instant::now();
-            // Something is measured, however long this thread stood still.
+            // Complete at least one command, even if this thread was paused for the whole window.
             if now - start < window || done == 0 {
                 let more = load.depth - outstanding;
                 self.submit(load, more, now)?;
@@ -213,13 +226,13 @@ impl Guest {
             if outstanding == 0 {
                 break;
             }
-            let completed = self.take(&mut latency)?;
+            let completed = self.reap(&mut latency)?;
             done += completed as u64;
             outstanding -= completed;
             if completed > 0 {
                 last = now;
-            } else if now - last > PATIENCE {
-                anyhow::bail!("{outstanding} commands never complete");
+            } else if now - last > CONTROLLER_TIMEOUT {
+                anyhow::bail!("{outstanding} commands did not complete within {CONTROLLER_TIMEOUT:?}");
             } else {
                 std::hint::spin_loop();
             }
@@ -236,15 +249,18 @@ impl Guest {
         })
     }
 
-    /// Puts `count` commands into the queue and rings once.
+    /// Submits `count` commands and rings the doorbell once.
     fn submit(&mut self, load: Load, count: usize, now: Instant) -> anyhow::Result<()> {
         if count == 0 {
             return Ok(());
         }
         let before = self.tail;
         for _ in 0..count {
-            let cid = self.free.pop().context("as many identifiers as commands")?;
-            self.began[usize::from(cid)] = now;
+            let cid = self
+                .free
+                .pop()
+                .context("the queue depth exceeds the number of command identifiers")?;
+            self.started[usize::from(cid)] = now;
             let mut entry = [0; 64];
             entry[0] = if load.read { 0x02 } else { 0x01 };
             entry[2..4].copy_from_slice(&cid.to_le_bytes());
@@ -261,10 +277,10 @@ impl Guest {
         self.ring(TAIL, before, self.tail)
     }
 
-    /// Takes what has completed; answers how many.
-    fn take(&mut self, latency: &mut Latencies) -> anyhow::Result<usize> {
+    /// Reaps all completions and returns their number.
+    fn reap(&mut self, latency: &mut Latencies) -> anyhow::Result<usize> {
         let before = self.head;
-        let mut taken = 0;
+        let mut reaped = 0;
         let mut now = None;
         loop {
             let word = self
@@ -275,24 +291,24 @@ impl Guest {
                 break;
             }
             let (cid, status) = (word as u16, word >> 17);
-            ensure!(status == 0, "command {cid}: status {status:#x}");
+            ensure!(status == 0, "command {cid} failed with status {status:#x}");
             let now = *now.get_or_insert_with(Instant::now);
-            latency.record((now - self.began[usize::from(cid)]).as_nanos() as u64);
+            latency.record((now - self.started[usize::from(cid)]).as_nanos() as u64);
             self.free.push(cid);
-            taken += 1;
+            reaped += 1;
             self.head += 1;
             if self.head == ENTRIES {
                 self.head = 0;
                 self.phase ^= 1;
             }
         }
-        if taken > 0 {
+        if reaped > 0 {
             self.ring(HEAD, before, self.head)?;
         }
-        Ok(taken)
+        Ok(reaped)
     }
 
-    /// Rings a doorbell in memory, and the register's if the other side asked to be told: as the Linux driver does.
+    /// Writes a shadow doorbell, and also the register if the event index asks for it, as the Linux driver does.
     fn ring(&mut self, doorbell: usize, before: u32, now: u32) -> anyhow::Result<()> {
         self.memory.mapping.store_u32(at::DOORBELLS + doorbell, now);
         fence(Ordering::SeqCst);
@@ -323,7 +339,7 @@ impl Monitor {
         if let Some(files) = &files {
             ensure!(
                 control.push(SendAncillaryMessage::ScmRights(files)),
-                "room for a descriptor"
+                "no room for a file descriptor in a vfio-user message"
             );
         }
         let sent = sendmsg(
@@ -332,7 +348,7 @@ impl Monitor {
             &mut control,
             SendFlags::NOSIGNAL,
         )?;
-        ensure!(sent == message.len(), "a message was sent in part");
+        ensure!(sent == message.len(), "short write of a vfio-user message");
         Ok(())
     }
 
@@ -345,7 +361,7 @@ impl Monitor {
         self.socket.read_exact(&mut body)?;
         ensure!(
             word(8) & 0x20 == 0,
-            "message {command} refused: errno {}",
+            "vfio-user request {command} failed with errno {}",
             word(12)
         );
         Ok(body)
@@ -360,11 +376,13 @@ impl Monitor {
         let mut body = access(region, offset, &[]);
         body[12] = 4;
         let reply = self.request(REGION_READ, &body, None)?;
-        let word = reply.get(16..20).context("a reply with a word")?;
+        let word = reply
+            .get(16..20)
+            .context("short reply to a vfio-user region read")?;
         Ok(word.try_into().map_or(0, u32::from_le_bytes))
     }
 
-    /// Writes a register of BAR 0 and wants no reply.
+    /// Writes a register of BAR 0 without requesting a reply.
     fn post(&mut self, offset: u64, value: u32) -> anyhow::Result<()> {
         self.send(
             REGION_WRITE,

@@ -1,7 +1,7 @@
-//! The load generator: an NVMe/TCP host that polls, batches and does as little per command as a host can.
+//! A load generator that acts as an NVMe/TCP host. It polls, batches, and does minimal work per command.
 //!
-//! It speaks to a target, or to the echo that is its floor, with the same code. One thread, any number of connections
-//! of one association, a fixed number of commands outstanding on each.
+//! The same code drives a target and the echo server that is its baseline. One thread runs any number of connections of
+//! one association, with a fixed queue depth on each.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -31,36 +31,37 @@ use crate::machine::CpuClock;
 use crate::measure::latency::Latencies;
 use crate::measure::pairs::{CpuPerIo, Window};
 
-/// Entries of an I/O queue, unless the target takes fewer. More than any depth here.
+/// Entries per I/O queue, unless the target allows fewer. Larger than any queue depth of the benchmarks.
 pub(crate) const QUEUE_ENTRIES: u16 = 256;
 
-/// A command without an answer for this long has failed.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// A command that takes longer than this has failed.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest sleep of a host that sleeps: it has a window to end.
+/// Longest sleep of a host, so that it notices the end of its window.
 const WAIT_MAX: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 5_000_000,
 };
 
-/// The name of this host.
+/// Returns the host NQN of the load generator.
 pub fn hostnqn() -> Nqn {
     "nqn.2026-01.io.weft:bench-host"
         .parse()
         .expect("a well-formed NQN")
 }
 
-/// What is asked for.
+/// The commands that a host sends.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
-    /// Of 100 commands.
+    /// Share of reads, in per cent.
     pub reads: u32,
-    /// Blocks of 4 KiB of each command.
+    /// Size of each command, in 4 KiB blocks.
     pub blocks: u32,
     /// First block and number of blocks of the part of the namespace that is used.
     pub area: (u64, u64),
+    /// Sequential access if set, and otherwise random.
     pub sequential: bool,
-    /// Outstanding on each connection.
+    /// Queue depth of each connection.
     pub depth: usize,
 }
 
@@ -71,25 +72,25 @@ impl Workload {
     }
 }
 
-/// What the host does while it waits for answers.
+/// What the host does while it waits for completions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Idle {
-    /// Looks again at once.
+    /// Polls without a pause.
     Poll,
-    /// Looks again when those who share its core have had their turn.
-    GiveWay,
-    /// Sleeps until there is something.
+    /// Yields the core to other threads between polls.
+    Yield,
+    /// Sleeps until a connection is ready.
     Sleep,
 }
 
 /// A host with its connections.
 pub struct Host {
-    /// Longest data that goes in a command's capsule. The peer asks for what is longer.
+    /// Maximum in-capsule data. Longer writes wait for an R2T.
     capsule_data_max: usize,
-    /// Polls unless it is told otherwise.
+    /// How the host waits. The default is to poll.
     pub idle: Idle,
     connections: Vec<Connection>,
-    /// Of the association; held open.
+    /// The admin connection, held open to keep the association alive.
     _admin: Option<TcpStream>,
     random: SmallRng,
     next: u64,
@@ -100,15 +101,15 @@ struct Connection {
     incoming: Incoming,
     outgoing: Outgoing,
     free: Vec<u16>,
-    /// By command identifier: nanoseconds of the window at which it was sent.
+    /// Submission time of each command identifier, in nanoseconds since the start of the window.
     sent_at: Vec<u64>,
     outstanding: usize,
     /// Whether a write had to wait for an R2T.
-    asked_for_data: bool,
+    received_r2t: bool,
 }
 
 impl Host {
-    /// Connects to an echo.
+    /// Connects to an echo server.
     pub(crate) fn to_echo(address: SocketAddr, connections: usize, payload: &Bytes) -> anyhow::Result<Self> {
         let streams = (0..connections)
             .map(|_| open(address))
@@ -116,7 +117,7 @@ impl Host {
         Self::new(usize::MAX, streams, None, payload)
     }
 
-    /// Makes an association with a target's subsystem, with one I/O queue per connection and no keep-alive.
+    /// Creates an association with a target's subsystem, with one I/O queue per connection and no keep-alive.
     pub fn to_target(
         address: SocketAddr,
         subnqn: &Nqn,
@@ -184,7 +185,7 @@ impl Host {
                 free: Vec::new(),
                 sent_at: vec![0; usize::from(QUEUE_ENTRIES)],
                 outstanding: 0,
-                asked_for_data: false,
+                received_r2t: false,
             });
         }
         Ok(Self {
@@ -197,13 +198,13 @@ impl Host {
         })
     }
 
-    /// Keeps `workload` going for `window`, then waits for the last answers. The value is commands a second.
+    /// Runs `workload` for `window`, then drains the queues. The value of the result is commands per second.
     ///
     /// # Errors
-    /// A command failed, or the connection.
+    /// A command or a connection fails.
     pub fn run(&mut self, workload: &Workload, window: Duration) -> anyhow::Result<Window> {
-        // Answers are taken as they come, but new commands go out a few at a time: what arrives in one piece is
-        // handled in one piece, on both ends.
+        // Completions are reaped as they arrive, but new commands go out in batches, so that both ends can process
+        // several per system call.
         let batch = (workload.depth / 8).max(1);
         for connection in &mut self.connections {
             connection.free = (0..workload.depth as u16).collect();
@@ -213,30 +214,33 @@ impl Host {
         let mut done = 0u64;
         loop {
             let now = start.elapsed();
-            // On a machine that gives this process nothing for a while, the window waits for something to be measured.
-            if (now >= window && done > 0) || now >= window + PATIENCE {
+            // If this process was starved of CPU time, extend the window until one command has completed.
+            if (now >= window && done > 0) || now >= window + COMMAND_TIMEOUT {
                 break;
             }
-            let answered = self.turn(workload, batch, start, Some(&mut latency), true)?;
-            done += answered;
-            if answered == 0 {
+            let completed = self.poll_connections(workload, batch, start, Some(&mut latency), true)?;
+            done += completed;
+            if completed == 0 {
                 self.wait()?;
             }
         }
         let seconds = start.elapsed().as_secs_f64();
         let (own, others) = clock.elapsed();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + COMMAND_TIMEOUT;
         while self
             .connections
             .iter()
             .any(|connection| connection.outstanding > 0)
         {
-            // Whoever is to answer may need this core.
+            // The target may need this core.
             self.wait()?;
-            self.turn(workload, batch, start, None, false)?;
-            ensure!(Instant::now() < deadline, "a command was not answered");
+            self.poll_connections(workload, batch, start, None, false)?;
+            ensure!(
+                Instant::now() < deadline,
+                "a command did not complete within {COMMAND_TIMEOUT:?}"
+            );
         }
-        ensure!(done > 0, "nothing was answered");
+        ensure!(done > 0, "no command completed within the window");
         let per_io = |cpu: Duration| Some(cpu.as_secs_f64() * 1e6 / done as f64);
         Ok(Window {
             value: done as f64 / seconds,
@@ -248,23 +252,21 @@ impl Host {
         })
     }
 
-    /// Whether any write had to wait until its data was asked for.
-    pub(crate) fn asked_for_data(&self) -> bool {
-        self.connections
-            .iter()
-            .any(|connection| connection.asked_for_data)
+    /// Returns whether any write had to wait for an R2T.
+    pub(crate) fn received_r2t(&self) -> bool {
+        self.connections.iter().any(|connection| connection.received_r2t)
     }
 
     fn wait(&self) -> io::Result<()> {
         match self.idle {
             Idle::Poll => {}
-            Idle::GiveWay => std::thread::yield_now(),
+            Idle::Yield => std::thread::yield_now(),
             Idle::Sleep => self.sleep()?,
         }
         Ok(())
     }
 
-    /// Until a connection can be read, or written where something waits to be.
+    /// Sleeps until a connection is readable, or is writable and has data queued.
     fn sleep(&self) -> io::Result<()> {
         let mut polled: Vec<PollFd<'_>> = self
             .connections
@@ -281,8 +283,8 @@ impl Host {
         }
     }
 
-    /// One look at every connection; answers how many commands were answered.
-    fn turn(
+    /// Polls every connection once and returns the number of completed commands.
+    fn poll_connections(
         &mut self,
         workload: &Workload,
         batch: usize,
@@ -301,7 +303,7 @@ impl Host {
                     let sent_at = *connection
                         .sent_at
                         .get(usize::from(cid))
-                        .context("an unknown command")?;
+                        .with_context(|| format!("completion for unknown command {cid}"))?;
                     if let Some(latency) = &mut latency {
                         latency.record(now.saturating_sub(sent_at));
                     }
@@ -313,14 +315,14 @@ impl Host {
             if submit && connection.free.len() >= batch {
                 let now = start.elapsed().as_nanos() as u64;
                 while let Some(cid) = connection.free.pop() {
-                    let places = workload.area.1 / u64::from(workload.blocks);
-                    let place = if workload.sequential {
+                    let locations = workload.area.1 / u64::from(workload.blocks);
+                    let location = if workload.sequential {
                         self.next += 1;
-                        self.next % places
+                        self.next % locations
                     } else {
-                        self.random.random_range(0..places)
+                        self.random.random_range(0..locations)
                     };
-                    let lba = Lba(workload.area.0 + place * u64::from(workload.blocks));
+                    let lba = Lba(workload.area.0 + location * u64::from(workload.blocks));
                     let read = workload.reads == 100
                         || (workload.reads > 0 && self.random.random_range(0..100) < workload.reads);
                     connection.start(self.capsule_data_max, cid, lba, workload, read)?;
@@ -344,7 +346,7 @@ impl Connection {
         workload: &Workload,
         read: bool,
     ) -> anyhow::Result<()> {
-        let count = BlockCount::new(workload.blocks).context("a command of no blocks, or of too many")?;
+        let count = BlockCount::new(workload.blocks).context("invalid number of blocks per command")?;
         let mut sqe = if read {
             submit::read(1, lba, count)
         } else {
@@ -360,7 +362,7 @@ impl Connection {
         Ok(())
     }
 
-    /// The command that a PDU ends, if it does.
+    /// Handles a PDU. Returns the command identifier if the PDU completes a command.
     fn handle(&mut self, pdu: &[u8; COMMAND_BYTES]) -> anyhow::Result<Option<u16>> {
         match pdu[0] {
             C2H_DATA => Ok((pdu[1] & SUCCESS != 0).then(|| u16_at(pdu, 8))),
@@ -370,21 +372,21 @@ impl Connection {
                 Ok(Some(u16_at(pdu, 20)))
             }
             R2T => {
-                self.asked_for_data = true;
+                self.received_r2t = true;
                 let length = u32_at(pdu, 16) as usize;
-                let mut answer = header(H2C_DATA, LAST, SHORT_BYTES, length);
+                let mut reply = header(H2C_DATA, LAST, SHORT_BYTES, length);
                 // Command and transfer tag, then the offset.
-                answer[8..16].copy_from_slice(&pdu[8..16]);
-                answer[16..20].copy_from_slice(&pdu[16..20]);
-                self.outgoing.push(&answer[..SHORT_BYTES], 0, length);
+                reply[8..16].copy_from_slice(&pdu[8..16]);
+                reply[16..20].copy_from_slice(&pdu[16..20]);
+                self.outgoing.push(&reply[..SHORT_BYTES], 0, length);
                 Ok(None)
             }
-            other => bail!("a PDU of type {other:#x}"),
+            other => bail!("unexpected PDU type {other:#x}"),
         }
     }
 }
 
-/// A command capsule's header, for data in the capsule or elsewhere.
+/// Builds the header of a command capsule for `bytes` of data, of which `in_capsule` follow in the capsule.
 fn capsule(sqe: &Sqe, in_capsule: usize, bytes: usize) -> [u8; COMMAND_BYTES] {
     /// SGL descriptors: data block at an offset of the capsule; transport data block.
     const IN_CAPSULE: u8 = 0x01;
@@ -400,13 +402,13 @@ fn capsule(sqe: &Sqe, in_capsule: usize, bytes: usize) -> [u8; COMMAND_BYTES] {
 }
 
 fn open(address: SocketAddr) -> anyhow::Result<TcpStream> {
-    let stream = TcpStream::connect(address).with_context(|| format!("connect to {address}"))?;
+    let stream = TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(COMMAND_TIMEOUT))?;
     Ok(stream)
 }
 
-/// ICReq and ICResp, without digests.
+/// Exchanges ICReq and ICResp, without digests.
 fn initialize(stream: &mut TcpStream) -> io::Result<()> {
     let mut request = [0; 128];
     request[2] = 128;
@@ -415,7 +417,7 @@ fn initialize(stream: &mut TcpStream) -> io::Result<()> {
     stream.read_exact(&mut request)
 }
 
-/// Longest data that the controller takes in a command's capsule, as hosts learn it: IOCCSZ, less the entry itself.
+/// Returns the controller's maximum in-capsule data, which is IOCCSZ minus the submission queue entry.
 fn identify_capsule_data_max(stream: &mut TcpStream) -> anyhow::Result<usize> {
     let mut identity = [0; IDENTIFY_BYTES];
     stream.write_all(&capsule(&submit::identify(Cns::CONTROLLER, 0), 0, IDENTIFY_BYTES))?;
@@ -423,35 +425,35 @@ fn identify_capsule_data_max(stream: &mut TcpStream) -> anyhow::Result<usize> {
     stream.read_exact(&mut header)?;
     ensure!(
         header[0] == C2H_DATA,
-        "a PDU of type {:#x} for its data",
+        "expected a C2HData PDU, received type {:#x}",
         header[0]
     );
     stream.read_exact(&mut identity)?;
     if header[1] & SUCCESS == 0 {
-        answer(stream)?;
+        read_completion(stream)?;
     }
     let identity: IdentifyController = zerocopy::transmute!(identity);
     Ok((identity.ioccsz.get() as usize * 16).saturating_sub(size_of::<Sqe>()))
 }
 
-/// One command of the set-up, waited for: see [`answer`].
+/// Sends a setup command and returns dword 0 of its completion.
 fn execute(stream: &mut TcpStream, sqe: &Sqe, data: &[u8]) -> anyhow::Result<u64> {
     let mut capsule = capsule(sqe, data.len(), data.len()).to_vec();
     capsule.extend_from_slice(data);
     stream.write_all(&capsule)?;
-    answer(stream)
+    read_completion(stream)
 }
 
-/// The answer to a command of the set-up: dwords 0 and 1 of its completion.
-fn answer(stream: &mut TcpStream) -> anyhow::Result<u64> {
-    let mut answer = [0; SHORT_BYTES];
-    stream.read_exact(&mut answer)?;
+/// Reads the completion of a setup command and returns its dword 0.
+fn read_completion(stream: &mut TcpStream) -> anyhow::Result<u64> {
+    let mut reply = [0; SHORT_BYTES];
+    stream.read_exact(&mut reply)?;
     ensure!(
-        answer[0] == CAPSULE_RESP,
-        "a PDU of type {:#x} for an answer",
-        answer[0]
+        reply[0] == CAPSULE_RESP,
+        "expected a response capsule, received PDU type {:#x}",
+        reply[0]
     );
-    let status = u16_at(&answer, 22) >> 1;
-    ensure!(status == 0, "refused with status {status:#x}");
-    Ok(u64::from(u32_at(&answer, 8)))
+    let status = u16_at(&reply, 22) >> 1;
+    ensure!(status == 0, "the command failed with status {status:#x}");
+    Ok(u64::from(u32_at(&reply, 8)))
 }

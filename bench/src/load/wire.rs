@@ -1,7 +1,7 @@
-//! NVMe/TCP bytes on a non-blocking socket, at their cheapest: what goes out is gathered into one vectored write,
-//! what comes in is parsed as far as its headers, and data is skipped.
+//! Minimal NVMe/TCP framing on a non-blocking socket. Outgoing PDUs are combined into vectored writes. Of incoming PDUs
+//! only the header is parsed, and the data is skipped.
 //!
-//! The load generator and the echo that is its floor share this, so that neither has an advantage.
+//! The load generator and the echo server share this code, so that neither has an advantage.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Read as _, Write as _};
@@ -22,71 +22,71 @@ pub(crate) const H2C_DATA: u8 = 0x06;
 pub(crate) const C2H_DATA: u8 = 0x07;
 pub(crate) const R2T: u8 = 0x09;
 
-/// PDU flags of data.
+/// Flags of data PDUs.
 pub(crate) const LAST: u8 = 1 << 2;
 pub(crate) const SUCCESS: u8 = 1 << 3;
 
-/// Slices of one vectored write.
+/// Maximum slices per vectored write.
 const SLICES: usize = 128;
 
-/// Bytes asked of the socket at a time.
+/// Size of the receive buffer.
 const READ_BYTES: usize = 256 << 10;
 
-/// A PDU that goes out: a header, and the part of the shared payload that it says.
-struct Piece {
+/// An outgoing PDU: its header, and the range of the shared payload that is its data.
+struct Pdu {
     header: [u8; COMMAND_BYTES],
     header_bytes: usize,
     data_at: usize,
     data_bytes: usize,
 }
 
-/// What waits for the socket.
+/// The send queue of a connection.
 pub(crate) struct Outgoing {
-    pieces: VecDeque<Piece>,
-    /// Of the first piece.
+    pdus: VecDeque<Pdu>,
+    /// Bytes of the first PDU that are already sent.
     sent: usize,
     payload: Bytes,
 }
 
 impl Outgoing {
-    /// All data comes from `payload`.
+    /// Creates a queue whose PDUs take their data from `payload`.
     pub(crate) fn new(payload: Bytes) -> Self {
         Self {
-            pieces: VecDeque::new(),
+            pdus: VecDeque::new(),
             sent: 0,
             payload,
         }
     }
 
-    /// With `data_bytes` from byte `data_at` of the payload.
+    /// Queues a PDU whose data is `data_bytes` of the payload, from offset `data_at`.
     pub(crate) fn push(&mut self, header: &[u8], data_at: usize, data_bytes: usize) {
-        let mut piece = Piece {
+        let mut pdu = Pdu {
             header: [0; COMMAND_BYTES],
             header_bytes: header.len(),
             data_at,
             data_bytes,
         };
-        piece.header[..header.len()].copy_from_slice(header);
-        self.pieces.push_back(piece);
+        pdu.header[..header.len()].copy_from_slice(header);
+        self.pdus.push_back(pdu);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
+        self.pdus.is_empty()
     }
 
-    /// Writes until there is nothing left or the socket takes no more.
+    /// Writes until the queue is empty or the socket would block.
     pub(crate) fn flush(&mut self, mut stream: &TcpStream) -> io::Result<()> {
-        while !self.pieces.is_empty() {
+        while !self.pdus.is_empty() {
             let mut slices = [IoSlice::new(&[]); SLICES];
             let mut count = 0;
             let mut skip = self.sent;
-            for piece in &self.pieces {
+            for pdu in &self.pdus {
                 if count + 2 > SLICES {
                     break;
                 }
                 for part in [
-                    &piece.header[..piece.header_bytes],
-                    &self.payload[piece.data_at..piece.data_at + piece.data_bytes],
+                    &pdu.header[..pdu.header_bytes],
+                    &self.payload[pdu.data_at..pdu.data_at + pdu.data_bytes],
                 ] {
                     let skipped = skip.min(part.len());
                     skip -= skipped;
@@ -108,18 +108,18 @@ impl Outgoing {
 
     fn advance(&mut self, written: usize) {
         self.sent += written;
-        while let Some(piece) = self.pieces.front() {
-            let bytes = piece.header_bytes + piece.data_bytes;
+        while let Some(pdu) = self.pdus.front() {
+            let bytes = pdu.header_bytes + pdu.data_bytes;
             if self.sent < bytes {
                 return;
             }
             self.sent -= bytes;
-            self.pieces.pop_front();
+            self.pdus.pop_front();
         }
     }
 }
 
-/// What has come in.
+/// The receive buffer of a connection.
 pub(crate) struct Incoming {
     buffer: Vec<u8>,
     start: usize,
@@ -138,10 +138,10 @@ impl Incoming {
         }
     }
 
-    /// Reads once. `false` if there was nothing.
+    /// Reads from the socket once. Returns `false` if no data was available.
     ///
     /// # Errors
-    /// The socket's; `UnexpectedEof` when the peer has closed it.
+    /// The socket fails, or the peer has closed it (`UnexpectedEof`).
     pub(crate) fn read(&mut self, mut stream: &TcpStream) -> io::Result<bool> {
         match stream.read(self.space()) {
             Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -161,7 +161,7 @@ impl Incoming {
         }
     }
 
-    /// Where the next bytes go. It stays there until this is called again.
+    /// Returns the free part of the buffer. It does not move until the next call.
     pub(crate) fn space(&mut self) -> &mut [u8] {
         if self.start > 0 {
             self.buffer.copy_within(self.start..self.end, 0);
@@ -170,12 +170,12 @@ impl Incoming {
         &mut self.buffer[self.end..]
     }
 
-    /// So many bytes are in that space now.
+    /// Records that `bytes` were written to the start of [`Self::space`].
     pub(crate) fn received(&mut self, bytes: usize) {
         self.end += bytes;
     }
 
-    /// The header of the next PDU that is here with all its data.
+    /// Returns the header of the next PDU that has arrived with all its data.
     pub(crate) fn next_pdu(&mut self) -> Option<[u8; COMMAND_BYTES]> {
         let (header, left) = match self.current.take() {
             Some(current) => current,
@@ -208,12 +208,12 @@ fn pdu_bytes(common: &[u8; 8]) -> usize {
     u32::from_le_bytes([common[4], common[5], common[6], common[7]]) as usize
 }
 
-/// Two bytes of a header.
+/// Reads a little-endian `u16` at offset `at`.
 pub(crate) fn u16_at(header: &[u8], at: usize) -> u16 {
     u16::from_le_bytes([header[at], header[at + 1]])
 }
 
-/// Four bytes of a header.
+/// Reads a little-endian `u32` at offset `at`.
 pub(crate) fn u32_at(header: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
 }
@@ -236,13 +236,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pdus_come_out_with_their_data_however_the_bytes_arrive() {
+    fn pdus_survive_partial_reads_and_writes() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let sender = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (receiver, _) = listener.accept().unwrap();
         sender.set_nonblocking(true).unwrap();
         let mut outgoing = Outgoing::new(vec![9; 300_000].into());
-        // More than a socket's buffer takes at once, and than one vectored write.
+        // More than fits into the socket's buffer or into one vectored write.
         for index in 0..200u16 {
             let data_bytes = if index == 7 { 300_000 } else { 4096 };
             let mut header = header(CAPSULE_CMD, 0, COMMAND_BYTES, data_bytes);

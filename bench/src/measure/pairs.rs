@@ -1,4 +1,4 @@
-//! Floor and subject measured in turn, so that whatever else the machine does meets both.
+//! Measures baseline and subject interleaved, so that other load on the machine affects both alike.
 
 use serde::Serialize;
 
@@ -10,45 +10,44 @@ use crate::measure::statistics::estimate;
 pub(crate) struct CpuPerIo {
     /// The load generator.
     pub(crate) host: Option<f64>,
-    /// Everything else.
+    /// Everything except the load generator.
     pub(crate) target: Option<f64>,
 }
 
-/// One repeat of one side.
+/// The measurement of one side of a pair.
 #[derive(Clone, Default)]
 pub struct Window {
-    /// What is compared: a rate, or a latency.
+    /// The quantity that is compared: a rate or a latency.
     pub(crate) value: f64,
     pub(crate) latency: Latencies,
     pub(crate) cpu: CpuPerIo,
 }
 
-/// The repeats, pair by pair.
+/// The windows of all pairs. Equal indexes belong to the same pair.
 pub(crate) struct Paired {
-    pub(crate) floors: Vec<Window>,
+    pub(crate) baselines: Vec<Window>,
     pub(crate) subjects: Vec<Window>,
 }
 
-/// Measures `count` pairs. Which of the two goes first changes with every pair, so that a drift favours neither. A pair
-/// before them is not counted.
+/// Measures `count` pairs after one warm-up pair. The order alternates, so that drift favours neither side.
 pub(crate) fn measure(
     count: usize,
-    mut floor: impl FnMut() -> anyhow::Result<Window>,
+    mut baseline: impl FnMut() -> anyhow::Result<Window>,
     mut subject: impl FnMut() -> anyhow::Result<Window>,
 ) -> anyhow::Result<Paired> {
-    floor()?;
+    baseline()?;
     subject()?;
     let mut paired = Paired {
-        floors: Vec::with_capacity(count),
+        baselines: Vec::with_capacity(count),
         subjects: Vec::with_capacity(count),
     };
     for pair in 0..count {
         if pair % 2 == 0 {
-            paired.floors.push(floor()?);
+            paired.baselines.push(baseline()?);
             paired.subjects.push(subject()?);
         } else {
             paired.subjects.push(subject()?);
-            paired.floors.push(floor()?);
+            paired.baselines.push(baseline()?);
         }
     }
     Ok(paired)
@@ -59,16 +58,16 @@ impl Paired {
         latency(&self.subjects)
     }
 
-    pub(crate) fn floor_latency(&self) -> Latencies {
-        latency(&self.floors)
+    pub(crate) fn baseline_latency(&self) -> Latencies {
+        latency(&self.baselines)
     }
 
     pub(crate) fn subject_cpu(&self) -> CpuPerIo {
         cpu(&self.subjects)
     }
 
-    pub(crate) fn floor_cpu(&self) -> CpuPerIo {
-        cpu(&self.floors)
+    pub(crate) fn baseline_cpu(&self) -> CpuPerIo {
+        cpu(&self.baselines)
     }
 }
 
@@ -98,14 +97,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sides_take_turns_in_going_first() {
+    fn the_order_within_pairs_alternates() {
         let order = RefCell::new(String::new());
         let side = |name| {
             order.borrow_mut().push(name);
             Ok(Window::default())
         };
-        let paired = measure(3, || side('f'), || side('s')).unwrap();
-        assert_eq!(*order.borrow(), "fsfssffs");
-        assert_eq!((paired.floors.len(), paired.subjects.len()), (3, 3));
+        let paired = measure(3, || side('b'), || side('s')).unwrap();
+        assert_eq!(*order.borrow(), "bsbssbbs");
+        assert_eq!((paired.baselines.len(), paired.subjects.len()), (3, 3));
     }
 }

@@ -1,6 +1,6 @@
-//! The median of repeats, with an interval that assumes nothing of their distribution.
+//! The median of samples, with a distribution-free confidence interval.
 
-/// A median with the interval that holds the true one with at least 95 % confidence, where the repeats allow it.
+/// A median and its confidence interval: at least 95 %, if there are enough samples.
 #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize)]
 pub(crate) struct Estimate {
     /// Middle value.
@@ -11,13 +11,13 @@ pub(crate) struct Estimate {
     pub(crate) high: f64,
 }
 
-/// Estimates the median of what `values` were drawn from. The interval lies between two of the values: those as
-/// far inside as 95 % confidence allows (2nd and 8th of nine), else the outermost.
+/// Estimates the median of the distribution that `values` were drawn from. The interval ends at the innermost pair of
+/// values that gives 95 % confidence (the 2nd and 8th of nine), or at the extremes if no pair does.
 ///
 /// # Panics
-/// Without values.
+/// If `values` is empty.
 pub(crate) fn estimate(values: &[f64]) -> Estimate {
-    assert!(!values.is_empty(), "a median of something");
+    assert!(!values.is_empty(), "a median needs at least one value");
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let count = sorted.len();
@@ -29,8 +29,8 @@ pub(crate) fn estimate(values: &[f64]) -> Estimate {
     }
 }
 
-/// How many of the smallest values, and of the largest, lie outside of the interval. That the median lies below the
-/// r-th smallest has the probability of fewer than r heads in `count` throws.
+/// Returns how many values at each end lie outside the interval. The true median is below the r-th smallest value with
+/// the probability of fewer than r heads in `count` coin tosses.
 fn values_outside(count: usize) -> usize {
     let mut probability = 0.5f64.powi(i32::try_from(count).unwrap_or(i32::MAX));
     let mut tail = 0.0;
@@ -67,7 +67,7 @@ mod tests {
         );
         let three = estimate(&[1.0, 3.0, 2.0]);
         assert_eq!((three.low, three.median, three.high), (1.0, 2.0, 3.0));
-        // Of 25, the 8th and the 18th: the textbook's ranks of a sign test.
+        // The sign test gives ranks 8 and 18 for 25 samples.
         let many: Vec<f64> = (1..=25).map(f64::from).collect();
         let many = estimate(&many);
         assert_eq!((many.low, many.median, many.high), (8.0, 13.0, 18.0));

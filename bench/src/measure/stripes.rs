@@ -1,10 +1,10 @@
-//! The shapes of the stripes that an engine sent between two looks at it.
+//! The shapes of the stripes that an engine wrote between two snapshots of its statistics.
 
 use std::collections::BTreeMap;
 
 use weft_volume::engine::Stats;
 
-/// Stripes by (w, d).
+/// Number of stripes by width and depth, (w, d).
 pub(crate) struct Stripes(BTreeMap<(u8, u32), u64>);
 
 impl Stripes {
@@ -16,7 +16,7 @@ impl Stripes {
         Self(sent.filter(|(_, count)| *count > 0).collect())
     }
 
-    /// Places for blocks, padding included.
+    /// Returns the data blocks, including padding, of the stripes whose shape matches `which`.
     fn blocks(&self, which: impl Fn(u8, u32) -> bool) -> u64 {
         let chosen = self.0.iter().filter(|((w, d), _)| which(*w, *d));
         chosen
@@ -24,17 +24,17 @@ impl Stripes {
             .sum()
     }
 
-    /// Of all blocks, those in stripes of such shapes.
+    /// Returns the share of blocks that are in stripes whose shape matches `which`.
     pub(crate) fn share(&self, which: impl Fn(u8, u32) -> bool) -> f64 {
         self.blocks(which) as f64 / self.blocks(|_, _| true).max(1) as f64
     }
 
-    /// Blocks of a stripe, on average.
-    pub(crate) fn blocks_each(&self) -> f64 {
+    /// Returns the mean number of blocks per stripe.
+    pub(crate) fn blocks_per_stripe(&self) -> f64 {
         self.blocks(|_, _| true) as f64 / self.0.values().sum::<u64>().max(1) as f64
     }
 
-    /// Rows of payload for each row of headers, among stripes of width `w`.
+    /// Returns the mean depth of the stripes of width `w`, which is payload rows per header row.
     pub(crate) fn depth(&self, w: u8) -> f64 {
         let wide = self.0.iter().filter(|((width, _), _)| *width == w);
         let (rows, stripes) = wide.fold((0, 0), |(rows, stripes), ((_, d), count)| {
@@ -43,7 +43,7 @@ impl Stripes {
         rows as f64 / stripes.max(1) as f64
     }
 
-    /// Shares of blocks by w, and by d in powers of two, for people.
+    /// Formats the shares of blocks by width, and by depth in powers of two.
     pub(crate) fn histograms(&self) -> String {
         let mut widths: Vec<u8> = self.0.keys().map(|(w, _)| *w).collect();
         widths.dedup();
@@ -86,7 +86,7 @@ mod tests {
         let stripes = Stripes::between(&before, &after);
         // 32 + 192 + 32 blocks.
         assert_eq!(stripes.share(|w, _| w == 4), 224.0 / 256.0);
-        assert_eq!(stripes.blocks_each(), 64.0);
+        assert_eq!(stripes.blocks_per_stripe(), 64.0);
         assert_eq!(stripes.depth(4), 56.0 / 3.0);
         assert!(
             stripes

@@ -1,13 +1,10 @@
-//! How many round trips to the drives a write waits for, counted and not timed: the owner's part of `weft bench
-//! cluster`'s latency at depth 1.
+//! Counts the round trips to the drives that a QD1 write waits for.
 //!
-//! A drive's command that is sent after others were answered may have waited for them, so it stands one trip further
-//! down the chain than the longest of those; commands that are sent together stand side by side. A write whose data
-//! does not fit its capsule takes two trips, since the target asks for the data first. What counts for a host's write
-//! is the longest chain that was complete when the write was.
+//! A drive command that is sent after others have completed may depend on them, so it extends the longest of their
+//! chains by one trip. Commands that are sent together share a trip. A write that does not fit into its capsule takes
+//! two trips, because it waits for an R2T. A host write counts the longest chain that had completed when the write did.
 //!
-//! With one write outstanding at a time a chain can be longer than what the write waited for, when background work got
-//! in between, but never shorter.
+//! With one write in flight, background work can make the count too high, but nothing can make it too low.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -27,24 +24,24 @@ use crate::fixture::peer::connect_drives;
 use crate::fixture::world::World;
 use crate::load::payload::noise;
 
-/// Of the volume that is written to.
+/// Size of the volume.
 const VOLUME_BYTES: u64 = 16 * MIB;
 
-/// Writes that are counted.
+/// Number of writes to sample.
 const WRITES: u64 = 500;
 
-/// What a write asked of the drives.
+/// The drive traffic of a host write.
 pub(crate) struct WriteTrips {
-    /// The longest chain of 99 % of the writes.
+    /// Round trips per write, at the 99th percentile.
     pub(crate) trips: u64,
-    /// Commands of a write, on average.
+    /// Mean number of drive commands per write.
     pub(crate) commands: f64,
 }
 
-/// Writes blocks one after the other to a volume on these drives, which nobody else uses.
+/// Opens a volume on these drives, which must have no other owner, and counts the trips of QD1 writes to it.
 ///
 /// # Errors
-/// A drive cannot be reached, or the engine refuses a write.
+/// A drive cannot be reached, or a write fails.
 pub(crate) fn count(node: &Node, geometry: Geometry, addresses: &[SocketAddr]) -> anyhow::Result<WriteTrips> {
     let runtime = LocalRuntime::new()?;
     runtime.block_on(async {
@@ -58,7 +55,7 @@ pub(crate) fn count(node: &Node, geometry: Geometry, addresses: &[SocketAddr]) -
         let mut commands = 0;
         for index in 0..WRITES {
             let lba = Lba(index * 37 % engine.info().blocks);
-            chain.begin();
+            chain.reset();
             engine
                 .write(lba, std::slice::from_ref(&payload), Durability::Durable)
                 .await
@@ -75,34 +72,34 @@ pub(crate) fn count(node: &Node, geometry: Geometry, addresses: &[SocketAddr]) -
     })
 }
 
-/// What has been answered since a write began.
+/// Tracks the drive commands since the start of a host write.
 #[derive(Default)]
 struct Chain {
-    /// Of the longest chain.
+    /// Length of the longest completed chain.
     trips: Cell<u64>,
     commands: Cell<u64>,
 }
 
 impl Chain {
-    fn begin(&self) {
+    fn reset(&self) {
         self.trips.set(0);
         self.commands.set(0);
     }
 
-    /// Follows a command that takes `trips` by itself.
-    fn follow<T: 'static>(self: &Rc<Self>, trips: u64, command: Io<T>) -> Io<T> {
+    /// Tracks a command that takes `trips` round trips by itself.
+    fn track<T: 'static>(self: &Rc<Self>, trips: u64, command: Io<T>) -> Io<T> {
         let chain = Rc::clone(self);
         self.commands.set(self.commands.get() + 1);
         let end = self.trips.get() + trips;
         Io::running(async move {
-            let answer = command.await;
+            let result = command.await;
             chain.trips.set(chain.trips.get().max(end));
-            answer
+            result
         })
     }
 }
 
-/// A remote drive whose commands are followed.
+/// A remote drive whose commands are tracked.
 struct Tracked {
     drive: Rc<RemoteDrive>,
     chain: Rc<Chain>,
@@ -129,26 +126,25 @@ impl BlockDevice for Tracked {
     }
 
     fn read(&self, range: LbaRange) -> Io<Bytes> {
-        self.chain.follow(1, self.drive.read(range))
+        self.chain.track(1, self.drive.read(range))
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         let trips = self.trips_of_write(data.iter().map(Bytes::len).sum());
-        self.chain
-            .follow(trips, self.drive.write(start, data, durability))
+        self.chain.track(trips, self.drive.write(start, data, durability))
     }
 
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()> {
         self.chain
-            .follow(1, self.drive.write_zeroes(range, deallocate, durability))
+            .track(1, self.drive.write_zeroes(range, deallocate, durability))
     }
 
     fn deallocate(&self, ranges: Vec<LbaRange>) -> Io<()> {
-        self.chain.follow(1, self.drive.deallocate(ranges))
+        self.chain.track(1, self.drive.deallocate(ranges))
     }
 
     fn flush(&self) -> Io<()> {
-        self.chain.follow(1, self.drive.flush())
+        self.chain.track(1, self.drive.flush())
     }
 }
 
@@ -157,18 +153,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn commands_sent_together_are_one_trip_and_one_after_an_answer_is_another() {
+    async fn concurrent_commands_share_a_trip_and_later_ones_add_trips() {
         let chain = Rc::new(Chain::default());
-        chain.begin();
-        let answered = || Io::ready(Ok(()));
-        let together = [chain.follow(1, answered()), chain.follow(1, answered())];
+        chain.reset();
+        let completed = || Io::ready(Ok(()));
+        let together = [chain.track(1, completed()), chain.track(1, completed())];
         for command in together {
             command.await.unwrap();
         }
         assert_eq!((chain.trips.get(), chain.commands.get()), (1, 2));
-        chain.follow(2, answered()).await.unwrap();
+        chain.track(2, completed()).await.unwrap();
         assert_eq!(chain.trips.get(), 3);
-        chain.begin();
+        chain.reset();
         assert_eq!((chain.trips.get(), chain.commands.get()), (0, 0));
     }
 }

@@ -44,7 +44,7 @@ pub(crate) struct Heading {
     pub(crate) workload: String,
     pub(crate) unit: &'static str,
     /// Describes the baseline.
-    pub(crate) floor_is: &'static str,
+    pub(crate) baseline_description: &'static str,
     pub(crate) goal: Option<Goal>,
     pub(crate) processes: u32,
     pub(crate) drive_kind: &'static str,
@@ -60,10 +60,10 @@ pub(crate) struct Row {
     pub(super) unit: &'static str,
     /// Median of the baseline's windows, in the same unit.
     #[serde(rename = "floor")]
-    pub(super) floor: f64,
+    pub(super) baseline: f64,
     /// Describes the baseline.
     #[serde(rename = "floor_is")]
-    floor_is: &'static str,
+    baseline_description: &'static str,
     /// Median of the pairs' ratios, value divided by baseline. `null` without a baseline.
     pub(super) ratio: Option<f64>,
     #[serde(skip)]
@@ -85,10 +85,10 @@ pub(crate) struct Row {
     pub(super) p99_us: Option<f64>,
     pub(super) p999_us: Option<f64>,
     #[serde(rename = "floor_p50_us")]
-    floor_p50_us: Option<f64>,
+    baseline_p50_us: Option<f64>,
     pub(super) cpu_us_per_io: CpuPerIo,
     #[serde(rename = "floor_cpu_us_per_io")]
-    floor_cpu_us_per_io: CpuPerIo,
+    baseline_cpu_us_per_io: CpuPerIo,
     processes: u32,
     drive_kind: &'static str,
 }
@@ -97,13 +97,13 @@ impl Row {
     /// Summarizes measured pairs and compares them with the goal.
     pub(crate) fn new(heading: Heading, measured: &Paired) -> Self {
         let values: Vec<f64> = measured.subjects.iter().map(|window| window.value).collect();
-        let floors: Vec<f64> = measured.floors.iter().map(|window| window.value).collect();
+        let baselines: Vec<f64> = measured.baselines.iter().map(|window| window.value).collect();
         let ratios: Vec<f64> = values
             .iter()
-            .zip(&floors)
-            .map(|(value, floor)| value / floor)
+            .zip(&baselines)
+            .map(|(value, baseline)| value / baseline)
             .collect();
-        let (value, floor, ratio) = (estimate(&values), estimate(&floors), estimate(&ratios));
+        let (value, baseline, ratio) = (estimate(&values), estimate(&baselines), estimate(&ratios));
         let spread_is_ratio = match heading.goal {
             Some(Goal::RatioAtLeast(_) | Goal::RatioAtMost(_)) => true,
             Some(Goal::ValueAtLeast(_) | Goal::ValueAtMost(_)) => false,
@@ -117,8 +117,8 @@ impl Row {
             workload: heading.workload,
             value: value.median,
             unit: heading.unit,
-            floor: floor.median,
-            floor_is: heading.floor_is,
+            baseline: baseline.median,
+            baseline_description: heading.baseline_description,
             ratio: Some(ratio.median).filter(|ratio| ratio.is_finite()),
             goal: heading.goal,
             required,
@@ -130,22 +130,22 @@ impl Row {
             p50_us: latency.quantile_us(0.5),
             p99_us: latency.quantile_us(0.99),
             p999_us: latency.quantile_us(0.999),
-            floor_p50_us: measured.floor_latency().quantile_us(0.5),
+            baseline_p50_us: measured.baseline_latency().quantile_us(0.5),
             cpu_us_per_io: measured.subject_cpu(),
-            floor_cpu_us_per_io: measured.floor_cpu(),
+            baseline_cpu_us_per_io: measured.baseline_cpu(),
             processes: heading.processes,
             drive_kind: heading.drive_kind,
         }
     }
 
     /// Builds a row from a single value: a count, or one measurement long enough that repeats would add nothing.
-    pub(crate) fn counted(heading: Heading, value: f64, floor: f64) -> Self {
+    pub(crate) fn counted(heading: Heading, value: f64, baseline: f64) -> Self {
         let window = |value| Window {
             value,
             ..Window::default()
         };
         let once = Paired {
-            floors: vec![window(floor)],
+            baselines: vec![window(baseline)],
             subjects: vec![window(value)],
         };
         Self::new(heading, &once)

@@ -8,7 +8,7 @@ fn line(cells: [&str; 14]) -> String {
         stage,
         workload,
         value,
-        floor,
+        baseline,
         unit,
         ratio,
         interval,
@@ -21,7 +21,7 @@ fn line(cells: [&str; 14]) -> String {
         target,
     ] = cells;
     format!(
-        "{stage:<9} {workload:<40} {value:>10} {floor:>10} {unit:<6} {ratio:>6} {interval:>13} {goal:>8} \
+        "{stage:<9} {workload:<40} {value:>10} {baseline:>10} {unit:<6} {ratio:>6} {interval:>13} {goal:>8} \
          {result:<6} {p50:>8} {p99:>8} {p999:>8} {host:>6} {target:>6}\n"
     )
 }
@@ -64,7 +64,7 @@ impl Row {
             self.stage,
             &self.workload,
             &figure(self.value),
-            &figure(self.floor),
+            &figure(self.baseline),
             self.unit,
             &hundredths(self.ratio),
             &interval,

@@ -11,14 +11,14 @@ fn row(goal: impl Into<Option<Goal>>, values: [f64; 9]) -> Row {
         ..Window::default()
     };
     let measured = Paired {
-        floors: vec![window(100.0); 9],
+        baselines: vec![window(100.0); 9],
         subjects: values.map(window).to_vec(),
     };
     let heading = Heading {
         stage: "target",
         workload: "4 KiB".into(),
         unit: "IOPS",
-        floor_is: "echo",
+        baseline_description: "echo",
         goal: goal.into(),
         processes: 1,
         drive_kind: "memory",
@@ -56,7 +56,7 @@ fn a_row_without_a_baseline_has_no_ratio() {
         stage: "idle",
         workload: "CPU".into(),
         unit: "%",
-        floor_is: "nothing",
+        baseline_description: "nothing",
         goal: goal.into(),
         processes: 1,
         drive_kind: "file",

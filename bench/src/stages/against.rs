@@ -1,8 +1,8 @@
-//! `weft bench --against PROGRAM`: this program beside another build of Weft, in turns.
+//! `weft bench --against`: compares this binary with another build of Weft, in interleaved runs.
 //!
-//! What a change is worth is a few per cent, and the speed of a shared machine moves by half within minutes. So both
-//! builds serve at the same time, and one host asks them in turn, for a few milliseconds each: a difference of one or
-//! two per cent shows through noise of fifty.
+//! A typical change gains a few per cent, while the speed of a shared machine can vary by half within minutes. So both
+//! builds serve at the same time and the load alternates between them every few milliseconds, which resolves
+//! differences of one or two per cent.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,17 +22,16 @@ use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 use crate::{Agents, Node};
 
-/// Of each side of a pair. Short, so that both have the same machine.
+/// Duration of one side of a pair. Short, so that both sides see the same machine conditions.
 const WINDOW: Duration = Duration::from_millis(32);
 
-/// Pairs for each that a row of the stages has. The interval of a hundred is one or two per cent to either side.
+/// Multiplies the pairs per row. A hundred pairs give an interval of one or two per cent to either side.
 const PAIRS: usize = 8;
 
-/// A row fails if this program is shown to be slower than this, beside the other one. Less than that is within what two
-/// builds of one source differ by.
+/// The goal for this binary's rate, relative to the other's. Two builds of the same source can differ by this much.
 const RATE_MIN: f64 = 0.98;
 
-/// A host of each program: the other one's, and this one's.
+/// Two hosts: one connected to the other binary, one to this binary.
 struct Pair {
     stage: &'static str,
     processes: u32,
@@ -41,25 +40,25 @@ struct Pair {
     own: Host,
 }
 
-/// Compares both programs.
+/// Compares `binary` with this binary.
 ///
 /// # Errors
-/// The other program is none of Weft's, or older than `bench-peer`; a command fails.
-pub(crate) fn run(node: &Node, program: &Path, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
+/// `binary` is not a build of Weft that has `bench-peer`, or a command fails.
+pub(crate) fn run(node: &Node, binary: &Path, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     let own = std::env::current_exe()?;
-    let programs = [program, own.as_path()];
+    let binaries = [binary, own.as_path()];
     let payload: Bytes = noise(4096).into();
-    targets(programs, &payload, plan, output)?;
-    clusters(programs, &payload, plan, output)?;
-    whole_agents(node, programs, &payload, plan, output)
+    targets(binaries, &payload, plan, output)?;
+    clusters(binaries, &payload, plan, output)?;
+    whole_agents(node, binaries, &payload, plan, output)
 }
 
-fn targets(programs: [&Path; 2], payload: &Bytes, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
+fn targets(binaries: [&Path; 2], payload: &Bytes, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     plan.cores.pin_to_subject()?;
-    let targets = programs.map(|program| Peer::start(program, &[]));
+    let targets = binaries.map(|binary| Peer::start(binary, &[]));
     plan.cores.pin_to_host()?;
     let [other, own] = targets;
-    let (other, own) = (other.with_context(|| not_ours(programs[0]))?, own?);
+    let (other, own) = (other.with_context(|| start_failed(binaries[0]))?, own?);
     for (connections, depth) in [(1, 1), (16, 1), (1, 32)] {
         let host = |peer: &Peer| Host::to_target(peer.address, &subnqn(), connections, payload);
         let mut pair = Pair {
@@ -82,7 +81,7 @@ fn clusters(
     plan: &Plan,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let other = Cluster::start(plan.cores, other).with_context(|| not_ours(other))?;
+    let other = Cluster::start(plan.cores, other).with_context(|| start_failed(other))?;
     let own = Cluster::start(plan.cores, own)?;
     let host = |cluster: &Cluster| Host::to_target(cluster.owner()?.address, &subnqn(), 1, payload);
     let mut pair = Pair {
@@ -94,8 +93,8 @@ fn clusters(
     };
     for (reads, depth, idle) in [
         (0, 1, Idle::Sleep),
-        (100, 128, Idle::GiveWay),
-        (0, 128, Idle::GiveWay),
+        (100, 128, Idle::Yield),
+        (0, 128, Idle::Yield),
     ] {
         (pair.other.idle, pair.own.idle) = (idle, idle);
         pair.compare(reads, 1, depth, plan, output)?;
@@ -103,7 +102,7 @@ fn clusters(
     Ok(())
 }
 
-/// What `cluster` leaves out: the way of a command through an agent, leases, grants by Raft, drives behind io_uring.
+/// Covers what `cluster` leaves out: an agent's routing, leases, band grants through Raft, and drives on io_uring.
 fn whole_agents(
     node: &Node,
     [other, own]: [&Path; 2],
@@ -111,14 +110,14 @@ fn whole_agents(
     plan: &Plan,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     // As in `cluster`, the owner has a core to itself.
-    let place = |index| match index {
+    let pin = |index| match index {
         0 => plan.cores.pin_to_subject(),
         _ => plan.cores.pin_to_host(),
     };
-    let mut other = agents::start(node, other, &folder.path().join("other"), place)?;
-    let mut own = agents::start(node, own, &folder.path().join("own"), place)?;
+    let mut other = agents::start(node, other, &directory.path().join("other"), pin)?;
+    let mut own = agents::start(node, own, &directory.path().join("own"), pin)?;
     let host = |agents: &mut dyn Agents| {
         host_of_a_volume(node, agents, payload).map_err(|error| agents.explain(error))
     };
@@ -129,7 +128,7 @@ fn whole_agents(
         other: host(&mut *other)?,
         own: host(&mut *own)?,
     };
-    // A queue of an agent holds 127. Writes come first, so that reads find something.
+    // An agent's queue holds 127 commands. Writes run first, so that reads find data.
     for (reads, depth) in [(0, 127), (100, 127), (0, 1), (100, 1)] {
         pair.compare(reads, 1, depth, plan, output)?;
     }
@@ -143,18 +142,22 @@ fn host_of_a_volume(node: &Node, agents: &dyn Agents, payload: &Bytes) -> anyhow
         let map = agents::create_volumes(node, &client, agents, 1).await?;
         agents::wait_until_served(&client, map, 1).await
     })?;
-    let volume = map.volumes.values().next().context("a volume was created")?;
+    let volume = map
+        .volumes
+        .values()
+        .next()
+        .context("the new volume is not in the cluster map")?;
     let mut host = Host::to_target(agents.nvme_address(0), &volume.subnqn, 1, payload)?;
     host.idle = Idle::Sleep;
-    // The owner serves a moment after that is on record.
-    std::thread::sleep(agents::SETTLE);
+    // The owner starts to serve shortly after the volume's phase is committed.
+    std::thread::sleep(agents::WARM_UP);
     Ok(host)
 }
 
-fn not_ours(program: &Path) -> String {
+fn start_failed(binary: &Path) -> String {
     format!(
-        "{} does not serve as a part of the benchmark (is it a build of weft?)",
-        program.display()
+        "{} did not start as a benchmark target; give --against a build of weft",
+        binary.display()
     )
 }
 
@@ -170,7 +173,7 @@ impl Pair {
         let workload = random(reads, depth);
         let window = |host: &mut Host| {
             let mut window = host.run(&workload, WINDOW)?;
-            // What serves is in other processes.
+            // The targets run in other processes, so this process's CPU time says nothing about them.
             window.cpu.target = None;
             Ok(window)
         };
@@ -185,7 +188,7 @@ impl Pair {
                 stage: self.stage,
                 workload: format!("4 KiB random {name}, depth {depth}, {connections} conn."),
                 unit: "IOPS",
-                floor_is: "the other program",
+                baseline_description: "the other program",
                 goal: Some(Goal::RatioAtLeast(RATE_MIN)),
                 processes: self.processes,
                 drive_kind: self.drive_kind,
@@ -202,7 +205,7 @@ mod tests {
     use crate::machine::Cores;
 
     #[test]
-    fn a_program_that_is_not_weft_is_refused_by_name() {
+    fn the_error_names_a_binary_that_is_not_weft() {
         let plan = Plan {
             window: WINDOW,
             pairs: 1,
@@ -224,7 +227,7 @@ mod tests {
         )
         .unwrap_err();
         assert!(
-            format!("{error:#}").starts_with("/bin/true does not serve"),
+            format!("{error:#}").starts_with("/bin/true did not start"),
             "{error:#}"
         );
     }

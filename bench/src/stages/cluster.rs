@@ -1,8 +1,8 @@
-//! `weft bench cluster`: six targets with memory drives, the owner of a 4+2 volume on them, and a host, each a process
-//! of its own on the same cores, over loopback; beside one target of `weft bench target`.
+//! `weft bench cluster`: six targets with memory drives, the owner of a 4+2 volume on them, and a host, as separate
+//! processes that talk over loopback. The baseline is the single target of `weft bench target`.
 //!
-//! The processes are the data path of agents without their control side: targets, initiator and engine as agents use
-//! them, with a directory in memory. No metadata service, no fencing.
+//! The processes run an agent's data path (target, initiator and engine) with an in-memory `Directory`. There is no
+//! control plane, metadata service or fencing.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::runner::{Output, Plan};
 /// Measures the cluster.
 ///
 /// # Errors
-/// A process does not start, a command fails.
+/// A process does not start, or a command fails.
 pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(plan.cores, &std::env::current_exe()?)?;
     let target = Target::start(plan.cores, SPAN_DEFAULT)?;
@@ -32,8 +32,8 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
     let mut single = Host::to_target(target.address, &subnqn(), 1, &payload)?;
     let owner = cluster.owner()?.address;
     let mut whole = Host::to_target(owner, &subnqn(), 1, &payload)?;
-    // It polls as that of the floor does.
-    whole.idle = Idle::GiveWay;
+    // Poll like the baseline's host, but yield to the drives that share this core.
+    whole.idle = Idle::Yield;
 
     for (reads, name, goal) in [(0, "write", 0.25), (100, "read", 0.35)] {
         let workload = random(reads, 128);
@@ -42,12 +42,12 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
             || single.run(&workload, plan.window),
             || cluster.window(&mut whole, &workload, plan.window),
         )?;
-        let floor_is = "one NVMe/TCP target with a memory drive, polling load generator";
+        let baseline_description = "one NVMe/TCP target with a memory drive, polling load generator";
         output.row(Row::new(
             heading(
                 format!("4+2, 4 KiB random {name}, depth 128"),
                 "IOPS",
-                floor_is,
+                baseline_description,
                 Goal::RatioAtLeast(goal),
             ),
             &paired,
@@ -78,11 +78,10 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
     count_trips(node, &mut cluster, whole, output)
 }
 
-/// That a write at depth 1 is two round trips one after the other: from the host to the owner, and from there to the
-/// drives.
+/// Counts the sequential round trips of a QD1 write. The goal is two: host to owner, and owner to drives.
 fn count_trips(node: &Node, cluster: &mut Cluster, host: Host, output: &mut Output) -> anyhow::Result<()> {
-    // A target that asks for a write's data asks for one more trip.
-    let to_owner = 1 + u64::from(host.asked_for_data());
+    // An R2T costs one more round trip.
+    let to_owner = 1 + u64::from(host.received_r2t());
     drop(host);
     let owner = trips::count(node, GEOMETRY, &cluster.stop_owner())?;
     let workload = "4+2, 4 KiB random write, depth 1, trips".to_owned();
@@ -97,18 +96,18 @@ fn count_trips(node: &Node, cluster: &mut Cluster, host: Host, output: &mut Outp
         2.0,
     ));
     output.note(format!(
-        "cluster: a write at depth 1 takes {to_owner} trip to the owner and {} to the drives, {:.2} commands",
+        "cluster: round trips of a QD1 write: {to_owner} to the owner, {} to the drives ({:.2} drive commands)",
         owner.trips, owner.commands
     ));
     Ok(())
 }
 
-fn heading(workload: String, unit: &'static str, floor_is: &'static str, goal: Goal) -> Heading {
+fn heading(workload: String, unit: &'static str, baseline_description: &'static str, goal: Goal) -> Heading {
     Heading {
         stage: "cluster",
         workload,
         unit,
-        floor_is,
+        baseline_description,
         goal: Some(goal),
         processes: DRIVES as u32 + 2,
         drive_kind: "memory",

@@ -1,4 +1,4 @@
-//! `weft bench drive`: a drive on a file, beside a bare io_uring loop on the same file.
+//! `weft bench drive`: a drive on a file, compared with a bare io_uring loop on the same file.
 
 use std::cell::RefCell;
 
@@ -8,32 +8,35 @@ use weft_block::drive::{Drive, DriveOptions, create_file};
 use weft_buffer::AlignedBuf;
 use weft_proto::units::MIB;
 
-use crate::baseline::uring_file::RingFloor;
+use crate::baseline::uring_file::UringBaseline;
 use crate::load::device::{Clock, Load, PAYLOAD_BYTES, Pattern};
 use crate::load::payload::noise;
 use crate::measure::pairs::measure;
 use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
-/// Of the file, which is written whole first.
+/// Size of the file, which is written in full before measuring.
 const FILE_BYTES: u64 = 256 * MIB;
 
 /// Measures a drive on a temporary file.
 ///
 /// # Errors
-/// The file cannot be made, or an I/O fails.
+/// The file cannot be created, or an I/O fails.
 pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     plan.cores.pin_to_subject()?;
-    let folder = tempfile::tempdir()?;
-    let path = folder.path().join("drive");
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("drive");
     create_file(&path, FILE_BYTES)?;
     let runtime = LocalRuntime::new()?;
     let drive = runtime.block_on(Drive::open(&path, DriveOptions::default()))?;
-    // Aligned, for both: what a drive copies because it is not is not the drive's.
+    // Both sides write from an aligned payload. The drive would have to copy an unaligned one, and the baseline does
+    // not.
     let payload = AlignedBuf::gather(&[noise(PAYLOAD_BYTES).into()]).freeze();
-    let load = Load::of(payload.clone(), drive.device(), Clock::Wall);
-    runtime.block_on(load.fill()).context("filling the file")?;
-    let floor = RefCell::new(RingFloor::open(&path, drive.is_direct(), payload)?);
+    let load = Load::with_payload(payload.clone(), drive.device(), Clock::Wall);
+    runtime
+        .block_on(load.fill())
+        .context("cannot fill the drive file")?;
+    let baseline = RefCell::new(UringBaseline::open(&path, drive.is_direct(), payload)?);
     let drive_kind = match (drive.is_direct(), drive.uses_threads()) {
         (true, false) => "file, direct, io_uring",
         (false, false) => "file, page cache, io_uring",
@@ -45,7 +48,7 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
             let pattern = Pattern { read, random, depth };
             let paired = measure(
                 plan.pairs,
-                || Ok(floor.borrow_mut().run(pattern, plan.window)?),
+                || Ok(baseline.borrow_mut().run(pattern, plan.window)?),
                 || runtime.block_on(load.run(pattern, plan.window)),
             )?;
             let heading = Heading {
@@ -60,7 +63,7 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
                     if read { "read" } else { "durable write" },
                 ),
                 unit: pattern.unit(),
-                floor_is: "bare io_uring loop on the same file, the same flags",
+                baseline_description: "bare io_uring loop on the same file, the same flags",
                 goal: Some(Goal::RatioAtLeast(0.9)),
                 processes: 1,
                 drive_kind,

@@ -1,5 +1,5 @@
-//! `weft bench engine`: the volume engine over six memory devices, on one core, beside the work that no engine can
-//! leave out.
+//! `weft bench engine`: the volume engine on six memory drives and one core, compared with the copying, checksumming
+//! and encoding that any engine has to do.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,7 +16,7 @@ use weft_volume::engine::Stats;
 use weft_volume::settings::Settings;
 
 use crate::Node;
-use crate::baseline::stripe::StripeFloor;
+use crate::baseline::stripe::StripeBaseline;
 use crate::fixture::world::World;
 use crate::load::device::{Clock, Load, Pattern};
 use crate::load::payload::{BLOCK, noise};
@@ -31,10 +31,10 @@ const K: u8 = 4;
 const M: u8 = 2;
 const GEOMETRY: Geometry = Geometry { k: K, m: M };
 
-/// Of the volume: larger than the caches, and small enough to be written over many times.
+/// Size of the volume: larger than the CPU caches, and small enough to be overwritten many times.
 const VOLUME_BYTES: u64 = 128 * MIB;
 
-/// Of each device. Four of six hold data: eight volumes' worth, so that most bands that are compacted are nearly dead.
+/// Size of each device. The pool holds eight times the volume, so most bands are almost dead when they are compacted.
 const DEVICE_BYTES: u64 = 256 * MIB;
 
 const RANDOM_WRITE: Pattern = Pattern {
@@ -52,13 +52,13 @@ const SEQUENTIAL_WRITE: Pattern = Pattern {
     depth: 8,
 };
 
-/// Rows of a shard of a full stripe: what the floor is given.
-const FLOOR_ROWS: usize = 8;
+/// Rows per shard of the baseline's stripes, which are full stripes.
+const BASELINE_ROWS: usize = 8;
 
 /// Measures the engine.
 ///
 /// # Errors
-/// The engine refuses an I/O, or a core cannot be had.
+/// An I/O fails, or the thread cannot be pinned.
 pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     plan.cores.pin_to_subject()?;
     let runtime = LocalRuntime::new()?;
@@ -68,11 +68,12 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
     let world = World::new((node.env)(), GEOMETRY, devices);
     let engine = runtime.block_on(world.open(Settings::default(), VOLUME_BYTES))?;
     let load = Load::new(Rc::new(engine.clone()), Clock::Cpu);
-    // Everything is mapped, and background work has begun, before anything is measured.
+    // Map every block and let background work start before measuring.
     runtime.block_on(load.fill())?;
 
-    let floor = StripeFloor::new(K, M, FLOOR_ROWS, 128 << 20).context("a codec of two parities")?;
-    let floor = RefCell::new(floor);
+    let baseline =
+        StripeBaseline::new(K, M, BASELINE_ROWS, 128 << 20).context("no codec for two parity shards")?;
+    let baseline = RefCell::new(baseline);
     let payload = noise(4 << 20);
     for (name, pattern, goal) in [
         ("4+2, 4 KiB random write, depth 128", RANDOM_WRITE, 400e3),
@@ -83,8 +84,8 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
         let paired = measure(
             plan.pairs,
             || {
-                Ok(floor_window(
-                    &mut floor.borrow_mut(),
+                Ok(baseline_window(
+                    &mut baseline.borrow_mut(),
                     &payload,
                     pattern,
                     plan.window,
@@ -96,7 +97,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
             stage: "engine",
             workload: name.to_owned(),
             unit: pattern.unit(),
-            floor_is: if pattern.read {
+            baseline_description: if pattern.read {
                 "one copy out of a device and its crc32c"
             } else {
                 "copies in and out, crc32c of block and shard, headers, parity of a full stripe"
@@ -117,16 +118,17 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
     Ok(())
 }
 
-/// What the engine made of writes: the shape of its stripes, and what it wrote for each user byte.
+/// Describes the shape of the stripes and the write amplification between two snapshots of the statistics.
 fn drive_side(before: &Stats, after: &Stats) -> String {
     let stripes = Stripes::between(before, after);
     let user = (after.user_bytes - before.user_bytes).max(1) as f64;
     let per_user = |bytes: fn(&Stats) -> u64| (bytes(after) - bytes(before)) as f64 / user;
     format!(
-        "{:.1} blocks a stripe, {:.0} % of them in stripes of w = {K} and d ≥ {FLOOR_ROWS}; {:.2} drive bytes a user byte \
+        "{:.1} blocks per stripe, {:.0} % of them in stripes of w = {K} and d ≥ {BASELINE_ROWS}; \
+         {:.2} drive bytes per user byte \
          ({:.2} payload, {:.2} parity, {:.2} headers, {:.2} copied by compaction, {:.2} map); {} checkpoints",
-        stripes.blocks_each(),
-        stripes.share(|w, d| w == K && d >= FLOOR_ROWS as u32) * 100.0,
+        stripes.blocks_per_stripe(),
+        stripes.share(|w, d| w == K && d >= BASELINE_ROWS as u32) * 100.0,
         per_user(|stats| stats.drive_bytes),
         per_user(|stats| stats.drive_user_bytes),
         per_user(|stats| stats.drive_parity_bytes),
@@ -137,8 +139,13 @@ fn drive_side(before: &Stats, after: &Stats) -> String {
     )
 }
 
-/// The same work without an engine, by the CPU time of this thread as for the engine.
-fn floor_window(floor: &mut StripeFloor, payload: &[u8], pattern: Pattern, window: Duration) -> Window {
+/// Runs the baseline for one window. Like the engine, it is timed by this thread's CPU time.
+fn baseline_window(
+    baseline: &mut StripeBaseline,
+    payload: &[u8],
+    pattern: Pattern,
+    window: Duration,
+) -> Window {
     let mut random = SmallRng::seed_from_u64(2);
     let mut out = vec![0; BLOCK];
     let (clock, start) = (CpuClock::now(), Instant::now());
@@ -146,17 +153,17 @@ fn floor_window(floor: &mut StripeFloor, payload: &[u8], pattern: Pattern, windo
     while start.elapsed() < window {
         if pattern.read {
             for _ in 0..32 {
-                floor.read(random.random(), &mut out);
+                baseline.read(random.random(), &mut out);
             }
             blocks += 32;
         } else {
-            let sources: Vec<&[u8]> = (0..floor.blocks())
+            let sources: Vec<&[u8]> = (0..baseline.blocks())
                 .map(|_| {
                     let at = random.random_range(0..payload.len() / BLOCK) * BLOCK;
                     &payload[at..at + BLOCK]
                 })
                 .collect();
-            floor.write(&sources);
+            baseline.write(&sources);
             blocks += sources.len() as u64;
         }
     }

@@ -1,4 +1,4 @@
-//! `weft bench erasure`: encoding and reconstruction of cold memory, beside a pass that only moves the same bytes.
+//! `weft bench erasure`: encoding and reconstruction of uncached memory, compared with only moving the same bytes.
 
 use std::cell::RefCell;
 use std::time::Instant;
@@ -14,31 +14,31 @@ use crate::measure::pairs::{Window, measure};
 use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
-/// Of memory bandwidth. `cargo bench -p weft-erasure` compares with ISA-L, where it is installed.
+/// The goal, as a share of memory bandwidth. `cargo bench -p weft-erasure` compares with ISA-L if it is installed.
 const RATIO_GOAL: f64 = 0.9;
 
-/// A window is so much shorter than those of other stages: there are many rows, and nobody else takes part.
-const WINDOW_PART: u32 = 3;
+/// Windows are shorter than in other stages by this factor: there are many rows, and only one thread is involved.
+const WINDOW_DIVISOR: u32 = 3;
 
-/// Walked through from end to end: several times any last-level cache that is common.
+/// Size of the memory that is traversed: several times a typical last-level cache.
 const COLD_BYTES: usize = 256 << 20;
 
 /// Measures all geometries and sizes.
 ///
 /// # Errors
-/// A core cannot be had.
+/// The thread cannot be pinned.
 pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     plan.cores.pin_to_subject()?;
     let arena = RefCell::new(noise(COLD_BYTES));
     for (k, m) in [(4u8, 2u8), (8, 2), (8, 3)] {
-        let codec = Codec::new(m).context("1 to 4 parity shards")?;
+        let codec = Codec::new(m).context("the codec supports 1 to 4 parity shards")?;
         for shard_bytes in [4 << 10, 64 << 10, 1 << 20] {
             let stripe = Stripe {
                 k: usize::from(k),
                 m: usize::from(m),
                 shard_bytes,
             };
-            let floor = || {
+            let baseline = || {
                 Ok(stripe.walk(plan, &mut arena.borrow_mut(), |data, parity| {
                     move_bytes(data, parity);
                 }))
@@ -54,7 +54,7 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
             let reconstruct = || {
                 Ok(
                     stripe.walk(plan, &mut arena.borrow_mut(), |sources, lost_shards| {
-                        // As a degraded read does it, which finds out for each stripe what to compute.
+                        // Like a degraded read, work out for each stripe which shards to compute.
                         let mut shards = [(0, &[][..]); 16];
                         for (shard, (&number, &source)) in shards.iter_mut().zip(present.iter().zip(sources))
                         {
@@ -66,9 +66,9 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
                     }),
                 )
             };
-            let encoded = measure(plan.pairs, floor, encode)?;
+            let encoded = measure(plan.pairs, baseline, encode)?;
             output.row(Row::new(stripe.heading("encode"), &encoded));
-            let reconstructed = measure(plan.pairs, floor, reconstruct)?;
+            let reconstructed = measure(plan.pairs, baseline, reconstruct)?;
             output.row(Row::new(stripe.heading("reconstruct"), &reconstructed));
         }
     }
@@ -91,15 +91,14 @@ impl Stripe {
             stage: "erasure",
             workload: format!("{what} {}+{}, shards of {size}, cold", self.k, self.m),
             unit: "GB/s",
-            floor_is: "reads the same k shards and writes the same m, without arithmetic",
+            baseline_description: "reads the same k shards and writes the same m, without arithmetic",
             goal: Some(Goal::RatioAtLeast(RATIO_GOAL)),
             processes: 1,
             drive_kind: "none",
         }
     }
 
-    /// GB/s of source shards by the CPU time of this thread, which does it alone: walking through `arena` stripe by
-    /// stripe for one window.
+    /// Applies `step` to the stripes of `arena` for one window. The value is GB/s of source shards, by thread CPU time.
     fn walk(
         &self,
         plan: &Plan,
@@ -112,8 +111,8 @@ impl Stripe {
         let (clock, start) = (CpuClock::now(), Instant::now());
         'window: loop {
             let mut last = start.elapsed();
-            // The clock is read once for about 64 KiB.
-            let stripes_per_look = (65536 / (k * bytes)).max(1);
+            // Read the clock about once per 64 KiB.
+            let stripes_per_clock_read = (65536 / (k * bytes)).max(1);
             for (index, stripe) in arena.chunks_exact_mut((k + m) * bytes).enumerate() {
                 let (data, parity) = stripe.split_at_mut(k * bytes);
                 let mut sources: [&[u8]; 16] = [&[]; 16];
@@ -126,11 +125,11 @@ impl Stripe {
                 }
                 step(&sources[..k], &mut outputs[..m]);
                 coded += k * bytes;
-                if index % stripes_per_look == stripes_per_look - 1 {
+                if index % stripes_per_clock_read == stripes_per_clock_read - 1 {
                     let now = start.elapsed();
-                    latency.record((now - last).as_nanos() as u64 / stripes_per_look as u64);
+                    latency.record((now - last).as_nanos() as u64 / stripes_per_clock_read as u64);
                     last = now;
-                    if now >= plan.window / WINDOW_PART {
+                    if now >= plan.window / WINDOW_DIVISOR {
                         break 'window;
                     }
                 }

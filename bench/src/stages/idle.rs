@@ -1,11 +1,10 @@
-//! `weft bench idle`: what an agent costs that owns a hundred volumes and has a hundred hosts' associations, while
-//! nobody reads or writes.
+//! `weft bench idle`: CPU and memory use of an agent with a hundred volumes, a hundred connected hosts and no I/O.
 //!
-//! A real cluster of real processes, as `weft demo` starts them: six nodes with one drive file each. All volumes are
-//! 4+2 and belong to the first node, and every host is connected to that node, so it is the one that is measured: its
-//! lease checks on six drives, its associations with five of them, keep-alive with the hosts, Raft, metrics.
+//! The cluster has six agent processes with one drive file each, as in `weft demo`. The first agent is measured. It
+//! owns all volumes (4+2) and serves all hosts, so it runs lease checks on six drives, associations with five of them,
+//! keep-alive with the hosts, Raft and metrics.
 //!
-//! The floor is nothing at all. By what the kernel counts for the process, so other programs do not disturb it.
+//! There is no baseline. The figures are the kernel's accounting for the process, so other load does not affect them.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +18,7 @@ use weft_initiator::{ConnectOptions, HostIdentity, RemoteDrive};
 use weft_metadata::client::MetadataClient;
 use weft_proto::id::HostId;
 
-use crate::fixture::agents::{self, NODES, PATIENCE, SETTLE, create_volumes, wait_until_served};
+use crate::fixture::agents::{self, NODES, SETUP_TIMEOUT, WARM_UP, create_volumes, wait_until_served};
 use crate::load::host::hostnqn;
 use crate::machine::status_bytes;
 use crate::report::{Goal, Heading, Row};
@@ -28,18 +27,18 @@ use crate::{Agents, Node};
 
 const VOLUMES: usize = 100;
 
-/// What `nvme connect` of Linux asks for where nothing else is said.
+/// The default keep-alive timeout of Linux's `nvme connect`.
 const KATO: Duration = Duration::from_secs(5);
 
 /// Measures an idle agent.
 ///
 /// # Errors
-/// The cluster does not come up, a volume is not served, a host is refused.
+/// The cluster does not start, a volume is not served, or a host cannot connect.
 pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let began = Instant::now();
-    let mut agents = agents::start(node, &std::env::current_exe()?, folder.path(), |_| Ok(()))?;
-    let formed = began.elapsed();
+    let directory = tempfile::tempdir()?;
+    let started = Instant::now();
+    let mut agents = agents::start(node, &std::env::current_exe()?, directory.path(), |_| Ok(()))?;
+    let formed = started.elapsed();
     let runtime = LocalRuntime::new()?;
     let measured = runtime.block_on(measure(node, &*agents, plan.idle));
     let Measured {
@@ -54,7 +53,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
         stage: "idle",
         workload: format!("agent with {VOLUMES} volumes and {VOLUMES} hosts, {workload}"),
         unit,
-        floor_is: "nothing",
+        baseline_description: "nothing",
         goal: Some(Goal::ValueAtMost(most)),
         processes: NODES as u32 + 1,
         drive_kind: "file",
@@ -69,8 +68,8 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
         .map(|(name, share)| format!("{name} {:.2} %", share * 100.0))
         .collect();
     output.note(format!(
-        "idle: {}; {NODES} agents formed in {:.1} s; {VOLUMES} volumes created in {:.2} s, all served after {:.2} s; {VOLUMES} hosts \
-         connected in {:.2} s",
+        "idle: {}; {NODES} agents formed in {:.1} s; {VOLUMES} volumes created in {:.2} s, \
+         all served after {:.2} s; {VOLUMES} hosts connected in {:.2} s",
         threads.join(", "),
         formed.as_secs_f64(),
         created.as_secs_f64(),
@@ -80,26 +79,26 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
     Ok(())
 }
 
-/// What was learnt of the first agent, and how long it took to get there.
+/// Resource use of the first agent, and the duration of each setup step.
 struct Measured {
     created: Duration,
     served: Duration,
     connected: Duration,
-    /// Share of a core, by the names of threads.
+    /// Share of a core, by thread name.
     cpu_by_thread: BTreeMap<String, f64>,
     resident_bytes: u64,
 }
 
 async fn measure(node: &Node, agents: &dyn Agents, window: Duration) -> anyhow::Result<Measured> {
-    let process = agents.process_id(0).context("the first agent runs")?;
+    let process = agents.process_id(0).context("the first agent is not running")?;
     let client = MetadataClient::new(agents.control_addresses());
-    let began = Instant::now();
+    let started = Instant::now();
     let map = create_volumes(node, &client, agents, VOLUMES).await?;
-    let created = began.elapsed();
+    let created = started.elapsed();
     let map = wait_until_served(&client, map, VOLUMES).await?;
-    let served = began.elapsed();
+    let served = started.elapsed();
 
-    let began = Instant::now();
+    let started = Instant::now();
     let hosts: Vec<Rc<RemoteDrive>> = map
         .volumes
         .values()
@@ -116,12 +115,12 @@ async fn measure(node: &Node, agents: &dyn Agents, window: Duration) -> anyhow::
         })
         .collect();
     let all = join_all(hosts.iter().map(|host| host.connected()));
-    tokio::time::timeout(PATIENCE, all)
+    tokio::time::timeout(SETUP_TIMEOUT, all)
         .await
-        .context("the hosts were not all connected in two minutes")?;
-    let connected = began.elapsed();
+        .with_context(|| format!("not all hosts connected within {SETUP_TIMEOUT:?}"))?;
+    let connected = started.elapsed();
 
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(WARM_UP).await;
     let (before, start) = (thread_times(process)?, Instant::now());
     tokio::time::sleep(window).await;
     let (after, elapsed) = (thread_times(process)?, start.elapsed());
@@ -145,13 +144,13 @@ async fn measure(node: &Node, agents: &dyn Agents, window: Duration) -> anyhow::
     })
 }
 
-/// Name and nanoseconds of CPU of each thread of a process.
+/// Returns the name and the CPU time in nanoseconds of each thread of a process, by thread ID.
 fn thread_times(process: u32) -> anyhow::Result<BTreeMap<u32, (String, u64)>> {
     let mut times = BTreeMap::new();
-    let folder = format!("/proc/{process}/task");
-    for entry in std::fs::read_dir(&folder).with_context(|| format!("read {folder}"))? {
+    let directory = format!("/proc/{process}/task");
+    for entry in std::fs::read_dir(&directory).with_context(|| format!("cannot read {directory}"))? {
         let path = entry?.path();
-        // A thread may end between the two looks.
+        // A thread may exit between the listing and the read.
         if let Some((thread, time)) = thread_time(&path) {
             times.insert(thread, time);
         }
@@ -159,15 +158,15 @@ fn thread_times(process: u32) -> anyhow::Result<BTreeMap<u32, (String, u64)>> {
     Ok(times)
 }
 
-fn thread_time(folder: &Path) -> Option<(u32, (String, u64))> {
-    let thread = folder.file_name()?.to_str()?.parse().ok()?;
-    let text = std::fs::read_to_string(folder.join("schedstat")).ok()?;
-    let name = std::fs::read_to_string(folder.join("comm")).ok()?;
+fn thread_time(directory: &Path) -> Option<(u32, (String, u64))> {
+    let thread = directory.file_name()?.to_str()?.parse().ok()?;
+    let text = std::fs::read_to_string(directory.join("schedstat")).ok()?;
+    let name = std::fs::read_to_string(directory.join("comm")).ok()?;
     let time = text.split_whitespace().next()?.parse().ok()?;
     Some((thread, (name.trim().to_owned(), time)))
 }
 
-/// What a process has in memory.
+/// Returns the resident set size of a process.
 pub(crate) fn resident_bytes(process: u32) -> anyhow::Result<u64> {
     status_bytes(&format!("/proc/{process}/status"), "VmRSS:")
 }
@@ -177,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_works_uses_cpu_and_memory() {
+    fn cpu_time_and_resident_size_of_a_busy_process_are_read() {
         let own = std::process::id();
         let spent = || -> u64 { thread_times(own).unwrap().values().map(|(_, time)| time).sum() };
         let before = spent();

@@ -1,13 +1,11 @@
-//! `weft bench memory`: what a page map takes of memory when a volume was written in single blocks all over, beside
-//! 0.05 % of the volume, and whether the cache setting bounds it.
+//! `weft bench memory`: memory use of the page map of a volume that was written in random 4 KiB blocks, and whether the
+//! cache setting bounds it. The goal is 0.05 % of the volume's size.
 //!
-//! The map alone, in a process of its own for each cache setting, so that what the process takes is the map's. It is
-//! filled as an engine fills it: a checkpoint for each log budget, with its merges. Then it is asked for blocks all
-//! over until the cache is full. Its blocks lie in a file in memory that is not part of the process. They are lent out
-//! of receive buffers, since that is where the map's blocks come from when drives are remote.
+//! Each cache setting is measured in a process that holds only the map: see `fixture::page_map`. The engine's lists of
+//! bands are not included.
 //!
-//! A map of a whole TiB takes too long to make: what it would take is what the largest one took, and what was added by
-//! its last quarter for each further byte. The engine's own lists of bands are not in it.
+//! Building the map of a whole TiB takes too long. Its size is extrapolated from the largest map that was built, at the
+//! growth rate of that map's last quarter.
 
 use std::process::{Child, Command, Stdio};
 
@@ -19,31 +17,31 @@ use crate::fixture::page_map::Filled;
 use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
-/// Of the smaller cache. The larger one is an agent's.
+/// Size of the smaller cache. The larger one is an agent's default.
 const SMALL_CACHE_MIB: usize = 16;
 
-/// Blocks of a map that a TiB is reckoned from, at least: its last quarter adds more than a process moves by itself.
-const RECKONED_FROM: u64 = 1 << 23;
+/// The smallest map to extrapolate from. In a smaller one, the last quarter's growth is lost in the noise.
+const EXTRAPOLATION_BLOCKS_MIN: u64 = 1 << 23;
 
-/// Blocks of the volume with `--quick`. Three quarters of it have more records than the larger cache has room for.
+/// Blocks of the volume with `--quick`. The records of three quarters of them already overflow the larger cache.
 const BLOCKS: u64 = 1 << 21;
 
 const TIB: f64 = (1u64 << 40) as f64;
 
-/// Of the capacity.
+/// The goal for the map's memory, as a share of the volume's size.
 const SHARE_MAX: f64 = 0.0005;
 
-/// Drive bytes of a random 4 KiB write at depth, about: of a log budget, the rest are other bytes.
-const DRIVE_BYTES_A_BLOCK: u64 = 6500;
+/// Approximate drive bytes per random 4 KiB write at high queue depth. Converts the log budget into blocks.
+const DRIVE_BYTES_PER_BLOCK: u64 = 6500;
 
 /// Measures the memory of maps.
 ///
 /// # Errors
-/// A process cannot be started, or does not do its work.
+/// A child process does not start, or fails.
 pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     let blocks = BLOCKS * plan.scale;
-    let checkpoint_blocks = u64::from(node.log_budget_mib) * MIB / DRIVE_BYTES_A_BLOCK;
-    // At once: they only compete for time, which does not matter here.
+    let checkpoint_blocks = u64::from(node.log_budget_mib) * MIB / DRIVE_BYTES_PER_BLOCK;
+    // Run both at once: they compete only for CPU time, which is not measured here.
     let children = [SMALL_CACHE_MIB, node.cache_mib as usize]
         .map(|cache_mib| start(blocks, cache_mib, checkpoint_blocks));
     let mut grown = Vec::new();
@@ -52,37 +50,39 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
         .zip([SMALL_CACHE_MIB, node.cache_mib as usize])
     {
         let filled = finish(child?)?;
-        let [most, whole] = &filled[..] else {
-            anyhow::bail!("a map of {} samples", filled.len());
+        let [three_quarters, whole] = &filled[..] else {
+            anyhow::bail!("bench-map printed {} samples instead of 2", filled.len());
         };
         output.note(format!(
-            "memory, cache {cache_mib} MiB: {:.0} GiB mapped, {:.1} MiB in the process ({:.1} when three quarters were); by the map's \
-             own account {:.1} MiB of cache and {} records that no run has; {} runs of {:.0} MiB on drives",
+            "memory, cache {cache_mib} MiB: {:.0} GiB mapped, {:.1} MiB resident ({:.1} at three quarters); \
+             the map reports {:.1} MiB of cache and {} records not yet in a run; \
+             {} runs of {:.0} MiB in total on drives",
             gib(whole.blocks),
             mib(whole.resident_bytes),
-            mib(most.resident_bytes),
+            mib(three_quarters.resident_bytes),
             mib(whole.cache_bytes),
             whole.records_in_memory,
             whole.runs,
             mib(whole.map_bytes),
         ));
-        grown.push((most.clone(), whole.clone()));
+        grown.push((three_quarters.clone(), whole.clone()));
     }
-    let [(_, small), (most, whole)] = &grown[..] else {
-        anyhow::bail!("two maps");
+    let [(_, small), (three_quarters, whole)] = &grown[..] else {
+        anyhow::bail!("expected the results of two maps");
     };
-    let heading = |workload: String, unit, floor_is, goal| Heading {
+    let heading = |workload: String, unit, baseline_description, goal| Heading {
         stage: "memory",
         workload,
         unit,
-        floor_is,
+        baseline_description,
         goal: Some(goal),
         processes: 1,
         drive_kind: "memory",
     };
-    if blocks >= RECKONED_FROM {
+    if blocks >= EXTRAPOLATION_BLOCKS_MIN {
         let mapped = (whole.blocks * BLOCK_BYTES as u64) as f64;
-        let per_byte = whole.resident_bytes.saturating_sub(most.resident_bytes) as f64 / (mapped / 4.0);
+        let per_byte =
+            whole.resident_bytes.saturating_sub(three_quarters.resident_bytes) as f64 / (mapped / 4.0);
         let of_a_tib = whole.resident_bytes as f64 + per_byte * (TIB - mapped).max(0.0);
         output.row(Row::counted(
             heading(
@@ -96,8 +96,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
         ));
     } else {
         output.note(format!(
-            "memory: a TiB is not reckoned from {:.0} GiB, whose last quarter adds less than a process moves by itself; without \
-             --quick it is",
+            "memory: {:.0} GiB is too little to extrapolate to 1 TiB; run without --quick for that row",
             gib(blocks)
         ));
     }
@@ -137,15 +136,11 @@ fn start(blocks: u64, cache_mib: usize, checkpoint_blocks: u64) -> anyhow::Resul
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
-        .context("cannot start a process with a map")
+        .context("cannot run bench-map")
 }
 
 fn finish(child: Child) -> anyhow::Result<Vec<Filled>> {
     let output = child.wait_with_output()?;
-    ensure!(
-        output.status.success(),
-        "a process with a map ended with {}",
-        output.status
-    );
+    ensure!(output.status.success(), "bench-map failed ({})", output.status);
     Ok(serde_json::from_slice(&output.stdout)?)
 }

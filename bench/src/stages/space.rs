@@ -1,17 +1,18 @@
-//! `weft bench space`: what a byte that a host writes costs on the drives when the pool is 70, 80 and 85 % full of live
-//! data and blocks are overwritten at random, beside a model of greedy cleaning.
+//! `weft bench space`: drive bytes per host byte under random overwrites, in pools that are 70, 80 and 85 % full of
+//! live data, compared with a model of greedy garbage collection.
 //!
-//! The engine alone, over memory devices, under settings of an agent, with a pool that keeps the metadata service's
-//! reserve and says when it is tight. Bytes are counted, so a busy machine changes nothing.
+//! The engine runs on memory drives with an agent's settings. The pool keeps the same reserve as the metadata service
+//! and signals low space by the same rule. Bytes are counted, so a busy machine does not affect the result.
 //!
-//! - "Full" is the share of live blocks in what hosts may fill of an empty pool: its capacity after the reserve.
-//! - The floor is the model's write amplification on the same bands, the reserve included since that is free space
-//!   too, times the cost of a full stripe, (1 + 1/d)(1 + m/k), at the depth that the engine's full stripes had.
-//! - Everything that goes to drives counts: checkpoints, merges of the map, narrow stripes.
+//! - "Full" is the share of live blocks in the usable capacity, which excludes the reserve.
+//! - The baseline is the model's write amplification times the cost of a full stripe, (1 + 1/d)(1 + m/k), where d is
+//!   the mean depth of the engine's full stripes. The model gets the same bands, including the reserve.
+//! - All drive writes count, including checkpoints, map merges and narrow stripes.
 //!
-//! The pool is a miniature, so that it can be written over in seconds: of the smallest chunks, to have as many bands
-//! (255 with `--quick`, 1023 otherwise) as 64 and 256 GiB have of the largest. `docs/performance.md` says what that
-//! leaves open. With all other stages and `--quick` it is only the pool that is 80 % full.
+//! The pool is scaled down so that it can be overwritten in seconds. It uses the smallest chunks, which gives it as
+//! many bands (255 with `--quick`, otherwise 1023) as drives of 16 and 64 GiB have with the largest. With so few bands,
+//! the free space that must be kept and each run of the map are a larger share than in a real pool, while the map goes
+//! through fewer merges. A `--quick` run of all stages measures only the pool that is 80 % full.
 
 use std::cell::Cell;
 
@@ -33,17 +34,17 @@ use crate::runner::{Output, Plan};
 
 const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
 
-/// Of a device with `--quick`: 255 bands of the smallest chunks.
+/// Size of a device with `--quick`: 255 bands of the smallest chunks.
 const DEVICE_BYTES: u64 = 256 * MIB;
 
-/// A larger plan has at most so many times as much: it has to fit in memory.
+/// Limit on the plan's scale, because the pool has to fit in memory.
 const SCALE_MAX: u64 = 4;
 
-/// Overwrites before anything is counted, and while it is, in parts of all blocks that the devices have room for.
-const SETTLED_AFTER: f64 = 0.75;
-const COUNTED: f64 = 0.75;
+/// Blocks overwritten during warm-up and during measurement, each as a share of the pool's data capacity.
+const WARM_UP: f64 = 0.75;
+const MEASURED: f64 = 0.75;
 
-/// Rows of a shard that a full stripe has at least.
+/// Minimum rows per shard for a stripe to count as full.
 const DEEP: u32 = 8;
 
 const OVERWRITE: Pattern = Pattern {
@@ -52,31 +53,31 @@ const OVERWRITE: Pattern = Pattern {
     depth: 128,
 };
 
-/// Measures pools that are more and more full.
+/// Measures a pool at each fill level of the plan.
 ///
 /// # Errors
-/// The engine refuses a write: the pool should have had room for it.
+/// A write fails, although the pool should have room for it.
 pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     plan.cores.pin_to_subject()?;
     for &percent in plan.fill {
         let runtime = LocalRuntime::new()?;
         let pool = runtime
             .block_on(overwrite(node, percent, plan.scale.min(SCALE_MAX)))
-            .with_context(|| format!("a pool that is {percent} % full"))?;
-        pool.tell(percent, output);
+            .with_context(|| format!("cannot overwrite the pool that is {percent} % full"))?;
+        pool.report(percent, output);
     }
     Ok(())
 }
 
-/// A pool that was overwritten for a while.
+/// The result of overwriting one pool.
 struct Pool {
     before: Stats,
     after: Stats,
     live_blocks: u64,
     bands: u64,
     rows: u64,
-    /// Share of the drives' chunks that bands took, on average over the writes that were counted.
-    held: f64,
+    /// Mean share of the drives' capacity that was allocated to bands during measurement.
+    allocated: f64,
 }
 
 async fn overwrite(node: &Node, percent: u64, scale: u64) -> anyhow::Result<Pool> {
@@ -95,23 +96,23 @@ async fn overwrite(node: &Node, percent: u64, scale: u64) -> anyhow::Result<Pool
     load.fill().await?;
     let room = world.space().capacity_mib * MIB / BLOCK_BYTES as u64 * u64::from(GEOMETRY.k)
         / u64::from(GEOMETRY.n());
-    let (held, looks) = (Cell::new(0.0), Cell::new(0.0));
+    let (allocated, samples) = (Cell::new(0.0), Cell::new(0.0));
     let write = async |share: f64| {
         let blocks = (room as f64 * share) as u64;
-        held.set(0.0);
-        looks.set(0.0);
+        allocated.set(0.0);
+        samples.set(0.0);
         load.run_while(OVERWRITE, |done| {
-            world.tell_tightness(&engine);
+            world.update_low_space(&engine);
             let space = world.space();
-            held.set(held.get() + 1.0 - space.free_mib as f64 / space.capacity_mib as f64);
-            looks.set(looks.get() + 1.0);
+            allocated.set(allocated.get() + 1.0 - space.free_mib as f64 / space.capacity_mib as f64);
+            samples.set(samples.get() + 1.0);
             done < blocks
         })
         .await
     };
-    write(SETTLED_AFTER).await?;
+    write(WARM_UP).await?;
     let before = engine.stats();
-    write(COUNTED).await?;
+    write(MEASURED).await?;
     let after = engine.stats();
     engine.abort();
     let chunk_size = world.chunk_size_max().context("no band was granted")?;
@@ -121,12 +122,12 @@ async fn overwrite(node: &Node, percent: u64, scale: u64) -> anyhow::Result<Pool
         live_blocks: volume_bytes / BLOCK_BYTES as u64,
         bands: world.space().capacity_mib / u64::from(GEOMETRY.n()) / u64::from(chunk_size.mib()),
         rows: u64::from(chunk_size.rows()),
-        held: held.get() / looks.get(),
+        allocated: allocated.get() / samples.get(),
     })
 }
 
 impl Pool {
-    fn tell(&self, percent: u64, output: &mut Output) {
+    fn report(&self, percent: u64, output: &mut Output) {
         let stripes = Stripes::between(&self.before, &self.after);
         let Geometry { k, m } = GEOMETRY;
         let depth = stripes.depth(k);
@@ -140,11 +141,11 @@ impl Pool {
         let user = (self.after.user_bytes - self.before.user_bytes).max(1) as f64;
         let per_user = |bytes: fn(&Stats) -> u64| (bytes(&self.after) - bytes(&self.before)) as f64 / user;
 
-        let heading = |workload: &str, unit, floor_is, goal| Heading {
+        let heading = |workload: &str, unit, baseline_description, goal| Heading {
             stage: "space",
             workload: format!("4+2, {percent} % full, random 4 KiB: {workload}"),
             unit,
-            floor_is,
+            baseline_description,
             goal: Some(goal),
             processes: 1,
             drive_kind: "memory",
@@ -168,13 +169,14 @@ impl Pool {
         ));
         let log = self.bands as f64 * band_blocks;
         output.note(format!(
-            "{percent} % full: {} bands of {:.0} blocks, {:.0} % of them live, {:.0} % of the drives taken; the model writes a block {amplification:.2} \
-             times at {stripe_cost:.2} drive bytes; the engine {cost:.2} in all ({:.2} payload, {:.2} copied by compaction, \
-             {:.2} parity, {:.2} headers, {:.2} map), {:.0} blocks in a band; {} checkpoints; {}",
+            "{percent} % full: {} bands of {:.0} blocks, {:.0} % of them live, {:.0} % of the drives allocated; \
+             model: write amplification {amplification:.2}, stripe cost {stripe_cost:.2}; \
+             engine: {cost:.2} drive bytes per user byte ({:.2} payload, {:.2} copied by compaction, \
+             {:.2} parity, {:.2} headers, {:.2} map), {:.0} blocks per band; {} checkpoints; {}",
             self.bands,
             band_blocks,
             self.live_blocks as f64 * 100.0 / log,
-            self.held * 100.0,
+            self.allocated * 100.0,
             per_user(|stats| stats.drive_user_bytes),
             per_user(|stats| stats.drive_copy_bytes),
             per_user(|stats| stats.drive_parity_bytes),

@@ -1,11 +1,11 @@
-//! `weft bench target`: an NVMe/TCP target with a memory drive on one core, beside an echo of the same bytes on the
-//! same core; the load generator has the other core.
+//! `weft bench target`: an NVMe/TCP target with a memory drive on one core, compared with an echo server that transfers
+//! the same bytes on the same core. The load generator runs on the other core.
 
 use anyhow::Context as _;
 use weft_block::polling::SPAN_DEFAULT;
 use weft_buffer::Bytes;
 
-use crate::baseline::echo::{Echo, Table, Through};
+use crate::baseline::echo::{Backend, Echo, Table};
 use crate::fixture::target::{SEQUENTIAL_AREA, Target, random, subnqn};
 use crate::load::host::{Host, Workload};
 use crate::load::payload::noise;
@@ -23,19 +23,19 @@ const SEQUENTIAL_DEPTH: usize = 8;
 /// Measures the target.
 ///
 /// # Errors
-/// A connection or a command fails, or a core cannot be had.
+/// A connection or a command fails, or a thread cannot be pinned.
 pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     plan.cores.pin_to_host()?;
     let payload: Bytes = noise(128 << 10).into();
     let target = Target::start(plan.cores, SPAN_DEFAULT)?;
-    // As much of it as is read.
+    // The table covers the part of the drive that the workloads read.
     let table = Table::new(((SEQUENTIAL_AREA.0 + SEQUENTIAL_AREA.1) * 4096) as usize);
 
     for connections in [1, 4] {
         let bench = Bench::new(
             plan.cores,
             &target,
-            Through::Sockets,
+            Backend::Sockets,
             connections,
             &payload,
             &table,
@@ -73,12 +73,12 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
             }
         }
     }
-    let bench = Bench::new(plan.cores, &target, Through::Ring, 16, &payload, &table)?;
+    let bench = Bench::new(plan.cores, &target, Backend::Ring, 16, &payload, &table)?;
     for (reads, name) in [(100, "read"), (0, "write")] {
         let paired = bench.measure(plan, &random(reads, 1), |_| {})?;
         let name = format!("4 KiB random {name}, depth 1, {}", plural(16));
         let heading = Heading {
-            floor_is: RING_ECHO,
+            baseline_description: RING_ECHO,
             ..heading(name, "IOPS", Goal::RatioAtLeast(0.8))
         };
         output.row(Row::new(heading, &paired));
@@ -98,7 +98,7 @@ fn heading(workload: String, unit: &'static str, goal: Goal) -> Heading {
         stage: "target",
         workload,
         unit,
-        floor_is: ECHO,
+        baseline_description: ECHO,
         goal: Some(goal),
         processes: 1,
         drive_kind: "memory",
@@ -107,7 +107,7 @@ fn heading(workload: String, unit: &'static str, goal: Goal) -> Heading {
 
 /// The target and an echo, with the same number of connections to each.
 struct Bench {
-    // Hosts go before the echo: it ends by itself when it is told to, they by being dropped.
+    // Fields drop in order: the hosts close their connections before the echo server is stopped.
     hosts: std::cell::RefCell<(Host, Host)>,
     echo: Echo,
 }
@@ -116,12 +116,12 @@ impl Bench {
     fn new(
         cores: Cores,
         target: &Target,
-        through: Through,
+        backend: Backend,
         connections: usize,
         payload: &Bytes,
         table: &Table,
     ) -> anyhow::Result<Self> {
-        let echo = Echo::start(cores, through, connections, table.clone())?;
+        let echo = Echo::start(cores, backend, connections, table.clone())?;
         let hosts = (
             Host::to_echo(echo.address, connections, payload)?,
             Host::to_target(target.address, &subnqn(), connections, payload)?,
@@ -138,7 +138,7 @@ impl Bench {
         workload: &Workload,
         value: impl Fn(&mut Window),
     ) -> anyhow::Result<Paired> {
-        let floor = || {
+        let baseline = || {
             self.echo.set_active(true);
             let window = self.hosts.borrow_mut().0.run(workload, plan.window);
             self.echo.set_active(false);
@@ -156,6 +156,6 @@ impl Bench {
             value(&mut window);
             Ok(window)
         };
-        measure(plan.pairs, floor, subject)
+        measure(plan.pairs, baseline, subject)
     }
 }

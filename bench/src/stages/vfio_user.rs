@@ -1,7 +1,7 @@
-//! `weft bench vfio-user`: an emulated controller with a memory drive on one core, beside a loop on the same core that
-//! takes the same entries from the same memory, copies a block and completes; the guest polls on the other core.
+//! `weft bench vfio-user`: an emulated controller with a memory drive on one core, compared with a loop on the same
+//! core that copies one block per queue entry. The guest polls on the other core.
 //!
-//! And 128 enabled controllers on one thread while their guests do nothing.
+//! Also measures the CPU use of 128 enabled controllers on one thread while their guests are idle.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use weft_proto::id::HostId;
 use weft_proto::units::{Lba, MIB};
 use weft_target::vfio_user::{Attachment, Doorbells, serve};
 
-use crate::baseline::guest_queue::Floor;
+use crate::baseline::guest_queue::QueueBaseline;
 use crate::fixture::target::{drive, registry, subnqn};
 use crate::load::guest::{Guest, Load, Memory};
 use crate::load::payload::{BLOCK, noise};
@@ -32,18 +32,18 @@ use crate::runner::{Output, Plan};
 const DRIVE_BYTES: u64 = 256 * MIB;
 const BLOCKS: u64 = DRIVE_BYTES / BLOCK as u64;
 
-/// Idle controllers.
-const MANY: usize = 128;
+/// Number of idle controllers.
+const IDLE_CONTROLLERS: usize = 128;
 
-/// For what settles after the last controller was enabled.
-const SETTLE: Duration = Duration::from_millis(500);
+/// Wait after enabling the last controller, so that setup work is not measured.
+const WARM_UP: Duration = Duration::from_millis(500);
 
 const COPY: &str = "a loop on the same core that copies a block for each entry of the same queue, same guest";
 
-/// Measures controllers of guests.
+/// Measures emulated controllers.
 ///
 /// # Errors
-/// A controller or a command fails, or a core cannot be had.
+/// A controller or a command fails, or a thread cannot be pinned.
 pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     plan.cores.pin_to_host()?;
     let bench = Bench::new(plan.cores)?;
@@ -75,9 +75,9 @@ pub(crate) fn run(plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     drop(bench);
     let percent = idle(plan.cores, plan.idle)? * 100.0;
     let heading = Heading {
-        floor_is: "nothing",
+        baseline_description: "nothing",
         ..heading(
-            format!("{MANY} idle controllers, CPU"),
+            format!("{IDLE_CONTROLLERS} idle controllers, CPU"),
             "% core",
             Goal::ValueAtMost(2.0),
         )
@@ -91,40 +91,40 @@ fn heading(workload: String, unit: &'static str, goal: Goal) -> Heading {
         stage: "vfio-user",
         workload,
         unit,
-        floor_is: COPY,
+        baseline_description: COPY,
         goal: Some(goal),
         processes: 1,
         drive_kind: "memory",
     }
 }
 
-/// A controller and its floor, with a guest each.
+/// A controller and its baseline, each with its own guest.
 struct Bench {
-    // Guests go before what serves them.
+    // Fields drop in order: the guests go before the threads that serve them.
     guests: std::cell::RefCell<(Guest, Guest)>,
-    floor: Floor,
+    baseline: QueueBaseline,
     _controllers: Controllers,
 }
 
 impl Bench {
     fn new(cores: Cores) -> anyhow::Result<Self> {
         let memory = Memory::new()?;
-        let floor = Floor::start(cores, &memory, DRIVE_BYTES as usize)?;
+        let baseline = QueueBaseline::start(cores, &memory, DRIVE_BYTES as usize)?;
         let controllers = Controllers::start(cores, 1, BLOCKS)?;
         let guests = (Guest::on(memory), Guest::connect(&controllers.path(0))?);
         Ok(Self {
             guests: guests.into(),
-            floor,
+            baseline,
             _controllers: controllers,
         })
     }
 
     fn measure(&self, plan: &Plan, load: Load, value: impl Fn(&mut Window)) -> anyhow::Result<Paired> {
-        let floor = || {
-            self.floor.set_active(true);
+        let baseline = || {
+            self.baseline.set_active(true);
             let window = self.guests.borrow_mut().0.run(load, plan.window);
-            self.floor.set_active(false);
-            let mut window = window.context("floor")?;
+            self.baseline.set_active(false);
+            let mut window = window.context("baseline")?;
             value(&mut window);
             Ok(window)
         };
@@ -134,17 +134,17 @@ impl Bench {
             value(&mut window);
             Ok(window)
         };
-        measure(plan.pairs, floor, subject)
+        measure(plan.pairs, baseline, subject)
     }
 }
 
-/// Share of a core that enabled controllers take whose guests do nothing.
+/// Returns the share of a core that enabled controllers use while their guests are idle.
 fn idle(cores: Cores, window: Duration) -> anyhow::Result<f64> {
-    let controllers = Controllers::start(cores, MANY, MIB / BLOCK as u64)?;
-    let guests = (0..MANY)
+    let controllers = Controllers::start(cores, IDLE_CONTROLLERS, MIB / BLOCK as u64)?;
+    let guests = (0..IDLE_CONTROLLERS)
         .map(|number| {
             let mut guest = Guest::connect(&controllers.path(number))?;
-            // Each has worked before.
+            // Run some I/O first, so that each controller has gone from busy to idle.
             let load = Load {
                 read: true,
                 depth: 4,
@@ -154,7 +154,7 @@ fn idle(cores: Cores, window: Duration) -> anyhow::Result<f64> {
             Ok(guest)
         })
         .collect::<anyhow::Result<Vec<_>>>()?;
-    std::thread::sleep(SETTLE);
+    std::thread::sleep(WARM_UP);
     let (clock, start) = (CpuClock::now(), Instant::now());
     std::thread::sleep(window);
     let share = clock.elapsed().1.as_secs_f64() / start.elapsed().as_secs_f64();
@@ -162,19 +162,19 @@ fn idle(cores: Cores, window: Duration) -> anyhow::Result<f64> {
     Ok(share)
 }
 
-/// Controllers of one memory drive on a thread of their own.
+/// Controllers that share one memory drive and one thread.
 struct Controllers {
-    folder: TempDir,
+    directory: TempDir,
     stop: Option<oneshot::Sender<()>>,
     join: Option<JoinHandle<anyhow::Result<()>>>,
 }
 
 impl Controllers {
     fn start(cores: Cores, count: usize, blocks: u64) -> anyhow::Result<Self> {
-        let folder = tempfile::tempdir()?;
+        let directory = tempfile::tempdir()?;
         let (ready, is_ready) = std::sync::mpsc::channel();
         let (stop, stopped) = oneshot::channel::<()>();
-        let paths: Vec<PathBuf> = (0..count).map(|number| path(&folder, number)).collect();
+        let paths: Vec<PathBuf> = (0..count).map(|number| path(&directory, number)).collect();
         let join = std::thread::Builder::new()
             .name("controllers".into())
             .spawn(move || {
@@ -203,7 +203,7 @@ impl Controllers {
                     }
                     tokio::task::spawn_local(keep_awake(SPAN_DEFAULT));
                     ready.send(())?;
-                    // An error is the end of its sender.
+                    // Dropping the sender is the signal to stop.
                     let _ = stopped.await;
                     Ok(())
                 })
@@ -215,26 +215,26 @@ impl Controllers {
             }
         }
         Ok(Self {
-            folder,
+            directory,
             stop: Some(stop),
             join: Some(join),
         })
     }
 
     fn path(&self, number: usize) -> PathBuf {
-        path(&self.folder, number)
+        path(&self.directory, number)
     }
 }
 
-fn path(folder: &TempDir, number: usize) -> PathBuf {
-    folder.path().join(format!("{number}.sock"))
+fn path(directory: &TempDir, number: usize) -> PathBuf {
+    directory.path().join(format!("{number}.sock"))
 }
 
 impl Drop for Controllers {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(join) = self.join.take() {
-            // What it answered has been measured already.
+            // The measurements are complete, so the thread's result no longer matters.
             let _ = join.join();
         }
     }
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_guest_of_the_benchmark_is_served() {
+    fn a_controller_completes_the_load_generator_s_commands() {
         let controllers = Controllers::start(Cores::unpinned(), 1, BLOCKS).unwrap();
         let mut guest = Guest::connect(&controllers.path(0)).unwrap();
         let load = Load {

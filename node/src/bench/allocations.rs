@@ -1,8 +1,9 @@
-//! That a command takes nothing from the allocator, counted with the benchmark's hosts.
+//! Tests that the data path does not allocate per command, using the benchmarks' load generators.
 //!
-//! All of the data path runs on the test's thread: target or emulated controller, route, engine, initiator, and the
-//! targets of six drives. Pools fill at first, and bands, checkpoints and timers allocate now and then. So rounds of
-//! commands are sent until one has allocated nothing, which none would if commands or stripes did.
+//! The whole data path runs on the test's thread: target or emulated controller, route, engine, initiator, and the
+//! targets of six drives. Buffer pools allocate while they fill, and bands, checkpoints and timers allocate now and
+//! then. So each test sends rounds of commands until one round allocates nothing, which cannot happen if every command
+//! or stripe allocates.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -33,13 +34,13 @@ use crate::agent::route::{Served, Slot};
 const BLOCKS: u64 = MIB / BLOCK_BYTES as u64;
 const ROUNDS_MAX: usize = 300;
 
-/// Sends rounds from another thread while this one serves, until one allocates nothing here.
+/// Sends rounds from another thread while this one serves, until a round allocates nothing on this thread.
 fn assert_no_allocation<Round: FnMut()>(
     runtime: &LocalRuntime,
     name: &str,
     connect: impl FnOnce() -> Round + Send,
 ) {
-    /// Ends the wait for a round, also for one that panics.
+    /// Signals the end of a round when dropped, so also if the round panics.
     struct Ended<'a>(&'a Notify);
     impl Drop for Ended<'_> {
         fn drop(&mut self) {
@@ -48,14 +49,14 @@ fn assert_no_allocation<Round: FnMut()>(
     }
     let ended = Notify::new();
     std::thread::scope(|scope| {
-        let (begin, begun) = channel::<Ended<'_>>();
+        let (start, started) = channel::<Ended<'_>>();
         scope.spawn(move || {
             let mut round = connect();
-            begun.into_iter().for_each(|_ended| round());
+            started.into_iter().for_each(|_ended| round());
         });
         let mut fewest = u64::MAX;
         for _ in 0..ROUNDS_MAX {
-            begin.send(Ended(&ended)).expect("the host is there");
+            start.send(Ended(&ended)).expect("the host thread is running");
             let counted = allocation_counter::measure(|| runtime.block_on(ended.notified()));
             fewest = fewest.min(counted.count_total);
             if fewest == 0 {
@@ -66,7 +67,7 @@ fn assert_no_allocation<Round: FnMut()>(
     });
 }
 
-/// Reads and writes of 4 and 128 KiB, alone and several at once.
+/// Checks reads and writes of 4 and 128 KiB, at QD1 and at higher depths.
 fn assert_no_allocation_over_tcp(runtime: &LocalRuntime, source: Source) {
     let address = runtime.block_on(listen(source));
     for (blocks, depth) in [(1, 1), (1, 32), (32, 2)] {
@@ -94,7 +95,7 @@ async fn listen(source: Source) -> SocketAddr {
     address
 }
 
-/// A 4+2 volume that was written whole, on drives behind targets, as its owner presents it.
+/// Returns a fully written 4+2 volume on remote drives, behind the route that its owner presents to hosts.
 async fn volume() -> Source {
     let mut addresses = Vec::new();
     for _ in 0..GEOMETRY.n() {
@@ -129,25 +130,26 @@ fn a_host_s_command_to_a_volume_allocates_nothing() {
 
 #[test]
 fn a_command_to_a_file_drive_allocates_nothing() {
-    let (runtime, folder) = (LocalRuntime::new().unwrap(), tempfile::tempdir().unwrap());
-    let path = folder.path().join("drive");
+    let (runtime, directory) = (LocalRuntime::new().unwrap(), tempfile::tempdir().unwrap());
+    let path = directory.path().join("drive");
     create_file(&path, MIB).unwrap();
     let file = runtime
         .block_on(Drive::open(&path, DriveOptions::default()))
         .unwrap();
-    if file.uses_threads() {
-        return eprintln!("not tested: io_uring is not permitted here");
-    }
+    assert!(
+        !file.uses_threads(),
+        "this test needs io_uring, which is not permitted here"
+    );
     assert_no_allocation_over_tcp(&runtime, drive(file.device()).unwrap());
 }
 
 #[test]
 fn a_guest_s_command_to_a_volume_allocates_nothing() {
-    let (runtime, folder) = (LocalRuntime::new().unwrap(), tempfile::tempdir().unwrap());
+    let (runtime, directory) = (LocalRuntime::new().unwrap(), tempfile::tempdir().unwrap());
     let registry = registry(runtime.block_on(volume())).unwrap();
     for (read, depth) in [(true, 1), (true, 32), (false, 1), (false, 32)] {
         let name = format!("read {read}, depth {depth}");
-        let path = folder.path().join(&name);
+        let path = directory.path().join(&name);
         let attachment = Attachment {
             subsystem: subnqn(),
             hostnqn: hostnqn(),
@@ -171,7 +173,7 @@ fn a_guest_s_command_to_a_volume_allocates_nothing() {
                         .unwrap(),
                 )
             };
-            // Its memory begins as zeroes, which would be written as records and not as blocks.
+            // Read first: guest memory starts zeroed, and the engine would store zeroes as records instead of blocks.
             round(true, GUEST_DEPTH_MAX);
             move || round(read, depth)
         });
