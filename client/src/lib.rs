@@ -1,1 +1,55 @@
-//! Typed operations on a Weft cluster, for the command line and other programs.
+//! Typed operations on a Weft cluster, for the command line and other front ends.
+//!
+//! A [`Client`] has one method for each operation. It validates the arguments, calls the metadata service or an agent,
+//! and returns a typed result or an [`Error`]. It never prints, and its futures are `Send`.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! use weft_client::{Client, VolumeSpec};
+//! use weft_proto::nqn::Nqn;
+//!
+//! let client = Client::new(["10.0.0.1:7420", "10.0.0.2:7420"])?;
+//! client.create_volume(&VolumeSpec::new("vm1", 100 << 30)).await?;
+//! let host: Nqn = "nqn.2014-08.org.example:host1".parse()?;
+//! let connect_lines = client.attach_host("vm1", &host).await?.connect;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! A result serializes to what `weft --json` prints, so its serialized field names and values are a released interface.
+//! Fields marked `#[serde(skip)]` are available to Rust callers only.
+//!
+//! Each noun has a module with its types and an `impl Client` block: `cluster`, `node`, `drive`, `pool`, `volume`,
+//! `host` and `guest`. They share `client` (calls to the metadata service) and `agent` (calls to one agent).
+
+mod agent;
+mod client;
+mod cluster;
+mod drive;
+mod error;
+mod guest;
+mod host;
+mod node;
+mod owners;
+mod pool;
+pub mod qemu;
+mod refusal;
+mod text;
+pub mod validate;
+pub mod view;
+mod volume;
+
+pub use agent::{AgentState, DriveConnection, IN_NO_CLUSTER, OwnedVolume};
+pub use client::Client;
+pub use cluster::{ClusterStatus, Membership, PoolStatus};
+pub use drive::{AddedDrive, DriveDetails, DriveSource, DriveSpec, DriveStatus, DriveSummary};
+pub use error::{Error, ErrorKind, Result};
+pub use guest::{GuestAttachment, GuestSpec};
+pub use host::{Detachment, HostAccess, HostAttachment, connect_lines};
+pub use node::{NodeDetails, NodeSummary, Removed};
+pub use pool::{CreatedPool, PoolSummary};
+pub use text::format_bytes;
+pub use volume::{DeletedVolume, MovedVolume, SizedVolume, VolumeDetails, VolumeSpec, VolumeState};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,154 @@
+//! The client's handle, and its calls to the metadata service.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+use weft_metadata::Status;
+use weft_metadata::client::{ClientError, MetadataClient};
+use weft_state::{ClusterMap, Command, Reply};
+
+use crate::agent::{self, IN_NO_CLUSTER};
+use crate::{Error, Result, refusal, validate};
+
+/// Default for [`Client::with_timeout`].
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Time to search for a leader before checking whether the first agent belongs to a cluster at all.
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval between reads of the cluster map while waiting for a change.
+const MAP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A client of one cluster: the first one that replies to it.
+///
+/// It is cheap to clone; clones share connections and the leader's address. Connections are opened on first use, and
+/// belong to the tokio runtime on which the client was created.
+///
+/// Any operation can fail with [`Unreachable`](crate::ErrorKind::Unreachable), and any that takes the name of an
+/// existing object with [`NotFound`](crate::ErrorKind::NotFound). Each method lists its other errors.
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// The control addresses given by the caller; never empty.
+    pub(crate) seeds: Vec<String>,
+    pub(crate) metadata: MetadataClient,
+    pub(crate) timeout: Duration,
+}
+
+impl Client {
+    /// Creates a client from the control addresses (`HOST:PORT`) of agents. The leader need not be among them.
+    ///
+    /// # Errors
+    /// `Invalid` if there is no address or one is malformed.
+    pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Result<Self> {
+        let seeds: Vec<String> = addresses.into_iter().map(Into::into).collect();
+        if seeds.is_empty() {
+            return Err(Error::invalid("at least one agent address is required"));
+        }
+        seeds.iter().try_for_each(|address| validate::address(address))?;
+        Ok(Self {
+            metadata: MetadataClient::new(seeds.clone()).with_deadline(DEFAULT_TIMEOUT),
+            seeds,
+            timeout: DEFAULT_TIMEOUT,
+        })
+    }
+
+    /// Sets how long each request searches for a leader, and how long a move or a deletion is waited for. The default
+    /// is 15 s.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.metadata = self.metadata.with_deadline(timeout);
+        self.timeout = timeout;
+        self
+    }
+
+    /// Reads the current cluster map. It contains the cluster's authentication key, so do not pass it on to users.
+    pub async fn map(&self) -> Result<ClusterMap> {
+        let first_attempt = FIRST_ATTEMPT_TIMEOUT.min(self.timeout);
+        if let Ok(map) = self.metadata.clone().with_deadline(first_attempt).map().await {
+            return Ok(map);
+        }
+        let address = &self.seeds[0];
+        if let Ok(agent) = agent::inspect(address).await
+            && agent.state() == Some(IN_NO_CLUSTER)
+        {
+            return Err(
+                Error::unreachable(format!("the agent at {address} is in no cluster yet"))
+                    .with_hint("run `weft init` or `weft join`"),
+            );
+        }
+        self.explain(self.metadata.map().await).await
+    }
+
+    /// Reads the Raft membership and the space usage.
+    pub(crate) async fn metadata_status(&self) -> Result<Status> {
+        self.explain(self.metadata.status().await).await
+    }
+
+    /// Proposes a command and waits until it is applied.
+    pub(crate) async fn propose(&self, command: Command) -> Result<Reply> {
+        self.explain(self.metadata.propose(command).await).await
+    }
+
+    /// Polls the map until `condition` holds or the timeout passes. Returns whether it holds, and the last map.
+    pub(crate) async fn wait_until(
+        &self,
+        condition: impl Fn(&ClusterMap) -> bool,
+    ) -> Result<(bool, ClusterMap)> {
+        let start = Instant::now();
+        loop {
+            let map = self.map().await?;
+            let holds = condition(&map);
+            if holds || start.elapsed() > self.timeout {
+                return Ok((holds, map));
+            }
+            tokio::time::sleep(MAP_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the given agent address after checking it, or else the first seed.
+    pub(crate) fn agent_or_first<'a>(&'a self, agent: Option<&'a str>) -> Result<&'a str> {
+        let address = agent.unwrap_or(&self.seeds[0]);
+        validate::address(address)?;
+        Ok(address)
+    }
+
+    /// Converts an error of the metadata service into one that names the objects and the way out.
+    pub(crate) async fn explain<T>(&self, result: Result<T, ClientError>) -> Result<T> {
+        match result {
+            Ok(value) => Ok(value),
+            Err(ClientError::Refused(refusal)) => {
+                // Without a map, the message has IDs in place of names.
+                let map = self.metadata.map().await.unwrap_or_default();
+                Err(refusal::to_error(&refusal, &map))
+            }
+            Err(error) => Err(self.diagnose(&error).await),
+        }
+    }
+
+    /// Finds out why no leader replied. Any reachable agent knows which other agents should be running.
+    async fn diagnose(&self, error: &ClientError) -> Error {
+        for address in &self.seeds {
+            let Ok(agent) = agent::inspect(address).await else {
+                continue;
+            };
+            let probes = agent.nodes().into_iter().map(|(name, address)| async move {
+                let is_down = agent::inspect(&address).await.is_err();
+                is_down.then(|| format!("{name} ({address})"))
+            });
+            let down: Vec<String> = join_all(probes).await.into_iter().flatten().collect();
+            if !down.is_empty() {
+                return Error::unreachable(format!(
+                    "the cluster has no leader because too few voters are reachable; start the agents of {}",
+                    down.join(", ")
+                ));
+            }
+        }
+        Error::unreachable(format!(
+            "{error}; tried {} for {} s",
+            self.seeds.join(", "),
+            self.timeout.as_secs()
+        ))
+        .with_hint("give the addresses of running agents with --cluster HOST:PORT,... or WEFT_CLUSTER")
+    }
+}

@@ -1,0 +1,196 @@
+//! Creating a cluster, joining one, and its overall status.
+
+use serde::Serialize;
+use weft_metadata::Status;
+use weft_proto::band::{BandPurpose, Geometry};
+use weft_proto::grpc::admin::{InitRequest, JoinRequest};
+use weft_proto::id::{ClusterId, NodeId};
+use weft_state::ClusterMap;
+use weft_state::map::Pool;
+use weft_state::reserve::PoolSpace;
+
+use crate::owners::Owners;
+use crate::text::as_display;
+use crate::{Client, Error, Result, agent, refusal, validate, view};
+
+/// The identity of an agent that has created or joined a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Membership {
+    /// The cluster's ID.
+    pub cluster: String,
+    /// The ID of the agent's node.
+    pub node: NodeId,
+}
+
+/// Health and capacity of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ClusterStatus {
+    /// The cluster's ID; `None` until it is initialised.
+    pub cluster: Option<ClusterId>,
+    /// The cluster's name; `None` until it is initialised.
+    pub name: Option<String>,
+    /// Name of the Raft leader's node.
+    pub leader: String,
+    /// Names of the Raft voters' nodes.
+    pub voters: Vec<String>,
+    /// Number of nodes.
+    pub nodes: usize,
+    /// Number of nodes that are up.
+    pub nodes_up: usize,
+    /// Names of the nodes that are down.
+    pub nodes_down: Vec<String>,
+    /// Number of drives, not counting removed ones.
+    pub drives: usize,
+    /// Number of drives in service.
+    pub drives_online: usize,
+    /// Names of the drives that are offline, failed, or on a node that is down.
+    pub drives_down: Vec<String>,
+    /// Number of volumes.
+    pub volumes: usize,
+    /// Names of the volumes that do not serve I/O, because they wait for drives or an owner.
+    pub volumes_waiting: Vec<String>,
+    /// Capacity of each pool.
+    pub pools: Vec<PoolStatus>,
+}
+
+/// Capacity of a pool, over its drives in service. Sizes are raw, that is with parity, except for `usable_bytes`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct PoolStatus {
+    /// The pool's name; `None` if it was created while the status was being read.
+    pub name: Option<String>,
+    /// The default erasure code.
+    #[serde(serialize_with = "as_display")]
+    pub ec: Geometry,
+    /// Number of failure domains with drives.
+    pub domains: u32,
+    /// Number of failure domains that the default erasure code needs.
+    pub domains_needed: u8,
+    /// Total capacity.
+    pub raw_bytes: u64,
+    /// Space that is neither allocated nor in quarantine.
+    pub free_bytes: u64,
+    /// Free space that is spread over enough failure domains to form bands.
+    #[serde(rename = "free_in_reach_bytes")]
+    pub allocatable_bytes: u64,
+    /// Free space that host writes may use.
+    pub free_for_hosts_bytes: u64,
+    /// Space that was freed and cannot be reused until its last writer is fenced.
+    pub quarantined_bytes: u64,
+    /// Space reserved for rebuilds, compaction, takeovers and checkpoints.
+    pub reserved_bytes: u64,
+    /// Host data that the empty pool can store with its default erasure code.
+    pub usable_bytes: u64,
+    /// If the default erasure code does not fit the pool: an explanation, with a code that does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub too_few_domains: Option<String>,
+}
+
+impl Client {
+    /// Creates a cluster from the agent at the control address `agent` and the drives in its configuration.
+    ///
+    /// `voters` is the number of Raft voters to aim for: 1, 3 or 5. `force` overwrites drives that hold data.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed argument. `Refused` if the agent is in a cluster, or a drive is unusable or not empty.
+    pub async fn init(&self, agent: &str, name: &str, voters: u32, force: bool) -> Result<Membership> {
+        validate::address(agent)?;
+        validate::name("cluster name", name)?;
+        validate::voters(voters)?;
+        let request = InitRequest {
+            cluster_name: name.to_owned(),
+            voters,
+            force,
+        };
+        let reply = agent::reply(agent, agent::connect(agent).await?.init(request).await)?;
+        Ok(Membership {
+            cluster: reply.cluster_id,
+            node: NodeId(reply.node_id),
+        })
+    }
+
+    /// Adds the agent at the control address `agent`, and the drives in its configuration, to this client's cluster.
+    ///
+    /// # Errors
+    /// As [`Client::init`].
+    pub async fn join(&self, agent: &str, force: bool) -> Result<Membership> {
+        validate::address(agent)?;
+        let request = JoinRequest {
+            members: self.seeds.clone(),
+            force,
+        };
+        let reply = agent::reply(agent, agent::connect(agent).await?.join(request).await)?;
+        Ok(Membership {
+            cluster: reply.cluster_id,
+            node: NodeId(reply.node_id),
+        })
+    }
+
+    /// Returns the health and capacity of the cluster.
+    pub async fn status(&self) -> Result<ClusterStatus> {
+        let map = self.map().await?;
+        let status = self.metadata_status().await?;
+        let volumes: Vec<_> = map.volumes.values().collect();
+        let owners = Owners::query(&map, &volumes).await;
+        Ok(ClusterStatus::new(&map, &status, &owners))
+    }
+}
+
+impl ClusterStatus {
+    pub(crate) fn new(map: &ClusterMap, status: &Status, owners: &Owners) -> Self {
+        let (up, down): (Vec<_>, Vec<_>) = map.nodes.values().partition(|node| view::node_is_up(node));
+        let (online, offline): (Vec<_>, Vec<_>) = view::drives(map).partition(|drive| map.in_service(drive));
+        let waiting = map.volumes.values().filter(|volume| !owners.is_serving(volume));
+        let pools = status.pools.iter();
+        Self {
+            cluster: map.cluster.as_ref().map(|cluster| cluster.id),
+            name: map.cluster.as_ref().map(|cluster| cluster.name.clone()),
+            leader: view::node_name(map, status.leader),
+            voters: status
+                .voters
+                .iter()
+                .map(|node| view::node_name(map, *node))
+                .collect(),
+            nodes: map.nodes.len(),
+            nodes_up: up.len(),
+            nodes_down: down.into_iter().map(|node| node.name.clone()).collect(),
+            drives: online.len() + offline.len(),
+            drives_online: online.len(),
+            drives_down: offline.into_iter().map(|drive| drive.name.clone()).collect(),
+            volumes: map.volumes.len(),
+            volumes_waiting: waiting.map(|volume| volume.name.clone()).collect(),
+            pools: pools
+                .map(|(id, space)| PoolStatus::new(map.pools.get(id), space))
+                .collect(),
+        }
+    }
+}
+
+impl PoolStatus {
+    fn new(pool: Option<&Pool>, space: &PoolSpace) -> Self {
+        Self {
+            name: pool.map(|pool| pool.name.clone()),
+            ec: space.geometry,
+            domains: space.domains,
+            domains_needed: space.geometry.n(),
+            raw_bytes: space.capacity_mib << 20,
+            free_bytes: space.free_mib << 20,
+            allocatable_bytes: space.free_reach_mib << 20,
+            free_for_hosts_bytes: space.available_mib(BandPurpose::User) << 20,
+            quarantined_bytes: space.quarantined_mib << 20,
+            reserved_bytes: space.reserve_mib() << 20,
+            usable_bytes: space.usable_bytes(),
+            too_few_domains: pool
+                .filter(|_| space.domains < u32::from(space.geometry.n()))
+                .map(|pool| refusal::too_few_domains(space.geometry, pool.domain, space.domains).to_string()),
+        }
+    }
+}
+
+/// The ID of the map's cluster.
+pub(crate) fn cluster_id(map: &ClusterMap) -> Result<ClusterId> {
+    let id = map.cluster.as_ref().map(|cluster| cluster.id);
+    id.ok_or_else(|| Error::refused("the cluster has not been initialised").with_hint("run `weft init`"))
+}

@@ -1,0 +1,267 @@
+//! Drives: local to a node, or namespaces of external NVMe/TCP targets.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use serde::Serialize;
+use weft_metadata::Status;
+use weft_proto::band::DriveClass;
+use weft_proto::grpc::admin::add_drive_request::Source;
+use weft_proto::grpc::admin::{AddDriveRequest, ThirdParty};
+use weft_proto::id::{DriveId, IncarnationId};
+use weft_proto::nqn::Nqn;
+use weft_state::map::{Drive, DriveHome, DriveState, Registration};
+use weft_state::{ClusterMap, Command};
+
+use crate::text::as_display;
+use crate::{Client, Error, Removed, Result, agent, validate, view};
+
+/// A drive to add.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DriveSpec {
+    /// Where the drive is.
+    pub source: DriveSource,
+    /// Its media class.
+    pub class: DriveClass,
+    /// Whether to overwrite a drive that holds data or the label of another cluster.
+    pub force: bool,
+}
+
+impl DriveSpec {
+    /// An empty TLC drive at `source`.
+    #[must_use]
+    pub fn new(source: DriveSource) -> Self {
+        Self {
+            source,
+            class: DriveClass::Tlc,
+            force: false,
+        }
+    }
+}
+
+/// The location of a drive to add.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DriveSource {
+    /// A file or block device on an agent's server.
+    Local {
+        /// Control address of the agent.
+        agent: String,
+        /// Absolute path on its server.
+        path: PathBuf,
+    },
+    /// A namespace of an external NVMe/TCP target.
+    External {
+        /// Control address of the agent that tests the drive; `None` for the client's first address.
+        agent: Option<String>,
+        /// The target's address.
+        address: SocketAddr,
+        /// The subsystem NQN.
+        subnqn: Nqn,
+        /// The namespace ID.
+        nsid: u32,
+        /// Name of the failure domain that the target's drives share; `None` for its IP address.
+        domain: Option<String>,
+    },
+}
+
+/// A drive that was added.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct AddedDrive {
+    /// Its capacity.
+    pub bytes: u64,
+    /// Its ID.
+    pub drive: DriveId,
+    /// The name that the agent gave it.
+    pub name: String,
+}
+
+/// The state of a drive, taking the state of its node into account.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DriveStatus {
+    /// The state in the cluster map.
+    Recorded(DriveState),
+    /// Recorded as online, but its node is down.
+    Unreachable,
+}
+
+impl DriveStatus {
+    fn of(map: &ClusterMap, drive: &Drive) -> Self {
+        match drive.state {
+            DriveState::Online if !map.in_service(drive) => Self::Unreachable,
+            state => Self::Recorded(state),
+        }
+    }
+}
+
+impl fmt::Display for DriveStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Recorded(state) => state.fmt(f),
+            Self::Unreachable => f.write_str("unreachable"),
+        }
+    }
+}
+
+/// A drive in a list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DriveSummary {
+    /// Its name.
+    pub name: String,
+    /// Its ID.
+    #[serde(serialize_with = "as_display")]
+    pub id: DriveId,
+    /// Its state.
+    #[serde(serialize_with = "as_display")]
+    pub state: DriveStatus,
+    /// Its media class.
+    pub class: DriveClass,
+    /// Its capacity for chunks.
+    pub bytes: u64,
+    /// Space allocated to chunks, including those in quarantine.
+    pub allocated_bytes: u64,
+    /// The name of its node, or the name and address of its external target.
+    pub domain: String,
+    /// Its reservation registrations, as the metadata service has recorded them.
+    pub registrations: BTreeMap<IncarnationId, Registration>,
+}
+
+/// One drive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DriveDetails {
+    /// The drive's entry in the cluster map.
+    #[serde(flatten)]
+    pub drive: Drive,
+    /// Its state.
+    #[serde(skip)]
+    pub status: DriveStatus,
+    /// As [`DriveSummary::domain`].
+    #[serde(skip)]
+    pub domain: String,
+    /// Names of the nodes whose current incarnation is registered with it.
+    #[serde(skip)]
+    pub registered_nodes: Vec<String>,
+}
+
+impl Client {
+    /// Lists all drives that have not been removed.
+    pub async fn drives(&self) -> Result<Vec<DriveSummary>> {
+        let map = self.map().await?;
+        let status = self.metadata_status().await?;
+        Ok(view::drives(&map)
+            .map(|drive| DriveSummary::new(&map, &status, drive))
+            .collect())
+    }
+
+    /// Returns one drive.
+    pub async fn drive(&self, name: &str) -> Result<DriveDetails> {
+        let map = self.map().await?;
+        Ok(DriveDetails::new(&map, drive_named(&map, name)?))
+    }
+
+    /// Labels a drive and adds it to the cluster.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed address or path. `Refused` if the agent finds the drive unusable or not empty.
+    pub async fn add_drive(&self, spec: &DriveSpec) -> Result<AddedDrive> {
+        let (agent, source) = match &spec.source {
+            DriveSource::Local { agent, path } => (
+                Some(agent.as_str()),
+                Source::Path(validate::path(path)?.to_owned()),
+            ),
+            DriveSource::External {
+                agent,
+                address,
+                subnqn,
+                nsid,
+                domain,
+            } => {
+                let target = ThirdParty {
+                    address: address.to_string(),
+                    subnqn: subnqn.to_string(),
+                    nsid: *nsid,
+                    // A name cannot contain the colons of an IPv6 address.
+                    box_name: domain
+                        .clone()
+                        .unwrap_or_else(|| address.ip().to_string().replace(':', "-")),
+                };
+                (agent.as_deref(), Source::ThirdParty(target))
+            }
+        };
+        let agent = self.agent_or_first(agent)?;
+        let request = AddDriveRequest {
+            class: spec.class.to_string(),
+            force: spec.force,
+            source: Some(source),
+        };
+        let reply = agent::reply(agent, agent::connect(agent).await?.add_drive(request).await)?;
+        Ok(AddedDrive {
+            bytes: reply.bytes,
+            drive: DriveId(reply.drive_id),
+            name: reply.name,
+        })
+    }
+
+    /// Removes a drive from the cluster.
+    ///
+    /// # Errors
+    /// `Refused` if it holds data.
+    pub async fn remove_drive(&self, name: &str) -> Result<Removed> {
+        let drive = drive_named(&self.map().await?, name)?.id;
+        let state = DriveState::Removed;
+        self.propose(Command::SetDriveState { drive, state }).await?;
+        Ok(Removed {
+            name: name.to_owned(),
+        })
+    }
+}
+
+impl DriveSummary {
+    pub(crate) fn new(map: &ClusterMap, status: &Status, drive: &Drive) -> Self {
+        let usage = status.drives.get(&drive.id);
+        Self {
+            name: drive.name.clone(),
+            id: drive.id,
+            state: DriveStatus::of(map, drive),
+            class: drive.class,
+            bytes: drive.capacity_mib() << 20,
+            allocated_bytes: usage.map_or(0, |usage| usage.allocated_mib << 20),
+            domain: domain(map, drive),
+            registrations: drive.registrations.clone(),
+        }
+    }
+}
+
+impl DriveDetails {
+    pub(crate) fn new(map: &ClusterMap, drive: &Drive) -> Self {
+        let registered = map.nodes.values().filter(|node| {
+            node.incarnation.and_then(|id| drive.registrations.get(&id)) == Some(&Registration::Registered)
+        });
+        Self {
+            drive: drive.clone(),
+            status: DriveStatus::of(map, drive),
+            domain: domain(map, drive),
+            registered_nodes: registered.map(|node| node.name.clone()).collect(),
+        }
+    }
+}
+
+fn drive_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Drive> {
+    map.drive_named(name)
+        .ok_or_else(|| Error::not_found("drive", name, view::drives(map).map(|drive| &drive.name)))
+}
+
+fn domain(map: &ClusterMap, drive: &Drive) -> String {
+    match &drive.home {
+        DriveHome::Node(node) => view::node_name(map, *node),
+        // A released JSON value, so it keeps the older term for an external target.
+        DriveHome::ThirdParty {
+            address, box_name, ..
+        } => format!("{box_name} (third party at {address})"),
+    }
+}

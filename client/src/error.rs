@@ -1,0 +1,121 @@
+//! The error of every operation.
+
+use std::fmt;
+
+/// The result of an operation.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The class of an [`Error`], for mapping it to an exit code or an HTTP or gRPC status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// An argument is malformed. Nothing was changed.
+    Invalid,
+    /// The named object does not exist.
+    NotFound,
+    /// The cluster or an agent rejected the request in its current state, or a move or a deletion is still in progress
+    /// at the timeout.
+    Refused,
+    /// No agent or no leader replied. The request may or may not have taken effect.
+    Unreachable,
+    /// Any other failure.
+    Other,
+}
+
+/// A failed operation. It is displayed as its message, followed by its hint if it has one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Error {
+    kind: ErrorKind,
+    message: String,
+    hint: Option<String>,
+}
+
+impl Error {
+    /// The class of the error.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// What went wrong. An agent's message is passed on unchanged.
+    #[must_use]
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// The way out, in terms of `weft` commands and flags. Other front ends may prefer to leave it out.
+    #[must_use]
+    pub fn hint(&self) -> Option<&str> {
+        self.hint.as_deref()
+    }
+
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self {
+            kind,
+            message: message.into(),
+            hint: None,
+        }
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn refused(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Refused, message)
+    }
+
+    pub(crate) fn unreachable(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Unreachable, message)
+    }
+
+    /// Names the missing object and lists the existing ones of its kind.
+    pub(crate) fn not_found(noun: &str, name: &str, existing: impl Iterator<Item = impl AsRef<str>>) -> Self {
+        let existing: Vec<String> = existing.map(|name| name.as_ref().to_owned()).collect();
+        let existing = if existing.is_empty() {
+            "none".to_owned()
+        } else {
+            existing.join(", ")
+        };
+        Self::new(
+            ErrorKind::NotFound,
+            format!("{noun} `{name}` not found; {noun}s: {existing}"),
+        )
+    }
+
+    pub(crate) fn with_hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = Some(hint.into());
+        self
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.hint {
+            Some(hint) => write!(f, "{}: {hint}", self.message),
+            None => f.write_str(&self.message),
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn not_found_lists_the_existing_objects() {
+        let error = Error::not_found("volume", "c", ["a", "b"].iter());
+        assert_eq!(error.kind(), ErrorKind::NotFound);
+        assert_eq!(error.to_string(), "volume `c` not found; volumes: a, b");
+        let error = Error::not_found("pool", "p", std::iter::empty::<&str>());
+        assert_eq!(error.to_string(), "pool `p` not found; pools: none");
+    }
+
+    #[test]
+    fn the_hint_is_displayed_but_is_not_part_of_the_message() {
+        let error = Error::refused("volume v is in use").with_hint("use --force");
+        assert_eq!(error.message(), "volume v is in use");
+        assert_eq!(error.to_string(), "volume v is in use: use --force");
+    }
+}

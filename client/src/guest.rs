@@ -1,0 +1,176 @@
+//! Access to volumes for virtual machines, through an emulated NVMe controller on a vfio-user socket.
+//!
+//! All guests of a volume share one host NQN ([`view::guest_nqn`]), whichever nodes they run on.
+
+use std::path::{Path, PathBuf};
+
+use futures_util::future::join_all;
+use serde::Serialize;
+use weft_proto::grpc::admin::{AttachGuestRequest, DetachGuestRequest};
+use weft_proto::nqn::Nqn;
+use weft_state::ClusterMap;
+use weft_state::map::Node;
+
+use crate::cluster::cluster_id;
+use crate::volume::volume_named;
+use crate::{Client, Detachment, Error, Result, agent, qemu, validate, view};
+
+/// A guest to attach to a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GuestSpec {
+    /// Absolute path of the vfio-user socket to create on the agent's server.
+    pub socket: PathBuf,
+    /// Control address of the agent on the guest's server; `None` for the client's first address.
+    pub agent: Option<String>,
+    /// Whether to map the doorbells into the guest. The agent then polls them, which occupies a CPU core.
+    pub map_doorbells: bool,
+    /// Whether to attach even if another node has a guest of the volume.
+    pub shared: bool,
+}
+
+impl GuestSpec {
+    /// The only guest of a volume, at `socket` on the server of the client's first address.
+    #[must_use]
+    pub fn new(socket: impl Into<PathBuf>) -> Self {
+        Self {
+            socket: socket.into(),
+            agent: None,
+            map_doorbells: false,
+            shared: false,
+        }
+    }
+}
+
+/// A volume that a guest may now connect to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct GuestAttachment {
+    /// The guest's host NQN.
+    pub host: Nqn,
+    /// QEMU options for a guest with this drive and [`qemu::DEFAULT_MEMORY_MIB`], quoted for a shell.
+    pub qemu: Vec<String>,
+    /// Path of the vfio-user socket.
+    #[serde(rename = "vfio_user")]
+    pub socket: PathBuf,
+    /// The volume's name.
+    pub volume: String,
+}
+
+impl Client {
+    /// Presents a volume as an NVMe drive on a vfio-user socket.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed address or path. `Refused` if the agent cannot create the socket or has a guest of the
+    /// volume at another path, or if another node has one and `shared` is not set.
+    pub async fn attach_guest(&self, volume: &str, spec: &GuestSpec) -> Result<GuestAttachment> {
+        let agent = self.agent_or_first(spec.agent.as_deref())?;
+        let request = AttachGuestRequest {
+            volume: volume.to_owned(),
+            path: validate::path(&spec.socket)?.to_owned(),
+            map_doorbells: spec.map_doorbells,
+        };
+        let qemu = qemu::options(&[&spec.socket], qemu::DEFAULT_MEMORY_MIB)?.arguments;
+        let map = self.map().await?;
+        let volume = volume_named(&map, volume)?;
+        let host = view::guest_nqn(cluster_id(&map)?, &volume.name);
+        if !spec.shared {
+            for (node, socket) in locate(&map, &volume.name).await {
+                // An unreachable node does not block the attachment: it may be dead, with its guest restarting here.
+                if let Some(socket) = socket
+                    && node.control_address != agent
+                {
+                    return Err(Error::refused(format!(
+                        "node {} has a guest of volume {} at {socket}, and two guests corrupt a file system that is \
+                         not made for sharing",
+                        node.name, volume.name
+                    ))
+                    .with_hint("detach it there first, or use --shared for a cluster file system"));
+                }
+            }
+        }
+        let was_allowed = volume.allowed_hosts.contains(&host);
+        if !was_allowed {
+            self.allow_host(volume, &host).await?;
+        }
+        let attach = async { agent::reply(agent, agent::connect(agent).await?.attach_guest(request).await) };
+        if let Err(error) = attach.await {
+            // Roll back the access granted above.
+            if !was_allowed {
+                self.disallow_host(volume, &host).await?;
+            }
+            return Err(error);
+        }
+        Ok(GuestAttachment {
+            host,
+            qemu,
+            socket: spec.socket.clone(),
+            volume: volume.name.clone(),
+        })
+    }
+
+    /// Removes a guest's drive, and revokes the guest NQN's access unless another node may have a guest of the volume.
+    ///
+    /// `agent` is the control address of the agent on the guest's server; `None` for the client's first address.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed address or path. `Refused` if that agent has no guest of the volume.
+    pub async fn detach_guest(&self, volume: &str, socket: &Path, agent: Option<&str>) -> Result<Detachment> {
+        let agent = self.agent_or_first(agent)?;
+        let request = DetachGuestRequest {
+            volume: volume.to_owned(),
+            path: validate::path(socket)?.to_owned(),
+        };
+        let map = self.map().await?;
+        let volume = volume_named(&map, volume)?;
+        let host = view::guest_nqn(cluster_id(&map)?, &volume.name);
+        let reply = agent::reply(agent, agent::connect(agent).await?.detach_guest(request).await)?;
+        // Both sentences are released JSON values.
+        let elsewhere = match locate(&map, &volume.name).await.first() {
+            Some((node, Some(socket))) => Some(format!("node {} has a guest of it at {socket}", node.name)),
+            Some((node, None)) => Some(format!(
+                "node {} does not say whether it has a guest of it",
+                node.name
+            )),
+            None => None,
+        };
+        if !reply.was_there {
+            let no_guest = format!("volume {} has no guest on the agent at {agent}", volume.name);
+            if let Some(elsewhere) = &elsewhere {
+                return Err(Error::refused(format!("{no_guest}, and {elsewhere}"))
+                    .with_hint("select that node's agent with --agent"));
+            }
+            // Access without any guest is left by an interrupted detach, which this call completes.
+            if !volume.allowed_hosts.contains(&host) {
+                return Err(Error::refused(no_guest));
+            }
+        }
+        // Revoking the shared NQN would disconnect the guest on the other node.
+        if elsewhere.is_none() {
+            self.disallow_host(volume, &host).await?;
+        }
+        Ok(Detachment {
+            host,
+            kept: elsewhere,
+            volume: volume.name.clone(),
+        })
+    }
+}
+
+/// Returns the nodes that have a guest of `volume`, each with its socket path, and the unreachable nodes with `None`.
+pub(crate) async fn locate<'a>(map: &'a ClusterMap, volume: &str) -> Vec<(&'a Node, Option<String>)> {
+    let queries: Vec<_> = map
+        .nodes
+        .values()
+        .map(|node| agent::inspect(&node.control_address))
+        .collect();
+    let replies = join_all(queries).await;
+    map.nodes
+        .values()
+        .zip(replies)
+        .filter_map(|(node, reply)| match reply {
+            Ok(agent) => Some((node, Some(agent.guests().remove(volume)?))),
+            Err(_) => Some((node, None)),
+        })
+        .collect()
+}

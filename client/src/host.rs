@@ -1,0 +1,145 @@
+//! Access to volumes for NVMe/TCP hosts.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use serde::Serialize;
+use weft_proto::nqn::Nqn;
+use weft_state::map::Volume;
+use weft_state::{ClusterMap, Command};
+
+use crate::volume::volume_named;
+use crate::{Client, Error, Result};
+
+/// The IANA port of NVMe/TCP.
+const NVME_TCP_PORT: u16 = 4420;
+
+/// A host and the volumes that it may use.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct HostAccess {
+    /// The host NQN.
+    pub host: Nqn,
+    /// The names of the volumes.
+    pub volumes: Vec<String>,
+}
+
+/// A volume that a host may now connect to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct HostAttachment {
+    /// The volume's [`connect_lines`].
+    pub connect: Vec<String>,
+    /// The host NQN.
+    pub host: Nqn,
+    /// The volume's subsystem NQN.
+    pub subnqn: Nqn,
+    /// The volume's name.
+    pub volume: String,
+}
+
+/// A host or guest that was detached from a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Detachment {
+    /// The host NQN of the host or guest.
+    pub host: Nqn,
+    /// Set if a guest's NQN keeps its access because another node may have a guest of the volume. Names that node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kept: Option<String>,
+    /// The volume's name.
+    pub volume: String,
+}
+
+impl Client {
+    /// Lists the hosts and guests that may use at least one volume, ordered by NQN.
+    pub async fn hosts(&self) -> Result<Vec<HostAccess>> {
+        Ok(host_access(&self.map().await?))
+    }
+
+    /// Allows a host to connect to a volume. Succeeds if it already may.
+    pub async fn attach_host(&self, volume: &str, host: &Nqn) -> Result<HostAttachment> {
+        let map = self.map().await?;
+        let volume = volume_named(&map, volume)?;
+        if !volume.allowed_hosts.contains(host) {
+            self.allow_host(volume, host).await?;
+        }
+        Ok(HostAttachment {
+            connect: connect_lines(&map, volume),
+            host: host.clone(),
+            subnqn: volume.subnqn.clone(),
+            volume: volume.name.clone(),
+        })
+    }
+
+    /// Revokes a host's access to a volume, which closes its connections.
+    ///
+    /// # Errors
+    /// `NotFound` if the host is not attached, so that a mistyped NQN does not look like success.
+    pub async fn detach_host(&self, volume: &str, host: &Nqn) -> Result<Detachment> {
+        let map = self.map().await?;
+        let volume = volume_named(&map, volume)?;
+        if !volume.allowed_hosts.contains(host) {
+            let attached = volume.allowed_hosts.iter().map(Nqn::as_str);
+            return Err(Error::not_found("attached host", host.as_str(), attached));
+        }
+        self.disallow_host(volume, host).await?;
+        Ok(Detachment {
+            host: host.clone(),
+            kept: None,
+            volume: volume.name.clone(),
+        })
+    }
+
+    pub(crate) async fn allow_host(&self, volume: &Volume, host: &Nqn) -> Result<()> {
+        let (volume, host) = (volume.id, host.clone());
+        self.propose(Command::AllowHost { volume, host }).await.map(drop)
+    }
+
+    pub(crate) async fn disallow_host(&self, volume: &Volume, host: &Nqn) -> Result<()> {
+        let (volume, host) = (volume.id, host.clone());
+        self.propose(Command::DisallowHost { volume, host })
+            .await
+            .map(drop)
+    }
+}
+
+pub(crate) fn host_access(map: &ClusterMap) -> Vec<HostAccess> {
+    let mut hosts: BTreeMap<Nqn, Vec<String>> = BTreeMap::new();
+    for volume in map.volumes.values() {
+        for host in &volume.allowed_hosts {
+            hosts.entry(host.clone()).or_default().push(volume.name.clone());
+        }
+    }
+    hosts
+        .into_iter()
+        .map(|(host, volumes)| HostAccess { host, volumes })
+        .collect()
+}
+
+/// Returns one `nvme connect` command for each path of a volume, the owner's first.
+///
+/// The commands disable the controller loss timeout (`-l -1`). Linux does not restore a path that it has removed when
+/// the server returns, and removing the last path would remove the block device.
+#[must_use]
+pub fn connect_lines(map: &ClusterMap, volume: &Volume) -> Vec<String> {
+    let owner = volume.phase.owner().map(|owner| owner.node);
+    let mut nodes: Vec<_> = map
+        .nodes
+        .values()
+        .filter(|node| volume.presentation.includes(node.id))
+        .collect();
+    nodes.sort_by_key(|node| (Some(node.id) != owner, node.id));
+    let line = |address: &str| {
+        // `nvme connect` takes an IPv6 address without brackets.
+        let (host, port) = match address.parse::<SocketAddr>() {
+            Ok(address) => (address.ip().to_string(), address.port()),
+            Err(_) => (address.to_owned(), NVME_TCP_PORT),
+        };
+        format!(
+            "nvme connect -t tcp -a {host} -s {port} -n {} -k 5 -c 2 -l -1",
+            volume.subnqn
+        )
+    };
+    nodes.into_iter().map(|node| line(&node.nvme_address)).collect()
+}

@@ -1,0 +1,120 @@
+//! Nodes: the servers that run an agent.
+
+use serde::Serialize;
+use weft_state::map::{DriveHome, Node};
+use weft_state::{ClusterMap, Command};
+
+use crate::agent::{self, AgentState, DriveConnection, OwnedVolume};
+use crate::{Client, Error, ErrorKind, Result, view};
+
+/// A node in a list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct NodeSummary {
+    /// The node's entry in the cluster map.
+    #[serde(flatten)]
+    pub node: Node,
+    /// Number of its local drives.
+    #[serde(skip)]
+    pub drives: usize,
+    /// Number of volumes that it owns.
+    #[serde(skip)]
+    pub volumes: usize,
+}
+
+/// A node with the live state of its agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct NodeDetails {
+    /// The agent's state; `None` if it is unreachable.
+    pub live: Option<AgentState>,
+    /// The node's entry in the cluster map.
+    pub node: Node,
+    /// The agent's drive connections from `live`, each with the drive's name.
+    #[serde(skip)]
+    pub drives: Vec<(String, DriveConnection)>,
+    /// The agent's volumes from `live`, each with the volume's name.
+    #[serde(skip)]
+    pub volumes: Vec<(String, OwnedVolume)>,
+}
+
+/// A node or drive that was removed from the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Removed {
+    /// Its name.
+    #[serde(rename = "removed")]
+    pub name: String,
+}
+
+impl Client {
+    /// Lists all nodes.
+    pub async fn nodes(&self) -> Result<Vec<NodeSummary>> {
+        let map = self.map().await?;
+        Ok(map
+            .nodes
+            .values()
+            .map(|node| NodeSummary::new(&map, node))
+            .collect())
+    }
+
+    /// Returns one node, with the live state of its agent if that is reachable.
+    pub async fn node(&self, name: &str) -> Result<NodeDetails> {
+        let map = self.map().await?;
+        let node = node_named(&map, name)?;
+        let live = match agent::inspect(&node.control_address).await {
+            Err(error) if error.kind() == ErrorKind::Unreachable => None,
+            result => Some(result?),
+        };
+        Ok(NodeDetails::new(&map, node, live))
+    }
+
+    /// Removes a node and its drives from the cluster.
+    ///
+    /// # Errors
+    /// `Refused` if the node owns a volume or one of its drives holds data.
+    pub async fn remove_node(&self, name: &str) -> Result<Removed> {
+        let node = node_named(&self.map().await?, name)?.id;
+        self.propose(Command::RemoveNode { node }).await?;
+        Ok(Removed {
+            name: name.to_owned(),
+        })
+    }
+}
+
+impl NodeSummary {
+    pub(crate) fn new(map: &ClusterMap, node: &Node) -> Self {
+        let drives = view::drives(map).filter(|drive| drive.home == DriveHome::Node(node.id));
+        let owners = map.volumes.values().filter_map(|volume| volume.phase.owner());
+        Self {
+            node: node.clone(),
+            drives: drives.count(),
+            volumes: owners.filter(|owner| owner.node == node.id).count(),
+        }
+    }
+}
+
+impl NodeDetails {
+    pub(crate) fn new(map: &ClusterMap, node: &Node, live: Option<AgentState>) -> Self {
+        let drives = view::drives(map)
+            .filter_map(|drive| Some((drive.name.clone(), live.as_ref()?.drive(drive.id)?)))
+            .collect();
+        let volumes = map
+            .volumes
+            .values()
+            .filter_map(|volume| Some((volume.name.clone(), live.as_ref()?.volume(volume.id)?)))
+            .collect();
+        Self {
+            live,
+            node: node.clone(),
+            drives,
+            volumes,
+        }
+    }
+}
+
+/// Finds a node by name. IDs are not accepted, because `n3` can be the name of one node and the ID of another.
+pub(crate) fn node_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Node> {
+    map.node_named(name)
+        .ok_or_else(|| Error::not_found("node", name, map.nodes.values().map(|node| &node.name)))
+}

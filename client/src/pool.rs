@@ -1,0 +1,96 @@
+//! Pools: a default erasure code and a failure domain level.
+
+use serde::Serialize;
+use weft_proto::band::Geometry;
+use weft_state::command::NewPool;
+use weft_state::map::{DomainLevel, DriveClass, Pool};
+use weft_state::{ClusterMap, Command};
+
+use crate::{Client, Error, Result, validate};
+
+/// A pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct PoolSummary {
+    /// The pool's entry in the cluster map.
+    #[serde(flatten)]
+    pub pool: Pool,
+    /// Number of its volumes.
+    #[serde(skip)]
+    pub volumes: usize,
+}
+
+/// A pool that was created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct CreatedPool {
+    /// Its name.
+    pub pool: String,
+    /// Whether it already existed with the same settings.
+    #[serde(skip)]
+    pub existed: bool,
+}
+
+impl Client {
+    /// Lists all pools.
+    pub async fn pools(&self) -> Result<Vec<PoolSummary>> {
+        let map = self.map().await?;
+        Ok(map
+            .pools
+            .values()
+            .map(|pool| PoolSummary::new(&map, pool))
+            .collect())
+    }
+
+    /// Returns one pool.
+    pub async fn pool(&self, name: &str) -> Result<PoolSummary> {
+        let map = self.map().await?;
+        Ok(PoolSummary::new(&map, pool_named(&map, name)?))
+    }
+
+    /// Creates a pool over drives of all classes. Succeeds if the pool exists with the same settings.
+    ///
+    /// `geometry` is the default for its volumes. The shards of a stripe are placed in distinct domains of `domain`.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed name or erasure code. `Refused` if a pool with other settings has the name.
+    pub async fn create_pool(
+        &self,
+        name: &str,
+        geometry: Geometry,
+        domain: DomainLevel,
+    ) -> Result<CreatedPool> {
+        validate::name("pool name", name)?;
+        validate::geometry(geometry)?;
+        let existed = self.map().await?.pool_named(name).is_some();
+        let pool = NewPool {
+            name: name.to_owned(),
+            geometry,
+            domain,
+            classes: DriveClass::ALL.into(),
+        };
+        self.propose(Command::CreatePool(pool)).await?;
+        Ok(CreatedPool {
+            pool: name.to_owned(),
+            existed,
+        })
+    }
+}
+
+impl PoolSummary {
+    pub(crate) fn new(map: &ClusterMap, pool: &Pool) -> Self {
+        Self {
+            pool: pool.clone(),
+            volumes: map
+                .volumes
+                .values()
+                .filter(|volume| volume.pool == pool.id)
+                .count(),
+        }
+    }
+}
+
+pub(crate) fn pool_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Pool> {
+    map.pool_named(name)
+        .ok_or_else(|| Error::not_found("pool", name, map.pools.values().map(|pool| &pool.name)))
+}

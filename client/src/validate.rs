@@ -1,0 +1,129 @@
+//! Argument checks. The operations apply them; a front end may call them earlier to report an error at its source.
+//!
+//! Every function here returns [`ErrorKind::Invalid`](crate::ErrorKind::Invalid), with the value and what is allowed.
+
+use std::num::IntErrorKind;
+use std::path::Path;
+
+use weft_proto::band::{DATA_SHARDS_MAX, Geometry, PARITY_SHARDS_MAX};
+use weft_proto::units::MIB;
+
+use crate::{Error, Result};
+
+/// Maximum length of a cluster, node, pool or volume name, in bytes. Every NQN built from such a name fits its limit.
+pub const NAME_BYTES_MAX: usize = 32;
+
+/// Checks a name that becomes part of NQNs and file names. `what` describes it in the error, as in "volume name".
+pub fn name(what: &str, name: &str) -> Result<()> {
+    let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(allowed) && !name.starts_with('-') {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "{what} `{name}` is invalid: use 1 to {NAME_BYTES_MAX} lower-case letters, digits and hyphens, not starting \
+         with a hyphen"
+    )))
+}
+
+/// Checks that an agent's control address has the form `HOST:PORT`.
+pub fn address(address: &str) -> Result<()> {
+    match address.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
+        Some(Ok(_)) => Ok(()),
+        Some(Err(error)) if *error.kind() == IntErrorKind::PosOverflow => Err(Error::invalid(format!(
+            "the port of `{address}` is out of range: use 0 to 65535"
+        ))),
+        _ => Err(Error::invalid(format!(
+            "`{address}` has no port: use HOST:PORT, such as {address}:7420"
+        ))),
+    }
+}
+
+/// Checks that a volume size is a positive multiple of 1 MiB.
+pub fn volume_size(bytes: u64) -> Result<()> {
+    if bytes > 0 && bytes.is_multiple_of(MIB) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "a volume size of {bytes} bytes is invalid: use a positive multiple of 1 MiB"
+    )))
+}
+
+/// Checks a logical block size.
+pub fn block_size(bytes: u32) -> Result<()> {
+    match bytes {
+        512 | 4096 => Ok(()),
+        _ => Err(Error::invalid(format!(
+            "a block size of {bytes} bytes is invalid: use 512 or 4096"
+        ))),
+    }
+}
+
+/// Checks the number of Raft voters.
+pub fn voters(count: u32) -> Result<()> {
+    match count {
+        1 | 3 | 5 => Ok(()),
+        _ => Err(Error::invalid(format!(
+            "a voter count of {count} is invalid: use 1, 3 or 5"
+        ))),
+    }
+}
+
+/// Checks an erasure code. The fields of [`Geometry`] are public, so a value can be out of range.
+pub fn geometry(geometry: Geometry) -> Result<()> {
+    match Geometry::new(geometry.k, geometry.m) {
+        Some(_) => Ok(()),
+        None => Err(Error::invalid(format!(
+            "erasure code {geometry} is invalid: use 1 to {DATA_SHARDS_MAX} data and 1 to {PARITY_SHARDS_MAX} parity \
+             shards"
+        ))),
+    }
+}
+
+/// Returns a path as text. gRPC and JSON carry only UTF-8.
+pub fn path(path: &Path) -> Result<&str> {
+    path.to_str()
+        .ok_or_else(|| Error::invalid(format!("path {} is not valid UTF-8", path.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt as _;
+
+    use super::*;
+
+    #[test]
+    fn names_are_short_and_lower_case() {
+        for good in ["a", "vm-1", "0", &"x".repeat(NAME_BYTES_MAX)] {
+            assert_eq!(name("name", good), Ok(()));
+        }
+        for bad in ["", "-a", "A", "a_b", "a:b", "é", &"x".repeat(NAME_BYTES_MAX + 1)] {
+            let error = name("volume name", bad).unwrap_err();
+            assert!(error.message().starts_with(&format!("volume name `{bad}`")));
+        }
+    }
+
+    #[test]
+    fn an_address_needs_a_port() {
+        for good in ["127.0.0.1:7420", "[::1]:1", "server:7420"] {
+            assert_eq!(address(good), Ok(()));
+        }
+        assert!(address("server").unwrap_err().message().contains("server:7420"));
+        assert!(address("server:65536").unwrap_err().message().contains("range"));
+    }
+
+    #[test]
+    fn numbers_out_of_range_are_rejected() {
+        assert!(volume_size(MIB).is_ok() && volume_size(0).is_err() && volume_size(MIB + 4096).is_err());
+        assert!(block_size(512).is_ok() && block_size(4096).is_ok() && block_size(1024).is_err());
+        assert!(voters(5).is_ok() && voters(0).is_err() && voters(2).is_err());
+        assert!(geometry(Geometry { k: 16, m: 4 }).is_ok());
+        assert!(geometry(Geometry { k: 255, m: 2 }).is_err() && geometry(Geometry { k: 4, m: 0 }).is_err());
+    }
+
+    #[test]
+    fn a_path_must_be_utf8() {
+        assert_eq!(path(Path::new("/run/a")), Ok("/run/a"));
+        assert!(path(Path::new(OsStr::from_bytes(b"/run/\xff"))).is_err());
+    }
+}

@@ -1,0 +1,65 @@
+//! Queries on the cluster map, and the NQNs derived from names. Clients and agents must agree on both.
+//!
+//! The NQN functions panic if a name is longer than the cluster state allows.
+
+use weft_proto::id::{ClusterId, DriveUuid, NodeId};
+use weft_proto::nqn::Nqn;
+use weft_state::ClusterMap;
+use weft_state::map::{Drive, DriveState, Node, NodeState};
+
+/// Drives that have not been removed.
+pub fn drives(map: &ClusterMap) -> impl Iterator<Item = &Drive> {
+    map.drives
+        .values()
+        .filter(|drive| drive.state != DriveState::Removed)
+}
+
+/// The name of a node, or its ID if the map does not have it.
+#[must_use]
+pub fn node_name(map: &ClusterMap, node: NodeId) -> String {
+    map.nodes
+        .get(&node)
+        .map_or_else(|| node.to_string(), |node| node.name.clone())
+}
+
+/// Whether the node's agent has a live incarnation.
+#[must_use]
+pub fn node_is_up(node: &Node) -> bool {
+    node.state == NodeState::Up
+}
+
+/// The host NQN of a node's agent, the same in every incarnation.
+#[must_use]
+pub fn node_host_nqn(cluster: ClusterId, node: &str) -> Nqn {
+    nqn(&format!("nqn.2026-11.io.weft:{cluster}:node:{node}"))
+}
+
+/// The NQN of the subsystem through which a node exports a local drive.
+#[must_use]
+pub fn drive_subnqn(cluster: ClusterId, drive: DriveUuid) -> Nqn {
+    nqn(&format!("nqn.2026-11.io.weft:{cluster}:drive:{drive}"))
+}
+
+/// The NQN of the subsystem that presents a volume, the same on every node.
+#[must_use]
+pub fn volume_subnqn(cluster: ClusterId, volume: &str) -> Nqn {
+    nqn(&format!("nqn.2026-11.io.weft:{cluster}:volume:{volume}"))
+}
+
+/// The NQN of the subsystem on a volume's owner that other nodes forward commands to. That subsystem never forwards,
+/// so forwarding cannot loop.
+#[must_use]
+pub fn owner_subnqn(volume_subnqn: &Nqn) -> Nqn {
+    nqn(&format!("{volume_subnqn}:owner"))
+}
+
+/// The host NQN of a volume's vfio-user guest, the same on every node.
+#[must_use]
+pub fn guest_nqn(cluster: ClusterId, volume: &str) -> Nqn {
+    nqn(&format!("nqn.2026-11.io.weft:{cluster}:guest:{volume}"))
+}
+
+fn nqn(text: &str) -> Nqn {
+    text.parse()
+        .expect("a cluster id and a checked name make an NQN of less than 223 bytes")
+}

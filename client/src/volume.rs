@@ -1,0 +1,326 @@
+//! Volumes: creating, listing, moving, resizing and deleting them.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::Serialize;
+use weft_metadata::client::ClientError;
+use weft_proto::band::Geometry;
+use weft_proto::nqn::Nqn;
+use weft_state::command::{NewVolume, Refusal};
+use weft_state::map::{Phase, Presentation, Volume};
+use weft_state::{ClusterMap, Command};
+
+use crate::cluster::cluster_id;
+use crate::node::node_named;
+use crate::owners::Owners;
+use crate::pool::pool_named;
+use crate::text::as_display;
+use crate::{Client, Error, Result, connect_lines, guest, refusal, validate, view};
+
+/// A volume to create.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VolumeSpec {
+    /// Its name; see [`validate::name`].
+    pub name: String,
+    /// Its size, a multiple of 1 MiB.
+    pub size_bytes: u64,
+    /// The name of its pool.
+    pub pool: String,
+    /// Its erasure code; `None` for the pool's default.
+    pub geometry: Option<Geometry>,
+    /// The logical block size that hosts see: 512 or 4096.
+    pub block_bytes: u32,
+    /// Hosts that are attached from the start.
+    pub allowed_hosts: BTreeSet<Nqn>,
+}
+
+impl VolumeSpec {
+    /// A volume in the pool `default`, with the pool's erasure code, 4096-byte blocks and no hosts.
+    #[must_use]
+    pub fn new(name: impl Into<String>, size_bytes: u64) -> Self {
+        Self {
+            name: name.into(),
+            size_bytes,
+            pool: "default".to_owned(),
+            geometry: None,
+            block_bytes: 4096,
+            allowed_hosts: BTreeSet::new(),
+        }
+    }
+
+    /// Builds the argument of [`Command::CreateVolume`], with a random UUID, for callers that propose it themselves.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed field. `NotFound` if `map` does not have the pool.
+    pub fn resolve(&self, map: &ClusterMap) -> Result<NewVolume> {
+        validate::name("volume name", &self.name)?;
+        validate::volume_size(self.size_bytes)?;
+        validate::block_size(self.block_bytes)?;
+        self.geometry.map_or(Ok(()), validate::geometry)?;
+        Ok(NewVolume {
+            name: self.name.clone(),
+            pool: pool_named(map, &self.pool)?.id,
+            size_bytes: self.size_bytes,
+            block_bytes: self.block_bytes,
+            geometry: self.geometry,
+            uuid: rand::random(),
+            subnqn: view::volume_subnqn(cluster_id(map)?, &self.name),
+            allowed_hosts: self.allowed_hosts.clone(),
+            presentation: Presentation::All,
+            preferred: None,
+        })
+    }
+}
+
+/// Whether a volume serves I/O, and if not, why.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum VolumeState {
+    /// No owner has been assigned yet.
+    Unowned,
+    /// A new owner is fencing its predecessor and recovering.
+    Recovering,
+    /// The owner is down, or has no lease because too many drives are unreachable.
+    WaitingForDrives,
+    /// The volume serves I/O.
+    Serving,
+    /// The volume is being deleted.
+    Deleting,
+}
+
+impl fmt::Display for VolumeState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Unowned => "unowned",
+            Self::Recovering => "recovering",
+            Self::WaitingForDrives => "waiting for drives",
+            Self::Serving => "serving",
+            Self::Deleting => "deleting",
+        })
+    }
+}
+
+/// A volume with its state and usage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct VolumeDetails {
+    /// The volume's entry in the cluster map.
+    #[serde(flatten)]
+    pub volume: Volume,
+    /// Its state.
+    #[serde(serialize_with = "as_display")]
+    pub state: VolumeState,
+    /// As [`OwnedVolume::live_bytes`](crate::OwnedVolume::live_bytes); `None` if the owner did not report it.
+    pub live_bytes: Option<u64>,
+    /// As [`OwnedVolume::allocated_bytes`](crate::OwnedVolume::allocated_bytes); `None` if the owner did not report it.
+    pub allocated_bytes: Option<u64>,
+    /// The name of the owner's node.
+    #[serde(skip)]
+    pub owner: Option<String>,
+    /// The volume's [`connect_lines`].
+    #[serde(skip)]
+    pub connect: Vec<String>,
+}
+
+/// A volume that was created or resized.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct SizedVolume {
+    /// Its size.
+    pub bytes: u64,
+    /// Its name.
+    pub volume: String,
+}
+
+/// A volume that was moved.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct MovedVolume {
+    /// The name of the node that serves it now.
+    pub owner: String,
+    /// Its name.
+    pub volume: String,
+}
+
+/// A volume that was deleted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DeletedVolume {
+    /// Its name.
+    pub volume: String,
+}
+
+impl Client {
+    /// Lists all volumes.
+    pub async fn volumes(&self) -> Result<Vec<VolumeDetails>> {
+        let map = self.map().await?;
+        let volumes: Vec<_> = map.volumes.values().collect();
+        let owners = Owners::query(&map, &volumes).await;
+        Ok(volumes
+            .iter()
+            .map(|volume| VolumeDetails::new(&map, volume, &owners))
+            .collect())
+    }
+
+    /// Returns one volume.
+    pub async fn volume(&self, name: &str) -> Result<VolumeDetails> {
+        let map = self.map().await?;
+        let volume = volume_named(&map, name)?;
+        let owners = Owners::query(&map, &[volume]).await;
+        Ok(VolumeDetails::new(&map, volume, &owners))
+    }
+
+    /// Creates a thin-provisioned volume. Returns without waiting for an owner to serve it.
+    ///
+    /// # Errors
+    /// As [`VolumeSpec::resolve`]. `Refused` if the name is taken, the volume is too large, or the pool has too few
+    /// failure domains for its erasure code.
+    pub async fn create_volume(&self, spec: &VolumeSpec) -> Result<SizedVolume> {
+        let map = self.map().await?;
+        let result = self
+            .metadata
+            .propose(Command::CreateVolume(spec.resolve(&map)?))
+            .await;
+        if let Err(ClientError::Refused(Refusal::TooFewDomains { available, .. })) = result {
+            let pool = pool_named(&map, &spec.pool)?;
+            let geometry = spec.geometry.unwrap_or(pool.geometry);
+            return Err(refusal::too_few_domains(geometry, pool.domain, available));
+        }
+        self.explain(result).await?;
+        Ok(SizedVolume {
+            bytes: spec.size_bytes,
+            volume: spec.name.clone(),
+        })
+    }
+
+    /// Transfers ownership of a volume to the node named `to`, and waits until that node serves it. No data is copied.
+    ///
+    /// # Errors
+    /// `Refused` if the node is down, or if the move has not finished at the timeout.
+    pub async fn move_volume(&self, name: &str, to: &str) -> Result<MovedVolume> {
+        let map = self.map().await?;
+        let (volume, node) = (volume_named(&map, name)?.id, node_named(&map, to)?.id);
+        self.propose(Command::RequestMove {
+            volume,
+            to: Some(node),
+        })
+        .await?;
+        let moved_or_deleted = |map: &ClusterMap| {
+            map.volume_named(name)
+                .is_none_or(|volume| matches!(volume.phase, Phase::Serving { owner } if owner.node == node))
+        };
+        let (finished, map) = self.wait_until(moved_or_deleted).await?;
+        let volume = volume_named(&map, name)?;
+        if !finished {
+            let outcome = if volume.move_to == Some(node) {
+                "is still in progress"
+            } else {
+                "is no longer pending, possibly because that node failed"
+            };
+            return Err(Error::refused(format!(
+                "the move of volume {name} to {to} did not finish within {} s and {outcome}",
+                self.timeout.as_secs()
+            ))
+            .with_hint(format!("see `weft volume show {name}`")));
+        }
+        Ok(MovedVolume {
+            owner: to.to_owned(),
+            volume: name.to_owned(),
+        })
+    }
+
+    /// Grows a volume to `size_bytes`, a multiple of 1 MiB.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed size. `Refused` if it is below the current size or above the maximum.
+    pub async fn resize_volume(&self, name: &str, size_bytes: u64) -> Result<SizedVolume> {
+        validate::volume_size(size_bytes)?;
+        let volume = volume_named(&self.map().await?, name)?.id;
+        self.propose(Command::ResizeVolume { volume, size_bytes }).await?;
+        Ok(SizedVolume {
+            bytes: size_bytes,
+            volume: name.to_owned(),
+        })
+    }
+
+    /// Deletes a volume and its data, and waits until it is gone.
+    ///
+    /// # Errors
+    /// `Refused` if hosts or guests are attached and `force` is not set, or if the deletion has not finished at the
+    /// timeout.
+    pub async fn delete_volume(&self, name: &str, force: bool) -> Result<DeletedVolume> {
+        let map = self.map().await?;
+        let volume = volume_named(&map, name)?;
+        if !force && !volume.allowed_hosts.is_empty() {
+            let users = users(&map, volume).await.join(", ");
+            return Err(Error::refused(format!("volume {name} is in use by {users}"))
+                .with_hint("run `weft volume detach` first, or delete it with --force"));
+        }
+        let id = volume.id;
+        self.propose(Command::DeleteVolume { volume: id }).await?;
+        let (deleted, _) = self.wait_until(|map| !map.volumes.contains_key(&id)).await?;
+        if !deleted {
+            return Err(Error::refused(format!(
+                "the deletion of volume {name} did not finish within {} s and is still in progress",
+                self.timeout.as_secs()
+            )));
+        }
+        Ok(DeletedVolume {
+            volume: name.to_owned(),
+        })
+    }
+}
+
+impl VolumeDetails {
+    pub(crate) fn new(map: &ClusterMap, volume: &Volume, owners: &Owners) -> Self {
+        let state = match volume.phase {
+            Phase::Unowned => VolumeState::Unowned,
+            Phase::Recovering { .. } => VolumeState::Recovering,
+            Phase::Serving { .. } if !owners.is_serving(volume) => VolumeState::WaitingForDrives,
+            Phase::Serving { .. } => VolumeState::Serving,
+            Phase::Deleting { .. } => VolumeState::Deleting,
+        };
+        let report = owners.report(volume);
+        let owner = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node));
+        Self {
+            volume: volume.clone(),
+            state,
+            live_bytes: report.live_bytes,
+            allocated_bytes: report.allocated_bytes,
+            owner: owner.map(|node| node.name.clone()),
+            connect: connect_lines(map, volume),
+        }
+    }
+}
+
+pub(crate) fn volume_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Volume> {
+    map.volume_named(name)
+        .ok_or_else(|| Error::not_found("volume", name, map.volumes.values().map(|volume| &volume.name)))
+}
+
+/// Describes the users of a volume that has allowed hosts: hosts by NQN, guests by node and socket.
+async fn users(map: &ClusterMap, volume: &Volume) -> Vec<String> {
+    let guest = cluster_id(map)
+        .ok()
+        .map(|cluster| view::guest_nqn(cluster, &volume.name));
+    let mut users: Vec<String> = volume
+        .allowed_hosts
+        .iter()
+        .filter(|host| Some(*host) != guest.as_ref())
+        .map(ToString::to_string)
+        .collect();
+    if guest.is_some_and(|guest| volume.allowed_hosts.contains(&guest)) {
+        for (node, socket) in guest::locate(map, &volume.name).await {
+            users.push(match socket {
+                Some(socket) => format!("a guest on {} at {socket}", node.name),
+                None => format!("possibly a guest on {} (its agent is unreachable)", node.name),
+            });
+        }
+    }
+    if users.is_empty() {
+        users.push("a guest that no node reports".to_owned());
+    }
+    users
+}
