@@ -1,21 +1,49 @@
-//! What was typed. Subcommands are the nouns and verbs of a storage operator.
+//! The command line's definitions. Their doc comments are the help texts, and the source of `docs/operating/cli.md`.
 
 use std::net::SocketAddr;
-use std::num::IntErrorKind;
 use std::path::PathBuf;
 
-use clap::builder::TypedValueParser as _;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand};
+use weft_proto::band::{DriveClass, Geometry};
 use weft_proto::nqn::Nqn;
+use weft_state::map::DomainLevel;
+
+use crate::cli::exit::Exit;
+
+/// The environment variables that `weft` reads, with their meanings.
+pub(crate) const ENVIRONMENT: [(&str, &str); 2] = [
+    ("WEFT_CLUSTER", "Default for --cluster"),
+    (
+        "WEFT_LOG",
+        "Log level: error, warn, info, debug or trace, or a comma-separated list of MODULE=LEVEL",
+    ),
+];
+
+/// The values of `--class`.
+const CLASSES: [(&str, DriveClass); 3] = [
+    ("scm", DriveClass::Scm),
+    ("tlc", DriveClass::Tlc),
+    ("qlc", DriveClass::Qlc),
+];
+
+/// The values of `--domain`.
+const DOMAINS: [(&str, DomainLevel); 3] = [
+    ("drive", DomainLevel::Drive),
+    ("node", DomainLevel::Node),
+    ("rack", DomainLevel::Rack),
+];
 
 /// Software-defined storage for hyperconverged clusters.
 #[derive(Debug, Parser)]
-#[command(name = "weft", version, propagate_version = true, max_term_width = 110)]
+#[command(name = "weft", version = crate::VERSION, propagate_version = true, max_term_width = 110)]
+#[command(after_help = help_footer())]
 pub(crate) struct Cli {
-    /// Control addresses of one or more agents, HOST:PORT; the leader is found from any of them.
+    /// Control addresses of one or more agents, separated by commas. The leader need not be among them.
     #[arg(
         long,
         global = true,
+        value_name = "HOST:PORT",
         value_delimiter = ',',
         value_parser = parse_address,
         default_value = "127.0.0.1:7420",
@@ -23,7 +51,7 @@ pub(crate) struct Cli {
     )]
     pub(crate) cluster: Vec<String>,
 
-    /// Print JSON for programs instead of tables for people.
+    /// Print JSON instead of text.
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
@@ -31,76 +59,77 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-/// The nouns.
+/// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run the agent of this server in the foreground.
+    /// Run this server's agent in the foreground.
     Agent {
         /// The configuration file (TOML).
-        #[arg(long)]
+        #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// End when standard input does: so that agents do not outlive whoever started them.
+        /// Exit when standard input closes, so that the agent does not outlive its parent process.
         #[arg(long, hide = true)]
         exit_with_stdin: bool,
     },
-    /// Make a new cluster of one running agent and the drives in its configuration.
+    /// Create a cluster from one running agent and the drives in its configuration.
     Init {
         /// Control address of the agent.
-        #[arg(long, default_value = "127.0.0.1:7420", value_parser = parse_address)]
+        #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7420", value_parser = parse_address)]
         agent: String,
-        /// The cluster's name.
+        /// Cluster name: up to 32 lower-case letters, digits and hyphens.
         #[arg(long)]
         name: String,
-        /// How many agents vote on metadata. Cannot be changed later.
-        #[arg(long, default_value_t = 3, value_parser = clap::builder::PossibleValuesParser::new(["1", "3", "5"]).map(|v| v.parse::<u32>().expect("a listed value")))]
+        /// Number of Raft voters in the metadata service. Cannot be changed later.
+        #[arg(long, default_value_t = 3, value_parser = one_of([("1", 1_u32), ("3", 3), ("5", 5)]))]
         voters: u32,
-        /// Overwrite whatever the drives hold: labels of other clusters, file systems, any data.
+        /// Overwrite drives that are not empty. Destroys file systems, data of other clusters and any other data.
         #[arg(long)]
         force: bool,
     },
-    /// Add a running agent and the drives in its configuration to the cluster that --cluster names.
+    /// Add a running agent and the drives in its configuration to the cluster given by --cluster.
     Join {
-        /// Control address of the agent that joins.
-        #[arg(long, value_parser = parse_address)]
+        /// Control address of the joining agent.
+        #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
         agent: String,
-        /// Overwrite whatever the drives hold: labels of other clusters, file systems, any data.
+        /// Overwrite drives that are not empty. Destroys file systems, data of other clusters and any other data.
         #[arg(long)]
         force: bool,
     },
-    /// The cluster at a glance.
+    /// Show the health and capacity of the cluster.
     Status,
-    /// Servers that run an agent.
+    /// Manage nodes: the servers that run an agent.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Drives, local to nodes or third-party.
+    /// Manage drives: local to a node, or on an external NVMe/TCP target.
     #[command(subcommand)]
     Drive(DriveCommand),
-    /// Pools: a default k+m and a failure domain.
+    /// Manage pools: a default erasure code and a failure domain level for volumes.
     #[command(subcommand)]
     Pool(PoolCommand),
-    /// Volumes.
+    /// Manage volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
-    /// Hosts and the volumes they may use.
+    /// Show the hosts that have access to volumes.
     #[command(subcommand)]
     Host(HostCommand),
-    /// Virtual machines with volumes as NVMe drives.
+    /// Print QEMU settings for virtual machines that use volumes as NVMe drives.
     #[command(subcommand)]
     Vm(VmCommand),
-    /// Metrics.
+    /// Describe the Prometheus metrics.
     #[command(subcommand)]
     Metrics(MetricsCommand),
-    /// The whole story on one machine: a cluster, a volume, kills, a move, a new node, every byte compared.
+    /// Run a cluster on this machine: kill nodes, move a volume and add a node under I/O, then verify the data.
     Demo(DemoArgs),
-    /// How fast each stage of the data path is beside the floor it cannot beat, on this machine.
+    /// Measure each stage of the data path against its baseline on this machine. Reports only, with no thresholds.
     Bench(BenchArgs),
-    /// One process of the cluster that `bench` measures: an owner of these drives, or a drive. Ends with its input.
+    /// Run one process for `bench`: a volume owner over the given drives, or a drive if none is given. Exits when
+    /// standard input closes.
     #[command(hide = true)]
     BenchPeer {
-        /// Where the drives listen.
+        /// NVMe/TCP addresses of the drives.
         drives: Vec<SocketAddr>,
     },
-    /// A page map that is filled in a process of its own, whose memory `bench` measures.
+    /// Fill a page map in a separate process, so that `bench` can measure its memory.
     #[command(hide = true)]
     BenchMap(BenchMapArgs),
 }
@@ -108,14 +137,14 @@ pub(crate) enum Command {
 /// `weft node …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// All nodes.
+    /// List nodes.
     List,
-    /// One node, with the live state of its agent.
+    /// Show a node and the live state of its agent.
     Show {
         /// Node name.
         node: String,
     },
-    /// Take a node out of the cluster, with its drives: none of them may hold data, and it may own no volume.
+    /// Remove a node and its drives. The node must own no volumes, and its drives must hold no data.
     Remove {
         /// Node name.
         node: String,
@@ -125,16 +154,16 @@ pub(crate) enum NodeCommand {
 /// `weft drive …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum DriveCommand {
-    /// All drives.
+    /// List drives.
     List,
-    /// Add a drive: a local one with --path, or somebody's NVMe/TCP namespace with --nvme-tcp.
+    /// Add a local drive with --path, or a namespace of an external NVMe/TCP target with --nvme-tcp.
     Add(DriveAddArgs),
-    /// One drive.
+    /// Show a drive.
     Show {
         /// Drive name.
         drive: String,
     },
-    /// Take a drive out of the cluster. It may hold no data.
+    /// Remove a drive. It must hold no data.
     Remove {
         /// Drive name.
         drive: String,
@@ -145,29 +174,30 @@ pub(crate) enum DriveCommand {
 #[derive(Debug, Args)]
 #[command(group(clap::ArgGroup::new("source").args(["path", "nvme_tcp"]).required(true)))]
 pub(crate) struct DriveAddArgs {
-    /// Control address of the agent whose server holds the drive; needed with --path. A third-party drive is tested by
-    /// this agent, or by the first of --cluster.
-    #[arg(long, value_parser = parse_address)]
+    /// Control address of the agent on the drive's server; required with --path. With --nvme-tcp, the agent that tests
+    /// the drive, by default the first address of --cluster.
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     pub(crate) agent: Option<String>,
-    /// A file or block device on the agent's server.
+    /// Absolute path of a block device or file on the agent's server.
     #[arg(long, requires = "agent", conflicts_with_all = ["subnqn", "nsid", "box_name"])]
     pub(crate) path: Option<PathBuf>,
-    /// A third-party NVMe/TCP target, ADDRESS:PORT.
-    #[arg(long, requires_all = ["subnqn", "nsid"])]
+    /// Address of an external NVMe/TCP target. Requires --subnqn and --nsid.
+    #[arg(long, value_name = "IP:PORT", requires_all = ["subnqn", "nsid"])]
     pub(crate) nvme_tcp: Option<SocketAddr>,
-    /// Its subsystem.
-    #[arg(long)]
+    /// Subsystem NQN on the external target.
+    #[arg(long, value_name = "NQN")]
     pub(crate) subnqn: Option<Nqn>,
-    /// Its namespace.
+    /// Namespace ID on the external target.
     #[arg(long)]
     pub(crate) nsid: Option<u32>,
-    /// Failure domain of a third-party drive: drives of one box share it. Default: its address.
-    #[arg(long = "box")]
+    /// Failure domain of an external drive; give drives that fail together the same name. Default: the target's IP
+    /// address.
+    #[arg(long = "box", value_name = "NAME")]
     pub(crate) box_name: Option<String>,
-    /// scm, tlc or qlc.
-    #[arg(long, default_value = "tlc", value_parser = ["scm", "tlc", "qlc"])]
-    pub(crate) class: String,
-    /// Overwrite whatever the drive holds: the label of another cluster, a file system, any data.
+    /// Media class of the drive.
+    #[arg(long, default_value = "tlc", value_parser = one_of(CLASSES))]
+    pub(crate) class: DriveClass,
+    /// Overwrite a drive that is not empty. Destroys file systems, data of other clusters and any other data.
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -175,20 +205,20 @@ pub(crate) struct DriveAddArgs {
 /// `weft pool …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoolCommand {
-    /// All pools.
+    /// List pools.
     List,
     /// Create a pool.
     Create {
-        /// Pool name.
+        /// Pool name: up to 32 lower-case letters, digits and hyphens.
         name: String,
-        /// Default data+parity of its volumes, such as 4+2.
-        #[arg(long, default_value = "4+2", value_parser = parse_geometry)]
-        ec: weft_proto::band::Geometry,
-        /// What may fail as a whole: each shard of a stripe lies on another drive, node or rack.
-        #[arg(long, default_value = "node", value_parser = ["drive", "node", "rack"])]
-        domain: String,
+        /// Default erasure code of its volumes: K data shards (1 to 16) and M parity shards (1 to 4).
+        #[arg(long, value_name = "K+M", default_value = "4+2", value_parser = parse_geometry)]
+        ec: Geometry,
+        /// Failure domain level: each shard of a stripe is placed on a different drive, node or rack.
+        #[arg(long, default_value = "node", value_parser = one_of(DOMAINS))]
+        domain: DomainLevel,
     },
-    /// One pool.
+    /// Show a pool.
     Show {
         /// Pool name.
         pool: String,
@@ -198,48 +228,49 @@ pub(crate) enum PoolCommand {
 /// `weft volume …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeCommand {
-    /// All volumes.
+    /// List volumes.
     List,
-    /// Create a thin volume.
+    /// Create a thin-provisioned volume.
     Create {
-        /// Volume name.
+        /// Volume name: up to 32 lower-case letters, digits and hyphens.
         name: String,
         /// Size, such as 10GiB or 500MiB; a multiple of 1 MiB.
         #[arg(long, value_parser = parse_size)]
         size: u64,
-        /// Its pool.
+        /// Pool name.
         #[arg(long, default_value = "default")]
         pool: String,
-        /// Data+parity, such as 4+2. Default: the pool's.
-        #[arg(long, value_parser = parse_geometry)]
-        ec: Option<weft_proto::band::Geometry>,
+        /// Erasure code, such as 4+2: K data shards (1 to 16) and M parity shards (1 to 4). Default: the pool's.
+        #[arg(long, value_name = "K+M", value_parser = parse_geometry)]
+        ec: Option<Geometry>,
         /// Logical block size that hosts see.
-        #[arg(long, default_value_t = 4096, value_parser = clap::builder::PossibleValuesParser::new(["512", "4096"]).map(|v| v.parse::<u32>().expect("a listed value")))]
+        #[arg(long, value_name = "BYTES", default_value_t = 4096)]
+        #[arg(value_parser = one_of([("512", 512_u32), ("4096", 4096)]))]
         block_bytes: u32,
     },
-    /// One volume, its owner, paths and hosts.
+    /// Show a volume with its owner, hosts and `nvme connect` commands.
     Show {
         /// Volume name.
         name: String,
     },
-    /// Allow a host to use a volume, and print its `nvme connect` lines; or give it to a virtual machine on an agent's
-    /// server as an NVMe drive, and print the options of QEMU.
+    /// Attach a volume to an NVMe/TCP host and print the `nvme connect` commands, or to a virtual machine on an agent's
+    /// server and print the QEMU options.
     Attach(AttachArgs),
-    /// Stop a host or a guest from using a volume; its connections end.
+    /// Detach a volume from a host or a virtual machine, and close its connections.
     Detach(AttachmentArgs),
-    /// Move a volume's owner to another node. No data is copied.
+    /// Transfer ownership of a volume to another node. No data is copied.
     Move {
         /// Volume name.
         name: String,
-        /// Node name.
-        #[arg(long)]
+        /// Name of the new owner.
+        #[arg(long, value_name = "NODE")]
         to: String,
     },
     /// Grow a volume.
     Resize {
         /// Volume name.
         name: String,
-        /// The new size.
+        /// New size, such as 20GiB; a multiple of 1 MiB. Volumes cannot shrink.
         #[arg(long, value_parser = parse_size)]
         size: u64,
     },
@@ -247,7 +278,7 @@ pub(crate) enum VolumeCommand {
     Delete {
         /// Volume name.
         name: String,
-        /// Delete although hosts are attached.
+        /// Delete the volume even if hosts or virtual machines are attached.
         #[arg(long)]
         force: bool,
     },
@@ -261,13 +292,13 @@ pub(crate) struct AttachmentArgs {
     /// Volume name.
     pub(crate) name: String,
     /// The host's NQN (on Linux: /etc/nvme/hostnqn).
-    #[arg(long, conflicts_with = "guest")]
+    #[arg(long, value_name = "NQN", conflicts_with = "guest")]
     pub(crate) host: Option<Nqn>,
-    /// The socket of a guest on the agent's server, which a virtual machine monitor connects to.
+    /// Absolute path of the vfio-user socket on the agent's server, which the virtual machine connects to.
     #[arg(long, value_name = "PATH", group = "guest")]
     pub(crate) vfio_user: Option<PathBuf>,
-    /// Control address of the agent on whose server the guest runs. Default: the first of --cluster.
-    #[arg(long, requires = "vfio_user", group = "guest", value_parser = parse_address)]
+    /// Control address of the agent on the virtual machine's server. Default: the first address of --cluster.
+    #[arg(long, value_name = "HOST:PORT", requires = "vfio_user", group = "guest", value_parser = parse_address)]
     pub(crate) agent: Option<String>,
 }
 
@@ -276,11 +307,11 @@ pub(crate) struct AttachmentArgs {
 pub(crate) struct AttachArgs {
     #[command(flatten)]
     pub(crate) attachment: AttachmentArgs,
-    /// For guests other than Linux: their NVMe driver interrupts the guest for each command, and with this it does not.
-    /// The agent watches instead, which takes a core of the server while such a guest runs.
+    /// Map the NVMe doorbells into the guest, which saves guests other than Linux a VM exit for each command. The agent
+    /// polls the doorbells instead, which occupies one CPU core while the guest runs.
     #[arg(long, requires = "vfio_user", group = "guest")]
     pub(crate) map_doorbells: bool,
-    /// Attach it although a guest on another server has it: for file systems that are made for several at once.
+    /// Attach even if a guest on another server has the volume. Only for cluster file systems.
     #[arg(long, requires = "vfio_user", group = "guest")]
     pub(crate) shared: bool,
 }
@@ -288,21 +319,21 @@ pub(crate) struct AttachArgs {
 /// `weft vm …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum VmCommand {
-    /// Print the options with which QEMU (10.1 or later) boots from or uses a volume that is attached with --vfio-user.
+    /// Print the options for QEMU 10.1 or later to use or boot from volumes that are attached with --vfio-user.
     Qemu {
-        /// The sockets, one for each volume.
+        /// The vfio-user sockets, one for each volume, in boot order.
         #[arg(required = true)]
         paths: Vec<PathBuf>,
-        /// The guest's memory, MiB.
-        #[arg(long, default_value_t = 1024)]
+        /// Guest memory in MiB.
+        #[arg(long, value_name = "MIB", default_value_t = weft_client::qemu::DEFAULT_MEMORY_MIB)]
         memory_mib: u32,
     },
-    /// Print the command of QEMU's monitor (QMP) that gives a running guest a volume that is attached with --vfio-user.
-    /// The guest needs a free port, from `-device pcie-root-port,id=PORT,chassis=1`.
+    /// Print the QMP command that hot-plugs a volume, attached with --vfio-user, into a running guest. The guest needs
+    /// a free port, created with `-device pcie-root-port,id=PORT,chassis=1`.
     Qmp {
-        /// The socket.
+        /// The vfio-user socket.
         path: PathBuf,
-        /// The `pcie-root-port` that the drive is put into.
+        /// ID of the `pcie-root-port` to plug the drive into.
         #[arg(long)]
         port: String,
     },
@@ -311,37 +342,37 @@ pub(crate) enum VmCommand {
 /// `weft host …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
-    /// Hosts and the volumes they may use.
+    /// List host NQNs and the volumes that each may use.
     List,
 }
 
 /// `weft metrics …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum MetricsCommand {
-    /// Every metric an agent exports: name, kind, unit, labels, meaning.
+    /// List every metric that an agent exports, with its type, unit, labels and meaning.
     List,
 }
 
 /// `weft demo …`
 #[derive(Clone, Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// The real input: a file, or a folder whose files are written one after another. Default: the largest file of the
-    /// Rust toolchain.
-    #[arg(long)]
+    /// Data to write: a file, or a directory whose files are concatenated. Default: the largest file of the Rust
+    /// toolchain.
+    #[arg(long, value_name = "PATH")]
     pub(crate) input: Option<PathBuf>,
-    /// Nodes to start with; one more is added on the way.
+    /// Initial number of nodes, 7 to 16. The demo adds one more.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(7..=16))]
     pub(crate) nodes: u32,
-    /// Drives of each node.
+    /// Drives per node, 1 to 8.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=8))]
     pub(crate) drives: u32,
-    /// Size of each drive file (sparse).
-    #[arg(long, default_value = "2GiB", value_parser = parse_size)]
+    /// Size of each sparse drive file.
+    #[arg(long, value_name = "SIZE", default_value = "2GiB", value_parser = parse_size)]
     pub(crate) drive_size: u64,
-    /// Where the cluster lives: a new or empty folder. Default: a temporary one that is removed at the end.
+    /// A new or empty directory for the cluster's files. Default: a temporary directory, removed at the end.
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
-    /// Leave the cluster up and print how to connect a real host.
+    /// Leave the cluster running, and print how to connect a real host.
     #[arg(long)]
     pub(crate) keep: bool,
 }
@@ -349,24 +380,24 @@ pub(crate) struct DemoArgs {
 /// `weft bench …`
 #[derive(Clone, Debug, Args)]
 pub(crate) struct BenchArgs {
-    /// The stage. Default: all of them.
+    /// The stage to measure. Default: all stages.
     pub(crate) stage: Option<BenchStage>,
-    /// Shorter windows: within a minute for all stages, with wider intervals.
+    /// Measure for a shorter time: about a minute for all stages, with wider confidence intervals.
     #[arg(long)]
     pub(crate) quick: bool,
-    /// Compare with another build of weft instead of with floors, in turns: what a change is worth.
-    #[arg(long, value_name = "PROGRAM", conflicts_with = "stage")]
+    /// Compare with another `weft` binary instead of the baselines, in interleaved runs.
+    #[arg(long, value_name = "BINARY", conflicts_with = "stage")]
     pub(crate) against: Option<PathBuf>,
 }
 
 /// `weft bench-map …`
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct BenchMapArgs {
-    /// Blocks to map.
+    /// Number of blocks to map.
     pub(crate) blocks: u64,
-    /// The cache setting.
+    /// Size of the page-map cache in MiB.
     pub(crate) cache_mib: usize,
-    /// Changes between two checkpoints.
+    /// Number of blocks changed between checkpoints.
     pub(crate) checkpoint_blocks: u64,
 }
 
@@ -375,47 +406,66 @@ pub(crate) struct BenchMapArgs {
 pub(crate) enum BenchStage {
     /// An NVMe/TCP target with a memory drive.
     Target,
-    /// An emulated controller of a guest with a memory drive, and 128 that are idle.
+    /// A vfio-user controller with a memory drive, and 128 idle controllers.
     VfioUser,
     /// A drive file through io_uring.
     Drive,
     /// The volume engine over six memory devices.
     Engine,
-    /// The codec.
+    /// The erasure codec.
     Erasure,
-    /// Six targets, an owner and a host.
+    /// Six targets, a volume owner and a host.
     Cluster,
-    /// Drive bytes per user byte in pools that are 70, 80 and 85 % full.
+    /// Write amplification in pools that are 70, 80 and 85 % full.
     Space,
-    /// Memory of a page map.
+    /// Memory use of a page map.
     Memory,
-    /// An agent with a hundred volumes and hosts that do nothing.
+    /// An agent with 100 volumes and idle hosts.
     Idle,
 }
 
-/// Parses the control address of an agent.
-fn parse_address(text: &str) -> Result<String, String> {
-    let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
-    match port {
-        Some(Ok(_)) => Ok(text.to_owned()),
-        Some(Err(error)) if *error.kind() == IntErrorKind::PosOverflow => {
-            Err(format!("`{text}` does not end with a port: 0 to 65535"))
-        }
-        _ => Err(format!(
-            "`{text}` has no port: write HOST:PORT, such as {text}:7420"
-        )),
+/// The end of `weft --help`: environment variables and exit codes.
+fn help_footer() -> String {
+    let mut footer = "Environment:".to_owned();
+    for (name, meaning) in ENVIRONMENT {
+        footer += &format!("\n  {name:12}  {meaning}");
     }
+    footer += "\n\nExit codes:";
+    for (exit, meaning) in Exit::ALL {
+        footer += &format!("\n  {}  {meaning}", exit.code());
+    }
+    footer
+}
+
+/// A parser that accepts the given names, each for its value, and lists the names in the help.
+fn one_of<T, const N: usize>(choices: [(&'static str, T); N]) -> impl TypedValueParser<Value = T>
+where
+    T: Copy + Send + Sync + 'static,
+{
+    PossibleValuesParser::new(choices.map(|(name, _)| name)).map(move |given| {
+        let choice = choices.iter().find(|(name, _)| *name == given);
+        choice.expect("clap accepts only listed names").1
+    })
+}
+
+/// Parses the control address of an agent.
+fn parse_address(text: &str) -> weft_client::Result<String> {
+    weft_client::validate::address(text).map(|()| text.to_owned())
 }
 
 /// Parses `K+M`.
-pub(crate) fn parse_geometry(text: &str) -> Result<weft_proto::band::Geometry, String> {
-    let usage = || format!("`{text}` is not K+M with 1 to 16 data and 1 to 4 parity shards, such as 4+2");
+pub(crate) fn parse_geometry(text: &str) -> Result<Geometry, String> {
+    let usage = || {
+        format!(
+            "`{text}` is not an erasure code: use K+M with 1 to 16 data and 1 to 4 parity shards, such as 4+2"
+        )
+    };
     let (k, m) = text.split_once('+').ok_or_else(usage)?;
     let (k, m) = (k.parse().map_err(|_| usage())?, m.parse().map_err(|_| usage())?);
-    weft_proto::band::Geometry::new(k, m).ok_or_else(usage)
+    Geometry::new(k, m).ok_or_else(usage)
 }
 
-/// Parses a size in bytes with an optional binary unit; a multiple of 1 MiB.
+/// Parses a size with an optional binary unit into bytes. It must be a positive multiple of 1 MiB.
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     const UNITS: [(&str, u64); 10] = [
         ("KiB", 1 << 10),
@@ -434,13 +484,15 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         .find_map(|(suffix, unit)| text.strip_suffix(suffix).map(|digits| (digits, *unit)))
         .unwrap_or((text, 1));
     let bytes = Some(digits.trim())
-        // `+10GiB` could mean as much more.
+        // `+10GiB` could be meant as an increment.
         .filter(|digits| !digits.starts_with('+'))
         .and_then(|digits| digits.parse::<u64>().ok())
         .and_then(|count| count.checked_mul(unit))
-        .ok_or_else(|| format!("`{text}` is not a size; write a number with KiB, MiB, GiB, TiB or PiB"))?;
+        .ok_or_else(|| {
+            format!("`{text}` is not a size; use a whole number with KiB, MiB, GiB, TiB or PiB")
+        })?;
     match bytes % weft_proto::units::MIB {
-        _ if bytes == 0 => Err(format!("`{text}` is nothing; the least is 1MiB")),
+        _ if bytes == 0 => Err(format!("`{text}` is zero; the minimum is 1MiB")),
         0 => Ok(bytes),
         _ if unit == 1 => Err(format!(
             "`{text}` is in bytes; add a unit, such as {}GiB",
@@ -467,6 +519,34 @@ mod tests {
         for text in ["", "x", "0", "18446744073709551615TiB", "-1GiB", "+1GiB"] {
             assert!(parse_size(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn the_version_names_the_commit_and_the_help_lists_the_exit_codes() {
+        let mut weft = <Cli as clap::CommandFactory>::command();
+        let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("WEFT_COMMIT"));
+        assert_eq!(weft.render_version(), format!("weft {version} ({commit})\n"));
+        let help = weft.render_long_help().to_string();
+        assert!(
+            help.contains("Exit codes:") && help.contains("5  No agent"),
+            "{help}"
+        );
+    }
+
+    #[test]
+    fn listed_values_parse_to_their_types() {
+        let parse = |domain| Cli::try_parse_from(["weft", "pool", "create", "p", "--domain", domain]);
+        assert!(matches!(
+            parse("rack").unwrap().command,
+            Command::Pool(PoolCommand::Create {
+                domain: DomainLevel::Rack,
+                ..
+            })
+        ));
+        assert_eq!(
+            parse("room").unwrap_err().exit_code(),
+            i32::from(Exit::Usage.code())
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The agent's configuration: one TOML file, typed and then valid.
+//! The agent's configuration: one TOML file, parsed and then validated.
 //!
 //! Unknown keys are refused with the nearest known name. Every key is documented on its field, and
 //! `docs/operating/configuration.md` shows a complete file.
@@ -14,7 +14,7 @@ use weft_incarnation::bounds::Bounds;
 use weft_proto::band::DriveClass;
 use weft_volume::settings::Settings;
 
-/// What the operator wrote. Defaults are in the functions below.
+/// The contents of an agent's configuration file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
@@ -23,7 +23,7 @@ pub struct Config {
     /// The rack, a failure domain above the node.
     #[serde(default = "default_rack")]
     pub rack: String,
-    /// Folder for the agent's identity, Raft log and reservation tables. One agent per folder.
+    /// Directory for the agent's identity, Raft log and reservation tables. One agent per directory.
     pub data_dir: PathBuf,
     /// gRPC for cluster, administration and watch. Bind beyond loopback only on a trusted network: there is no TLS yet.
     #[serde(default = "default_control")]
@@ -43,7 +43,7 @@ pub struct Config {
     /// The volume engines of this node.
     #[serde(default)]
     pub engine: EngineConfig,
-    /// The associations of this node with the drives of others.
+    /// This node's NVMe/TCP associations and its data thread.
     #[serde(default)]
     pub fabric: FabricConfig,
 }
@@ -59,19 +59,19 @@ pub struct DriveConfig {
     pub class: DriveClass,
 }
 
-/// Bounds of the volume engines.
+/// Limits of the volume engines.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EngineConfig {
     /// Page-map cache of one volume, in MiB.
     pub cache_mib: u32,
-    /// Page-map caches of all volumes of this node, in MiB: beyond it the largest have less.
+    /// Page-map caches of all volumes of this node, in MiB. Above it, the largest caches shrink.
     pub node_cache_mib: u32,
-    /// Bytes of log after which a volume writes a checkpoint, in MiB.
+    /// Log size at which a volume writes a checkpoint, in MiB.
     pub log_budget_mib: u32,
-    /// Bytes of log of all volumes of this node, in MiB: beyond it the volume with the longest writes a checkpoint.
+    /// Total log size of this node's volumes, in MiB. Above it, the volume with the longest log writes a checkpoint.
     pub node_log_budget_mib: u32,
-    /// A column that has not answered for this long is skipped, in milliseconds.
+    /// A column whose I/O has not completed after this time is skipped, in milliseconds.
     pub stall_ms: u64,
 }
 
@@ -88,7 +88,7 @@ impl Default for EngineConfig {
 }
 
 impl EngineConfig {
-    /// For every engine of this node.
+    /// The settings for each engine of this node.
     #[must_use]
     pub fn settings(&self) -> Settings {
         let stall = Duration::from_millis(self.stall_ms);
@@ -102,7 +102,7 @@ impl EngineConfig {
         settings
     }
 
-    /// For all of them together.
+    /// The limits for all engines of this node together.
     #[must_use]
     pub fn bounds(&self) -> Bounds {
         Bounds {
@@ -116,16 +116,15 @@ fn bytes(mib: u32) -> usize {
     usize::try_from(mib).unwrap_or(usize::MAX >> 20) << 20
 }
 
-/// How this node speaks to others, and serves them.
+/// Settings of this node's NVMe/TCP associations and its data thread.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FabricConfig {
-    /// Keep-alive time-out of an association with a drive, in milliseconds: after so much silence each side ends it.
+    /// Keep-alive timeout of an association with a drive, in milliseconds. Either side closes it after this time.
     pub keep_alive_ms: u64,
-    /// How long the data thread looks for more work after something arrived before it sleeps, in microseconds. 0: not
-    /// at all.
+    /// How long the data thread polls for more work before it sleeps, in microseconds. 0 disables polling.
     pub polling_us: u64,
-    /// The processor that the data thread is pinned to, as Linux numbers them. Without it the kernel chooses.
+    /// The CPU to pin the data thread to, by its Linux number. By default the thread is not pinned.
     pub data_cpu: Option<usize>,
 }
 
@@ -167,11 +166,11 @@ fn default_metrics() -> SocketAddr {
     loopback(9420)
 }
 
-/// Where the command line looks for an agent if it is told nothing.
+/// The default port of `control_listen` and of `--cluster`.
 pub const DEFAULT_CONTROL_PORT: u16 = 7420;
 
-/// Longest node, pool or volume name in bytes, so that every NQN made of one fits.
-pub const NAME_BYTES_MAX: usize = 32;
+/// Maximum length of a node, pool or volume name in bytes. Every NQN built from such a name fits its limit.
+pub const NAME_BYTES_MAX: usize = weft_client::validate::NAME_BYTES_MAX;
 
 /// Known keys by table, to name the nearest one when a key is unknown.
 const KEYS: &[(&str, &[&str])] = &[
@@ -208,9 +207,10 @@ impl Config {
     /// Reads and checks a configuration file.
     ///
     /// # Errors
-    /// A sentence that names the file, the key and the way out.
+    /// The file cannot be read or is invalid. The error names the file, the key and the way out.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
-        let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        let text =
+            std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         Self::parse(&text).with_context(|| format!("configuration {}", path.display()))
     }
 
@@ -222,7 +222,7 @@ impl Config {
         let table: toml::Table = text.parse()?;
         refuse_unknown_keys("", &table)?;
         let config: Self = toml::from_str(text).map_err(|error| match error.message() {
-            "invalid socket address syntax" => anyhow!("{error}write IP:PORT, such as 10.0.0.1:7420"),
+            "invalid socket address syntax" => anyhow!("{error}use IP:PORT, such as 10.0.0.1:7420"),
             _ => error.into(),
         })?;
         config.check()?;
@@ -238,12 +238,14 @@ impl Config {
         ] {
             ensure!(
                 !address.ip().is_unspecified(),
-                "{key} = \"{address}\": other nodes and hosts are told to connect there; name the address of this server that they reach"
+                "{key} = \"{address}\": this address is advertised to other nodes and hosts, so it cannot be a \
+                 wildcard; use an address of this server that they can reach"
             );
         }
         ensure!(
             self.control_listen.ip().is_loopback() == self.nvme_listen.ip().is_loopback(),
-            "control_listen = \"{}\", nvme_listen = \"{}\": other nodes and hosts are told to connect to both, and only this server reaches a loopback address; set both",
+            "control_listen = \"{}\", nvme_listen = \"{}\": both addresses are advertised to other nodes and hosts, \
+             which cannot reach a loopback address; make both loopback or neither",
             self.control_listen,
             self.nvme_listen
         );
@@ -252,26 +254,29 @@ impl Config {
                 .iter()
                 .any(|earlier| earlier.path == drive.path)
             {
-                bail!("drive {} is listed twice", drive.path.display());
+                bail!(
+                    "drive {} is listed twice; remove one [[drive]] entry",
+                    drive.path.display()
+                );
             }
         }
         ensure!(
             self.engine.cache_mib >= 1,
-            "engine.cache_mib is 0, at least 1 is needed"
+            "engine.cache_mib is 0, expected at least 1"
         );
         ensure!(
             self.engine.node_cache_mib >= self.engine.cache_mib,
-            "engine.node_cache_mib is {}, less than the {} of one volume (engine.cache_mib)",
+            "engine.node_cache_mib is {}, expected at least engine.cache_mib, which is {}",
             self.engine.node_cache_mib,
             self.engine.cache_mib
         );
         ensure!(
             self.engine.log_budget_mib >= 1,
-            "engine.log_budget_mib is 0, at least 1 is needed"
+            "engine.log_budget_mib is 0, expected at least 1"
         );
         ensure!(
             self.engine.node_log_budget_mib >= 1,
-            "engine.node_log_budget_mib is 0, at least 1 is needed"
+            "engine.node_log_budget_mib is 0, expected at least 1"
         );
         ensure!(
             (20..=10_000).contains(&self.engine.stall_ms),
@@ -285,7 +290,7 @@ impl Config {
         );
         ensure!(
             self.fabric.polling_us <= 1_000_000,
-            "fabric.polling_us is {}, expected 0 (never) to 1000000",
+            "fabric.polling_us is {}, expected 0 (no polling) to 1000000",
             self.fabric.polling_us
         );
         Ok(())
@@ -295,17 +300,9 @@ impl Config {
 /// Checks a name that becomes part of NQNs and file names.
 ///
 /// # Errors
-/// Says what `what` is, its value and what is allowed.
+/// The name is invalid. The error contains `what`, the name and what is allowed.
 pub fn check_name(what: &str, name: &str) -> anyhow::Result<()> {
-    let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    ensure!(
-        !name.is_empty()
-            && name.len() <= NAME_BYTES_MAX
-            && name.chars().all(allowed)
-            && !name.starts_with('-'),
-        "{what} `{name}`: use 1 to {NAME_BYTES_MAX} lower-case letters, digits and hyphens, not beginning with a hyphen"
-    );
-    Ok(())
+    Ok(weft_client::validate::name(what, name)?)
 }
 
 fn refuse_unknown_keys(table_name: &str, table: &toml::Table) -> anyhow::Result<()> {

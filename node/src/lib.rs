@@ -1,12 +1,12 @@
-//! The agent and the `weft` command line: the only crate that knows everything.
+//! The agent and the `weft` command line: the crate that joins all others.
 //!
-//! - [`config`], `args`: what was written and typed, checked once;
-//! - `agent`: one server's life: drives, incarnation, ownership, presentation, control;
-//! - `cli`: commands that ask the cluster;
-//! - `demo`: the whole story on one machine;
-//! - `bench`: each stage of the data path beside its floor;
+//! - [`config`], `args`: the configuration file and the command line, parsed and validated;
+//! - `agent`: the daemon of one server: drives, incarnation, ownership, presentation, control;
+//! - `cli`: the client commands, which call [`weft_client`] and print its results;
+//! - `demo`: a cluster with failures and data verification, on one machine;
+//! - `bench`: each stage of the data path against its baseline;
 //! - [`local_cluster`]: agents as processes, for the demo and for tests;
-//! - `signals`: being asked to end; `affinity`: which processors a thread runs on.
+//! - `signals`: termination signals; `affinity`: pinning threads to CPUs.
 //!
 //! Architecture invariant: nothing depends on this crate but tests.
 
@@ -20,7 +20,6 @@ mod demo;
 pub mod local_cluster;
 pub mod metrics;
 mod signals;
-mod view;
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
@@ -29,28 +28,33 @@ use clap::Parser as _;
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
+use weft_client::view;
 
 use args::{Cli, Command};
+use cli::exit::Exit;
 
-/// What an agent logs where `WEFT_LOG` does not say. openraft warns ten times a second of every member that does not
-/// answer, and tells each step of an election; who leads, joins and leaves is logged by the metadata service itself.
+/// The version and the commit of this build, as in `0.1.0 (COMMIT)`. The commit is `unknown` outside a Git checkout.
+pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("WEFT_COMMIT"), ")");
+
+/// The agent's log filter if `WEFT_LOG` is not set. openraft warns ten times a second about each unreachable member and
+/// logs every step of an election. The metadata service logs leader and membership changes itself.
 const AGENT_LOG: &str = "info,openraft=error";
 
-/// The program: parses the command line, runs the command and gives its exit code.
+/// The `weft` binary: parses the command line, runs the command and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
     let default_filter = match cli.command {
         Command::Agent { .. } => AGENT_LOG,
-        // Its host would warn of each path that the demo itself cuts.
+        // The demo's host would warn about every path that the demo cuts on purpose.
         Command::Demo(_) => "error",
         _ => "warn",
     };
     let filter = match log_filter(default_filter) {
         Ok(filter) => filter,
-        Err(sentence) => {
-            eprintln!("weft: {sentence}");
-            return ExitCode::from(2);
+        Err(message) => {
+            eprintln!("weft: {message}");
+            return ExitCode::from(Exit::Usage.code());
         }
     };
     tracing_subscriber::fmt()
@@ -58,7 +62,7 @@ pub fn main() -> ExitCode {
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false)
-        // It would say so on standard error, which is what cannot be written to, and panic.
+        // A failed write to standard error would be reported on standard error, which panics.
         .log_internal_errors(false)
         .init();
     let code = match cli.command {
@@ -75,16 +79,18 @@ pub fn main() -> ExitCode {
     ExitCode::from(code)
 }
 
-/// What is logged: as `WEFT_LOG` says, or by default.
+/// The log filter from `WEFT_LOG`, or `default` if that is not set.
 fn log_filter(default: &str) -> Result<EnvFilter, String> {
     let Ok(wanted) = std::env::var("WEFT_LOG") else {
         return Ok(EnvFilter::new(default));
     };
-    // The name of a module by itself would mean all of it, and a misspelt level such a name.
+    // `EnvFilter` takes any bare word for a module name, so it would accept a misspelt level.
     let is_level = |part: &str| part.contains(['=', '[']) || part.trim().parse::<LevelFilter>().is_ok();
     let filter = EnvFilter::try_new(&wanted).ok();
     filter.filter(|_| wanted.split(',').all(is_level)).ok_or_else(|| {
-        format!("WEFT_LOG = \"{wanted}\": write error, warn, info, debug or trace, or MODULE=LEVEL,…")
+        format!(
+            "WEFT_LOG = \"{wanted}\" is invalid: use error, warn, info, debug or trace, or MODULE=LEVEL,..."
+        )
     })
 }
 
@@ -93,8 +99,8 @@ fn on_this_thread(command: impl Future<Output = u8>) -> u8 {
     match tokio::runtime::LocalRuntime::new() {
         Ok(runtime) => runtime.block_on(command),
         Err(error) => {
-            eprintln!("weft: no event loop: {error}");
-            1
+            eprintln!("weft: cannot start the async runtime: {error}");
+            Exit::Failed.code()
         }
     }
 }

@@ -1,10 +1,12 @@
-//! Tables for people, JSON for programs.
+//! Printing results as text tables or as JSON.
 
 use std::io::{ErrorKind, Write as _};
 
 use serde::Serialize;
 
-/// How a command's answer is shown.
+use super::exit::Exit;
+
+/// The output format of a command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Output {
     pub(crate) json: bool,
@@ -21,7 +23,7 @@ impl Output {
         }
     }
 
-    /// Prints one answer: a JSON object, or lines of text made by `text`.
+    /// Prints one result: a JSON object, or the lines that `text` returns.
     pub(crate) fn one<T: Serialize>(self, value: &T, text: impl Fn(&T) -> String) {
         if self.json {
             self.value(value);
@@ -38,20 +40,23 @@ impl Output {
     }
 }
 
-/// Writes to standard output; a reader that went away (a closed pipe) is not an error of ours. Whatever else keeps text from
-/// being written whole ends the program: its exit code would say that all is well.
+/// Writes to standard output. A closed pipe is ignored. Any other error exits the process, so that truncated output is
+/// never reported as success.
 pub(crate) fn print_all(text: &str) {
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            let _ = writeln!(std::io::stderr(), "weft: cannot write the output: {error}");
-            std::process::exit(1);
+            let _ = writeln!(
+                std::io::stderr(),
+                "weft: cannot write to standard output: {error}"
+            );
+            std::process::exit(Exit::Failed.code().into());
         }
         _ => {}
     }
 }
 
-/// Columns aligned to their widest cell, two spaces apart.
+/// Formats a table whose columns are aligned to their widest cell, two spaces apart.
 pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         rows.iter()
@@ -75,22 +80,6 @@ pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// Bytes with a binary unit and at most one decimal.
-pub(crate) fn bytes(count: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut value = count as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 || value.fract() < 0.05 {
-        format!("{value:.0} {}", UNITS[unit])
-    } else {
-        format!("{value:.1} {}", UNITS[unit])
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -105,12 +94,5 @@ mod tests {
             ],
         );
         assert_eq!(text, "NAME    SIZE\na       1 GiB\nlonger  2\n");
-    }
-
-    #[test]
-    fn sizes_are_short() {
-        assert_eq!(bytes(0), "0 B");
-        assert_eq!(bytes(1 << 30), "1 GiB");
-        assert_eq!(bytes(1536), "1.5 KiB");
     }
 }

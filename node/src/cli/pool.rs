@@ -1,70 +1,40 @@
-//! Pools: a default k+m and a failure domain.
+//! `weft pool`.
 
-use std::collections::BTreeSet;
+use weft_client::{PoolSummary, Result};
 
-use serde_json::json;
-use weft_state::command::NewPool;
-use weft_state::map::{DomainLevel, DriveClass, Pool};
-use weft_state::{ClusterMap, Command as Proposal};
-
-use super::{Failure, Session, not_found};
+use super::Session;
 use crate::args::PoolCommand;
 
 impl Session {
-    pub(super) async fn pool(&self, command: PoolCommand) -> Result<(), Failure> {
+    pub(super) async fn pool(&self, command: PoolCommand) -> Result<()> {
         match command {
-            PoolCommand::List => {
-                let map = self.map().await?;
-                let pools: Vec<_> = map.pools.values().collect();
-                self.output
-                    .rows(&["POOL", "ID", "EC", "DOMAIN", "VOLUMES"], &pools, |pool| {
-                        vec![
-                            pool.name.clone(),
-                            pool.id.to_string(),
-                            pool.geometry.to_string(),
-                            pool.domain.to_string(),
-                            map.volumes
-                                .values()
-                                .filter(|volume| volume.pool == pool.id)
-                                .count()
-                                .to_string(),
-                        ]
-                    });
-            }
+            PoolCommand::List => self.output.rows(
+                &["POOL", "ID", "EC", "DOMAIN", "VOLUMES"],
+                &self.client.pools().await?,
+                |PoolSummary { pool, volumes, .. }| {
+                    vec![
+                        pool.name.clone(),
+                        pool.id.to_string(),
+                        pool.geometry.to_string(),
+                        pool.domain.to_string(),
+                        volumes.to_string(),
+                    ]
+                },
+            ),
             PoolCommand::Create { name, ec, domain } => {
-                crate::config::check_name("pool name", &name)?;
-                let domain = match domain.as_str() {
-                    "drive" => DomainLevel::Drive,
-                    "rack" => DomainLevel::Rack,
-                    _ => DomainLevel::Node,
-                };
-                let classes = BTreeSet::from(DriveClass::ALL);
-                let known = self.map().await?.pool_named(&name).is_some();
-                self.propose(Proposal::CreatePool(NewPool {
-                    name: name.clone(),
-                    geometry: ec,
-                    domain,
-                    classes,
-                }))
-                .await?;
-                self.output.one(&json!({ "pool": name }), |_| match known {
-                    true => format!("pool {name} is there already, as it was asked for\n"),
+                let created = self.client.create_pool(&name, ec, domain).await?;
+                self.output.one(&created, |created| match created.existed {
+                    true => format!("pool {name} already exists with these settings\n"),
                     false => format!("pool {name} created\n"),
                 });
             }
             PoolCommand::Show { pool } => {
-                let map = self.map().await?;
-                let found = pool_named(&map, &pool)?;
-                self.output.one(found, |pool| {
-                    format!("{} {} domain {}\n", pool.name, pool.geometry, pool.domain)
-                });
+                self.output
+                    .one(&self.client.pool(&pool).await?, |PoolSummary { pool, .. }| {
+                        format!("{} {} domain {}\n", pool.name, pool.geometry, pool.domain)
+                    });
             }
         }
         Ok(())
     }
-}
-
-pub(super) fn pool_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Pool, Failure> {
-    map.pool_named(name)
-        .ok_or_else(|| not_found("pool", name, map.pools.values().map(|pool| &pool.name)))
 }

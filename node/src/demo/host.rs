@@ -10,7 +10,7 @@ use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_state::map::Volume;
 
-use super::COMMAND_LIMIT;
+use super::COMMAND_TIMEOUT;
 use crate::local_cluster::Agents;
 
 /// Bytes that engines sent to drives, by kind.
@@ -45,7 +45,7 @@ impl Host {
             .discovered(first.config.discovery_listen)
             .await
             .context("discover the volume's paths")?;
-        options.retry_timeout = COMMAND_LIMIT;
+        options.retry_timeout = COMMAND_TIMEOUT;
         let multipath = Multipath::connect(options).await.context("connect the host")?;
         Ok(Self { multipath })
     }

@@ -49,7 +49,7 @@ impl Input {
             });
             input.bytes += bytes;
         }
-        ensure!(input.bytes > 0, "input {} has no bytes", path.display());
+        ensure!(input.bytes > 0, "input {} is empty", path.display());
         Ok(input)
     }
 
@@ -74,7 +74,7 @@ impl Input {
             .max_by_key(|path| path.metadata().map_or(0, |metadata| metadata.len()));
         match largest {
             Some(path) => Ok(path),
-            None => std::env::current_exe().context("find this program"),
+            None => std::env::current_exe().context("find the weft binary"),
         }
     }
 
@@ -148,7 +148,7 @@ mod tests {
             Input::open(folder.path())
                 .unwrap_err()
                 .to_string()
-                .contains("has no bytes")
+                .contains("is empty")
         );
     }
 }

@@ -227,7 +227,7 @@ impl Load {
                         .position(|(a, b)| a != b)
                         .unwrap_or(0);
                     self.fail(format!(
-                        "read of {range:?} differs from what was written, first at byte {at}"
+                        "read of {range:?} differs from the data written, first at byte {at}"
                     ));
                 }
                 Err(error) => {
@@ -406,6 +406,9 @@ pub(crate) async fn round_trip(device: &Device, block: Lba, value: u8) -> Result
     if back == data {
         Ok(())
     } else {
-        Err(format!("probe read {} after writing {value}", back[0]))
+        Err(format!(
+            "probe read returned {} after a write of {value}",
+            back[0]
+        ))
     }
 }

@@ -1,4 +1,4 @@
-//! `weft demo`: the main job in one command, on one machine, with real processes and real sockets.
+//! `weft demo`: a whole cluster under failures, on one machine, with real processes and real sockets.
 //!
 //! A cluster of agents on loopback addresses, a 4+2 volume, and a plain NVMe/TCP host with multipath that reaches
 //! data only through sockets. While its reads and writes are outstanding a storage node and then the owner get
@@ -18,12 +18,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use futures_util::future::join_all;
 use indicatif::{ProgressBar, ProgressStyle};
-use weft_metadata::client::MetadataClient;
+use weft_client::{Client, VolumeSpec, connect_lines, view};
 use weft_proto::units::Lba;
-use weft_state::map::{Phase, Volume};
-use weft_state::{ClusterMap, Command as Proposal};
+use weft_state::ClusterMap;
+use weft_state::map::{DriveHome, Phase, Volume};
 
 use crate::args::DemoArgs;
+use crate::cli::exit::Exit;
 use crate::cli::output::print_all;
 use crate::config::EngineConfig;
 use crate::local_cluster::{Agents, Options};
@@ -34,20 +35,20 @@ use load::{Load, Probe};
 use report::Report;
 use scrape::Samples;
 
-/// How many members of the metadata service vote, if there are as many.
+/// Number of Raft voters in the metadata service.
 const VOTERS: u32 = 5;
 
 /// The volume's name.
 const VOLUME: &str = "demo";
 
-/// How long any single step may take before the demo says it failed. Generous: a slow machine is not a failure.
-const STEP_LIMIT: Duration = Duration::from_secs(120);
+/// Timeout of each step. It is generous, because a slow machine is not a failure.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A command that takes longer counts as failed: its host gives it up.
-const COMMAND_LIMIT: Duration = STEP_LIMIT;
+/// Timeout of a host command, including its retries.
+const COMMAND_TIMEOUT: Duration = STEP_TIMEOUT;
 
-/// How long the report of a failure waits for commands that may be stuck.
-const STUCK_LIMIT: Duration = Duration::from_secs(3);
+/// Time to wait for outstanding commands, which may be stuck, before reporting a failure.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Blocks at the volume's end that only probes use.
 const PROBE_BLOCKS: u64 = 4;
@@ -71,20 +72,20 @@ pub(crate) async fn run(args: DemoArgs, json: bool) -> u8 {
     }
     match outcome {
         Ok(()) => {
-            eprintln!("every byte came back");
-            0
+            eprintln!("verified: the data read back matches the data written");
+            Exit::Success.code()
         }
         Err(error) => {
             eprintln!("weft demo: {error:#}");
-            1
+            Exit::Failed.code()
         }
     }
 }
 
-/// What every step works on.
+/// The state that all steps share.
 struct Demo<'a> {
     agents: Agents,
-    client: MetadataClient,
+    client: Client,
     host: Host,
     load: Rc<Load>,
     bar: ProgressBar,
@@ -103,32 +104,33 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
     let raw = u64::from(args.nodes * args.drives) * args.drive_size;
     ensure!(
         input.bytes() * 3 < raw,
-        "the input has {} bytes, and {} drives of {} bytes are too small for it at 4+2 with room to recover; raise --drive-size",
+        "an input of {} bytes does not fit on {} drives of {} bytes with 4+2 parity and room for recovery; \
+         increase --drive-size",
         input.bytes(),
         args.nodes * args.drives,
         args.drive_size
     );
-    // What the demo makes and starts from here on goes with it.
+    // From here on a signal is handled, so that the demo's files and processes are cleaned up.
     let mut signals = Signals::listen()?;
-    let folder = match &args.dir {
+    let directory = match &args.dir {
         Some(path) => {
             let mut found = std::fs::read_dir(path).into_iter().flatten();
             ensure!(
                 found.next().is_none(),
-                "--dir {} is not empty: there may be a cluster that was kept",
+                "--dir {} is not empty and may hold an earlier cluster; use a new or empty directory",
                 path.display()
             );
-            Folder::Given(path.clone())
+            Directory::Given(path.clone())
         }
-        None => Folder::Temporary(
+        None => Directory::Temporary(
             tempfile::Builder::new()
                 .prefix("weft-demo-")
                 .tempdir()
-                .context("make a temporary folder")?,
+                .context("create a temporary directory")?,
         ),
     };
     let options = Options {
-        program: std::env::current_exe().context("find this program")?,
+        program: std::env::current_exe().context("find the weft binary")?,
         keep: args.keep,
         drives: args.drives,
         drive_bytes: args.drive_size,
@@ -137,22 +139,22 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
         first_address: None,
         namespaces: Vec::new(),
     };
-    let mut agents = Agents::new(folder.path(), options)?;
+    let mut agents = Agents::new(directory.path(), options)?;
     say(
         json,
         &format!(
             "{} nodes with {} drives each in {}",
             args.nodes,
             args.drives,
-            folder.path().display()
+            directory.path().display()
         ),
     );
     for _ in 0..args.nodes {
         agents.add()?;
     }
-    let client = MetadataClient::new(agents.control_addresses());
+    let client = Client::new(agents.control_addresses())?;
     let begin = async {
-        // This thread may wait: nothing else has begun.
+        // Blocking is harmless here, because no other task has started.
         agents.form(VOTERS)?;
         let volume = create_volume(&client, input.bytes()).await?;
         let host = Host::connect(&volume, &agents).await?;
@@ -175,28 +177,28 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
         report,
         probe_block,
     };
-    let outcome = signals.interrupt(demo.story(json)).await;
+    let outcome = signals.interrupt(demo.run_steps(json)).await;
     demo.load.stop();
-    let patience = match &outcome {
-        Ok(()) => COMMAND_LIMIT,
+    let drain_timeout = match &outcome {
+        Ok(()) => COMMAND_TIMEOUT,
         Err(error) if error.is::<Interrupted>() => Duration::ZERO,
-        Err(_) => STUCK_LIMIT,
+        Err(_) => DRAIN_TIMEOUT,
     };
-    let _ = tokio::time::timeout(patience, join_all(tasks)).await;
+    let _ = tokio::time::timeout(drain_timeout, join_all(tasks)).await;
     demo.report.io_errors = demo.load.io_errors.get();
     demo.report.host_retries += demo.host.retries();
     demo.bar.finish_and_clear();
     outcome.map_err(|error| explain(&mut demo.agents, error))?;
     if args.keep {
-        print_keep(&demo, &volume, folder.keep()).await?;
+        print_keep(&demo, &volume, directory.keep()).await?;
         demo.agents.release();
     }
     Ok(())
 }
 
 impl Demo<'_> {
-    /// The steps, in order.
-    async fn story(&mut self, json: bool) -> anyhow::Result<()> {
+    /// Runs the steps in order.
+    async fn run_steps(&mut self, json: bool) -> anyhow::Result<()> {
         self.load.write_up_to(10).await;
         self.check()?;
 
@@ -257,14 +259,14 @@ impl Demo<'_> {
     /// Fails as soon as the host saw an error, a difference or a command that took too long.
     fn check(&mut self) -> anyhow::Result<()> {
         self.bar.set_position(self.load.written_bytes());
-        if let Some(sentence) = self.load.failure() {
-            bail!(sentence);
+        if let Some(message) = self.load.failure() {
+            bail!(message);
         }
-        if let Some(sentence) = self.agents.first_dead() {
-            bail!(sentence);
+        if let Some(message) = self.agents.first_dead() {
+            bail!(message);
         }
         ensure!(
-            self.load.slowest() <= COMMAND_LIMIT,
+            self.load.slowest() <= COMMAND_TIMEOUT,
             "a host command took {:.1} s",
             self.load.slowest().as_secs_f64()
         );
@@ -287,17 +289,24 @@ impl Demo<'_> {
 
     async fn volume(&self) -> anyhow::Result<(ClusterMap, Volume)> {
         let map = self.client.map().await.context("read the cluster map")?;
-        let volume = map.volume_named(VOLUME).context("the volume is gone")?.clone();
+        let volume = map
+            .volume_named(VOLUME)
+            .context("the demo's volume no longer exists")?
+            .clone();
         Ok((map, volume))
     }
 
     async fn owner(&self) -> anyhow::Result<usize> {
         let (map, volume) = self.volume().await?;
         let owner = volume.phase.owner().context("the volume has no owner")?;
-        let name = &map.nodes.get(&owner.node).context("the owner is no node")?.name;
+        let name = &map
+            .nodes
+            .get(&owner.node)
+            .context("the volume's owner is not in the cluster map")?
+            .name;
         self.agents
             .index_of(name)
-            .context("the owner is no agent of the demo")
+            .context("the volume's owner is not one of the demo's agents")
     }
 
     /// A node that does not own the volume.
@@ -311,14 +320,18 @@ impl Demo<'_> {
 
     async fn wait_until_up(&self, index: usize) -> anyhow::Result<()> {
         let name = self.agents.list[index].config.name.clone();
-        wait_for(&self.client, &format!("{name} is back"), |map| {
-            map.node_named(&name).is_some_and(|node| {
-                crate::view::node_is_up(node)
-                    && crate::view::drives(map)
-                        .filter(|drive| drive.home == weft_state::map::DriveHome::Node(node.id))
-                        .all(|drive| map.in_service(drive))
-            })
-        })
+        wait_for(
+            &self.client,
+            &format!("{name} and its drives are online"),
+            |map| {
+                map.node_named(&name).is_some_and(|node| {
+                    view::node_is_up(node)
+                        && view::drives(map)
+                            .filter(|drive| drive.home == DriveHome::Node(node.id))
+                            .all(|drive| map.in_service(drive))
+                })
+            },
+        )
         .await
     }
 
@@ -328,27 +341,18 @@ impl Demo<'_> {
         let target = map
             .nodes
             .values()
-            .find(|node| node.id != owner && crate::view::node_is_up(node))
-            .context("no node to move to")?
-            .id;
+            .find(|node| node.id != owner && view::node_is_up(node))
+            .context("no other node is up to move the volume to")?;
         self.load.allow_up_to(70);
         let before = self.scrape().await?;
         let probe = Probe::start(self.host.device(), Lba(self.probe_block + 1));
         tokio::time::sleep(Duration::from_millis(300)).await;
         probe.reset();
-        self.client
-            .propose(Proposal::RequestMove {
-                volume: volume.id,
-                to: Some(target),
-            })
+        let client = self.client.clone().with_timeout(STEP_TIMEOUT);
+        client
+            .move_volume(VOLUME, &target.name)
             .await
-            .context("request the move")?;
-        wait_for(&self.client, "the volume has moved", |map| {
-            map.volume_named(VOLUME).is_some_and(
-                |volume| matches!(volume.phase, Phase::Serving { owner } if owner.node == target),
-            )
-        })
-        .await?;
+            .context("move the volume")?;
         tokio::time::sleep(Duration::from_millis(300)).await;
         self.report.move_pause_ms = probe.finish()?.as_secs_f64() * 1e3;
         self.load.pause().await;
@@ -381,10 +385,10 @@ impl Demo<'_> {
         Ok(())
     }
 
-    /// `weft join`, as soon as the agent listens. The host's commands do not wait for it.
+    /// Retries `weft join` until the agent listens, without blocking the host's commands.
     async fn join(&self, index: usize) -> anyhow::Result<()> {
         let agent = self.agents.list[index].config.control_listen.to_string();
-        let deadline = Instant::now() + STEP_LIMIT;
+        let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let mut join = self.agents.command(&["join", "--agent", &agent]);
             let joined = tokio::task::spawn_blocking(move || join.output()).await??;
@@ -392,14 +396,18 @@ impl Demo<'_> {
                 return Ok(());
             }
             let reason = String::from_utf8_lossy(&joined.stderr);
-            ensure!(Instant::now() < deadline, "join of {agent}: {}", reason.trim());
+            ensure!(
+                Instant::now() < deadline,
+                "the agent at {agent} could not join: {}",
+                reason.trim()
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     async fn usable_bytes(&self) -> anyhow::Result<u64> {
         let status = self.client.status().await.context("read the status")?;
-        Ok(status.pools.values().map(|pool| pool.usable_bytes()).sum())
+        Ok(status.pools.iter().map(|pool| pool.usable_bytes).sum())
     }
 
     /// Samples of all agents that run.
@@ -432,9 +440,9 @@ impl Demo<'_> {
 
     async fn read_back(&mut self) -> anyhow::Result<()> {
         let (_, volume) = self.volume().await?;
-        let deadline = Instant::now() + STEP_LIMIT;
+        let deadline = Instant::now() + STEP_TIMEOUT;
         let fresh = loop {
-            // An agent takes hosts once it has fenced whoever it was before.
+            // An agent accepts hosts only after it has fenced its previous incarnation.
             match Host::connect(&volume, &self.agents).await {
                 Ok(host) => break host,
                 Err(error) if Instant::now() >= deadline => return Err(error),
@@ -449,7 +457,7 @@ impl Demo<'_> {
         self.report.host_retries += fresh.retries();
         ensure!(
             self.report.sha256_read == self.report.sha256_written,
-            "what was read back differs from what was written"
+            "the data read back differs from the data written"
         );
         Ok(())
     }
@@ -462,7 +470,7 @@ impl Demo<'_> {
     }
 }
 
-/// Names an agent that ended by itself, unless all of them were interrupted with the demo, as from a terminal.
+/// Adds an agent that exited unexpectedly to the error. After an interrupt from a terminal, all agents exit anyway.
 fn explain(agents: &mut Agents, error: anyhow::Error) -> anyhow::Error {
     if error.is::<Interrupted>() {
         error
@@ -471,24 +479,16 @@ fn explain(agents: &mut Agents, error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-async fn create_volume(client: &MetadataClient, input_bytes: u64) -> anyhow::Result<Volume> {
-    let map = client.map().await.context("read the cluster map")?;
+async fn create_volume(client: &Client, input_bytes: u64) -> anyhow::Result<Volume> {
     let size = (load::span_bytes(input_bytes) + PROBE_BLOCKS * 4096).next_multiple_of(1 << 30);
-    client
-        .propose(crate::cli::new_volume(
-            &map,
-            VOLUME,
-            "default",
-            size,
-            None,
-            4096,
-            [host::host_nqn()],
-        )?)
-        .await
-        .context("create the volume")?;
+    let mut spec = VolumeSpec::new(VOLUME, size);
+    spec.allowed_hosts.insert(host::host_nqn());
+    client.create_volume(&spec).await.context("create the volume")?;
     wait_for(client, "the volume is served", |map| serving(map).is_some()).await?;
     let map = client.map().await.context("read the cluster map")?;
-    map.volume_named(VOLUME).cloned().context("the volume is gone")
+    map.volume_named(VOLUME)
+        .cloned()
+        .context("the demo's volume no longer exists")
 }
 
 fn serving(map: &ClusterMap) -> Option<&Volume> {
@@ -498,11 +498,11 @@ fn serving(map: &ClusterMap) -> Option<&Volume> {
 
 /// Waits until the cluster map satisfies `condition`.
 async fn wait_for(
-    client: &MetadataClient,
+    client: &Client,
     what: &str,
     condition: impl Fn(&ClusterMap) -> bool,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + STEP_LIMIT;
+    let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
         if let Ok(Ok(map)) = tokio::time::timeout(Duration::from_secs(5), client.map()).await
             && condition(&map)
@@ -511,8 +511,8 @@ async fn wait_for(
         }
         ensure!(
             Instant::now() < deadline,
-            "waited {} s until {what}, in vain",
-            STEP_LIMIT.as_secs()
+            "timed out after {} s waiting until {what}",
+            STEP_TIMEOUT.as_secs()
         );
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
@@ -535,42 +535,45 @@ fn say(json: bool, text: &str) {
     }
 }
 
-/// Where the cluster lives.
-enum Folder {
+/// The directory of the cluster's files.
+enum Directory {
     Given(PathBuf),
     Temporary(tempfile::TempDir),
 }
 
-impl Folder {
+impl Directory {
     fn path(&self) -> &Path {
         match self {
             Self::Given(path) => path,
-            Self::Temporary(folder) => folder.path(),
+            Self::Temporary(directory) => directory.path(),
         }
     }
 
-    /// Leaves the folder where it is.
+    /// Keeps the directory after the demo exits.
     fn keep(self) -> PathBuf {
         match self {
             Self::Given(path) => path,
-            Self::Temporary(folder) => folder.keep(),
+            Self::Temporary(directory) => directory.keep(),
         }
     }
 }
 
-async fn print_keep(demo: &Demo<'_>, volume: &Volume, folder: PathBuf) -> anyhow::Result<()> {
+async fn print_keep(demo: &Demo<'_>, volume: &Volume, directory: PathBuf) -> anyhow::Result<()> {
     let (map, _) = demo.volume().await?;
     let cluster = demo.agents.control_addresses().join(",");
-    eprintln!("\nthe cluster stays up in {}", folder.display());
+    eprintln!("\nthe cluster keeps running in {}", directory.display());
     let program = std::env::current_exe()?;
     let weft = format!("{} --cluster {cluster}", program.display());
     eprintln!("  {weft} status");
     eprintln!("  {weft} volume attach {VOLUME} --host \"$(cat /etc/nvme/hostnqn)\"");
     eprintln!("then, as root on this machine:");
     eprintln!("  modprobe nvme-tcp");
-    for line in crate::cli::connect_lines(&map, volume) {
+    for line in connect_lines(&map, volume) {
         eprintln!("  {line}");
     }
-    eprintln!("end it with: pkill -f 'weft agent --config {}'", folder.display());
+    eprintln!(
+        "stop it with: pkill -f 'weft agent --config {}'",
+        directory.display()
+    );
     Ok(())
 }

@@ -24,7 +24,7 @@ impl Samples {
     pub(crate) async fn scrape(&mut self, address: SocketAddr) -> anyhow::Result<()> {
         let text = tokio::time::timeout(Duration::from_secs(10), get(address))
             .await
-            .with_context(|| format!("metrics of {address}: no answer in 10 s"))?
+            .with_context(|| format!("metrics of {address}: no reply within 10 s"))?
             .with_context(|| format!("metrics of {address}"))?;
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let Some((series, value)) = line.rsplit_once(' ') else {
@@ -87,7 +87,9 @@ async fn get(address: SocketAddr) -> anyhow::Result<String> {
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("no body")?;
+    let (head, body) = answer
+        .split_once("\r\n\r\n")
+        .context("the HTTP response has no body")?;
     let status = head.lines().next().unwrap_or_default();
     ensure!(status.contains(" 200 "), "{status}");
     Ok(body.to_owned())

@@ -303,12 +303,12 @@ fn what_the_cluster_cannot_hold_is_refused_and_it_says_what_would_fit() {
     assert_eq!(code, Some(4), "{sentence}");
     // 16 TiB: what a volume with one data shard can keep account of.
     assert!(
-        sentence.contains("1 PiB is more than the largest 1+2 volume, 16 TiB"),
+        sentence.contains("1 PiB exceeds the maximum size of a 1+2 volume, 16 TiB"),
         "{sentence}"
     );
     let (code, sentence) = refuse(&["volume", "show", "nothing"]);
     assert_eq!(code, Some(3), "{sentence}");
-    assert!(sentence.contains("no volume is called `nothing`"), "{sentence}");
+    assert!(sentence.contains("volume `nothing` not found"), "{sentence}");
     let (code, sentence) = refuse(&["volume", "create", "Bad_Name", "--size", "64MiB"]);
     assert_eq!(code, Some(1), "{sentence}");
     assert!(sentence.contains("Bad_Name"), "{sentence}");
@@ -317,7 +317,7 @@ fn what_the_cluster_cannot_hold_is_refused_and_it_says_what_would_fit() {
         .unwrap();
     let (code, sentence) = refuse(&["volume", "resize", "v", "--size", "32MiB"]);
     assert_eq!(code, Some(4), "{sentence}");
-    assert!(sentence.contains("do not shrink"), "{sentence}");
+    assert!(sentence.contains("cannot shrink"), "{sentence}");
     let host = "nqn.2014-08.org.nvmexpress:uuid:nobody";
     let (code, sentence) = refuse(&["volume", "detach", "v", "--host", host]);
     assert_eq!(

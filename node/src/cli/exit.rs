@@ -1,0 +1,58 @@
+//! The exit codes of `weft`. `weft --help` and the command reference are generated from this table.
+
+use weft_client::ErrorKind;
+
+/// An exit code. The values are a released interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exit {
+    Success = 0,
+    Failed = 1,
+    /// Also the code with which clap exits.
+    Usage = 2,
+    NotFound = 3,
+    Refused = 4,
+    Unreachable = 5,
+}
+
+impl Exit {
+    /// Every exit code with its meaning.
+    pub(crate) const ALL: [(Self, &str); 6] = [
+        (Self::Success, "Success"),
+        (
+            Self::Failed,
+            "An invalid name or configuration, or any other failure",
+        ),
+        (
+            Self::Usage,
+            "Usage error in the command line or in an environment variable",
+        ),
+        (
+            Self::NotFound,
+            "The named node, drive, pool, volume or host does not exist",
+        ),
+        (
+            Self::Refused,
+            "The cluster or agent refused the request, or a move or deletion did not finish in time",
+        ),
+        (
+            Self::Unreachable,
+            "No agent or no leader is reachable; the request may still have taken effect",
+        ),
+    ];
+
+    pub(crate) const fn code(self) -> u8 {
+        self as u8
+    }
+}
+
+impl From<ErrorKind> for Exit {
+    fn from(kind: ErrorKind) -> Self {
+        match kind {
+            // Code 2 is only for errors that are found before a command starts.
+            ErrorKind::Invalid | ErrorKind::Other => Self::Failed,
+            ErrorKind::NotFound => Self::NotFound,
+            ErrorKind::Refused => Self::Refused,
+            ErrorKind::Unreachable => Self::Unreachable,
+        }
+    }
+}
