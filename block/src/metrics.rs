@@ -6,17 +6,18 @@ use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 weft_proto::metrics! {
     BYTES = "weft_block_bytes_total", Counter, "bytes", ["drive", "op"],
-        "Bytes that local drives read, wrote, zeroed or discarded.";
+        "Bytes that local drives read, wrote, zeroed or deallocated in successful operations.";
     GONE = "weft_block_drive_gone", Gauge, "drives", ["drive"],
-        "1 once a local drive is gone (removed, deleted, truncated, it failed to keep a write, or could not be opened), else 0.";
+        "1 if a local drive is gone, otherwise 0. A drive is gone if it was removed, deleted or truncated, \
+         failed a durable write or a flush, or could not be opened.";
     ERRORS = "weft_block_errors_total", Counter, "operations", ["drive", "op"],
-        "Operations that a local drive answered with an error.";
+        "Operations that a local drive completed with an error.";
     IN_FLIGHT = "weft_block_in_flight", Gauge, "operations", ["drive"],
-        "Operations that a local drive is working on.";
+        "Operations submitted to a local drive and not yet completed.";
     SECONDS = "weft_block_operation_seconds", Histogram, "seconds", ["drive", "op"],
-        "Time from the start of an operation to a local drive's answer, its wait in the queue included.";
+        "Latency of operations on a local drive, from submission to completion, including queueing.";
     OPERATIONS = "weft_block_operations_total", Counter, "operations", ["drive", "op"],
-        "Operations that local drives answered.";
+        "Operations that a local drive completed, with or without an error.";
 }
 
 /// The label `op`.

@@ -9,23 +9,29 @@ use metrics::{Counter, Histogram, counter, gauge, histogram};
 
 weft_proto::metrics! {
     COMMANDS = "weft_initiator_commands_total", Counter, "commands", ["op"],
-        "I/O commands answered by a controller or lost with a connection, whatever their status.";
+        "I/O commands from this agent's NVMe/TCP initiator that completed with any status or were lost with \
+         their connection.";
     COMMAND_ERRORS = "weft_initiator_command_errors_total", Counter, "commands", ["op"],
-        "I/O commands lost, or answered with a status other than success.";
+        "I/O commands from this agent's NVMe/TCP initiator that completed with an error status or were lost \
+         with their connection.";
     COMMAND_SECONDS = "weft_initiator_command_seconds", Histogram, "seconds", ["op"],
-        "Time from submission to the answer, waiting for a free slot included.";
+        "Latency of I/O commands from this agent's NVMe/TCP initiator, from submission to completion, \
+         including the wait for a queue slot.";
     BYTES = "weft_initiator_bytes_total", Counter, "bytes", ["op"],
-        "Payload of I/O commands that succeeded.";
+        "Payload bytes of successful I/O commands from this agent's NVMe/TCP initiator.";
     CONTROLLERS = "weft_initiator_controllers", Gauge, "controllers", [],
-        "Controllers this agent is connected to.";
+        "Remote controllers that this agent's NVMe/TCP initiator is connected to.";
     CONNECTS = "weft_initiator_connects_total", Counter, "attempts", ["result"],
-        "Attempts to connect to a controller, by result: connected or failed.";
+        "Attempts by this agent's NVMe/TCP initiator to connect to a controller, by result: connected or \
+         failed.";
     DISCONNECTS = "weft_initiator_disconnects_total", Counter, "associations", ["reason"],
-        "Associations that ended, by reason.";
+        "Associations of this agent's NVMe/TCP initiator that ended, by reason: disconnected (by this \
+         agent), peer_closed, peer_terminated, socket, protocol, command_timeout or keep_alive.";
     HOST_RETRIES = "weft_initiator_host_retries_total", Counter, "retries", [],
-        "Operations that a multipath device sent again after a path failed.";
+        "Operations that the initiator's multipath layer resubmitted after a path failed.";
     HOST_ERRORS = "weft_initiator_host_errors_total", Counter, "operations", [],
-        "Operations that a multipath device gave up on or that failed on every path.";
+        "Operations that the initiator's multipath layer failed to its caller, because the error was not \
+         retryable or the retries timed out.";
 }
 
 /// An I/O command, as the label `op` has it.

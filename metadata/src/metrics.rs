@@ -10,29 +10,33 @@ use weft_state::reserve::PoolSpace;
 
 weft_proto::metrics! {
     APPLIED_INDEX = "weft_raft_applied_index", Gauge, "", [],
-        "Index of the last log entry applied to this member's state.";
+        "Index of the last Raft log entry that this agent has applied.";
     COMMANDS = "weft_metadata_commands_total", Counter, "", ["result"],
-        "Commands applied, by result (applied, unchanged, refused).";
+        "Metadata commands that this agent applied from the Raft log, by result: applied, unchanged or \
+         refused.";
     DEATHS = "weft_metadata_incarnations_declared_dead_total", Counter, "", ["cause"],
-        "Incarnations that this member, as leader, declared dead, by cause (refused, silent).";
+        "Agent incarnations that this agent declared dead as Raft leader, by cause: refused (the control \
+         port refused connections) or silent (heartbeat timeout).";
     IS_LEADER = "weft_raft_is_leader", Gauge, "", [],
-        "1 while this member leads the Raft group.";
+        "1 if this agent is the Raft leader, otherwise 0.";
     LOG_BYTES = "weft_raft_log_bytes", Gauge, "bytes", [],
-        "Size of the write-ahead log's files.";
+        "Size of the Raft write-ahead log on disk.";
     LOG_FLUSH = "weft_raft_log_flush_seconds", Histogram, "seconds", [],
-        "Time to write and flush one batch of the write-ahead log.";
+        "Time to write and flush one batch of the Raft write-ahead log.";
     MAP_VERSION = "weft_metadata_map_version", Gauge, "", [],
-        "Version of the cluster map, as this member has applied it.";
+        "Version of the cluster map that this agent has applied.";
     POOL_AVAILABLE = "weft_metadata_pool_available_bytes", Gauge, "bytes", ["pool"],
-        "What host writes may still take of a pool, parity included: 0 when it is full. Every agent says the same.";
+        "Raw space in a pool that is still available for host writes, including their parity; 0 when the \
+         pool is full. Every agent reports the same value.";
     POOL_CAPACITY = "weft_metadata_pool_capacity_bytes", Gauge, "bytes", ["pool"],
-        "What volumes can use of a pool's drives in service, parity and reserve included. Every agent says the same.";
+        "Raw capacity that volumes can use on a pool's in-service drives, including parity and the reserve. \
+         Every agent reports the same value.";
     SNAPSHOTS = "weft_raft_snapshots_total", Counter, "", ["origin"],
-        "Snapshots made durable, by origin (built, installed).";
+        "Raft snapshots persisted, by origin: built (by this agent) or installed (from the leader).";
     TERM = "weft_raft_term", Gauge, "", [],
-        "Raft term of this member.";
+        "Current Raft term of this agent.";
     TAKEOVERS = "weft_metadata_takeovers_total", Counter, "", [],
-        "Epochs that this member, as leader, gave to a new owner.";
+        "Volume epochs that this agent, as Raft leader, granted to a new owner in a takeover.";
 }
 
 pub(crate) fn log_flushed(elapsed: Duration, disk_bytes: u64) {

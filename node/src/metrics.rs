@@ -16,11 +16,14 @@ pub(crate) use recorder::Recorder;
 
 weft_proto::metrics! {
     pub(crate) HOST_ERRORS = "weft_agent_host_errors_total", Counter, "commands", [],
-        "Commands of hosts to volumes that ended with an error which no other path would have spared them.";
+        "Host commands to volumes that failed with an error that a retry on another path cannot avoid. \
+         Reservation conflicts are not counted.";
     pub(crate) OPENING_VOLUMES = "weft_agent_opening_volumes", Gauge, "", [],
-        "Volumes that this agent has been given and does not serve yet: it fences, recovers, or waits for drives.";
+        "Volumes that this agent owns but does not serve yet, because it is fencing the previous owner, \
+         recovering, or waiting for drives.";
     pub(crate) SILENCED_VOLUMES = "weft_agent_silenced_volumes", Gauge, "", [],
-        "Volumes whose hosts are sent to other paths, because their owner here has been without a lease for a while: it has lost the drives.";
+        "Volumes owned by this agent that have lost their lease because too few of their drives respond. \
+         Their hosts are redirected to other paths.";
 }
 
 /// Every metric that an agent can export, by name.

@@ -9,29 +9,34 @@ use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 weft_proto::metrics! {
     COMMANDS = "weft_target_commands_total", Counter, "commands", ["op"],
-        "Commands completed, whatever their status.";
+        "NVMe commands that this agent's target completed, with any status.";
     COMMAND_ERRORS = "weft_target_command_errors_total", Counter, "commands", ["op"],
-        "Commands completed with a status other than success.";
+        "NVMe commands that this agent's target completed with an error status.";
     COMMAND_SECONDS = "weft_target_command_seconds", Histogram, "seconds", ["op"],
-        "Time from a command's arrival, with its data, to its completion being queued.";
+        "Latency of NVMe commands at this agent's target, from the arrival of the command and its data \
+         until the completion is queued.";
     BYTES = "weft_target_bytes_total", Counter, "bytes", ["op"],
-        "Payload moved for commands that succeeded.";
+        "Payload bytes of NVMe commands that this agent's target completed successfully.";
     INFLIGHT = "weft_target_commands_in_flight", Gauge, "commands", [],
-        "Commands received and not yet completed, over all connections.";
+        "NVMe commands that this agent's target has received and not yet completed, over all connections.";
     CONNECTIONS = "weft_target_connections", Gauge, "connections", [],
-        "NVMe/TCP connections open.";
+        "Open NVMe/TCP connections to this agent's target.";
     CONNECTIONS_TERMINATED = "weft_target_connections_terminated_total", Counter, "connections", [],
-        "Connections that this side ended with a TermReq.";
+        "NVMe/TCP connections that this agent's target terminated with a C2HTermReq after a fatal transport \
+         error.";
     CONTROLLERS = "weft_target_controllers", Gauge, "controllers", [],
-        "Controllers with a host.";
+        "NVMe controllers of this agent's target that have a host connected.";
     KEEP_ALIVE_EXPIRED = "weft_target_keep_alive_expired_total", Counter, "controllers", [],
-        "Controllers that ended because their host was silent past its keep-alive timeout.";
+        "NVMe controllers that this agent's target closed because the host's keep-alive timeout expired.";
     COMMANDS_LATE = "weft_target_commands_late_total", Counter, "commands", [],
-        "Commands refused because they may have waited for longer than their host does.";
+        "NVMe commands that this agent's target rejected as stale, to prevent ghost writes: they waited so \
+         long that the host may have retried them on another path.";
     RESERVATION_CONFLICTS = "weft_target_reservation_conflicts_total", Counter, "commands", [],
-        "Operations refused because of a reservation: late writes of a fenced host among them.";
+        "Operations that this agent's target rejected with Reservation Conflict, including late writes from \
+         a fenced incarnation.";
     DOORBELLS_TRAPPED = "weft_target_doorbells_trapped_total", Counter, "doorbells", [],
-        "Doorbells of guests that came as messages of their monitors: each stopped a processor of its guest.";
+        "Guest doorbell writes that arrived as vfio-user messages instead of through mapped memory. Each \
+         one costs the guest a VM exit.";
 }
 
 /// The label `op`.

@@ -9,43 +9,50 @@ use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 weft_proto::metrics! {
     USER_BYTES = "weft_volume_user_bytes_total", Counter, "bytes", [],
-        "Bytes that hosts wrote and got acknowledged.";
+        "Bytes of acknowledged host writes to volumes that this agent owns.";
     USER_READ_BYTES = "weft_volume_user_read_bytes_total", Counter, "bytes", [],
-        "Bytes that hosts read.";
+        "Bytes that hosts read from volumes that this agent owns.";
     DRIVE_BYTES = "weft_volume_drive_bytes_total", Counter, "bytes", ["kind"],
-        "Bytes sent to drives, by what they are: user (first placement of what a host wrote), copy (compaction, repair, re-appending), parity, header, map.";
+        "Bytes that volume engines sent to drives, by kind: user (first write of host data), copy \
+         (compaction, repair and re-appends), parity, header (shard headers) or map (page map).";
     DRIVE_READS = "weft_volume_drive_reads_total", Counter, "commands", [],
-        "Read commands sent to drives.";
+        "Read commands that volume engines sent to drives.";
     STRIPES = "weft_volume_stripes_total", Counter, "stripes", ["w", "d"],
-        "Stripes sent, by data shards and rows of payload.";
+        "Stripes sent to drives, by width w (data shards) and depth d (payload blocks per shard).";
     ABANDONED = "weft_volume_stripes_abandoned_total", Counter, "stripes", [],
-        "Stripes abandoned because a column failed or stalled, and re-appended on others.";
+        "Stripes that were abandoned because a shard write failed or stalled. Their blocks are re-appended \
+         on other columns.";
     SUSPECTED = "weft_volume_drives_suspected_total", Counter, "events", [],
-        "Times that a drive failed or stalled a command and was passed over.";
+        "Times that a volume engine marked a drive suspect and excluded it from new stripes, because the \
+         drive failed or stalled a command.";
     SUSPECT_DRIVES = "weft_volume_suspect_drives", Gauge, "drives", [],
-        "Drives that engines pass over now, counted once for each engine.";
+        "Suspect drives that are currently excluded from new stripes. A drive counts once for each volume \
+         that excludes it.";
     MISMATCHES = "weft_volume_checksum_mismatches_total", Counter, "blocks", [],
-        "Blocks whose bytes did not match their checksum, after band and map were asked again.";
+        "Blocks read from a drive that did not match their checksum, confirmed by a second read.";
     REPAIRED = "weft_volume_repaired_blocks_total", Counter, "blocks", [],
-        "Blocks re-appended because of a checksum mismatch.";
+        "Blocks that were reconstructed and re-appended after a checksum mismatch.";
     RECONSTRUCTED = "weft_volume_reconstructed_blocks_total", Counter, "blocks", [],
-        "Blocks computed from other columns of their stripe.";
+        "Blocks that were reconstructed from the other shards of their stripe.";
     REBUILT = "weft_volume_rebuilt_bytes_total", Counter, "bytes", [],
-        "Bytes of chunks that were rebuilt and installed.";
+        "Bytes of chunks that were rebuilt and installed in their bands.";
     COMPACTED = "weft_volume_compacted_blocks_total", Counter, "blocks", [],
-        "Live blocks that compaction moved.";
+        "Live blocks that compaction relocated.";
     CAPACITY_EXCEEDED = "weft_volume_capacity_exceeded_blocks_total", Counter, "blocks", [],
-        "Host blocks refused because the pool had no space and compaction could gain none.";
+        "Blocks of host writes that were rejected with Capacity Exceeded, because the pool was full and \
+         compaction could not free space.";
     CHECKPOINTS = "weft_volume_checkpoints_total", Counter, "checkpoints", [],
-        "Page-map roots published.";
+        "Checkpoints completed. Each one publishes a new page-map root to the metadata service.";
     BANDS_GRANTED = "weft_volume_bands_granted_total", Counter, "bands", [],
-        "Bands granted to engines of this agent.";
+        "Bands that the metadata service granted to this agent's volume engines.";
     BANDS_FREED = "weft_volume_bands_freed_total", Counter, "bands", [],
-        "Bands that engines of this agent freed.";
+        "Bands that this agent's volume engines freed.";
     RECOVERED = "weft_volume_recovered_stripes_total", Counter, "stripes", ["outcome"],
-        "Stripes that takeovers found: applied (where they lay), reappended (above H and whole), dropped (above H and never acknowledged).";
+        "Stripes found by takeover recovery, by outcome: applied (at or below the closed-stripe watermark, \
+         kept in place), reappended (above it and decodable) or dropped (above it, incomplete and never \
+         acknowledged).";
     SECONDS = "weft_volume_command_seconds", Histogram, "seconds", ["op"],
-        "Time from a host command's arrival at the engine to its answer.";
+        "Latency of host commands in the volume engine, from arrival to completion.";
 }
 
 /// One engine's count of something, recorded as a metric too.
