@@ -80,7 +80,10 @@ impl Directory for RaftDirectory {
                     Ok(bands) => return Ok(bands),
                     Err(MetadataError::Refused(refusal @ Refusal::AwaitsRegistration { .. })) => {
                         if env.now() >= asked.after(PATIENCE) {
-                            tracing::warn!(%volume, %refusal, "not waiting any longer");
+                            tracing::warn!(
+                                %volume, %refusal,
+                                "timed out waiting for drive registrations; accepting narrower bands"
+                            );
                             impatient_until.set(Some(env.now().after(IMPATIENCE)));
                         } else {
                             sleep(&*env, RETRY).await;
@@ -92,7 +95,7 @@ impl Directory for RaftDirectory {
                     }
                     Err(MetadataError::Refused(refusal)) => return Err(directory_error(refusal)),
                     Err(error) => {
-                        tracing::debug!(%error, "no bands yet, asking again");
+                        tracing::debug!(%error, "band request failed; retrying");
                         sleep(&*env, RETRY).await;
                     }
                 }
@@ -178,7 +181,7 @@ impl Directory for RaftDirectory {
             match reply.await {
                 Ok(Reply::Band(band)) => Ok(band),
                 Ok(other) => {
-                    tracing::error!(?other, "an installation was answered with something else");
+                    tracing::error!(?other, "unexpected metadata reply to installing a rebuilt column");
                     Err(DirectoryError::Unavailable)
                 }
                 Err(refusal) => Err(replacement_error(replacement.band, refusal)),
@@ -218,7 +221,7 @@ fn root_version(reply: Reply) -> Result<u64, DirectoryError> {
     match reply {
         Reply::Root { version } => Ok(version),
         other => {
-            tracing::error!(?other, "a root was answered with something else");
+            tracing::error!(?other, "unexpected metadata reply to a root update");
             Err(DirectoryError::Unavailable)
         }
     }
@@ -245,7 +248,10 @@ fn directory_error(refusal: Refusal) -> DirectoryError {
         } => DirectoryError::TooFewDomains { available, needed },
         Refusal::NoSuchVolume(_) => DirectoryError::NoSuchVolume,
         other => {
-            tracing::warn!(%other, "the metadata service refused an engine's command");
+            tracing::warn!(
+                %other,
+                "the metadata service unexpectedly refused a command from a volume engine"
+            );
             DirectoryError::Unavailable
         }
     }

@@ -167,7 +167,11 @@ impl Fabric {
             // One that is refused costs the others nothing.
             for drive in drives {
                 if let Err(refusal) = record(BTreeSet::from([drive])).await {
-                    tracing::error!(%drive, %refusal, "registration refused: this incarnation is granted no space there");
+                    tracing::error!(
+                        %drive, %refusal,
+                        "the metadata service refused the drive registration; this incarnation gets no \
+                         space on the drive"
+                    );
                     if matches!(refusal, Refusal::TooManyRegistrants { .. }) {
                         self.env
                             .spawn(Box::pin(Self::record_later(Rc::downgrade(&self), drive)));
@@ -184,7 +188,10 @@ impl Fabric {
                 && let Standing::Returning(registered_at) = entry.standing.get()
                 && registered_at <= asked_at
             {
-                tracing::info!(%drive, "the drive is back");
+                tracing::info!(
+                    %drive,
+                    "drive registration restored and committed; the drive is trusted again"
+                );
                 entry.standing.set(Standing::Registered);
             }
         }
@@ -292,14 +299,18 @@ impl Fabric {
         match report {
             Ok(report) if !report.in_force => {
                 let Standing::Forgot(since) = before else {
-                    tracing::error!(%drive, "the drive has lost its reservation and is not trusted until it is back in force");
+                    tracing::error!(
+                        %drive,
+                        "the drive has lost its reservation and is not trusted until the reservation is \
+                         restored"
+                    );
                     return entry.standing.set(Standing::Forgot(sent_at));
                 };
                 // Everybody tries, and one is enough.
                 if sent_at >= since.after(RESTORE_AFTER) {
                     let restored = within(&*self.env, RESTORE_TIMEOUT, reach.restore_reservation()).await;
                     if !matches!(restored, Some(Ok(()))) && self.is_current(drive, entry) {
-                        tracing::debug!(%drive, "the reservation is not back in force yet");
+                        tracing::debug!(%drive, "cannot restore the drive's reservation; retrying");
                         entry.standing.set(Standing::Forgot(self.env.now()));
                     }
                 }
@@ -319,12 +330,17 @@ impl Fabric {
                         self.register(drive, entry, Standing::Returning).await;
                     }
                     (false, _) => {
-                        tracing::error!(%drive, incarnation = %self.identity.incarnation, "this incarnation has been fenced");
+                        tracing::error!(
+                            %drive, incarnation = %self.identity.incarnation,
+                            "this incarnation has been fenced; ending it"
+                        );
                         self.give_up();
                     }
                 }
             }
-            Err(error) => tracing::debug!(%drive, %error, "no reservation report"),
+            Err(error) => {
+                tracing::debug!(%drive, %error, "Reservation Report failed; the drive does not renew the lease")
+            }
         }
     }
 
@@ -340,7 +356,7 @@ impl Fabric {
             return false;
         }
         if let Err(error) = registered {
-            tracing::debug!(%drive, %error, "not registered yet");
+            tracing::debug!(%drive, %error, "cannot register with the drive; retrying");
             return false;
         }
         self.registered(drive, entry, standing);

@@ -168,7 +168,10 @@ fn fence_error(error: ReservationError) -> FenceError {
         ReservationError::Refused(_) => FenceError::NotRegistered,
         // The victim is out now and might be back after power loss: not good enough to build on.
         ReservationError::NotPersisted(reason) => {
-            tracing::error!(%reason, "a drive's reservation table could not be stored");
+            tracing::error!(
+                %reason,
+                "cannot persist a drive's reservation table; the reservation command counts as failed"
+            );
             FenceError::Unreachable
         }
     }

@@ -50,7 +50,7 @@ pub(crate) async fn insist<T>(env: &dyn Env, ask: impl Fn() -> Answer<T>) -> Res
             Ok(answer) => return Ok(answer),
             Err(MetadataError::Refused(refusal)) => return Err(refusal),
             Err(error) => {
-                tracing::debug!(%error, "the metadata service does not answer, asking again");
+                tracing::debug!(%error, "metadata request failed; retrying");
                 sleep(env, RETRY).await;
             }
         }

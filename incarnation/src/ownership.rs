@@ -241,7 +241,11 @@ impl Ownership {
         // The map may be about to say that the epoch is over.
         self.sleep(LEASE_AND_DRIFT).await;
         if self.is_current(volume, owner) {
-            tracing::error!(%volume, epoch = %owner.epoch, "this incarnation ends so that the volume is served again");
+            tracing::error!(
+                %volume, epoch = %owner.epoch,
+                "cannot continue the volume's epoch; ending this incarnation so that the volume is taken \
+                 over"
+            );
             self.parts.fabric.give_up();
         }
     }
@@ -286,7 +290,10 @@ impl Ownership {
             let changed = pin!(map.changed());
             let fenced = pin!(engine.fenced());
             if let Either::Right(_) = select(changed, fenced).await {
-                tracing::warn!(%volume, epoch = %owner.epoch, "the epoch is over");
+                tracing::warn!(
+                    %volume, epoch = %owner.epoch,
+                    "the volume's epoch has ended; no longer serving the volume"
+                );
                 self.stopped(volume, owner);
                 if !self.is_deleted_after_all(volume, owner).await {
                     return;
@@ -313,7 +320,7 @@ impl Ownership {
             map.nodes.get(&to).is_some_and(|node| node.state == NodeState::Up)
         };
         if !is_up {
-            tracing::warn!(%volume, %to, "not moved: the node is down");
+            tracing::warn!(%volume, %to, "volume move cancelled: the destination node is down");
             self.withdraw_move(volume).await;
             return false;
         }
@@ -322,7 +329,10 @@ impl Ownership {
         let quiesced = match engine.quiesce().await {
             Ok(quiesced) => quiesced,
             Err(error) => {
-                tracing::warn!(%volume, %error, "not quiesced: the volume will be taken over");
+                tracing::warn!(
+                    %volume, %error,
+                    "cannot quiesce the volume for a move; it will be taken over instead"
+                );
                 engine.abort();
                 self.stopped(volume, owner);
                 return !self.is_deleted_after_all(volume, owner).await;
@@ -339,12 +349,15 @@ impl Ownership {
         let mut reply = self.insist(handover(to)).await;
         if let Err(refusal) = &reply {
             // The engine has ended, so somebody has to open the volume again: this node does.
-            tracing::warn!(%volume, %to, %refusal, "the move was refused");
+            tracing::warn!(
+                %volume, %to, %refusal,
+                "the metadata service refused the volume move; reopening the volume on this node"
+            );
             self.withdraw_move(volume).await;
             reply = self.insist(handover(self.parts.node)).await;
         }
         let took_ms = env.now().since(began).as_millis();
-        tracing::info!(%volume, %to, took_ms, ?reply, "handed over");
+        tracing::info!(%volume, %to, took_ms, ?reply, "volume handover finished");
         // Refused even to this node: the volume was deleted meanwhile, or the epoch is over, as the map will say.
         reply.is_ok()
     }
@@ -371,7 +384,11 @@ impl Ownership {
     async fn finish_delete(&self, volume: VolumeId, owner: Owner, unsettled: Vec<ChunkAddress>) {
         if !unsettled.is_empty() {
             let chunks = unsettled.len();
-            tracing::warn!(%volume, chunks, "deleted with writes under way: their chunks wait for this incarnation's end");
+            tracing::warn!(
+                %volume, chunks,
+                "volume deleted with writes in flight; their chunks stay in quarantine until this \
+                 incarnation ends"
+            );
         }
         let finish = Command::FinishDelete {
             volume,
@@ -379,13 +396,13 @@ impl Ownership {
             unsettled: Some(unsettled),
         };
         if let Err(refusal) = self.insist(finish).await {
-            tracing::warn!(%volume, %refusal, "the deletion was not finished");
+            tracing::warn!(%volume, %refusal, "the metadata service refused to finish deleting the volume");
         }
     }
 
     async fn withdraw_move(&self, volume: VolumeId) {
         if let Err(refusal) = self.insist(Command::RequestMove { volume, to: None }).await {
-            tracing::warn!(%volume, %refusal, "the move was not withdrawn");
+            tracing::warn!(%volume, %refusal, "the metadata service refused to cancel the volume move");
         }
     }
 

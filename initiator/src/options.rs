@@ -86,7 +86,7 @@ impl ConnectOptions {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
     /// No TCP connection.
-    #[error("connect to {address}: {kind}")]
+    #[error("cannot connect to {address}: {kind}")]
     Socket {
         /// Where to.
         address: SocketAddr,
@@ -94,7 +94,7 @@ pub enum ConnectError {
         kind: std::io::ErrorKind,
     },
     /// Not finished within the connect timeout.
-    #[error("{address} did not answer in time")]
+    #[error("connecting to {address} timed out")]
     Timeout {
         /// Where to.
         address: SocketAddr,
@@ -123,7 +123,7 @@ pub enum ConnectError {
         status: Status,
     },
     /// The controller answered with a structure that is cut short or says what cannot be.
-    #[error("controller answered {command} with a malformed structure")]
+    #[error("controller returned malformed data for {command}")]
     Malformed {
         /// Which.
         command: &'static str,
@@ -150,13 +150,13 @@ pub enum AdminError {
         error: CommandError,
     },
     /// The answer is cut short or says what cannot be.
-    #[error("{command}: malformed answer")]
+    #[error("{command}: malformed response")]
     Malformed {
         /// Which.
         command: &'static str,
     },
     /// The namespace is not the one that was there before: another UUID or block size.
-    #[error("namespace {nsid} is another one than before")]
+    #[error("namespace {nsid} was replaced: its UUID or block size has changed")]
     Replaced {
         /// Where it was looked for.
         nsid: u32,

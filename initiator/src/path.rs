@@ -223,7 +223,10 @@ impl Shared {
                     .find(|group| group.nsids.contains(&self.nsid))
                     .map_or(AnaState::INACCESSIBLE, |group| group.state),
                 Err(error) => {
-                    tracing::debug!(%error, "access state unknown");
+                    tracing::debug!(
+                        %error,
+                        "cannot read the ANA log page; treating the path as inaccessible"
+                    );
                     AnaState::INACCESSIBLE
                 }
             }
@@ -246,7 +249,10 @@ async fn keep(path: Rc<Shared>) {
                 let begun = Instant::now();
                 let reason = serve(&path, live, events).await;
                 path.live.replace(None);
-                tracing::warn!(address = %path.options.address, nsid = path.nsid, %reason, "path lost");
+                tracing::warn!(
+                    address = %path.options.address, nsid = path.nsid, %reason,
+                    "path lost; reconnecting"
+                );
                 path.set_state(PathState::Disconnected(reason));
                 // Some take every connection and end it, as a proxy before a target that is down.
                 if begun.elapsed() > BACKOFF_MAX {
@@ -257,7 +263,10 @@ async fn keep(path: Rc<Shared>) {
                 // Told once: an address that is down would fill the log.
                 let told = *path.state.borrow() == PathState::Disconnected(reason.clone());
                 if !told {
-                    tracing::warn!(address = %path.options.address, nsid = path.nsid, %reason, "no path");
+                    tracing::warn!(
+                        address = %path.options.address, nsid = path.nsid, %reason,
+                        "cannot connect the path; retrying"
+                    );
                     path.set_state(PathState::Disconnected(reason));
                 }
             }

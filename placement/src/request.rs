@@ -111,11 +111,11 @@ pub enum Refusal {
     },
 }
 
-/// "6 node domains", or "6 node domains, at the least 3".
+/// "6 node domains", or "6 node domains (at least 3)".
 fn needs(geometry: Geometry, k_min: u8, level: DomainLevel) -> String {
     let (wanted, least) = (geometry.n(), k_min + geometry.m);
     if least < wanted {
-        format!("{wanted} {level} domains, at the least {least}")
+        format!("{wanted} {level} domains (at least {least})")
     } else {
         format!("{wanted} {level} domains")
     }

@@ -106,7 +106,7 @@ fn below_one_plus_m_nodes_the_refusal_says_what_would_fit() {
     );
     assert_eq!(
         refusal.to_string(),
-        "4+2 needs 6 node domains, at the least 3, 2 have space: 1+1 would fit"
+        "4+2 needs 6 node domains (at least 3), 2 have space: 1+1 would fit"
     );
 }
 
@@ -127,7 +127,7 @@ fn a_single_drive_fits_nothing() {
     let refusal = refused(cluster(1, 1), &request(geometry(2, 1), 1));
     assert_eq!(
         refusal.to_string(),
-        "2+1 needs 3 node domains, at the least 2, 1 have space: nothing would fit"
+        "2+1 needs 3 node domains (at least 2), 1 have space: nothing would fit"
     );
     assert!(matches!(
         refused(vec![], &request(geometry(2, 1), 1)),
@@ -145,7 +145,7 @@ fn enough_domains_without_space_is_another_refusal() {
     let refusal = refused(drives, &request(geometry(4, 2), 1));
     assert_eq!(
         refusal.to_string(),
-        "no space: 4+2 needs 6 node domains, at the least 3, 2 of 7 have space"
+        "no space: 4+2 needs 6 node domains (at least 3), 2 of 7 have space"
     );
 }
 

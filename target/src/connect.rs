@@ -114,7 +114,10 @@ fn log_refusal(registry: &Registry, request: &IoRequest, status: Status, reason:
                 .refusals
                 .is_news(&host, &subsystem, status, Instant::now()) =>
         {
-            tracing::warn!(%status, reason, %host, %subsystem, "connect refused; more of these within a minute are not logged");
+            tracing::warn!(
+                %status, reason, %host, %subsystem,
+                "connect refused; repeats are not logged for a minute"
+            );
         }
         Some(_) => tracing::debug!(%status, "connect refused"),
         None => tracing::debug!(%status, "malformed Connect refused"),

@@ -174,7 +174,7 @@ impl Controller {
             let Association {
                 subsystem, cntlid, ..
             } = &self.association;
-            tracing::info!(cntlid, %subsystem, reason, "association ends");
+            tracing::info!(cntlid, %subsystem, reason, "association closed");
             self.closed.set(Some(reason));
             self.registry.remove_controller(&self.association);
             // Devices are closed now and not when the last connection has drained.

@@ -609,7 +609,7 @@ impl<T> QueuePair<T> {
     }
 
     fn terminate(&mut self, reason: TermReason, offending: &[u8]) {
-        tracing::warn!(%reason, "ending the connection");
+        tracing::warn!(%reason, "fatal transport error; terminating the connection");
         crate::metrics::connection_terminated();
         self.encoder.c2h_term_req(&mut self.transmits, reason, offending);
         self.state = State::Closing;

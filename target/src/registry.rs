@@ -116,13 +116,13 @@ pub struct DiscoveryRecord {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegistryError {
     /// The subsystem is there already.
-    #[error("subsystem {0} exists")]
+    #[error("subsystem {0} already exists")]
     SubsystemExists(Nqn),
     /// No such subsystem.
     #[error("no subsystem {0}")]
     NoSuchSubsystem(Nqn),
     /// The namespace is there already.
-    #[error("namespace {nsid} of {subnqn} exists")]
+    #[error("namespace {nsid} of {subnqn} already exists")]
     NamespaceExists {
         /// Subsystem.
         subnqn: Nqn,
@@ -138,7 +138,7 @@ pub enum RegistryError {
         nsid: u32,
     },
     /// An NSID of 0 or above the subsystem's most, or an ANA group of 0 or above the registry's.
-    #[error("{what} {value} is outside of 1 to {max}")]
+    #[error("{what} {value} is out of range (1 to {max})")]
     OutOfRange {
         /// Which number.
         what: &'static str,
@@ -151,7 +151,7 @@ pub enum RegistryError {
 
 /// A subsystem has as many controllers as this node may give it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the subsystem has all {most} controllers that it may have on this node")]
+#[error("the subsystem has reached its limit of {most} controllers on this node")]
 pub(crate) struct NoCntlid {
     most: usize,
 }

@@ -45,7 +45,7 @@ async fn accept(listener: TcpListener, registry: Rc<Registry>) -> io::Result<()>
                 }
                 Err(error) if is_fatal(&error) => return Err(error),
                 Err(error) => {
-                    tracing::warn!(%error, "accept failed");
+                    tracing::warn!(%error, "cannot accept an NVMe/TCP connection; retrying");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }

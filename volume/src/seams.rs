@@ -170,7 +170,7 @@ pub enum DirectoryError {
         current: u64,
     },
     /// The band was freed, a column of it was replaced, or the attempt to rebuild it was given up: look again.
-    #[error("band {band} is not as it was expected to be")]
+    #[error("band {band} has changed: it was freed, a column was replaced, or its rebuild was aborted")]
     BandChanged {
         /// Which.
         band: BandId,

@@ -11,7 +11,7 @@ use crate::BlockError;
 #[derive(Debug, thiserror::Error)]
 pub enum DriveError {
     /// The system call's answer.
-    #[error("open {}", path.display())]
+    #[error("cannot open {}", path.display())]
     Open {
         /// As given.
         path: PathBuf,
@@ -40,7 +40,7 @@ pub enum DriveError {
     },
     /// It takes the writes of a zone in their order only.
     #[error(
-        "{} is a zoned drive, which can only be written in order; take another one, or put dm-zoned on top of it",
+        "{} is a zoned drive, which accepts only sequential writes; use another drive, or put dm-zoned on top of it",
         path.display()
     )]
     Zoned {

@@ -329,7 +329,7 @@ fn ring(engine: Engine) -> Option<Rc<Ring>> {
         Engine::Threads => None,
         Engine::Auto => Ring::current()
             .inspect_err(|error| {
-                tracing::warn!(%error, "io_uring is not available: drives use worker threads");
+                tracing::warn!(%error, "io_uring is not available; drive I/O falls back to worker threads");
             })
             .ok(),
     }

@@ -100,7 +100,10 @@ impl Port {
         if !self.is_gone.replace(true) {
             self.health.send_replace(Health::Gone(reason));
             self.metrics.gone();
-            tracing::error!(drive = self.metrics.drive(), %reason, "drive is gone");
+            tracing::error!(
+                drive = self.metrics.drive(), %reason,
+                "drive is gone; all I/O to it fails until it is reopened"
+            );
         }
     }
 

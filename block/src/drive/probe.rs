@@ -118,7 +118,7 @@ pub(super) fn open(path: &Path) -> Result<Option<Probed>, DriveError> {
     if !direct {
         tracing::warn!(
             drive = %path.display(),
-            "the file system takes no direct I/O: this drive goes through the page cache"
+            "the file system does not support direct I/O; this drive uses the page cache"
         );
     }
     // One that loses what it holds with power. Yes, where nobody can tell: what lies below a file is not ours to know.

@@ -224,7 +224,10 @@ impl Ring {
                 {
                     // Cannot happen to a ring that works. Rather leak the buffers than free them under the
                     // kernel.
-                    tracing::error!(%error, "cannot wait for drives; their buffers are leaked");
+                    tracing::error!(
+                        %error,
+                        "cannot wait for io_uring completions; leaking the buffers of in-flight drive I/O"
+                    );
                     std::mem::forget(std::mem::take(&mut *self.slots.borrow_mut()));
                     return;
                 }

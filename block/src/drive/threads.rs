@@ -72,7 +72,10 @@ impl Threads {
             });
             if let Err(error) = spawned {
                 // Fewer will do; with none, operations are given back.
-                tracing::error!(%error, "cannot start a worker thread for drives");
+                tracing::error!(
+                    %error,
+                    "cannot start a drive I/O worker thread; continuing with fewer threads"
+                );
             }
         }
         let shared = Rc::new(Shared {

@@ -160,7 +160,9 @@ pub enum LabelError {
     #[error("both copies of the drive's label are damaged")]
     Damaged,
     /// Written by a later version of this program.
-    #[error("the drive's label has version {version}, and this program knows up to {known}")]
+    #[error(
+        "the drive's label has version {version}, but this version of weft supports up to {known}; upgrade weft"
+    )]
     FutureVersion {
         /// On the drive.
         version: u32,
@@ -187,7 +189,7 @@ pub enum LabelError {
     #[error("the drive is not empty: it holds data that is not weft's")]
     Foreign,
     /// No room for chunks.
-    #[error("the drive has {bytes} bytes, and needs at least {minimum}")]
+    #[error("the drive is too small: it has {bytes} bytes and needs at least {minimum}")]
     TooSmall {
         /// Of the drive.
         bytes: u64,
@@ -195,7 +197,7 @@ pub enum LabelError {
         minimum: u64,
     },
     /// Larger than a place on a drive can be named.
-    #[error("the drive has {bytes} bytes, and at most 2^52 can be used")]
+    #[error("the drive is too large: it has {bytes} bytes, and the limit is 2^52")]
     TooLarge {
         /// Of the drive.
         bytes: u64,
@@ -209,7 +211,7 @@ pub enum LabelError {
         size_mib: u64,
     },
     /// More than the label has room for.
-    #[error("{bytes} bytes do not fit into a label, {maximum} do")]
+    #[error("label body of {bytes} bytes exceeds the limit of {maximum}")]
     BodyTooLong {
         /// Given.
         bytes: usize,
@@ -217,7 +219,9 @@ pub enum LabelError {
         maximum: usize,
     },
     /// The label says that it is the last one there can be; nothing that counts changes from 1 gets there.
-    #[error("the drive's label has the last generation and cannot be changed, only erased")]
+    #[error(
+        "the generation counter of the drive's label is at its maximum; the label can be erased but not updated"
+    )]
     LastGeneration,
     /// The drive could not be asked.
     #[error("{0}")]
@@ -300,7 +304,10 @@ fn choose(first: ReadCopy, last: ReadCopy) -> Result<Found, LabelError> {
 /// [`LabelError::Io`].
 pub async fn repair(device: &Device, found: &mut Found) -> Result<(), LabelError> {
     if let Some(place) = found.worse {
-        tracing::warn!(?place, "rewriting a copy of a drive's label from the other");
+        tracing::warn!(
+            ?place,
+            "one copy of a drive label is damaged or outdated; restoring it from the other copy"
+        );
         write_copy(device, &found.label, found.generation, place).await?;
         found.worse = None;
     }

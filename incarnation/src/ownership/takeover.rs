@@ -33,9 +33,12 @@ const THIRD_PARTIES_LOOK: Duration = Duration::from_secs(3);
 /// Why a takeover cannot go on yet.
 #[derive(Debug, thiserror::Error)]
 enum NotFenced {
-    #[error("the metadata service has not taken note of the fences")]
+    #[error("the metadata service has not committed the fences")]
     NotRecorded,
-    #[error("the former owner may still be writing to {band}, on too many drives that do not answer: {}", list(.missing))]
+    #[error(
+        "the former owner may still be writing to {band}; too many drives do not respond to fencing: {}",
+        list(.missing)
+    )]
     Away { band: BandId, missing: Vec<DriveId> },
 }
 
@@ -138,13 +141,19 @@ impl Ownership {
                     | VolumeError::BlockLost { .. }
                     | VolumeError::Map(_)),
                 ) if !attempt.has_written() => {
-                    tracing::error!(%volume, epoch = %owner.epoch, "cannot be opened: {error}");
+                    tracing::error!(
+                        %volume, epoch = %owner.epoch,
+                        "volume cannot be opened, retrying: {error}"
+                    );
                     parts.observer.unreadable(volume, owner.epoch, &error);
                     self.sleep(UNREADABLE_RETRY).await;
                 }
                 // Stripe numbers and sequences of an epoch are given once, so this epoch is spent.
                 Err(error) => {
-                    tracing::warn!(%volume, epoch = %owner.epoch, "not opened: {error}");
+                    tracing::warn!(
+                        %volume, epoch = %owner.epoch,
+                        "opening the volume failed and needs a new epoch: {error}"
+                    );
                     self.end_incarnation_if_current(volume, owner).await;
                     return None;
                 }
@@ -158,7 +167,9 @@ impl Ownership {
         while self.is_current(volume, owner) {
             match self.parts.metadata.epoch_grant(volume).await {
                 Ok(Some(grant)) if grant.epoch == owner.epoch => return Some(grant),
-                answer => tracing::debug!(%volume, error = ?answer.err(), "no grant yet"),
+                answer => {
+                    tracing::debug!(%volume, error = ?answer.err(), "no epoch grant for the volume yet; retrying")
+                }
             }
             self.sleep(RETRY).await;
         }
@@ -176,7 +187,7 @@ impl Ownership {
         let waited = self.parts.env.now().since(waiting.since);
         let reason = error.to_string();
         if waited >= RETRY_MAX && waiting.told != reason {
-            tracing::warn!(%volume, epoch = %owner.epoch, "not open yet: {reason}");
+            tracing::warn!(%volume, epoch = %owner.epoch, "volume is not open yet: {reason}");
             waiting.told = reason;
         }
         self.sleep((waited / 4).clamp(RETRY, RETRY_MAX)).await;
@@ -224,7 +235,10 @@ impl Ownership {
                     fenced.entry(incarnation).or_default().insert(drive);
                 }
                 Err(error) => {
-                    tracing::debug!(%drive, %incarnation, %error, "not fenced");
+                    tracing::debug!(
+                        %drive, %incarnation, %error,
+                        "cannot fence the dead incarnation on this drive"
+                    );
                     missing.insert(drive);
                 }
             }
@@ -235,7 +249,7 @@ impl Ownership {
                 .map(|(incarnation, drives)| Command::RecordFenced { incarnation, drives })
                 .collect();
             if let Err(refusal) = self.insist(Command::Batch(commands)).await {
-                tracing::warn!(%refusal, "fences not recorded");
+                tracing::warn!(%refusal, "the metadata service refused to commit the fences");
                 return None;
             }
         }

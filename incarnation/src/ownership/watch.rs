@@ -48,7 +48,7 @@ impl Ownership {
                 let busy = Rc::clone(&busy);
                 self.spawn(async move {
                     if let Err(error) = engine.checkpoint().await {
-                        tracing::debug!(%volume, %error, "no checkpoint");
+                        tracing::debug!(%volume, %error, "checkpoint to shorten the volume's log failed");
                     }
                     busy.borrow_mut().remove(&volume);
                 });
@@ -74,11 +74,14 @@ impl Ownership {
             for change in changes {
                 match change {
                     Change::Silenced(volume, epoch) => {
-                        tracing::warn!(%volume, %epoch, "no lease for a while: hosts are sent to other paths");
+                        tracing::warn!(
+                            %volume, %epoch,
+                            "volume lease lost; redirecting hosts to other paths"
+                        );
                         observer.silenced(volume);
                     }
                     Change::SpeaksAgain(volume, epoch) => {
-                        tracing::info!(%volume, %epoch, "the lease is back");
+                        tracing::info!(%volume, %epoch, "volume lease restored; serving hosts again");
                         observer.speaks_again(volume);
                     }
                 }
@@ -94,7 +97,7 @@ impl Ownership {
             // Without a leader nobody would take the volumes, and the map does not say either who else is down.
             if self.is_cut_off() && self.hears_leader().await && self.is_cut_off() {
                 tracing::error!(
-                    "cut off from most drives: this incarnation ends, so that others serve its volumes"
+                    "cut off from most drives; ending this incarnation so that other nodes take over its volumes"
                 );
                 return self.parts.fabric.give_up();
             }

@@ -69,7 +69,7 @@ pub enum CommandError {
     #[error("command was not sent")]
     NotSent,
     /// It may have been executed, or may still be.
-    #[error("connection lost before the answer")]
+    #[error("connection lost before the command completed")]
     Lost,
 }
 
@@ -86,7 +86,7 @@ pub enum CloseReason {
     #[error("controller ended the connection: {0}")]
     PeerTerminated(TermReason),
     /// The controller broke the protocol. It was sent an H2CTermReq, unless a PDU was half written.
-    #[error("controller broke the protocol: {0}")]
+    #[error("protocol violation by the controller: {0}")]
     Protocol(TermReason),
     /// The controller declined a digest that was asked for.
     #[error("controller declined a digest")]
@@ -104,7 +104,7 @@ pub enum CloseReason {
     #[error("disconnected")]
     Disconnected,
     /// This side gave it up, with commands that may be sent elsewhere.
-    #[error("given up")]
+    #[error("connection aborted by the host")]
     GivenUp,
 }
 

@@ -88,19 +88,19 @@ impl std::fmt::Display for TermReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PduError {
     /// A type that is not defined, or that this side may not receive.
-    #[error("PDU type {:#04x} may not be sent to this side", .pdu_type.0)]
+    #[error("PDU type {:#04x} is undefined or not valid in this direction", .pdu_type.0)]
     Type {
         /// As received.
         pdu_type: PduType,
     },
     /// A digest flag that contradicts what was negotiated.
-    #[error("flags {flags:#04x} contradict the digests that were negotiated")]
+    #[error("PDU flags {flags:#04x} do not match the negotiated digests")]
     Flags {
         /// As received.
         flags: u8,
     },
     /// HLEN is not the one of this type.
-    #[error("HLEN {hlen} instead of {expected}")]
+    #[error("invalid HLEN {hlen}, expected {expected}")]
     Hlen {
         /// As received.
         hlen: u8,
@@ -108,13 +108,13 @@ pub enum PduError {
         expected: u8,
     },
     /// PDO lies inside the header, past the end, or off the negotiated alignment.
-    #[error("PDO {pdo} is no place for data")]
+    #[error("invalid PDO {pdo}: the data offset is misaligned or outside the PDU's data area")]
     Pdo {
         /// As received.
         pdo: u8,
     },
     /// PLEN is shorter than the header, or longer than a PDU that takes no data.
-    #[error("PLEN {plen} does not fit a header of {expected} bytes")]
+    #[error("invalid PLEN {plen} for a header of {expected} bytes")]
     Plen {
         /// As received.
         plen: u32,
@@ -122,7 +122,7 @@ pub enum PduError {
         expected: u32,
     },
     /// A command capsule or a TermReq with more data than this side takes.
-    #[error("PLEN {plen} is above the {plen_max} that this side takes")]
+    #[error("PLEN {plen} exceeds the limit of {plen_max}")]
     PlenTooLong {
         /// As received.
         plen: u32,
@@ -130,7 +130,7 @@ pub enum PduError {
         plen_max: u32,
     },
     /// A data PDU with more data than this side takes.
-    #[error("{bytes} bytes of data are above the {bytes_max} that this side takes")]
+    #[error("PDU data length of {bytes} bytes exceeds the limit of {bytes_max}")]
     DataTooLong {
         /// As PLEN says.
         bytes: u32,
@@ -138,7 +138,7 @@ pub enum PduError {
         bytes_max: u32,
     },
     /// DATAL differs from the data that PLEN leaves, or is zero.
-    #[error("DATAL {datal} differs from the {bytes} bytes that PLEN leaves")]
+    #[error("invalid DATAL {datal}: it must be nonzero and match the {bytes} data bytes that PLEN implies")]
     Datal {
         /// As received.
         datal: u32,
@@ -146,7 +146,7 @@ pub enum PduError {
         bytes: u32,
     },
     /// The header was damaged on its way.
-    #[error("header digest {received:#010x}, computed {computed:#010x}")]
+    #[error("header digest mismatch: received {received:#010x}, computed {computed:#010x}")]
     HeaderDigest {
         /// From the peer.
         received: u32,

@@ -46,7 +46,7 @@ pub type PduData = Result<Bytes, DataDigestMismatch>;
 
 /// Data arrived damaged. The command fails with Transient Transport Error; the connection goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("data digest {received:#010x}, computed {computed:#010x}")]
+#[error("data digest mismatch: received {received:#010x}, computed {computed:#010x}")]
 pub struct DataDigestMismatch {
     /// From the peer.
     pub received: u32,

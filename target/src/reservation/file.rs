@@ -135,40 +135,41 @@ pub fn decode(namespace: [u8; 16], bytes: &[u8]) -> Result<ReservationTable, &'s
         return Err("not a reservation file");
     }
     if header.header_crc.get() != crc32c(&bytes[..60]) {
-        return Err("header checksum");
+        return Err("header checksum mismatch");
     }
     if header.version.get() != VERSION {
         return Err("unknown version");
     }
     if header.namespace != namespace {
-        return Err("of another namespace");
+        return Err("belongs to another namespace");
     }
     let count = header.count.get() as usize;
     if count > REGISTRANTS_MAX || body.len() != count * size_of::<Entry>() {
-        return Err("length differs from the number of registrants");
+        return Err("length does not match the number of registrants");
     }
     if header.body_crc.get() != crc32c(body) {
-        return Err("checksum of the registrants");
+        return Err("registrant checksum mismatch");
     }
     if header.ptpl == 0 {
         return Ok(ReservationTable::new());
     }
     let mut registrants = BTreeMap::new();
     for entry in body.chunks_exact(size_of::<Entry>()) {
-        let entry = Entry::read_from_bytes(entry).map_err(|_| "length of a registrant")?;
+        let entry = Entry::read_from_bytes(entry).map_err(|_| "truncated registrant entry")?;
         registrants.insert(HostId(entry.hostid), entry.key.get());
     }
     let held = match header.rtype {
         0 => None,
         wire => {
-            let rtype = ReservationType::from_wire(wire).ok_or("reservation type")?;
+            let rtype = ReservationType::from_wire(wire).ok_or("invalid reservation type")?;
             Some(Held {
                 rtype,
                 holder: HostId(header.holder),
             })
         }
     };
-    ReservationTable::restore(header.generation.get(), registrants, held).ok_or("contradicts itself")
+    ReservationTable::restore(header.generation.get(), registrants, held)
+        .ok_or("inconsistent reservation state")
 }
 
 /// Reads the table at `path`; an empty one if there is no file, as for a drive that was never reserved.
@@ -276,7 +277,7 @@ mod tests {
         let mut longer = bytes.clone();
         longer.push(0);
         assert!(decode(NAMESPACE, &longer).is_err());
-        assert_eq!(decode([0; 16], &bytes), Err("of another namespace"));
+        assert_eq!(decode([0; 16], &bytes), Err("belongs to another namespace"));
     }
 
     #[test]

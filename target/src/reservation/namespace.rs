@@ -50,7 +50,7 @@ pub enum ReservationError {
     #[error(transparent)]
     Refused(#[from] Refused),
     /// The change is in force but could not be made to survive power loss.
-    #[error("not persisted: {0}")]
+    #[error("reservation change not persisted: {0}")]
     NotPersisted(Arc<str>),
 }
 
@@ -388,7 +388,10 @@ impl ReservedNamespace {
             Ok(Err(error)) => crate::error_chain(&error),
             Err(join) => join.to_string(),
         };
-        tracing::error!(%error, "reservations could not be persisted");
+        tracing::error!(
+            %error,
+            "cannot persist reservations; the change is in effect but may not survive a restart"
+        );
         Err(ReservationError::NotPersisted(error.into()))
     }
 

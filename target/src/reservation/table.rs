@@ -38,7 +38,7 @@ pub enum Refused {
     #[error("invalid field in reservation command")]
     InvalidField,
     /// [`REGISTRANTS_MAX`] hosts are registered.
-    #[error("no room for another registrant")]
+    #[error("registrant limit reached")]
     Full,
 }
 

@@ -320,7 +320,10 @@ impl Engine {
             }
             Err(Refusal::Fault(_)) if may_settle(memory, now) => return Taken::NotYet,
             Err(Refusal::Fault(fault)) => {
-                tracing::debug!(%fault, "a data pointer to where no memory is");
+                tracing::debug!(
+                    %fault,
+                    "data pointer is outside accessible guest memory; failing the command"
+                );
                 Status::DATA_TRANSFER_ERROR.dnr()
             }
             // The admin commands that the model does not know are tried by those who do.
@@ -469,7 +472,10 @@ impl Engine {
                 Ok(()) => completion.data.clear(),
                 Err(_) if may_settle(memory, now) => return self.stall(done, memory, now),
                 Err(fault) => {
-                    tracing::debug!(%fault, "no memory for an answer");
+                    tracing::debug!(
+                        %fault,
+                        "cannot write the command's data to guest memory; failing the command"
+                    );
                     completion.status = Status::DATA_TRANSFER_ERROR.dnr();
                     completion.data.clear();
                 }
@@ -615,7 +621,10 @@ impl Engine {
         if may_settle(memory, now) {
             self.wait_for_memory(memory, now);
         } else {
-            tracing::warn!(%fault, "a queue is where no memory is: controller fatal status");
+            tracing::warn!(
+                %fault,
+                "queue is outside accessible guest memory; setting Controller Fatal Status"
+            );
             self.controller.set_fatal();
         }
     }

@@ -193,7 +193,10 @@ impl Function {
         let Registers { aqa, asq, acq, .. } = self.registers;
         let (sq_entries, cq_entries) = ((aqa & 0xfff) + 1, (aqa >> 16 & 0xfff) + 1);
         if sq_entries < 2 || cq_entries < 2 {
-            tracing::warn!(aqa, "an admin queue of one entry");
+            tracing::warn!(
+                aqa,
+                "admin queue has fewer than two entries; setting Controller Fatal Status"
+            );
             self.controller.set_fatal();
         }
         let admin = (
@@ -379,7 +382,11 @@ impl Function {
             None => Err(AsyncEvent::INVALID_DOORBELL),
         };
         if let Err(event) = rung {
-            tracing::debug!(offset, value, "a doorbell that cannot be");
+            tracing::debug!(
+                offset,
+                value,
+                "invalid doorbell write; raising an asynchronous event"
+            );
             self.controller.raise(event);
         }
     }

@@ -274,13 +274,17 @@ fn back(map: &DmaMap, file: OwnedFd) -> Result<Backing, Errno> {
     if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile || !matches!(magic, TMPFS | HUGETLBFS) {
         tracing::warn!(
             file_system = format_args!("{magic:#x}"),
-            "guest memory is not in memory (use memory-backend-memfd)"
+            "DMA mapping refused: guest memory is not a tmpfs or hugetlbfs file (use memory-backend-memfd)"
         );
         return Err(Errno::INVAL);
     }
     let end = map.offset.checked_add(map.bytes).ok_or(Errno::INVAL)?;
     if u64::try_from(stat.st_size).map_err(|_| Errno::INVAL)? < end {
-        tracing::warn!(size = stat.st_size, end, "the file of guest memory is too short");
+        tracing::warn!(
+            size = stat.st_size,
+            end,
+            "DMA mapping refused: it extends past the end of the guest memory file"
+        );
         return Err(Errno::INVAL);
     }
     if is_sealed(&file) {
@@ -294,7 +298,9 @@ fn back(map: &DmaMap, file: OwnedFd) -> Result<Backing, Errno> {
     }
     if magic == HUGETLBFS {
         // Cannot be written by system calls.
-        tracing::warn!("huge pages without a seal (use memory-backend-memfd,hugetlb=on)");
+        tracing::warn!(
+            "DMA mapping refused: the huge-page file is not sealed (use memory-backend-memfd,hugetlb=on)"
+        );
         return Err(Errno::INVAL);
     }
     tracing::info!(

@@ -84,10 +84,10 @@ mod command {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
     /// Shorter than its own header or longer than anything understood.
-    #[error("a message of {0} bytes")]
+    #[error("invalid vfio-user message size of {0} bytes")]
     Size(u32),
     /// A reply, or of no known type: this side asks nothing.
-    #[error("a message with flags {0:#x}, which is not a command")]
+    #[error("vfio-user message with flags {0:#x} is not a command")]
     NotACommand(u32),
 }
 

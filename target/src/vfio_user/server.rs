@@ -91,7 +91,10 @@ pub async fn serve(
         pause = Duration::ZERO;
         match accepted {
             Ok((stream, _)) if client.is_some() => {
-                tracing::warn!(subsystem = %attachment.subsystem, "a second client of one controller is turned away");
+                tracing::warn!(
+                    subsystem = %attachment.subsystem,
+                    "vfio-user client refused: the controller already has a client"
+                );
                 drop(stream);
             }
             Ok((stream, _)) => match connect(&registry, &attachment) {
@@ -100,12 +103,15 @@ pub async fn serve(
                     client = Some(run(stream, connected, function, Rc::clone(&registry)).boxed_local());
                 }
                 Err(reason) => {
-                    tracing::warn!(subsystem = %attachment.subsystem, reason, "client turned away");
+                    tracing::warn!(subsystem = %attachment.subsystem, reason, "vfio-user client refused");
                 }
             },
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Err(error),
             Err(error) => {
-                tracing::warn!(error = error_chain(&error), "accept failed");
+                tracing::warn!(
+                    error = error_chain(&error),
+                    "cannot accept a vfio-user connection; retrying"
+                );
                 pause = ACCEPT_PAUSE;
             }
         }
@@ -127,16 +133,16 @@ pub(super) fn connect(
 ) -> Result<(Rc<Controller>, Function), &'static str> {
     let subsystem = registry
         .subsystem(&attachment.subsystem)
-        .ok_or("the subsystem is not presented")?;
+        .ok_or("the subsystem is not exported on this node")?;
     if !subsystem.allows(&attachment.hostnqn) {
         return Err("the host is not allowed");
     }
     let page = match attachment.doorbells {
         Doorbells::Trapped => None,
-        Doorbells::Mapped => Some(DoorbellPage::new().map_err(|_| "no memory for doorbells")?),
+        Doorbells::Mapped => Some(DoorbellPage::new().map_err(|_| "cannot allocate the doorbell page")?),
     };
     let cntlid = registry.free_cntlid(&attachment.subsystem);
-    let cntlid = cntlid.map_err(|_| "the subsystem has all controllers that it may have on this node")?;
+    let cntlid = cntlid.map_err(|_| "the subsystem has reached its controller limit on this node")?;
     let association = Association {
         hostnqn: attachment.hostnqn.clone(),
         hostid: attachment.hostid,
@@ -188,15 +194,15 @@ struct Connection {
 enum End {
     #[error("closed by the client")]
     Closed,
-    #[error("the subsystem is not presented to this host any more")]
+    #[error("the subsystem is no longer exported to this host")]
     Withdrawn,
     #[error(transparent)]
     Header(#[from] message::HeaderError),
     #[error("too many file descriptors")]
     Files,
-    #[error("version {0} of the protocol")]
+    #[error("unsupported vfio-user protocol version {0}")]
     Version(u16),
-    #[error("a message before the version was agreed on")]
+    #[error("message received before version negotiation")]
     NotNegotiated,
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -227,7 +233,7 @@ async fn run(stream: UnixStream, controller: Rc<Controller>, function: Function,
     };
     match end {
         End::Closed => tracing::info!("guest disconnected"),
-        end => tracing::warn!(reason = error_chain(&end), "guest's connection ended"),
+        end => tracing::warn!(reason = error_chain(&end), "guest connection closed"),
     }
     connection.finish();
 }
@@ -365,7 +371,7 @@ impl Connection {
             Err(errno) => Err(errno),
         };
         if let Err(errno) = outcome {
-            tracing::debug!(?header, %errno, "message refused");
+            tracing::debug!(?header, %errno, "vfio-user message refused");
         }
         if !header.no_reply {
             let (outcome, file) = match outcome {

@@ -29,7 +29,7 @@ pub(crate) const PAGE_BODY_BYTES: usize = BLOCK_BYTES - PAGE_HEADER_BYTES;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     /// Shorter or longer than it says or should be.
-    #[error("{found} bytes where {expected} belong")]
+    #[error("wrong length: {found} bytes, expected {expected}")]
     Length {
         /// Bytes wanted.
         expected: usize,
@@ -49,7 +49,7 @@ pub enum FormatError {
     #[error("body checksum mismatch")]
     BodyChecksum,
     /// Sound, but of another volume, layer, run or position: a misdirected read or write.
-    #[error("a block of another place or volume")]
+    #[error("misdirected block: it belongs to another volume or address")]
     Identity,
     /// Checksums match, and a field has a value that no writer produces.
     #[error("field `{0}` out of range")]

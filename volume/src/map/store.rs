@@ -37,7 +37,7 @@ pub trait PageStore {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MapError {
     /// A map block that the store returned as good is not what it should be.
-    #[error("map block {lba}: {reason}")]
+    #[error("invalid page-map block at {lba}: {reason}")]
     Damaged {
         /// The block.
         lba: Lba,
@@ -51,7 +51,7 @@ pub enum MapError {
     #[error("page-map root: {0}")]
     Root(FormatError),
     /// A root's tables need more pointers than its head has room for.
-    #[error("a root of {bytes} bytes does not fit")]
+    #[error("page-map root of {bytes} bytes is too large")]
     RootTooLarge {
         /// Encoded.
         bytes: usize,

@@ -94,7 +94,11 @@ impl Engine {
                 if let Some(value) = page.rung(doorbell) {
                     any = true;
                     if let Err(event) = self.ring(doorbell, value, memory) {
-                        tracing::debug!(?doorbell, value, "a doorbell that cannot be");
+                        tracing::debug!(
+                            ?doorbell,
+                            value,
+                            "invalid doorbell write; raising an asynchronous event"
+                        );
                         self.controller.raise(event);
                     }
                 }
