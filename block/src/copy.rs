@@ -2,12 +2,14 @@
 //!
 //! A store to a line that is not there waits for it, in order, and everything behind it waits too: the first locked
 //! instruction after such a copy pays for all of it. Processors fetch ahead for loads, and not past the end of a page,
-//! nor well for stores. So this fetches ahead itself, what is written as well as what is read (measured in
-//! docs/performance-tried.md).
+//! nor well for stores. So this fetches ahead itself, what is written as well as what is read. Measured on a Xeon,
+//! that takes the copy of a block into 64 MiB from 481 to 345 ns, and a target's CPU time for a 4 KiB write from 1.89
+//! to 1.60 µs.
 //!
 //! A memory that is larger than all caches may be better written past them ([`Stores`]): its lines need not be fetched
 //! only to be written over, and the caches keep what is used. Whether it is depends on the processor, so it is
-//! measured.
+//! measured: such stores take a block's copy from 470–600 to 340 ns on a Zen 3, and from 790–930 to 1170 ns on a
+//! Skylake.
 #![expect(
     unsafe_code,
     reason = "addresses are fetched ahead that may be nobody's reference, and stores go past the caches"
@@ -20,7 +22,7 @@ use weft_proto::units::BLOCK_BYTES;
 
 use crate::huge::HugeMemory;
 
-/// Copied at a time, while the next piece is on its way.
+/// Copied at a time, while the next piece is on its way. Measured: 256 bytes and a whole block are both slower.
 const PIECE_BYTES: usize = 512;
 
 #[cfg(target_arch = "x86_64")]

@@ -26,7 +26,7 @@
 //! 7. Ranges come from outside: an implementation checks them itself and answers
 //!    [`BlockError::OutOfRange`]; it never panics on one.
 //!
-//! Why it is so, and what was refused: `docs/design/block-contract.md`. Whatever claims to keep it runs
+//! Reasons and alternatives: `docs/design/data-thread.md`, "The block contract". Every implementation runs
 //! [`testing::conformance`].
 //!
 //! ```

@@ -9,8 +9,8 @@
 //! | the parts of a command or a stripe | [`List`] | `Vec` |
 //! | a command that waits | [`PooledFuture`] | `LocalBoxFuture` |
 //!
-//! They are for what comes and goes with each command. Anything else takes the usual types. Why, and what was refused:
-//! `docs/design/buffers.md`.
+//! They are for what comes and goes with each command. Anything else takes the usual types. Reasons and alternatives:
+//! `docs/design/data-thread.md`, "Buffers".
 //!
 //! Architecture invariant: no lock and no atomic instruction. What is counted cannot leave its thread:
 //!

@@ -8,7 +8,7 @@
 //!
 //! A third party's drive may forget its reservation and everybody with it when its power fails. Then nothing is
 //! concluded from a missing registration: the reservation is put back in force, and the living register once more
-//! (`docs/design/forgetful-drives.md`).
+//! (`docs/design/fencing.md`, "Drives that lose their reservations").
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

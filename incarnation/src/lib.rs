@@ -14,7 +14,7 @@
 //! Promises:
 //!
 //! - **An incarnation registers with a drive once.** A registration that is missing later means that it was fenced, and
-//!   ends it, unless the drive has forgotten everybody's (`docs/design/forgetful-drives.md`).
+//!   ends it, unless the drive has forgotten everybody's (`docs/design/fencing.md`).
 //! - **An epoch is served only** after every incarnation that died was fenced on n − m drives of each band that is recovered,
 //!   that is on record, the former epoch was recovered, and the former owner's lease has run out.
 //! - **An epoch that cannot go on ends its incarnation**, if the cluster still holds it to be the owner.

@@ -97,7 +97,7 @@ type Corner = (u32, u8);
 
 /// Stripes of one width, each begun when all before it were closed: those of a host that waits for each answer. They
 /// stay on the same columns for a while, whose targets are awake and have warm caches
-/// (`docs/design/lone-writes.md`).
+/// (`docs/design/engine.md`, "QD1 writes").
 #[derive(Clone, Copy)]
 struct Series {
     last: Shape,

@@ -6,7 +6,7 @@
 //!   it, and knows what is in execution for whom, so that Preempt and Abort can wait for it.
 //!
 //! What this does not do: it never learns what a stripe or a volume is, and it decides nothing about who should
-//! be fenced. `docs/design/reservations-and-fencing-at-the-target.md` has the reasons.
+//! be fenced. `docs/design/fencing.md`, "Reservations at the target", has the reasons.
 //!
 //! NVM Express Base Specification 2.0, "Reservations".
 
