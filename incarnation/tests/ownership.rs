@@ -196,11 +196,13 @@ fn cluster(service: &Service) {
             control_address: format!("127.0.0.1:{}", 1000 + number),
             nvme_address: format!("127.0.0.1:{}", 2000 + number),
             data_dir: 0,
+            max_level: weft_state::Level::MAX,
         }));
         service.must(Command::StartIncarnation {
             node: NodeId(number),
             host_id: HostId([number as u8; 16]),
             key: u64::from(number),
+            max_level: weft_state::Level::MAX,
         });
         service.must(Command::AddDrive(new_drive(number)));
     }
@@ -413,6 +415,7 @@ fn a_drive_that_refuses_a_registration_costs_the_others_nothing() {
         node: NodeId(1),
         host_id: HOST,
         key: 9,
+        max_level: weft_state::Level::MAX,
     });
     let new = IncarnationId(4);
     let env: Rc<dyn Env> = scene.world.env(scene.world.incarnation());
@@ -512,6 +515,7 @@ fn the_dead_make_room_on_a_third_partys_drive() {
         node: NodeId(3),
         host_id: HOST,
         key: 9,
+        max_level: weft_state::Level::MAX,
     });
     let env: Rc<dyn Env> = scene.world.env(scene.world.incarnation());
     let next = fabric(IncarnationId(4), &env, &scene.cut);

@@ -34,7 +34,7 @@ use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
 use weft_proto::id::{ClusterId, IncarnationId, MapVersion, VolumeId};
 use weft_state::command::ReplacementRequest;
 use weft_state::propose::BandRequest;
-use weft_state::{BandPage, ClusterMap, Command, Refusal, Reply};
+use weft_state::{BandPage, ClusterMap, Command, Level, Refusal, Reply};
 
 use crate::belonging::{self, For};
 use crate::envelope::{self, EnvelopeError, Kind};
@@ -100,10 +100,10 @@ pub enum ClientError {
         last: String,
     },
     /// An answer that is none: a member of another version.
-    #[error("metadata service answered what cannot be read: {0}")]
+    #[error("cannot decode the reply of the metadata service: {0}")]
     Answer(#[from] EnvelopeError),
     /// An answer to something else.
-    #[error("metadata service gave an answer to another question")]
+    #[error("unexpected reply from the metadata service")]
     Unexpected,
 }
 
@@ -178,7 +178,20 @@ impl MetadataClient {
     /// # Errors
     /// [`ClientError::Refused`] if the state rejects it; [`ClientError::Unavailable`] if the outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Reply, ClientError> {
+        // An older leader could not even decode the command, and so not say why it fails.
+        if command.level() > Level::INITIAL {
+            self.map().await?.require_level(command.level())?;
+        }
         self.send(Proposed::Command(Box::new(command))).await
+    }
+
+    /// Raises the cluster to the highest level that the leader supports. There is no way back to older releases then.
+    ///
+    /// # Errors
+    /// As [`MetadataClient::propose`]; [`Refusal::NodesNotUpgraded`] among the refusals. A leader of the first release
+    /// does not know the request, which ends as [`ClientError::Unavailable`].
+    pub async fn raise_level(&self) -> Result<(), ClientError> {
+        self.send(Proposed::RaiseLevel).await.map(drop)
     }
 
     /// Asks for fresh bands, wherever placement puts them. May answer fewer than asked for.

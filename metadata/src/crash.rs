@@ -53,6 +53,7 @@ fn command(index: u64) -> Command {
         control_address: format!("127.0.0.1:{index}"),
         nvme_address: format!("127.0.0.2:{index}"),
         data_dir: 0,
+        max_level: weft_state::Level::MAX,
     })
 }
 

@@ -9,12 +9,13 @@
 //! ```
 //!
 //! The header has a checksum of its own, so that a length is only believed from a header that is whole. The body is
-//! CBOR with named fields: a field can be added without a new version, as long as it has a default.
+//! CBOR with named fields. A reader drops fields that it does not know, so a new field belongs to a cluster level.
 //!
 //! `docs/format/raft.md`.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use weft_state::Level;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -28,6 +29,9 @@ const MAGIC: [u8; 4] = *b"WMTA";
 mod version {
     /// The first.
     pub(super) const V1: u16 = 1;
+    /// The same layout, for Raft's own files and messages from level 1 on. The first release refuses it, where it would
+    /// otherwise drop the level and diverge.
+    pub(super) const V2: u16 = 2;
 }
 
 /// What an envelope holds. A newtype and not an enum: the number comes from outside.
@@ -83,7 +87,7 @@ pub enum EnvelopeError {
     #[error("the bytes are not an envelope")]
     Magic,
     /// Written by a later version.
-    #[error("version {0} is not known here")]
+    #[error("format version {0} is from a later release of Weft; install that release")]
     Version(u16),
     /// An envelope of something else.
     #[error("kind {found} where {expected} was expected")]
@@ -103,17 +107,31 @@ pub enum EnvelopeError {
 
 impl From<EnvelopeError> for std::io::Error {
     fn from(error: EnvelopeError) -> Self {
-        Self::new(std::io::ErrorKind::InvalidData, error)
+        match error {
+            // Not damage: the advice for that, to set the files aside, would lose what the later release wrote.
+            EnvelopeError::Version(_) => Self::new(std::io::ErrorKind::Unsupported, error),
+            _ => Self::new(std::io::ErrorKind::InvalidData, error),
+        }
     }
 }
 
 pub(crate) use crc_fast::crc32_iscsi as crc32c;
 
-/// Puts a value into an envelope.
+/// Puts a value into an envelope that every release opens: for traffic with clients.
 pub(crate) fn seal<T: Serialize>(kind: Kind, value: &T) -> Vec<u8> {
+    seal_at(Level::INITIAL, kind, value)
+}
+
+/// Puts a value into the envelope of a cluster at `level`: for Raft's own files and messages.
+pub(crate) fn seal_at<T: Serialize>(level: Level, kind: Kind, value: &T) -> Vec<u8> {
+    let version = if level < Level::VERSIONED {
+        version::V1
+    } else {
+        version::V2
+    };
     let mut bytes = vec![0; HEADER_BYTES];
     ciborium::into_writer(value, &mut bytes).expect("our own types serialize, and a Vec takes all of it");
-    with_header(kind, bytes)
+    with_header(version, kind, bytes)
 }
 
 /// Puts a body into an envelope, whatever it is.
@@ -121,15 +139,15 @@ pub(crate) fn seal<T: Serialize>(kind: Kind, value: &T) -> Vec<u8> {
 pub(crate) fn wrap(kind: Kind, body: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];
     bytes.extend_from_slice(body);
-    with_header(kind, bytes)
+    with_header(version::V1, kind, bytes)
 }
 
 /// Fills in the header before a body.
-fn with_header(kind: Kind, mut bytes: Vec<u8>) -> Vec<u8> {
+fn with_header(version: u16, kind: Kind, mut bytes: Vec<u8>) -> Vec<u8> {
     let body = &bytes[HEADER_BYTES..];
     let mut header = Header {
         magic: MAGIC,
-        version: version::V1.into(),
+        version: version.into(),
         kind: kind.0.into(),
         body_bytes: (body.len() as u64).into(),
         body_crc: crc32c(body).into(),
@@ -162,7 +180,7 @@ pub(crate) fn open<T: DeserializeOwned>(kind: Kind, bytes: &[u8]) -> Result<T, E
     if crc32c(&bytes[..20]) != header.header_crc.get() {
         return Err(EnvelopeError::Checksum);
     }
-    if header.version.get() != version::V1 {
+    if !matches!(header.version.get(), version::V1 | version::V2) {
         return Err(EnvelopeError::Version(header.version.get()));
     }
     if header.kind.get() != kind.0 {
@@ -231,6 +249,20 @@ mod tests {
             open::<u64>(Kind::PART, &longer),
             Err(EnvelopeError::Length { .. })
         ));
+    }
+
+    #[test]
+    fn the_version_follows_the_level_and_a_later_one_is_not_taken_for_damage() {
+        assert_eq!(seal_at(Level::INITIAL, Kind::PART, &7_u64), seven());
+        let second = seal_at(Level::VERSIONED, Kind::PART, &7_u64);
+        assert_eq!(second[4..6], [2, 0]);
+        assert_eq!(open::<u64>(Kind::PART, &second), Ok(7));
+        let error = open::<u64>(Kind::PART, &with_header(3, Kind::PART, second)).unwrap_err();
+        assert_eq!(error, EnvelopeError::Version(3));
+        assert_eq!(
+            std::io::Error::from(error).kind(),
+            std::io::ErrorKind::Unsupported
+        );
     }
 
     #[test]

@@ -6,6 +6,8 @@
 //!
 //! `docs/format/raft.md`.
 
+#[cfg(test)]
+mod fixtures;
 mod parts;
 mod snapshots;
 
@@ -19,7 +21,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use weft_state::{ClusterMap, ClusterState, Reply};
+use weft_state::{ClusterMap, ClusterState, Level, Reply};
 
 use crate::envelope::{self, Kind};
 use crate::metrics;
@@ -62,6 +64,11 @@ impl Shared {
         look(&self.inner.read().unwrap_or_else(PoisonError::into_inner).state)
     }
 
+    /// The cluster's level, as far as this member has applied the log.
+    pub(crate) fn level(&self) -> Level {
+        self.read(|state| state.map.level)
+    }
+
     /// The map as it changes.
     pub(crate) fn watch_map(&self) -> watch::Receiver<Arc<ClusterMap>> {
         self.map.subscribe()
@@ -97,6 +104,7 @@ impl StateMachine {
     pub(crate) fn open(directory: &Path, log_end: Option<LogId>, store_entries: u64) -> io::Result<Self> {
         let snapshots = Snapshots::open(&directory.join("snapshots"))?;
         let (parts, inner) = Parts::open(&directory.join("state"), log_end, store_entries)?;
+        check_level(inner.state.map.level)?;
         let (map, _) = watch::channel(Arc::new(inner.state.map.clone()));
         Ok(Self {
             shared: Arc::new(Shared {
@@ -112,6 +120,19 @@ impl StateMachine {
     pub(crate) fn shared(&self) -> Arc<Shared> {
         Arc::clone(&self.shared)
     }
+}
+
+/// Stops a member whose release is too old for the cluster: it would apply later entries by the wrong rules.
+fn check_level(level: Level) -> io::Result<()> {
+    if level <= Level::MAX {
+        return Ok(());
+    }
+    let text = format!(
+        "the cluster is at level {level}, and this release supports level {} at most; install the release that the \
+         other nodes run",
+        Level::MAX
+    );
+    Err(io::Error::new(io::ErrorKind::Unsupported, text))
 }
 
 /// Does what waits for a disk where no task waits behind it: elections and leases do not wait for a slow file system.
@@ -154,6 +175,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     }
                 }
             });
+            check_level(self.shared.level())?;
             answers.extend(responder.map(|responder| (responder, reply)));
         }
         if self.shared.write(|inner| self.parts.are_due(&inner.applied)) {
@@ -191,6 +213,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (snapshots, announced) = (self.snapshots.clone(), meta.clone());
         let SnapshotBody { applied, state } = beside_tasks(move || {
             let body: SnapshotBody = envelope::open(Kind::SNAPSHOT, &snapshot)?;
+            check_level(body.state.map.level)?;
             if body.applied.last != announced.last_log_id {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
@@ -249,7 +272,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (body, snapshots) = (Arc::clone(&self.body), self.snapshots.clone());
         beside_tasks(move || {
-            let snapshot = Bytes::from(envelope::seal(Kind::SNAPSHOT, &*body));
+            let snapshot = Bytes::from(envelope::seal_at(body.state.map.level, Kind::SNAPSHOT, &*body));
             let meta = meta(&body.applied);
             snapshots.save(&snapshot, meta.clone())?;
             metrics::snapshot("built");
@@ -315,6 +338,38 @@ mod tests {
             let machine = StateMachine::open(directory.path(), None, 1).unwrap();
             Ok((directory, log, machine))
         }
+    }
+
+    #[tokio::test]
+    async fn a_member_stops_at_a_level_that_its_release_does_not_support() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut machine = StateMachine::open(directory.path(), None, 1).unwrap();
+        let cluster = weft_state::map::Cluster {
+            id: weft_proto::id::ClusterId([1; 16]),
+            name: "test".into(),
+            authentication_key: [2; 32],
+            fencing_host_id: weft_proto::id::HostId([3; 16]),
+            fencing_key: 4,
+            settings: weft_state::map::Settings::default(),
+        };
+        let raise = weft_state::Command::RaiseLevel {
+            level: Level(Level::MAX.0 + 1),
+            supported_by: std::collections::BTreeSet::new(),
+        };
+        let entries = (1..)
+            .zip([weft_state::Command::Init(cluster), raise])
+            .map(|(index, command)| {
+                let entry = crate::raft::types::Entry {
+                    log_id: openraft::testing::log_id::<TypeConfig>(1, 1, index),
+                    payload: EntryPayload::Normal(crate::raft::Proposal(command)),
+                };
+                Ok((entry, None))
+            });
+        let error = machine
+            .apply(futures_util::stream::iter(entries))
+            .await
+            .unwrap_err();
+        assert!(error.to_string().contains("install the release"), "{error}");
     }
 
     #[test]

@@ -19,6 +19,8 @@ pub(crate) enum Proposed {
     Bands(BandRequest),
     /// A chunk for the rebuild of a column wherever the leader's placement puts it.
     Replacement(ReplacementRequest),
+    /// The highest level that the leader supports, if every node has reported it.
+    RaiseLevel,
 }
 
 /// A linearizable read.

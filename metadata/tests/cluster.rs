@@ -117,6 +117,7 @@ impl Member {
             control_address: self.address.to_string(),
             nvme_address: "127.0.0.1:4420".into(),
             data_dir: self.data_dir,
+            max_level: weft_state::Level::MAX,
         }
     }
 
@@ -203,6 +204,7 @@ impl Cluster {
             node,
             host_id: HostId(u128::from(key).to_le_bytes()),
             key,
+            max_level: weft_state::Level::MAX,
         });
         let Reply::Incarnation(incarnation) = reply else {
             panic!("{reply:?}");

@@ -91,7 +91,13 @@ impl ChunkSize {
     /// there are some with much garbage.
     #[must_use]
     pub fn for_volume(size_bytes: u64, geometry: Geometry) -> Self {
-        let share = size_bytes / u64::from(geometry.k.max(1)) / 64;
+        Self::filling(64, size_bytes, geometry)
+    }
+
+    /// The largest chunks of which a volume of `size_bytes` fills at least `bands` bands; the smallest if there are none.
+    #[must_use]
+    pub fn filling(bands: u64, size_bytes: u64, geometry: Geometry) -> Self {
+        let share = size_bytes / u64::from(geometry.k.max(1)) / bands.max(1);
         [Self::Mib64, Self::Mib8]
             .into_iter()
             .find(|size| share >= size.bytes())

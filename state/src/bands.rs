@@ -9,7 +9,7 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, IncarnationId, VolumeId};
 
 use super::command::{BandProposal, Refusal, Reply};
-use super::layout::{ANSWERS_KEPT, BandRecord, Quarantined, VolumeLayout};
+use super::layout::{BandRecord, Quarantined, VolumeLayout};
 use super::map::Pool;
 use super::{ClusterState, invalid};
 
@@ -59,9 +59,6 @@ impl BandPage {
     }
 }
 
-/// Bands in one command: bounds what a peer makes the log carry.
-pub(crate) const BANDS_PER_GRANT_MAX: usize = 256;
-
 impl VolumeLayout {
     /// An ended epoch without bands has no stripes left to judge. The last one stays: it tells a repeated
     /// hand-over from a new one.
@@ -88,8 +85,10 @@ impl ClusterState {
         if let Some(bands) = self.answered(id, request) {
             return Ok(Reply::Bands(bands));
         }
-        if proposals.is_empty() || proposals.len() > BANDS_PER_GRANT_MAX {
-            return Err(invalid("proposals", "1 to 256 bands"));
+        let constants = self.map.constants;
+        if proposals.is_empty() || proposals.len() as u64 > constants.bands_per_grant_max {
+            let reason = format!("1 to {} bands", constants.bands_per_grant_max);
+            return Err(invalid("proposals", &reason));
         }
         let cluster = self.map.cluster.as_ref().ok_or(Refusal::NotInitialised)?;
         let window_rows = cluster.settings.window_rows;
@@ -144,7 +143,7 @@ impl ClusterState {
                 },
             );
         }
-        if layout.answered.len() >= ANSWERS_KEPT {
+        while layout.answered.len() as u64 >= constants.grants_remembered {
             layout.answered.remove(0);
         }
         let ids = granted.iter().map(|band| band.id).collect();

@@ -14,6 +14,8 @@ use weft_proto::id::{
 };
 use weft_proto::nqn::Nqn;
 
+use super::constants::Constant;
+use super::level::Level;
 use super::map::{
     Cluster, DomainLevel, DriveClass, DriveHome, DriveState, NODES_MAX, Presentation, Settings,
 };
@@ -47,6 +49,9 @@ pub enum Command {
         host_id: HostId,
         /// Drawn by the agent, never 0.
         key: u64,
+        /// The highest level that the agent supports.
+        #[serde(default)]
+        max_level: Level,
     },
     /// Declares an incarnation dead.
     MarkDead {
@@ -224,6 +229,21 @@ pub enum Command {
     /// Several commands, applied in order, each on its own: one that is refused does not stop the next.
     /// Replies [`Reply::Batch`].
     Batch(Vec<Command>),
+    /// Raises the cluster's level for good. Only the leader proposes it, by
+    /// [`ClusterMap::propose_level`](crate::ClusterMap::propose_level).
+    RaiseLevel {
+        /// The new level.
+        level: Level,
+        /// The incarnations that have reported support for it. Every node must be running one of them.
+        supported_by: BTreeSet<IncarnationId>,
+    },
+    /// Changes one of the constants that `apply` computes with. Level 1.
+    SetConstant {
+        /// The constant.
+        constant: Constant,
+        /// Its new value.
+        value: u64,
+    },
 }
 
 /// A server as the operator names it.
@@ -240,6 +260,9 @@ pub struct NewNode {
     /// Drawn with its data folder, so that one who lost it is known: [`member`](crate::map::member).
     #[serde(default)]
     pub data_dir: u32,
+    /// The highest level that its agent supports.
+    #[serde(default)]
+    pub max_level: Level,
 }
 
 /// A drive as its label describes it.
@@ -397,7 +420,9 @@ pub enum Refusal {
     #[error("the name `{0}` is taken")]
     NameTaken(String),
     /// One has to be removed before another one is added.
-    #[error("the cluster has {NODES_MAX} nodes, which is the most it can have; remove one that is no more")]
+    #[error(
+        "the cluster has {NODES_MAX} nodes, which is the most it can have; remove an unused node with `weft node remove`"
+    )]
     TooManyNodes,
     /// A label that is already part of the cluster.
     #[error("drive {uuid} is already part of the cluster as {drive}")]
@@ -474,7 +499,7 @@ pub enum Refusal {
         current: Epoch,
     },
     /// The command does not fit the volume's phase.
-    #[error("volume {0} is not in the phase that this needs")]
+    #[error("volume {0} is in the wrong phase for this command")]
     WrongPhase(VolumeId),
     /// A takeover from an owner that is not known to be dead.
     #[error("volume {volume} is owned by incarnation {incarnation}, which is live")]
@@ -503,7 +528,7 @@ pub enum Refusal {
         current: u64,
     },
     /// A band that this volume does not have, or that this command does not apply to.
-    #[error("band {0} is not the volume's to use in this way")]
+    #[error("band {0} does not belong to the volume, or is in the wrong state for this command")]
     NoSuchBand(BandId),
     /// The band is not at the version that was expected: a column of it was replaced in the meantime.
     #[error("version {expected} of band {band} expected, {current} found")]
@@ -524,7 +549,7 @@ pub enum Refusal {
         column: u8,
     },
     /// The chunk of an attempt that was given up: the next one takes a fresh chunk.
-    #[error("the attempt to rebuild column {column} of band {band} was given up")]
+    #[error("the attempt to rebuild column {column} of band {band} was aborted")]
     NoSuchReplacement {
         /// Which.
         band: BandId,
@@ -533,7 +558,7 @@ pub enum Refusal {
     },
     /// No space for the purpose asked.
     #[error(
-        "no space left in the pool: its bands reach {free_mib} MiB of what is free, {reserve_mib} MiB are reserved"
+        "no space left in the pool: {free_mib} MiB can be allocated, of which {reserve_mib} MiB are reserved"
     )]
     NoSpace {
         /// On drives in service, as far as bands reach it, narrower ones included.
@@ -589,6 +614,24 @@ pub enum Refusal {
     /// A batch within a batch.
     #[error("a batch cannot hold another")]
     NestedBatch,
+    /// A feature of a level that the cluster has not reached.
+    #[error(
+        "this needs cluster level {needed}, and the cluster is at level {current}; upgrade every agent, then run `weft upgrade finish`"
+    )]
+    NeedsLevel {
+        /// The feature's level.
+        needed: Level,
+        /// The cluster's level.
+        current: Level,
+    },
+    /// The level cannot rise yet.
+    #[error("{} nodes are down or do not support level {level}; `weft upgrade status` names them", nodes.len())]
+    NodesNotUpgraded {
+        /// The level that was asked for.
+        level: Level,
+        /// The nodes that hold it back.
+        nodes: Vec<NodeId>,
+    },
 }
 
 fn suggestion(fits: Option<Geometry>) -> String {

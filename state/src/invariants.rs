@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_proto::id::{BandId, DriveId};
 
-use super::ClusterState;
+use super::constants::Constants;
 use super::map::{DriveState, IncarnationState, Node, NodeState, Phase, Registration};
+use super::{ClusterState, Level};
 
 /// One sentence with the numbers.
 pub type Violation = String;
@@ -27,6 +28,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         identifiers_are_below_the_next,
         a_node_is_up_while_its_incarnation_is_live,
         the_dead_are_on_record_somewhere,
+        level_0_has_the_initial_constants,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(state))
@@ -41,10 +43,26 @@ pub fn violations_between(before: &ClusterState, after: &ClusterState) -> Vec<Vi
         the_map_version_counts_changes,
         the_fenced_never_come_back,
         identifiers_are_never_reused,
+        the_level_never_falls,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(before, after))
     .collect()
+}
+
+/// At level 0 members of the first release may take part, which have the constants compiled in.
+#[must_use]
+pub fn level_0_has_the_initial_constants(state: &ClusterState) -> Vec<Violation> {
+    let constants = state.map.constants;
+    let differs = state.map.level == Level::INITIAL && constants != Constants::INITIAL;
+    Vec::from_iter(differs.then(|| format!("level 0 with {constants:?}")))
+}
+
+/// Data may have been written in the formats of a level as soon as the cluster reached it.
+#[must_use]
+pub fn the_level_never_falls(before: &ClusterState, after: &ClusterState) -> Vec<Violation> {
+    let (from, to) = (before.map.level, after.map.level);
+    Vec::from_iter((to < from).then(|| format!("the level fell from {from} to {to}")))
 }
 
 /// A chunk is held by one band, by one attempt of a rebuild or is in quarantine, never two of these, and overlaps no

@@ -12,9 +12,6 @@ use weft_proto::id::{BandId, Epoch, IncarnationId, StripeNumber};
 
 use super::space::DriveSpace;
 
-/// Answers kept per volume, so that a repeated request for bands is recognised. An owner has a few under way.
-pub(super) const ANSWERS_KEPT: usize = 32;
-
 /// What a volume's data consists of.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct VolumeLayout {

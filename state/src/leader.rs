@@ -9,7 +9,7 @@
 //! A decision is a command like any other: it is checked again when it is applied, and a wrong one costs time and never
 //! data, because the dead are fenced on the drives before anybody serves in their place.
 //!
-//! `docs/design/metadata-commands.md`, "The leader's duties".
+//! `docs/design/metadata.md`, "The leader's duties".
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,6 +7,7 @@
 //! - [`map`]: what every agent follows; [`layout`] and [`space`]: what only voters hold;
 //! - [`command`]: what can happen, what is answered and why it is refused;
 //! - `nodes`, `drives`, `volumes`, `ownership`, `bands`, `rebuild`: how each command is applied;
+//! - [`level`], [`constants`]: what keeps `apply` the same across releases;
 //! - [`reserve`]: the space that host writes never get;
 //! - [`invariants`]: what is true after every command, each as one function;
 //! - [`propose`]: which drives a band should take; [`leader`]: who is dead, and who should own what.
@@ -14,12 +15,14 @@
 //! `apply` decides no policy: it checks what the last two proposed against what is true when it is committed. How
 //! servers come to agree is the metadata service's job, and the simulator's.
 //!
-//! The reasons are in `docs/design/metadata-commands.md`; what must always hold is in `docs/design/overview.md`.
+//! The reasons are in `docs/design/metadata.md`; what must always hold is in `docs/design/overview.md`.
 
 pub mod command;
+pub mod constants;
 pub mod invariants;
 pub mod layout;
 pub mod leader;
+pub mod level;
 pub mod map;
 pub mod propose;
 pub mod reserve;
@@ -42,9 +45,8 @@ use weft_proto::id::{DriveId, Epoch, VolumeId};
 
 pub use bands::BandPage;
 pub use command::{Command, Refusal, Reply};
+pub use level::Level;
 pub use map::ClusterMap;
-
-pub(crate) use bands::BANDS_PER_GRANT_MAX;
 
 use layout::{DriveChunks, VolumeLayout};
 use map::{Owner, Phase, Volume};
@@ -153,13 +155,19 @@ impl ClusterState {
     }
 
     fn dispatch(&mut self, command: Command) -> Result<Reply, Refusal> {
+        self.map.require_level(command.level())?;
         match command {
             Command::Init(cluster) => self.init(cluster),
             Command::SetSettings(settings) => self.set_settings(settings),
             Command::AddNode(new) => self.add_node(new),
             Command::UpdateNode { node, update } => self.update_node(node, update),
             Command::RemoveNode { node } => self.remove_node(node),
-            Command::StartIncarnation { node, host_id, key } => self.start_incarnation(node, host_id, key),
+            Command::StartIncarnation {
+                node,
+                host_id,
+                key,
+                max_level,
+            } => self.start_incarnation(node, host_id, key, max_level),
             Command::MarkDead { incarnation } => self.mark_dead(incarnation),
             Command::AddDrive(new) => self.add_drive(new),
             Command::SetDriveState { drive, state } => self.set_drive_state(drive, state),
@@ -220,6 +228,8 @@ impl ClusterState {
                 unsettled,
                 to,
             } => self.handover(volume, epoch, last_stripe, &unsettled, to),
+            Command::RaiseLevel { level, supported_by } => self.raise_level(level, &supported_by),
+            Command::SetConstant { constant, value } => self.set_constant(constant, value),
             Command::Batch(_) => Err(Refusal::NestedBatch),
         }
     }

@@ -14,6 +14,9 @@ use weft_proto::id::{
 };
 use weft_proto::nqn::Nqn;
 
+use crate::constants::Constants;
+use crate::level::Level;
+
 pub use weft_placement::{Domain, DomainLevel, DriveClass, Home};
 
 /// Everything an agent knows of its cluster.
@@ -33,6 +36,12 @@ pub struct ClusterMap {
     pub pools: BTreeMap<PoolId, Pool>,
     /// Volumes.
     pub volumes: BTreeMap<VolumeId, Volume>,
+    /// Which commands, formats and rules are in use.
+    #[serde(default)]
+    pub level: Level,
+    /// The numbers that `apply` computes with.
+    #[serde(default)]
+    pub constants: Constants,
 }
 
 impl Default for ClusterMap {
@@ -45,6 +54,8 @@ impl Default for ClusterMap {
             drives: BTreeMap::new(),
             pools: BTreeMap::new(),
             volumes: BTreeMap::new(),
+            level: Level::INITIAL,
+            constants: Constants::INITIAL,
         }
     }
 }

@@ -8,7 +8,7 @@ use super::map::{
     Cluster, DriveHome, DriveState, Incarnation, IncarnationState, NODES_MAX, Node, NodeState, Presentation,
     Registration, Settings,
 };
-use super::{ClusterState, check_name, invalid};
+use super::{ClusterState, Level, check_name, invalid};
 
 impl ClusterState {
     pub(super) fn init(&mut self, cluster: Cluster) -> Result<Reply, Refusal> {
@@ -41,6 +41,7 @@ impl ClusterState {
     }
 
     pub(super) fn add_node(&mut self, new: NewNode) -> Result<Reply, Refusal> {
+        self.check_agent_level(new.max_level)?;
         check_node(&new)?;
         if let Some(known) = self.map.node_named(&new.name) {
             if known.control_address != new.control_address {
@@ -69,6 +70,7 @@ impl ClusterState {
             control_address,
             nvme_address,
             data_dir,
+            max_level: _,
         } = new;
         self.map.nodes.insert(
             id,
@@ -88,6 +90,7 @@ impl ClusterState {
     }
 
     pub(super) fn update_node(&mut self, id: NodeId, update: NewNode) -> Result<Reply, Refusal> {
+        self.check_agent_level(update.max_level)?;
         check_node(&update)?;
         if self
             .map
@@ -103,6 +106,7 @@ impl ClusterState {
             control_address,
             nvme_address,
             data_dir,
+            max_level: _,
         } = update;
         let updated = Node {
             name,
@@ -173,7 +177,9 @@ impl ClusterState {
         node: NodeId,
         host_id: HostId,
         key: u64,
+        max_level: Level,
     ) -> Result<Reply, Refusal> {
+        self.check_agent_level(max_level)?;
         if key == 0 {
             return Err(invalid("key", "not 0"));
         }

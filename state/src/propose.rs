@@ -50,7 +50,9 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         geometry: volume.geometry,
         k_min: 1,
         chunk_size: request.chunk_size,
-        count: request.count.clamp(1, crate::BANDS_PER_GRANT_MAX as u32),
+        count: request
+            .count
+            .clamp(1, state.map.constants.bands_per_grant_max as u32),
         policy: Policy {
             level: pool.domain,
             classes: pool.classes.clone(),

@@ -13,7 +13,7 @@
 //! replacements, each of which was checked against the other's former column, from ending in one failure domain.
 //!
 //! What it does not do: reconstruct a byte, or decide which column is lost. Only the owner of the volume rebuilds, and
-//! only while it serves. `docs/design/rebuild-step.md` says what another rebuilder would take.
+//! only while it serves. `docs/design/rebuild.md` says what another rebuilder would take.
 
 use weft_proto::band::{ChunkAddress, Replacement};
 use weft_proto::deliberate::{Bug, planted};

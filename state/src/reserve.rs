@@ -1,7 +1,7 @@
 //! The space of a pool, and the part of it that host writes never get.
 //!
 //! A full pool must still be able to compact, take over, checkpoint and rebuild: otherwise it could never be emptied
-//! again (`docs/design/metadata-commands.md`, "The reserve"). So the reserve is counted in what bands can reach: a pool
+//! again (`docs/design/metadata.md`, "The reserve"). So the reserve is counted in what bands can reach: a pool
 //! whose domains are filled unevenly, because one of them was away for a while or is larger, may have free space that
 //! no band of k + m columns can use.
 
@@ -11,40 +11,20 @@ use serde::{Deserialize, Serialize};
 use weft_placement::depth_mib;
 use weft_proto::band::{BandPurpose, ChunkSize, Geometry};
 
+use super::constants::Constants;
 use super::map::{Domain, Pool};
 use super::{ClusterState, Refusal};
-
-/// Bands per volume kept for the engine's own writes, of the largest chunks that it takes. Guessed: two for what lives
-/// in bands that were emptied and are not freed yet, one open, and one that was open at a takeover in the meantime.
-const INTERNAL_BANDS_PER_VOLUME: u64 = 4;
-/// Of the capacity, one part in so many is kept besides. A merge of all runs writes a page map anew, 11 to 15 bytes for
-/// each block of 4 KiB, before the old one can be freed: one part in 273 at most. The rest is for what lives in the
-/// third to fifth band that a volume of many bands empties before any is freed.
-const SHARE: u64 = 160;
-/// The engine's own part is at most one in so many of the capacity, but for the takeovers below. Guessed.
-const INTERNAL_SHARE_MAX: u64 = 10;
-/// Bands of the smallest chunks that each volume needs, however many volumes there are: one that was open when its
-/// owner died, and one for its successor's root. A volume that finds none is not served, not even for reads.
-const TAKEOVER_BANDS_PER_VOLUME: u64 = 2;
-/// Those take at most one part in so many of the capacity. Guessed.
-const TAKEOVER_SHARE_MAX: u64 = 2;
-
-/// A pool with less than one part in so many left to hosts is tight, or with less than two bands for each volume: with
-/// one, whether it was told before hosts were refused hung on how sizes divide. Early enough for idle volumes to give
-/// up their garbage before a busy one is refused; not earlier, because what is kept free costs as much as if it were
-/// full: at 85 % full, each further percent makes compaction a tenth dearer.
-const TIGHT_SHARE: u64 = 128;
 
 /// How full a pool is: over its drives in service, in MiB of raw capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolSpace {
     /// Chunk areas.
     pub capacity_mib: u64,
-    /// Of them, what bands as wide as the pool's reach when it is empty.
+    /// Capacity that full-width bands can use in an empty pool.
     pub reach_mib: u64,
     /// Neither taken nor in quarantine.
     pub free_mib: u64,
-    /// Of that, what bands reach.
+    /// The part of the free space that bands can use.
     pub free_reach_mib: u64,
     /// In quarantine.
     pub quarantined_mib: u64,
@@ -83,13 +63,19 @@ impl PoolSpace {
     }
 
     /// Whether hosts have so little left that garbage has to become space. `was` is the last answer: it changes with
-    /// hysteresis.
+    /// hysteresis. Computed with [`Constants::INITIAL`].
     #[must_use]
     pub fn is_tight(&self, was: bool) -> bool {
+        self.is_low(was, &Constants::INITIAL)
+    }
+
+    /// [`PoolSpace::is_tight`] with a cluster's own constants. With only one band left for each volume, it would depend
+    /// on how sizes divide whether owners are told before hosts are refused.
+    fn is_low(&self, was: bool, constants: &Constants) -> bool {
         let usable = self.reach_mib.saturating_sub(self.reserve_mib());
         let left = self.free_reach_mib.saturating_sub(self.reserve_mib());
-        let two_bands_each = self.internal_reserve_mib / (INTERNAL_BANDS_PER_VOLUME / 2);
-        let tight = two_bands_each.max(usable / TIGHT_SHARE);
+        let two_bands_each = self.internal_reserve_mib / (constants.internal_bands_per_volume / 2);
+        let tight = two_bands_each.max(usable / constants.low_space_divisor);
         usable > 0 && left < if was { tight * 4 / 3 } else { tight }
     }
 
@@ -102,9 +88,19 @@ impl PoolSpace {
 }
 
 /// MiB of raw capacity that a pool keeps for what its volumes' engines write on their own account. `chunks` are the
-/// largest that each volume takes, `reach_mib` is what bands reach of an empty pool.
+/// largest that each volume takes, `reach_mib` is what bands reach of an empty pool. Computed with
+/// [`Constants::INITIAL`].
 #[must_use]
 pub fn internal_reserve_mib(
+    chunks: impl IntoIterator<Item = ChunkSize>,
+    geometry: Geometry,
+    reach_mib: u64,
+) -> u64 {
+    internal_reserve_with(&Constants::INITIAL, chunks, geometry, reach_mib)
+}
+
+fn internal_reserve_with(
+    constants: &Constants,
     chunks: impl IntoIterator<Item = ChunkSize>,
     geometry: Geometry,
     reach_mib: u64,
@@ -115,11 +111,11 @@ pub fn internal_reserve_mib(
         chunks_mib += u64::from(chunk.mib());
         volumes += 1;
     }
-    let wished_mib = chunks_mib * n * INTERNAL_BANDS_PER_VOLUME + reach_mib / SHARE;
-    let takeover_mib = volumes * n * TAKEOVER_BANDS_PER_VOLUME * u64::from(ChunkSize::Mib1.mib());
+    let wished_mib = chunks_mib * n * constants.internal_bands_per_volume + reach_mib / constants.map_divisor;
+    let takeover_mib = volumes * n * constants.takeover_bands_per_volume * u64::from(ChunkSize::Mib1.mib());
     wished_mib
-        .min(reach_mib / INTERNAL_SHARE_MAX)
-        .max(takeover_mib.min(reach_mib / TAKEOVER_SHARE_MAX))
+        .min(reach_mib / constants.internal_max_divisor)
+        .max(takeover_mib.min(reach_mib / constants.takeover_max_divisor))
 }
 
 /// What bands reach of the free space of these domains as placement grants them: as wide as domains with space allow, and
@@ -144,7 +140,7 @@ impl ClusterState {
             .pools
             .values()
             .filter_map(|pool| {
-                let tight = self.pool_space(pool).is_tight(pool.tight);
+                let tight = self.pool_space(pool).is_low(pool.tight, &self.map.constants);
                 (tight != pool.tight).then_some((pool.id, tight))
             })
             .collect();
@@ -177,7 +173,9 @@ impl ClusterState {
         let capacities = || by_domain.values().map(|domain| domain.0);
         let free = || by_domain.values().map(|domain| domain.1);
         let volumes = || self.map.volumes.values().filter(|volume| volume.pool == pool.id);
-        let chunks = volumes().map(|volume| ChunkSize::for_volume(volume.size_bytes, volume.geometry));
+        let constants = &self.map.constants;
+        let chunks = volumes()
+            .map(|volume| ChunkSize::filling(constants.volume_bands_min, volume.size_bytes, volume.geometry));
         // Volumes may be narrower than their pool, and wider. Of those that can have bands now the one with the most parity
         // counts: what only others reach must not be taken for its reserve.
         let m = volumes()
@@ -191,7 +189,7 @@ impl ClusterState {
         let width = u8::try_from(by_domain.len()).map_or(widest, |domains| domains.min(widest));
         let depth_mib_empty = depth_mib(capacities(), width);
         let reach_mib = depth_mib_empty * u64::from(width);
-        let internal_reserve_mib = internal_reserve_mib(chunks, pool.geometry, reach_mib);
+        let internal_reserve_mib = internal_reserve_with(constants, chunks, pool.geometry, reach_mib);
         // Losing the largest domain d needs room for its chunks on the others: free − free(d) ≥ taken(d), which is free
         // ≥ capacity(d), or as much of it as bands can take. With only n domains there is nowhere to rebuild to and
         // nothing to keep.

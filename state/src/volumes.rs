@@ -12,10 +12,6 @@ use super::layout::VolumeLayout;
 use super::map::{Domain, DriveState, Phase, Pool, Presentation, Volume};
 use super::{ClusterState, check_name, invalid};
 
-/// Bands that a volume's live blocks may fill: 64 TiB at k = 4. Hosts leave as much garbage beside them. A root, which names
-/// every band, has room for more than a million (`ROOT_BLOCKS_MAX` of the engine's page map).
-const FULL_BANDS_MAX: u64 = 1 << 18;
-
 impl ClusterState {
     pub(super) fn create_pool(&mut self, new: NewPool) -> Result<Reply, Refusal> {
         check_name("name", &new.name)?;
@@ -291,7 +287,8 @@ impl ClusterState {
             .cluster
             .as_ref()
             .map_or(u64::MAX, |cluster| cluster.settings.volume_bytes_max);
-        let max_bytes = by_settings.min(FULL_BANDS_MAX * u64::from(geometry.k) * ChunkSize::Mib64.bytes());
+        let band_bytes = u64::from(geometry.k) * ChunkSize::Mib64.bytes();
+        let max_bytes = by_settings.min(self.map.constants.volume_bands_max * band_bytes);
         if size_bytes > max_bytes {
             return Err(Refusal::VolumeTooLarge {
                 geometry,

@@ -138,6 +138,7 @@ impl Agent {
             node: self.node,
             host_id: self.host,
             key: self.key.0,
+            max_level: weft_state::Level::MAX,
         };
         let Ok(Reply::Incarnation(incarnation)) = self.client.propose(start).await else {
             return self.give_up("no incarnation");

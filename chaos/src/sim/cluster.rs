@@ -143,6 +143,7 @@ impl Cluster {
             control_address: format!("node-{}:1", node.0),
             nvme_address: format!("node-{}:2", node.0),
             data_dir: 0,
+            max_level: weft_state::Level::MAX,
         })
     }
 

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::id::IncarnationId;
+use weft_state::Level;
 use weft_state::leader::HEARTBEAT;
 
 use super::{MetadataClient, PAUSE};
@@ -74,6 +75,7 @@ impl MetadataClient {
         let (beats, received) = tokio::sync::mpsc::channel(4);
         let heartbeat = grpc::Heartbeat {
             incarnation: incarnation.0,
+            max_level: Level::MAX.0,
         };
         // The first heartbeat goes with the request: the leader answers only when it has one.
         let _ = beats.try_send(heartbeat);

@@ -94,6 +94,7 @@ fn a_node_that_is_gone_is_not_asked_any_more() {
             control_address: format!("127.0.0.{node}:7420"),
             nvme_address: format!("127.0.0.{node}:4420"),
             data_dir: 0,
+            max_level: Level::MAX,
         }));
     }
     let [one, two, given] = ["127.0.0.1:7420", "127.0.0.2:7420", "127.0.0.3:7420"];

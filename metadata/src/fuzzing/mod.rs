@@ -93,11 +93,13 @@ fn commands() -> Vec<Command> {
             control_address: format!("127.0.0.1:{}", 1000 + index),
             nvme_address: format!("127.0.0.1:{}", 2000 + index),
             data_dir: 0,
+            max_level: weft_state::Level::MAX,
         }));
         commands.push(Command::StartIncarnation {
             node: NodeId(index),
             host_id: HostId([10 + index as u8; 16]),
             key: u64::from(index),
+            max_level: weft_state::Level::MAX,
         });
         commands.push(Command::AddDrive(NewDrive {
             uuid: DriveUuid([index as u8; 16]),

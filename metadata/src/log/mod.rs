@@ -101,12 +101,7 @@ impl Cache {
             }
             RecordKind::TRUNCATE => self.truncate_after(decode(body)?),
             RecordKind::PURGE => self.purge(decode(body)?),
-            RecordKind(unknown) => {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    format!("the Raft log has a record of kind {unknown}, written by a later version"),
-                ));
-            }
+            RecordKind(unknown) => return Err(from_later_release(&format!("a record of kind {unknown}"))),
         }
         Ok(0)
     }
@@ -307,11 +302,23 @@ fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bytes
 }
 
+/// The record's checksum has been verified, so a body that does not decode is not damaged.
 fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
-    ciborium::from_reader(body).map_err(|error| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            format!("a record of the Raft log does not decode: {error}"),
-        )
-    })
+    ciborium::from_reader(body).map_err(|error| from_later_release(&format!("an unknown record ({error})")))
+}
+
+fn from_later_release(what: &str) -> io::Error {
+    let text = format!("the Raft log has {what}, written by a later release of Weft; install that release");
+    io::Error::new(io::ErrorKind::Unsupported, text)
+}
+
+/// Every entry in the files, including purged ones in segments that have not been deleted.
+#[cfg(test)]
+pub(crate) fn all_entries(directory: &Path) -> io::Result<Vec<Entry>> {
+    let mut cache = Cache::default();
+    Wal::open(directory, SEGMENT_BYTES, |kind, body| match kind {
+        RecordKind::PURGE => Ok(0),
+        _ => cache.replay(kind, body),
+    })?;
+    Ok(cache.entries.into_values().collect())
 }

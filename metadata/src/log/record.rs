@@ -122,10 +122,20 @@ pub(super) fn read_header(bytes: &[u8]) -> Option<(u64, u32)> {
     header(bytes).map(|header| (header.sequence.get(), header.batch.get()))
 }
 
+/// The version of a record header at the beginning of `bytes` that is whole, but from another release. The magic, the
+/// version and the header's checksum keep their places in every version.
+pub(super) fn unknown_version(bytes: &[u8]) -> Option<u8> {
+    let version = any_header(bytes)?.version;
+    (version != VERSION).then_some(version)
+}
+
 fn header(bytes: &[u8]) -> Option<Header> {
+    any_header(bytes).filter(|header| header.version == VERSION)
+}
+
+fn any_header(bytes: &[u8]) -> Option<Header> {
     let (header, _) = Header::read_from_prefix(bytes).ok()?;
-    let whole =
-        header.magic == MAGIC && header.version == VERSION && crc32c(&bytes[..28]) == header.header_crc.get();
+    let whole = header.magic == MAGIC && crc32c(&bytes[..28]) == header.header_crc.get();
     whole.then_some(header)
 }
 

@@ -358,3 +358,34 @@ fn a_log_that_names_the_last_index_opens() {
     let (cache, _) = super::load(directory.path(), 4096).unwrap();
     assert_eq!(cache.head.purged, last(u64::MAX));
 }
+
+#[test]
+fn a_record_of_a_later_version_is_refused_and_not_erased() {
+    let mut first = Vec::new();
+    record::write(
+        &mut first,
+        RecordKind::SEGMENT,
+        1,
+        1,
+        &super::encode(&super::Head::default()),
+    );
+    let mut later = Vec::new();
+    record::write(&mut later, RecordKind::VOTE, 2, 2, b"unknown");
+    later[4] = 2;
+    let checksum = crate::envelope::crc32c(&later[..28]);
+    later[28..32].copy_from_slice(&checksum.to_le_bytes());
+    for mut segment in [later.clone(), [first, later].concat()] {
+        segment.resize(4096, 0);
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("0000000000000001.wal");
+        std::fs::write(&path, &segment).unwrap();
+        let error = LogStore::open(directory.path(), 4096).unwrap_err();
+        assert!(
+            error
+                .to_string()
+                .contains("version 2, written by a later release"),
+            "{error}"
+        );
+        assert_eq!(std::fs::read(&path).unwrap(), segment);
+    }
+}

@@ -68,6 +68,7 @@ impl Wal {
             let path = segment_path(directory, number);
             let bytes = std::fs::read(&path)?;
             let is_last = position + 1 == numbers.len();
+            check_version(&bytes, 0)?;
             if !replay.goes_on_in(&bytes) {
                 // The crash came while the segment was being made: nothing was in it.
                 if is_last && later_record(&bytes, 0, replay.batch).is_none() {
@@ -79,6 +80,7 @@ impl Wal {
                 return Err(damaged("a segment does not begin with its first record"));
             }
             let (end, last_index) = replay.read(&bytes, &mut found)?;
+            check_version(&bytes, end)?;
             if let Some(at) = later_record(&bytes, end, replay.batch) {
                 return Err(damaged(&format!(
                     "segment {number} is broken at {end}, and flushed records follow at {at}"
@@ -307,6 +309,16 @@ fn later_record(bytes: &[u8], offset: usize, batch: u32) -> Option<usize> {
         record::read_header(&bytes[at..])
             .is_some_and(|(_, found)| found.wrapping_sub(batch).wrapping_sub(2) < u32::MAX / 2)
     })
+}
+
+/// Refuses a record of a later release at `offset`. Taken for a torn tail, it would be erased with all that follows it.
+fn check_version(bytes: &[u8], offset: usize) -> io::Result<()> {
+    match bytes.get(offset..).and_then(record::unknown_version) {
+        Some(version) => Err(super::from_later_release(&format!(
+            "a record of version {version}"
+        ))),
+        None => Ok(()),
+    }
 }
 
 fn damaged(what: &str) -> io::Error {

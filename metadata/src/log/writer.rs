@@ -155,7 +155,7 @@ impl Files {
             }
         }
         if let Err(error) = self.wal.flush() {
-            tracing::error!(%error, "the Raft log could not be written at its end");
+            tracing::error!(%error, "the Raft log could not be flushed at shutdown");
         }
     }
 

@@ -197,8 +197,10 @@ impl Driver {
         }
         let term = metrics.vote.leader_id().term;
         match metrics.current_leader {
-            Some(member) => tracing::info!(node = %node_of(member), term, "leads the metadata service"),
-            None => tracing::warn!(term, "nobody is known to lead the metadata service"),
+            Some(member) => {
+                tracing::info!(node = %node_of(member), term, "the metadata service has a new leader")
+            }
+            None => tracing::warn!(term, "the metadata service has no known leader"),
         }
     }
 
@@ -207,8 +209,8 @@ impl Driver {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         match &metrics.running_state {
-            Err(reason) => tracing::error!(%reason, "this node's member of the metadata service has stopped"),
-            Ok(()) => tracing::error!("this node's member of the metadata service has stopped by a panic"),
+            Err(reason) => tracing::error!(%reason, "the Raft member of this node has stopped"),
+            Ok(()) => tracing::error!("the Raft member of this node has panicked and stopped"),
         }
     }
 
@@ -238,7 +240,7 @@ impl Driver {
         match self.raft.client_write(Proposal(command)).await {
             Ok(response) => log_reply(&response.data),
             // Another leader decides anew.
-            Err(error) => tracing::debug!(%error, "decision of the leader not committed"),
+            Err(error) => tracing::debug!(%error, "the leader's command was not committed"),
         }
     }
 }
@@ -256,7 +258,7 @@ fn log_reply(reply: &Reply) {
                 }
             }
         }
-        Reply::Refused(refusal) => tracing::debug!(%refusal, "decision of the leader refused"),
+        Reply::Refused(refusal) => tracing::debug!(%refusal, "the leader's command was refused"),
         _ => {}
     }
 }

@@ -1,7 +1,8 @@
 //! The gRPC service that clients call.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
@@ -15,7 +16,7 @@ use weft_proto::grpc::metadata as grpc;
 use weft_proto::id::IncarnationId;
 use weft_state::map::node_of;
 use weft_state::propose;
-use weft_state::{ClusterState, Command, Refusal, Reply};
+use weft_state::{ClusterState, Command, Level, Refusal, Reply};
 
 use super::driver::Event;
 use super::rounds::Rounds;
@@ -39,9 +40,52 @@ pub struct ClientService {
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) rounds: Rounds,
     pub(super) guide: Arc<OnceLock<MetadataClient>>,
+    /// The highest level that each incarnation has reported in a session with this member.
+    pub(super) reported_levels: Arc<Mutex<BTreeMap<IncarnationId, Level>>>,
 }
 
 impl ClientService {
+    /// Commits a client's command, unless some member might be unable to decode it.
+    async fn write_checked(&self, command: Command) -> Result<Result<Reply, GrpcStatus>, Redirected> {
+        if command.raises_level() {
+            return Ok(Ok(Reply::Refused(Refusal::Invalid {
+                field: "command".to_owned(),
+                reason: "only the leader proposes a level; run `weft upgrade finish`".to_owned(),
+            })));
+        }
+        if command.level() <= self.shared.level() {
+            return self.write(command).await;
+        }
+        // This member may lag behind a raise.
+        self.write_placed(|state| state.map.require_level(command.level()).map(|()| command.clone()))
+            .await
+    }
+
+    fn propose_level(&self, state: &ClusterState) -> Result<Command, Refusal> {
+        if state.map.level >= Level::MAX {
+            // Changes nothing, whichever nodes are down.
+            return Ok(Command::Batch(Vec::new()));
+        }
+        let reported = self
+            .reported_levels
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        state.map.propose_level(Level::MAX, &reported)
+    }
+
+    /// Notes the report of a session that begins, and forgets those of dead incarnations.
+    fn note_level(&self, incarnation: IncarnationId, max_level: Level) {
+        self.shared.read(|state| {
+            let mut reported = self
+                .reported_levels
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            // An incarnation that this member has not applied yet is not dead.
+            reported.retain(|known, _| known.0 >= state.next.incarnation || state.map.is_live(*known));
+            reported.insert(incarnation, max_level);
+        });
+    }
+
     /// Commits and applies one command.
     pub(super) async fn write(&self, command: Command) -> Result<Result<Reply, GrpcStatus>, Redirected> {
         match self.raft.client_write(Proposal(command)).await {
@@ -53,7 +97,7 @@ impl ClientService {
         }
     }
 
-    /// Proposes bands or chunks from the state as it is, again where it has moved on in the meantime.
+    /// Proposes a command made from the state as it is, again where it has moved on in the meantime.
     async fn write_placed(
         &self,
         place: impl Fn(&ClusterState) -> Result<Command, Refusal>,
@@ -212,7 +256,8 @@ impl grpc::metadata_server::Metadata for ClientService {
         let proposed: Proposed = envelope::open(Kind::PROPOSAL, &proposal)
             .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
         let written = match &proposed {
-            Proposed::Command(command) => self.write(Command::clone(command)).await,
+            Proposed::Command(command) => self.write_checked(Command::clone(command)).await,
+            Proposed::RaiseLevel => self.write_placed(|state| self.propose_level(state)).await,
             Proposed::Bands(request) => {
                 self.write_placed(|state| propose::propose_bands(state, request))
                     .await
@@ -317,7 +362,9 @@ impl Session {
         loop {
             let beat = self.beats.message().await.ok()??;
             let incarnation = IncarnationId(beat.incarnation);
-            self.incarnation = Some(incarnation);
+            if self.incarnation.replace(incarnation) != Some(incarnation) {
+                self.service.note_level(incarnation, Level(beat.max_level));
+            }
             // Heard is heard, whether or not it is acknowledged.
             let _ = self.service.events.send(Event::Heartbeat(incarnation));
             let holds_lease = self.service.holds_lease().await;

@@ -3,7 +3,7 @@
 //!
 //! That a change is safe is openraft's part: until it is finished it takes both a majority of the old voters and one of
 //! the new ones to decide anything, so an old voter that comes back finds no majority for itself.
-//! `docs/design/metadata-commands.md`, "Voters".
+//! `docs/design/metadata.md`, "Voters".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -74,7 +74,7 @@ impl Driver {
                     self.raft.change_membership(change, true).await.map(drop)
                 }
                 Some(Change::Finish) => {
-                    tracing::info!("the change of voters that a former leader began is finished");
+                    tracing::info!("completing the membership change that a former leader started");
                     let nothing_more = ChangeMembers::AddVoterIds(BTreeSet::new());
                     self.raft.change_membership(nothing_more, true).await.map(drop)
                 }

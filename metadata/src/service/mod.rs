@@ -17,7 +17,7 @@ mod membership;
 mod network;
 mod rounds;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -39,7 +39,7 @@ use weft_proto::grpc::metadata::raft_server::RaftServer;
 use weft_proto::id::{ClusterId, NodeId};
 use weft_state::command::NewNode;
 use weft_state::map::{Cluster, node_of};
-use weft_state::{ClusterMap, ClusterState, Command, Refusal, Reply};
+use weft_state::{ClusterMap, ClusterState, Command, Level, Refusal, Reply};
 
 use crate::belonging::Own;
 use crate::client::{MESSAGE_BYTES_MAX, MetadataClient};
@@ -219,8 +219,8 @@ impl MetadataService {
         })
     }
 
-    /// Begins a group of this one member, and a cluster, of which `first` is this node. It must be [`NodeId`] 1. May be
-    /// repeated after a crash.
+    /// Begins a group of this one member, and a cluster, of which `first` is this node. It must be [`NodeId`] 1. The
+    /// cluster gets the highest level that `first` supports. May be repeated after a crash.
     ///
     /// # Errors
     /// [`ServiceError`] if the group has begun otherwise, or the state rejects the commands.
@@ -243,6 +243,16 @@ impl MetadataService {
             .await
             .map_err(|error| ServiceError::Raft(error.to_string()))?;
         self.write(Command::Init(cluster)).await?;
+        // A command of its own, because the first release refuses a log that has it. It would drop a field of `Init`.
+        let level = first.max_level.min(Level::MAX);
+        // An interrupted `init` of an older release may have added the node already; that cluster keeps its level.
+        if self
+            .shared
+            .read(|state| state.map.nodes.is_empty() && state.map.level < level)
+        {
+            let supported_by = BTreeSet::new();
+            self.write(Command::RaiseLevel { level, supported_by }).await?;
+        }
         match self.write(Command::AddNode(first)).await? {
             Reply::Node(node) if node == node_of(this) => Ok(node),
             reply => Err(ServiceError::Raft(format!("{reply:?} instead of {this}"))),
@@ -267,11 +277,13 @@ impl MetadataService {
             events: self.events.clone(),
             rounds: self.rounds,
             guide: Arc::clone(&self.guide),
+            reported_levels: Arc::default(),
         })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let members = RaftServer::new(RaftService {
             raft: self.raft.clone(),
+            shared: Arc::clone(&self.shared),
         })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -324,7 +336,7 @@ impl MetadataService {
                 task.abort();
             }
             if let Err(error) = self.raft.shutdown().await {
-                tracing::warn!(%error, "the Raft member ended badly");
+                tracing::warn!(%error, "the Raft member did not shut down cleanly");
             }
         }
         .boxed()

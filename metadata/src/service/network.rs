@@ -4,6 +4,7 @@
 //! cluster map has for it now; the address in the membership only counts until the map has one.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +27,7 @@ use tonic::{Request, Response, Status, Streaming};
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::grpc::metadata::RaftMessage;
 use weft_proto::grpc::metadata::raft_client::RaftClient as GrpcClient;
+use weft_state::Level;
 use weft_state::map::node_of;
 
 use super::RaftGroup;
@@ -34,6 +36,7 @@ use crate::client::{self, MESSAGE_BYTES_MAX};
 use crate::envelope::{self, Kind};
 use crate::raft::TypeConfig;
 use crate::raft::types::{Snapshot, SnapshotMeta, Vote};
+use crate::store::Shared;
 
 /// A snapshot travels in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
@@ -148,7 +151,7 @@ impl Peer {
     fn request<T: Serialize>(&self, message: &T) -> RaftMessage {
         RaftMessage {
             member: self.target,
-            ..sealed(message)
+            ..sealed(self.own.shared.level(), message)
         }
     }
 
@@ -299,9 +302,17 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 #[derive(Clone, Debug)]
 pub struct RaftService {
     pub(super) raft: RaftGroup,
+    pub(super) shared: Arc<Shared>,
 }
 
 impl RaftService {
+    fn reply<T: Serialize, E: std::fmt::Display>(&self, result: Result<T, E>) -> Result<RaftMessage, Status> {
+        match result {
+            Ok(value) => Ok(sealed(self.shared.level(), &value)),
+            Err(error) => Err(Status::internal(error.to_string())),
+        }
+    }
+
     /// Reads a request that is for this member, and not for one whose files were lost: this one has promised nothing of
     /// what that one had.
     fn read<T: DeserializeOwned>(&self, request: &RaftMessage) -> Result<T, Status> {
@@ -315,22 +326,15 @@ impl RaftService {
     }
 }
 
-fn sealed<T: Serialize>(message: &T) -> RaftMessage {
+fn sealed<T: Serialize>(level: Level, message: &T) -> RaftMessage {
     RaftMessage {
-        body: envelope::seal(Kind::RAFT, message),
+        body: envelope::seal_at(level, Kind::RAFT, message),
         member: 0,
     }
 }
 
 fn read<T: DeserializeOwned>(message: &RaftMessage) -> Result<T, Status> {
     envelope::open(Kind::RAFT, &message.body).map_err(|error| Status::invalid_argument(error.to_string()))
-}
-
-fn answer<T: Serialize, E: std::fmt::Display>(result: Result<T, E>) -> Result<RaftMessage, Status> {
-    match result {
-        Ok(value) => Ok(sealed(&value)),
-        Err(error) => Err(Status::internal(error.to_string())),
-    }
 }
 
 #[tonic::async_trait]
@@ -346,23 +350,26 @@ impl grpc::raft_server::Raft for RaftService {
             let service = service.clone();
             async move {
                 let request = service.read(&request?)?;
-                answer(service.raft.append_entries(request).await)
+                service.reply(service.raft.append_entries(request).await)
             }
         });
         Ok(Response::new(answers.boxed()))
     }
 
     async fn vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        answer(self.raft.vote(self.read(message.get_ref())?).await).map(Response::new)
+        self.reply(self.raft.vote(self.read(message.get_ref())?).await)
+            .map(Response::new)
     }
 
     async fn pre_vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        answer(self.raft.pre_vote(self.read(message.get_ref())?).await).map(Response::new)
+        self.reply(self.raft.pre_vote(self.read(message.get_ref())?).await)
+            .map(Response::new)
     }
 
     async fn transfer_leader(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let request = self.read(message.get_ref())?;
-        answer(self.raft.handle_transfer_leader(request).await).map(Response::new)
+        self.reply(self.raft.handle_transfer_leader(request).await)
+            .map(Response::new)
     }
 
     async fn install_snapshot(
@@ -384,7 +391,8 @@ impl grpc::raft_server::Raft for RaftService {
             meta,
             snapshot: Bytes::from(data),
         };
-        answer(self.raft.install_full_snapshot(vote, snapshot).await).map(Response::new)
+        self.reply(self.raft.install_full_snapshot(vote, snapshot).await)
+            .map(Response::new)
     }
 }
 

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use weft_proto::id::{DriveId, VolumeId};
-use weft_state::{ClusterMap, ClusterState, NextIds, Touched};
+use weft_state::{ClusterMap, ClusterState, Level, NextIds, Touched};
 
 use super::{Applied, Inner};
 use crate::envelope::{self, Kind};
@@ -79,7 +79,7 @@ impl Parts {
         });
         let (files, inner) = match stored {
             Err(error) if is_damage(&error) => {
-                tracing::warn!(%error, "the stored state is not used; snapshot and log replace it");
+                tracing::warn!(%error, "discarding the cached metadata state; rebuilding it from snapshot and log");
                 // Not emptied: sled reads what it deletes, and that may be what cannot be read.
                 std::fs::remove_dir_all(&path)?;
                 (open_files(&path)?, Inner::default())
@@ -125,6 +125,7 @@ impl Parts {
 /// Parts of the state, copied so that it can be changed while they are encoded.
 pub(super) struct Changes {
     applied: Applied,
+    level: Level,
     touched: Touched,
     /// Without the parts that are not touched.
     state: ClusterState,
@@ -151,6 +152,7 @@ impl Changes {
             .collect();
         Self {
             applied: applied.clone(),
+            level: all.map.level,
             touched,
             state,
             is_whole: false,
@@ -162,6 +164,7 @@ impl Changes {
         inner.state.take_touched();
         Self {
             applied: inner.applied.clone(),
+            level: inner.state.map.level,
             touched: Touched {
                 map: true,
                 drives: inner.state.chunks.keys().copied().collect(),
@@ -180,6 +183,7 @@ impl Changes {
         }
         let Self {
             applied,
+            level,
             touched,
             mut state,
             ..
@@ -190,17 +194,17 @@ impl Changes {
                 map: std::mem::take(&mut state.map),
                 next: state.next,
             };
-            batch.insert(KEY_MAP, envelope::seal(Kind::PART, &part));
+            batch.insert(KEY_MAP, envelope::seal_at(level, Kind::PART, &part));
         }
         for drive in touched.drives {
             let key = key(PREFIX_DRIVE, &drive.0.to_be_bytes());
-            put(&mut batch, key, state.chunks.get(&drive));
+            put(&mut batch, level, key, state.chunks.get(&drive));
         }
         for volume in touched.volumes {
             let key = key(PREFIX_VOLUME, &volume.0.to_be_bytes());
-            put(&mut batch, key, state.layouts.get(&volume));
+            put(&mut batch, level, key, state.layouts.get(&volume));
         }
-        batch.insert(KEY_APPLIED, envelope::seal(Kind::PART, &applied));
+        batch.insert(KEY_APPLIED, envelope::seal_at(level, Kind::PART, &applied));
         tree.apply_batch(batch)
     }
 }
@@ -209,9 +213,9 @@ fn key(prefix: u8, id: &[u8]) -> Vec<u8> {
     [&[prefix], id].concat()
 }
 
-fn put<T: Serialize>(batch: &mut sled::Batch, key: Vec<u8>, part: Option<&T>) {
+fn put<T: Serialize>(batch: &mut sled::Batch, level: Level, key: Vec<u8>, part: Option<&T>) {
     match part {
-        Some(part) => batch.insert(key, envelope::seal(Kind::PART, part)),
+        Some(part) => batch.insert(key, envelope::seal_at(level, Kind::PART, part)),
         None => batch.remove(key),
     }
 }

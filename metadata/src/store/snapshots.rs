@@ -5,7 +5,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{SnapshotBody, meta};
+use super::{SnapshotBody, check_level, meta};
 use crate::disk::{self, DiskFile};
 use crate::envelope::{self, Kind};
 use crate::raft::types::{Snapshot, SnapshotMeta};
@@ -27,9 +27,15 @@ impl Snapshots {
         let current = match std::fs::read(directory.join(SNAPSHOT_FILE)) {
             Ok(snapshot) => {
                 let body: SnapshotBody = envelope::open(Kind::SNAPSHOT, &snapshot).map_err(|error| {
-                    let text = format!("the snapshot is damaged: {error}");
-                    io::Error::new(io::ErrorKind::InvalidData, text)
+                    let error = io::Error::from(error);
+                    match error.kind() {
+                        io::ErrorKind::InvalidData => {
+                            io::Error::new(error.kind(), format!("the snapshot is damaged: {error}"))
+                        }
+                        _ => error,
+                    }
                 })?;
+                check_level(body.state.map.level)?;
                 Some(meta(&body.applied))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,

@@ -121,6 +121,7 @@ impl Driver {
                 control_address: address.to_owned(),
                 nvme_address: address.replace(":7420", ":1"),
                 data_dir: 1,
+                max_level: weft_state::Level::MAX,
             };
             let Reply::Node(node) = self.propose(Command::AddNode(new)).await? else {
                 bail!("node {index} was refused");
@@ -178,6 +179,7 @@ impl Driver {
             node,
             host_id: HostId(self.random.random()),
             key: self.random.random_range(1..u64::MAX),
+            max_level: weft_state::Level::MAX,
         };
         let Reply::Incarnation(incarnation) = self.propose(start).await? else {
             bail!("node {node} did not start");

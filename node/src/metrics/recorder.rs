@@ -1,7 +1,7 @@
 //! Where the metrics of a process are kept. The Prometheus exporter is told of counters and gauges when they are scraped.
 //!
 //! By itself it takes two locked instructions for each addition, and keeps every sample of a histogram until it is
-//! scraped or tidied up (`docs/design/metrics.md`).
+//! scraped or tidied up (`docs/design/data-thread.md`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};

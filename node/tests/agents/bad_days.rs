@@ -243,6 +243,7 @@ fn an_agent_survives_an_unwritable_raft_log_and_restarts_its_metadata_service() 
         control_address: "127.0.0.1:1".into(),
         nvme_address: "127.0.0.1:2".into(),
         data_dir: 0,
+        max_level: weft_state::Level::MAX,
     };
     let refused = on_host(async {
         let client = MetadataClient::new(agents.control_addresses()).with_deadline(IO_TIMEOUT);

@@ -1,5 +1,6 @@
 //! Tests of the state: one cluster built by commands, and every invariant after each of them.
 
+mod level;
 mod ownership;
 mod random;
 mod rebuild;
@@ -100,6 +101,7 @@ impl Checked {
             node,
             host_id: HostId([draw as u8; 16]),
             key: draw,
+            max_level: crate::Level::MAX,
         }) {
             Reply::Incarnation(id) => id,
             reply => panic!("{reply:?}"),
@@ -221,6 +223,7 @@ pub(crate) fn new_node(index: u32) -> NewNode {
         control_address: format!("127.0.0.1:{}", 1000 + index),
         nvme_address: format!("127.0.0.1:{}", 2000 + index),
         data_dir: 0,
+        max_level: crate::Level::MAX,
     }
 }
 

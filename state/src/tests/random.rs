@@ -3,9 +3,10 @@
 use weft_proto::band::{BandPurpose, ChunkAddress, ChunkSize, Replacement};
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, NodeId, StripeNumber, VolumeId};
 
-use super::super::ClusterState;
 use super::super::command::{BandProposal, Command, ReplacementRequest, Reply};
+use super::super::constants::Constant;
 use super::super::map::{DriveState, IncarnationState, NodeState, Phase};
+use super::super::{ClusterState, Level};
 use super::{Checked, geometry, new_volume};
 
 /// SplitMix64: a seed is all a failure needs to reproduce.
@@ -142,6 +143,7 @@ fn draw(random: &mut Seeded, state: &ClusterState, step: u64) -> Command {
                     node,
                     host_id: weft_proto::id::HostId([step as u8; 16]),
                     key: 1_000_000 + step,
+                    max_level: Level::MAX,
                 },
                 Command::RecordRegistrations {
                     incarnation: IncarnationId(state.next.incarnation),
@@ -151,6 +153,21 @@ fn draw(random: &mut Seeded, state: &ClusterState, step: u64) -> Command {
         }
         5 if random.one_in(3) => Command::MarkDead {
             incarnation: IncarnationId(1 + random.below(state.next.incarnation)),
+        },
+        5 if random.one_in(4) => Command::RaiseLevel {
+            level: Level::MAX,
+            supported_by: state
+                .map
+                .incarnations
+                .keys()
+                .copied()
+                .filter(|_| !random.one_in(4))
+                .collect(),
+        },
+        5 if random.one_in(3) => Command::SetConstant {
+            constant: [Constant::InternalBandsPerVolume, Constant::GrantsRemembered]
+                [random.below(2) as usize],
+            value: random.below(40),
         },
         5 => Command::AllowHost {
             volume,

@@ -48,7 +48,8 @@ fn a_restart_declares_the_previous_life_dead() {
         cluster.refuse(Command::StartIncarnation {
             node: NodeId(1),
             host_id: HostId([1; 16]),
-            key: 1
+            key: 1,
+            max_level: crate::Level::MAX
         }),
         Refusal::IncarnationIsDead(IncarnationId(1)),
         "the former process asks again"
@@ -69,7 +70,8 @@ fn the_same_draw_is_the_same_incarnation() {
         cluster.accept(Command::StartIncarnation {
             node: NodeId(1),
             host_id: HostId([1; 16]),
-            key: 1
+            key: 1,
+            max_level: crate::Level::MAX
         }),
         Reply::Incarnation(IncarnationId(1))
     );

@@ -50,12 +50,14 @@ impl Group {
             control_address: format!("127.0.0.{number}:7420"),
             nvme_address: format!("127.0.0.{number}:4420"),
             data_dir: 0,
+            max_level: weft_state::Level::MAX,
         }));
         assert_eq!(added, Reply::Node(NodeId(number)));
         self.state.apply(Command::StartIncarnation {
             node: NodeId(number),
             host_id: HostId([number as u8; 16]),
             key: u64::from(number),
+            max_level: weft_state::Level::MAX,
         });
     }
 

@@ -55,7 +55,7 @@ impl Raft for Echo {
                 if let Some((_, mut now)) = late.filter(|(of, _)| *of == term) {
                     let _ = now.wait_for(|now| *now).await;
                 }
-                Ok(sealed(&HigherVote::<TypeConfig>(request.vote)))
+                Ok(sealed(Level::INITIAL, &HigherVote::<TypeConfig>(request.vote)))
             }
         });
         let answers_of_a_stream = self.answers_of_a_stream.unwrap_or(usize::MAX);

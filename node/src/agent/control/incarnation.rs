@@ -62,6 +62,7 @@ impl IncarnationStart {
             node: self.node,
             host_id,
             key: key.0,
+            max_level: weft_state::Level::MAX,
         };
         let reply = retry_until_reply(|| self.client.propose(start.clone()))
             .await

@@ -482,6 +482,7 @@ impl ControlPlane {
             control_address: self.control_address(),
             nvme_address: self.config.nvme_listen.to_string(),
             data_dir,
+            max_level: weft_state::Level::MAX,
         }
     }
 }

@@ -1,0 +1,113 @@
+//! The numbers that `apply` computes with.
+//!
+//! They are replicated state, so a log replays to the grants that were answered, whichever release replays it. A release
+//! that wants another value proposes [`Command::SetConstant`](crate::Command::SetConstant).
+
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{ClusterState, Refusal, Reply, invalid};
+
+/// The constants of one cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Constants {
+    /// Bands of its largest chunks that a pool reserves for each volume's own writes. Guessed: two for the live blocks
+    /// of bands that were emptied and are not freed yet, one open, and one that was open at a takeover in the meantime.
+    pub internal_bands_per_volume: u64,
+    /// The capacity divided by this is reserved as well. A merge of all runs rewrites a page map, 11 to 15 bytes for
+    /// each block of 4 KiB, before the old one is freed: 1/273 at most. The rest holds the live blocks of the third to
+    /// fifth band that a large volume empties before any is freed.
+    pub map_divisor: u64,
+    /// Those two parts together are at most the capacity divided by this. Guessed.
+    pub internal_max_divisor: u64,
+    /// Bands of the smallest chunks that each volume needs, however many volumes there are: one that was open when its
+    /// owner died, and one for its successor's root. A volume that gets none is not served, not even for reads.
+    pub takeover_bands_per_volume: u64,
+    /// Those bands take at most the capacity divided by this. Guessed.
+    pub takeover_max_divisor: u64,
+    /// A pool is low on space when hosts have less left than its usable capacity divided by this, or less than two bands
+    /// for each volume. That is early enough for idle volumes to compact before a busy one is refused. Earlier
+    /// would cost as if the pool were fuller: at 85 % full, each further per cent makes compaction a tenth dearer.
+    pub low_space_divisor: u64,
+    /// The reserve assumes that a volume uses the largest chunks of which it fills at least this many bands.
+    pub volume_bands_min: u64,
+    /// Bands that a volume's live blocks may fill: 64 TiB at k = 4. Hosts leave as much garbage beside them. A root names
+    /// every band, and has room for more than a million.
+    pub volume_bands_max: u64,
+    /// Bands in one grant, which bounds the size of a log entry.
+    pub bands_per_grant_max: u64,
+    /// Grants remembered for each volume, so that a repeated request gets the same bands. An owner has a few in flight.
+    pub grants_remembered: u64,
+}
+
+impl Constants {
+    /// The values with which every cluster begins. Stored logs replay with them, so they never change.
+    pub const INITIAL: Self = Self {
+        internal_bands_per_volume: 4,
+        map_divisor: 160,
+        internal_max_divisor: 10,
+        takeover_bands_per_volume: 2,
+        takeover_max_divisor: 2,
+        low_space_divisor: 128,
+        volume_bands_min: 64,
+        volume_bands_max: 1 << 18,
+        bands_per_grant_max: 256,
+        grants_remembered: 32,
+    };
+
+    /// One field, and the values that it accepts.
+    fn field(&mut self, constant: Constant) -> (&mut u64, RangeInclusive<u64>) {
+        match constant {
+            Constant::InternalBandsPerVolume => (&mut self.internal_bands_per_volume, 2..=64),
+            Constant::MapDivisor => (&mut self.map_divisor, 2..=273),
+            Constant::InternalMaxDivisor => (&mut self.internal_max_divisor, 2..=100),
+            Constant::TakeoverBandsPerVolume => (&mut self.takeover_bands_per_volume, 2..=64),
+            Constant::TakeoverMaxDivisor => (&mut self.takeover_max_divisor, 2..=100),
+            Constant::LowSpaceDivisor => (&mut self.low_space_divisor, 2..=1024),
+            Constant::VolumeBandsMin => (&mut self.volume_bands_min, 1..=1024),
+            Constant::VolumeBandsMax => (&mut self.volume_bands_max, 1..=1 << 19),
+            Constant::BandsPerGrantMax => (&mut self.bands_per_grant_max, 1..=4096),
+            Constant::GrantsRemembered => (&mut self.grants_remembered, 16..=1024),
+        }
+    }
+}
+
+impl Default for Constants {
+    fn default() -> Self {
+        Self::INITIAL
+    }
+}
+
+/// Names a field of [`Constants`]. A command changes one at a time, so it cannot reset a field that its proposer does
+/// not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "each is documented on its field")]
+pub enum Constant {
+    InternalBandsPerVolume,
+    MapDivisor,
+    InternalMaxDivisor,
+    TakeoverBandsPerVolume,
+    TakeoverMaxDivisor,
+    LowSpaceDivisor,
+    VolumeBandsMin,
+    VolumeBandsMax,
+    BandsPerGrantMax,
+    GrantsRemembered,
+}
+
+impl ClusterState {
+    pub(super) fn set_constant(&mut self, constant: Constant, value: u64) -> Result<Reply, Refusal> {
+        let (field, accepted) = self.map.constants.field(constant);
+        if !accepted.contains(&value) {
+            let reason = format!("{} to {}, not {value}", accepted.start(), accepted.end());
+            return Err(invalid(&format!("{constant:?}"), &reason));
+        }
+        if std::mem::replace(field, value) == value {
+            return Ok(Reply::Unchanged);
+        }
+        self.map_changed();
+        Ok(Reply::Applied)
+    }
+}

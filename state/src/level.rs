@@ -1,0 +1,160 @@
+//! Cluster levels, which let agents of two releases run side by side.
+//!
+//! Every command, field, format and rule of `apply` belongs to a level, and is used only once the cluster has reached
+//! it. Below that level a newer release therefore behaves exactly as the older one, also when it replays a log. The
+//! level rises by [`Command::RaiseLevel`] alone, and never falls. `docs/design/upgrades.md` has the rules for adding one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{IncarnationId, NodeId};
+
+use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
+
+/// A set of commands, formats and rules that all agents of a cluster understand. Absent from stored data, it is 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Level(pub u32);
+
+impl Level {
+    /// The first release, which does not know of levels.
+    pub const INITIAL: Self = Self(0);
+    /// Agents state their highest level, constants can be changed, and Raft's files and messages have envelope 2.
+    pub const VERSIONED: Self = Self(1);
+    /// The highest level that this release supports.
+    pub const MAX: Self = Self::VERSIONED;
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Command {
+    /// The level that the cluster must have before this command may enter the log, where older members could not
+    /// decode it.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        // No `_` arm: each new command has to state its level.
+        match self {
+            Self::Init(_)
+            | Self::SetSettings(_)
+            | Self::AddNode(_)
+            | Self::UpdateNode { .. }
+            | Self::RemoveNode { .. }
+            | Self::StartIncarnation { .. }
+            | Self::MarkDead { .. }
+            | Self::AddDrive(_)
+            | Self::SetDriveState { .. }
+            | Self::RecordRegistrations { .. }
+            | Self::RecordFenced { .. }
+            | Self::CreatePool(_)
+            | Self::CreateVolume(_)
+            | Self::ResizeVolume { .. }
+            | Self::DeleteVolume { .. }
+            | Self::FinishDelete { .. }
+            | Self::AllowHost { .. }
+            | Self::DisallowHost { .. }
+            | Self::SetPresentation { .. }
+            | Self::GrantBands { .. }
+            | Self::ReturnBands { .. }
+            | Self::GrantReplacement { .. }
+            | Self::InstallReplacement { .. }
+            | Self::ReturnReplacement { .. }
+            | Self::PublishRoot { .. }
+            | Self::BeginTakeover { .. }
+            | Self::FinishTakeover { .. }
+            | Self::RequestMove { .. }
+            | Self::Handover { .. }
+            // Only the leader proposes it, once every member is known to decode it.
+            | Self::RaiseLevel { .. } => Level::INITIAL,
+            Self::SetConstant { .. } => Level::VERSIONED,
+            Self::Batch(commands) => commands.iter().map(Self::level).max().unwrap_or_default(),
+        }
+    }
+
+    /// Whether this is, or contains, a [`Command::RaiseLevel`].
+    #[must_use]
+    pub fn raises_level(&self) -> bool {
+        match self {
+            Self::Batch(commands) => commands.iter().any(Self::raises_level),
+            command => matches!(command, Self::RaiseLevel { .. }),
+        }
+    }
+}
+
+impl ClusterMap {
+    /// Checks that a feature of level `needed` may be used.
+    ///
+    /// # Errors
+    /// [`Refusal::NeedsLevel`], which names the command that raises the level.
+    pub fn require_level(&self, needed: Level) -> Result<(), Refusal> {
+        if self.level < needed {
+            let current = self.level;
+            return Err(Refusal::NeedsLevel { needed, current });
+        }
+        Ok(())
+    }
+
+    /// The command that raises the level, given the highest level that each incarnation has reported.
+    ///
+    /// # Errors
+    /// [`Refusal::NodesNotUpgraded`] unless every node runs an incarnation that supports `level`.
+    pub fn propose_level(
+        &self,
+        level: Level,
+        reported: &BTreeMap<IncarnationId, Level>,
+    ) -> Result<Command, Refusal> {
+        let supporting = reported.iter().filter(|(_, max)| **max >= level);
+        let supported_by = supporting.map(|(incarnation, _)| *incarnation).collect();
+        self.check_all_support(level, &supported_by)?;
+        Ok(Command::RaiseLevel { level, supported_by })
+    }
+
+    /// A node that is down does not count: it may come back with an older release.
+    fn check_all_support(&self, level: Level, supported_by: &BTreeSet<IncarnationId>) -> Result<(), Refusal> {
+        let supports = |incarnation| self.is_live(incarnation) && supported_by.contains(&incarnation);
+        let lacking = self
+            .nodes
+            .values()
+            .filter(|node| !node.incarnation.is_some_and(supports));
+        let nodes: Vec<NodeId> = lacking.map(|node| node.id).collect();
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        Err(Refusal::NodesNotUpgraded { level, nodes })
+    }
+}
+
+impl ClusterState {
+    /// Checks the reports again, since a node may have joined or been rolled back after the leader collected them.
+    pub(super) fn raise_level(
+        &mut self,
+        level: Level,
+        supported_by: &BTreeSet<IncarnationId>,
+    ) -> Result<Reply, Refusal> {
+        if level <= self.map.level {
+            return Ok(Reply::Unchanged);
+        }
+        self.map.check_all_support(level, supported_by)?;
+        self.map.level = level;
+        self.map_changed();
+        Ok(Reply::Applied)
+    }
+
+    /// Keeps an agent out whose release is too old. At level 0 this refuses nobody, as it must: the first release drops
+    /// the field. The refusal is a variant that the first release can decode and print.
+    pub(super) fn check_agent_level(&self, max_level: Level) -> Result<(), Refusal> {
+        if max_level >= self.map.level {
+            return Ok(());
+        }
+        let reason = format!(
+            "the cluster is at level {}, and this agent's release supports level {max_level} at most; \
+             install the release that the other nodes run",
+            self.map.level
+        );
+        Err(invalid("release", &reason))
+    }
+}

@@ -1,0 +1,151 @@
+//! Raising the level, and what it admits and keeps out.
+
+use std::collections::BTreeMap;
+
+use weft_proto::id::{HostId, IncarnationId, NodeId, PoolId};
+
+use super::{Checked, geometry, new_node};
+use crate::command::NewNode;
+use crate::constants::Constant;
+use crate::map::Settings;
+use crate::{Command, Level, Refusal, Reply};
+
+const SET_CONSTANT: Command = Command::SetConstant {
+    constant: Constant::InternalBandsPerVolume,
+    value: 8,
+};
+
+fn cluster() -> Checked {
+    Checked::cluster(3, 1024, geometry(2, 1))
+}
+
+/// Reports of the incarnations 1, 2, and so on.
+fn reports(levels: &[u32]) -> BTreeMap<IncarnationId, Level> {
+    (1..)
+        .zip(levels)
+        .map(|(id, level)| (IncarnationId(id), Level(*level)))
+        .collect()
+}
+
+fn raise(cluster: &Checked) -> Command {
+    cluster
+        .state
+        .map
+        .propose_level(Level(1), &reports(&[1, 1, 1]))
+        .unwrap()
+}
+
+fn held_back_by(node: u32) -> Refusal {
+    Refusal::NodesNotUpgraded {
+        level: Level(1),
+        nodes: vec![NodeId(node)],
+    }
+}
+
+fn old_node(index: u32) -> NewNode {
+    NewNode {
+        max_level: Level::INITIAL,
+        ..new_node(index)
+    }
+}
+
+fn start_old_agent(node: u32) -> Command {
+    Command::StartIncarnation {
+        node: NodeId(node),
+        host_id: HostId([0xee; 16]),
+        key: 0xee,
+        max_level: Level::INITIAL,
+    }
+}
+
+#[test]
+fn the_level_rises_once_every_node_has_reported_it() {
+    let mut cluster = cluster();
+    let propose = |levels| cluster.state.map.propose_level(Level(1), &reports(levels));
+    assert_eq!(propose(&[1, 0, 1]), Err(held_back_by(2)));
+    assert_eq!(propose(&[1, 1]), Err(held_back_by(3)));
+    let raise = propose(&[1, 2, 1]).unwrap();
+    assert_eq!(cluster.accept(raise.clone()), Reply::Applied);
+    assert_eq!(cluster.state.map.level, Level(1));
+    assert_eq!(cluster.accept(raise), Reply::Unchanged);
+}
+
+#[test]
+fn a_rollback_a_join_or_a_death_after_the_reports_stops_the_raise() {
+    let death = Command::MarkDead {
+        incarnation: IncarnationId(3),
+    };
+    for (between, node) in [
+        (start_old_agent(2), 2),
+        (Command::AddNode(old_node(4)), 4),
+        (death, 3),
+    ] {
+        let mut cluster = cluster();
+        let raise = raise(&cluster);
+        cluster.accept(between);
+        assert_eq!(cluster.refuse(raise), held_back_by(node));
+    }
+}
+
+#[test]
+fn an_old_agent_neither_joins_nor_starts_after_the_raise() {
+    let mut cluster = cluster();
+    cluster.accept(raise(&cluster));
+    let update = Command::UpdateNode {
+        node: NodeId(2),
+        update: old_node(2),
+    };
+    for command in [Command::AddNode(old_node(4)), update, start_old_agent(2)] {
+        let refusal = cluster.refuse(command);
+        assert!(
+            matches!(refusal, Refusal::Invalid { .. }),
+            "the first release decodes it"
+        );
+        assert!(
+            refusal.to_string().contains("the cluster is at level 1"),
+            "{refusal}"
+        );
+    }
+}
+
+#[test]
+fn a_command_of_a_higher_level_is_refused_with_the_way_out() {
+    let mut cluster = cluster();
+    let refusal = cluster.refuse(SET_CONSTANT).to_string();
+    assert!(
+        refusal.contains("level 1") && refusal.contains("`weft upgrade finish`"),
+        "{refusal}"
+    );
+    assert_eq!(Command::Batch(vec![SET_CONSTANT]).level(), Level(1));
+    cluster.accept(raise(&cluster));
+    assert_eq!(cluster.accept(SET_CONSTANT), Reply::Applied);
+}
+
+#[test]
+fn the_reserve_follows_the_replicated_constants() {
+    let mut cluster = cluster();
+    cluster.volume("v");
+    cluster.accept(raise(&cluster));
+    let reserve = |cluster: &Checked| {
+        let pool = &cluster.state.map.pools[&PoolId(1)];
+        cluster.state.pool_space(pool).internal_reserve_mib
+    };
+    let before = reserve(&cluster);
+    cluster.accept(SET_CONSTANT);
+    let after = reserve(&cluster);
+    assert!(after > before, "{before} MiB, then {after}");
+    // A client of the first release replaces all settings that it knows.
+    cluster.accept(Command::SetSettings(Settings {
+        voters: 5,
+        ..Settings::default()
+    }));
+    assert_eq!(reserve(&cluster), after);
+    let zero = Command::SetConstant {
+        constant: Constant::MapDivisor,
+        value: 0,
+    };
+    assert_eq!(
+        cluster.refuse(zero).to_string(),
+        "invalid MapDivisor: 2 to 273, not 0"
+    );
+}
