@@ -1,7 +1,5 @@
 //! The types that openraft is told to use.
 
-mod runtime;
-
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -34,7 +32,6 @@ openraft::declare_raft_types!(
         R = Reply,
         NodeId = u64,
         Node = openraft::BasicNode,
-        AsyncRuntime = runtime::RareTicks,
 );
 
 /// openraft's names, with our configuration.
