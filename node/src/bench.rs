@@ -8,6 +8,8 @@ use std::path::Path;
 use std::rc::Rc;
 
 use weft_bench::{MapOptions, Node, Stage};
+use weft_client::VolumeSpec;
+use weft_state::Command;
 
 use crate::agent::env::TokioEnv;
 use crate::args::{BenchArgs, BenchMapArgs, BenchStage};
@@ -68,7 +70,9 @@ fn node() -> Node {
         pin: affinity::pin,
         new_agents,
         new_volume: |map, name, bytes, host| {
-            Ok(cli::new_volume(map, name, "default", bytes, None, 4096, [host])?)
+            let mut spec = VolumeSpec::new(name, bytes);
+            spec.allowed_hosts.insert(host);
+            Ok(Command::CreateVolume(spec.resolve(map)?))
         },
     }
 }

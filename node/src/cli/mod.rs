@@ -19,7 +19,6 @@ use weft_client::{Client, Result};
 use crate::args::{Cli, Command, MetricsCommand};
 use exit::Exit;
 use output::Output;
-pub(crate) use volume::new_volume;
 
 /// Runs one client command and returns the process's exit code.
 pub(crate) async fn run(cli: Cli) -> u8 {

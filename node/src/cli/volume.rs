@@ -1,9 +1,7 @@
 //! `weft volume`, except for `attach` and `detach`.
 
 use weft_client::{Result, VolumeDetails, VolumeSpec, format_bytes};
-use weft_proto::band::Geometry;
 use weft_proto::nqn::Nqn;
-use weft_state::{ClusterMap, Command};
 
 use super::Session;
 use super::output::table;
@@ -64,24 +62,6 @@ impl Session {
         }
         Ok(())
     }
-}
-
-/// Builds the command that creates a volume, for the benchmarks, which propose many at once.
-pub(crate) fn new_volume(
-    map: &ClusterMap,
-    name: &str,
-    pool: &str,
-    size_bytes: u64,
-    geometry: Option<Geometry>,
-    block_bytes: u32,
-    allowed_hosts: impl IntoIterator<Item = Nqn>,
-) -> Result<Command> {
-    let mut spec = VolumeSpec::new(name, size_bytes);
-    spec.pool = pool.to_owned();
-    spec.geometry = geometry;
-    spec.block_bytes = block_bytes;
-    spec.allowed_hosts.extend(allowed_hosts);
-    spec.resolve(map).map(Command::CreateVolume)
 }
 
 fn list_row(details: &VolumeDetails) -> Vec<String> {

@@ -72,7 +72,7 @@ pub(crate) async fn run(args: DemoArgs, json: bool) -> u8 {
     }
     match outcome {
         Ok(()) => {
-            eprintln!("verified: the data read back matches the data written");
+            eprintln!("verified: every byte came back");
             Exit::Success.code()
         }
         Err(error) => {
