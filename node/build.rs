@@ -1,12 +1,14 @@
-//! Bakes in which commit the program is built from, for reports: what the working tree says when the program runs may
-//! be something else by then. Outside of a repository, or without git, that is `unknown` and nothing fails.
+//! Bakes in the commit that the binary is built from, for `weft --version` and benchmark reports.
+//! Outside of a repository, or without git, that is `unknown` and nothing fails.
 
 use std::path::Path;
 use std::process::Command;
 
 /// Whatever the program is made of, seen from this crate's folder.
-const SOURCES: [&str; 12] = [
+const SOURCES: [&str; 16] = [
     "../Cargo.lock",
+    "../buffer/src",
+    "../proto/proto",
     "../proto/src",
     "../block/src",
     "../erasure/src",
@@ -17,6 +19,8 @@ const SOURCES: [&str; 12] = [
     "../initiator/src",
     "../volume/src",
     "../incarnation/src",
+    "../client/src",
+    "../bench/src",
     "src",
 ];
 

@@ -12,6 +12,7 @@ use weft_metadata::client::reason;
 use weft_proto::grpc::admin::InspectRequest;
 use weft_proto::grpc::admin::admin_client::AdminClient;
 use weft_proto::id::{DriveId, VolumeId};
+use weft_state::Level;
 
 use crate::{Client, Error, ErrorKind, Result, validate};
 
@@ -67,6 +68,24 @@ impl AgentState {
     #[must_use]
     pub fn incarnation(&self) -> Option<&str> {
         self.0["incarnation"].as_str()
+    }
+
+    /// The agent's version and commit. The first release does not report it.
+    #[must_use]
+    pub fn version(&self) -> Option<&str> {
+        self.0["version"].as_str()
+    }
+
+    /// The highest cluster level that the agent supports.
+    #[must_use]
+    pub fn max_level(&self) -> Level {
+        Level::deserialize(&self.0["max_level"]).unwrap_or_default()
+    }
+
+    /// Whether the agent has been told to stop and is handing its work over.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.0["stopping"] == true
     }
 
     /// The agent's connection to `drive`, if it knows that drive.

@@ -20,7 +20,7 @@
 //! Fields marked `#[serde(skip)]` are available to Rust callers only.
 //!
 //! Each noun has a module with its types and an `impl Client` block: `cluster`, `node`, `drive`, `pool`, `volume`,
-//! `host` and `guest`. They share `client` (calls to the metadata service) and `agent` (calls to one agent).
+//! `host`, `guest` and `upgrade`. They share `client` (calls to the metadata service) and `agent` (calls to one agent).
 
 mod agent;
 mod client;
@@ -35,6 +35,7 @@ mod pool;
 pub mod qemu;
 mod refusal;
 mod text;
+mod upgrade;
 pub mod validate;
 pub mod view;
 mod volume;
@@ -49,6 +50,7 @@ pub use host::{Detachment, HostAccess, HostAttachment, connect_lines};
 pub use node::{NodeDetails, NodeSummary, Removed};
 pub use pool::{CreatedPool, PoolSummary};
 pub use text::format_bytes;
+pub use upgrade::{FinishedUpgrade, NodeVersion, UpgradeStatus};
 pub use volume::{DeletedVolume, MovedVolume, SizedVolume, VolumeDetails, VolumeSpec, VolumeState};
 
 #[cfg(test)]

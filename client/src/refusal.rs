@@ -62,7 +62,7 @@ pub(crate) fn too_few_domains(geometry: Geometry, level: DomainLevel, domains: u
         "a {geometry} volume needs {} {unit}, and there are {domains}",
         geometry.n()
     ));
-    // The erasure codes that the README recommends for each cluster size.
+    // The erasure codes that `docs/operating/install.md` recommends for each cluster size.
     let suggestion = match domains {
         0 | 1 => return error.with_hint("add some"),
         2 => "1+1",

@@ -242,6 +242,8 @@ fn operations_are_send(
     send(client.init("", "", 3, false));
     send(client.join("", false));
     send(client.status());
+    send(client.upgrade_status());
+    send(client.finish_upgrade());
     send(client.nodes());
     send(client.node(""));
     send(client.remove_node(""));

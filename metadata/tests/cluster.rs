@@ -824,3 +824,22 @@ fn a_first_server_that_begins_another_cluster_takes_no_part_in_its_former_one() 
         assert_eq!((map.drives.len(), former.drives.len()), (round, round));
     }
 }
+
+#[test]
+fn a_new_cluster_is_at_the_highest_level_and_clients_cannot_propose_a_level() {
+    let cluster = Cluster::start(3, 3, Timing::default());
+    assert_eq!(cluster.map().level, weft_state::Level::MAX);
+    let raise = Command::RaiseLevel {
+        level: weft_state::Level(99),
+        supported_by: cluster.map().incarnations.into_keys().collect(),
+    };
+    let batch = Command::Batch(vec![raise]);
+    let refused = cluster.ask(|client| async move { client.propose(batch).await });
+    assert!(
+        refused
+            .unwrap_err()
+            .to_string()
+            .contains("only the leader proposes a level")
+    );
+    assert_eq!(cluster.map().level, weft_state::Level::MAX);
+}

@@ -62,7 +62,8 @@ pub(crate) struct Cli {
 /// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run this server's agent in the foreground.
+    /// Run this server's agent in the foreground. On SIGTERM it hands its volumes and the Raft leadership over, then
+    /// exits.
     Agent {
         /// The configuration file (TOML).
         #[arg(long, value_name = "FILE")]
@@ -115,6 +116,9 @@ pub(crate) enum Command {
     /// Print QEMU settings for virtual machines that use volumes as NVMe drives.
     #[command(subcommand)]
     Vm(VmCommand),
+    /// Follow and finish a rolling upgrade.
+    #[command(subcommand)]
+    Upgrade(UpgradeCommand),
     /// Describe the Prometheus metrics.
     #[command(subcommand)]
     Metrics(MetricsCommand),
@@ -344,6 +348,16 @@ pub(crate) enum VmCommand {
 pub(crate) enum HostCommand {
     /// List host NQNs and the volumes that each may use.
     List,
+}
+
+/// `weft upgrade …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Show the cluster level and each node's version.
+    Status,
+    /// Raise the cluster level once every node runs the new release. This cannot be undone: older releases no longer
+    /// start in this cluster.
+    Finish,
 }
 
 /// `weft metrics …`

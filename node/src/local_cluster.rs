@@ -6,7 +6,7 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -224,6 +224,55 @@ impl Agents {
         Ok(())
     }
 
+    /// Sends SIGTERM to these agents at once, and waits until they have exited.
+    ///
+    /// # Errors
+    /// One does not run, does not exit, or exits with an error.
+    pub fn terminate(&mut self, indices: &[usize]) -> anyhow::Result<()> {
+        for index in indices {
+            self.signal(*index, rustix::process::Signal::TERM)?;
+        }
+        for index in indices {
+            let status = self.wait_for_exit(*index)?;
+            ensure!(
+                status.success(),
+                "agent {} exited with {status}",
+                self.list[*index].config.name
+            );
+        }
+        Ok(())
+    }
+
+    /// Waits until an agent exits by itself.
+    ///
+    /// # Errors
+    /// It was not started, or keeps running.
+    pub fn wait_for_exit(&mut self, index: usize) -> anyhow::Result<ExitStatus> {
+        self.wait_until("the agent exits", |agents| {
+            agents.list[index].has_ended() || !agents.list[index].runs()
+        })?;
+        let mut child = self.list[index]
+            .child
+            .take()
+            .context("the agent was not started")?;
+        Ok(child.wait()?)
+    }
+
+    /// Sets the `weft` binary for commands, and for agents that start from now on.
+    pub fn set_program(&mut self, program: &Path) {
+        program.clone_into(&mut self.options.program);
+    }
+
+    /// The index of the agent that leads the metadata service.
+    ///
+    /// # Errors
+    /// There is no leader.
+    pub fn leader(&self) -> anyhow::Result<usize> {
+        let status = self.weft_json(&["status"])?;
+        let leader = status["leader"].as_str().and_then(|name| self.index_of(name));
+        leader.with_context(|| format!("no leader in {status}"))
+    }
+
     /// Runs `weft --cluster <all agents> ARGUMENTS` and waits for it.
     ///
     /// # Errors
@@ -388,7 +437,7 @@ impl Agents {
         while !condition(self) {
             ensure!(
                 Instant::now() < deadline,
-                "waited two minutes until {what}, in vain; {}",
+                "timed out after two minutes of waiting until {what}; {}",
                 self.threads()
             );
             std::thread::sleep(Duration::from_millis(50));

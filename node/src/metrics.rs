@@ -15,6 +15,12 @@ use weft_proto::metric::{Kind, Metric};
 pub(crate) use recorder::Recorder;
 
 weft_proto::metrics! {
+    BUILD_INFO = "weft_agent_build_info", Gauge, "", ["version"],
+        "Always 1. The label is the agent's version and commit.";
+    pub(crate) CLUSTER_LEVEL = "weft_agent_cluster_level", Gauge, "", [],
+        "Cluster level, which decides the features and formats in use. `weft upgrade finish` raises it.";
+    MAX_LEVEL = "weft_agent_max_level", Gauge, "", [],
+        "Highest cluster level that this agent's release supports.";
     pub(crate) HOST_ERRORS = "weft_agent_host_errors_total", Counter, "commands", [],
         "Host commands to volumes that failed with an error that a retry on another path cannot avoid. \
          Reservation conflicts are not counted.";
@@ -67,6 +73,8 @@ pub(crate) fn serve(listen: SocketAddr) -> anyhow::Result<()> {
             Kind::Histogram => metrics::describe_histogram!(metric.name, metric.help),
         }
     }
+    metrics::gauge!(BUILD_INFO, "version" => crate::VERSION).set(1);
+    metrics::gauge!(MAX_LEVEL).set(weft_state::Level::MAX.0);
     let scrape = move || async move {
         // Not on the thread that answers Raft's heartbeats.
         let text = tokio::task::spawn_blocking(|| recorder.render()).await;

@@ -9,6 +9,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// child may die before this process sees its own signal.
 const SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
+/// The name that [`Signals::next`] returns for SIGTERM.
+pub(crate) const SIGTERM: &str = "SIGTERM";
+
 /// A signal arrived before the work finished.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted by {0}")]
@@ -36,7 +39,7 @@ impl Signals {
     /// Waits for the next signal and returns its name.
     pub(crate) async fn next(&mut self) -> &'static str {
         tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
+            _ = self.terminate.recv() => SIGTERM,
             _ = self.interrupt.recv() => "SIGINT",
         }
     }

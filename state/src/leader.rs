@@ -267,21 +267,7 @@ impl LeaderCore {
             return Vec::new();
         }
         let in_service = reached(map, |_| true);
-        let mut candidates: BTreeMap<NodeId, Candidate> = map
-            .nodes
-            .values()
-            .filter(|node| node.state == NodeState::Up)
-            .filter_map(|node| Some((node.id, node.incarnation?)))
-            .filter(|(_, incarnation)| alive.contains(incarnation))
-            .map(|(node, incarnation)| {
-                let candidate = Candidate {
-                    incarnation,
-                    reached: reached(map, |drive| drive.registrations.contains_key(&incarnation)),
-                    volumes: map.owned_by(incarnation).count(),
-                };
-                (node, candidate)
-            })
-            .collect();
+        let mut candidates = candidates(map, |_, incarnation| alive.contains(&incarnation));
         let mut takeovers: BTreeMap<NodeId, Vec<(VolumeId, Epoch)>> = BTreeMap::new();
         for volume in orphans {
             let Some(node) = choose(volume, map, &in_service, &candidates) else {
@@ -334,6 +320,58 @@ impl LeaderCore {
         }
         commands
     }
+}
+
+/// The moves that empty a node before its agent stops: a new owner among `available` for each of its volumes that is not
+/// on its way to one already. They are chosen as after a failure, but nodes that present the volume come first.
+#[must_use]
+pub fn plan_moves(
+    map: &ClusterMap,
+    leaving: NodeId,
+    available: &BTreeSet<NodeId>,
+) -> Vec<(VolumeId, NodeId)> {
+    let mut candidates = candidates(map, |node, _| node != leaving && available.contains(&node));
+    let in_service = reached(map, |_| true);
+    let mut moves = Vec::new();
+    for volume in map.volumes.values() {
+        let (Phase::Recovering { owner, .. } | Phase::Serving { owner }) = volume.phase else {
+            continue;
+        };
+        if owner.node != leaving || volume.move_to.is_some_and(|to| candidates.contains_key(&to)) {
+            continue;
+        }
+        let mut presenting = candidates.clone();
+        presenting.retain(|node, _| volume.presentation.includes(*node));
+        let choice = |among| choose(volume, map, &in_service, among);
+        if let Some(node) = choice(&presenting).or_else(|| choice(&candidates)) {
+            candidates
+                .entry(node)
+                .and_modify(|candidate| candidate.volumes += 1);
+            moves.push((volume.id, node));
+        }
+    }
+    moves
+}
+
+/// The nodes that are up and `eligible` to own volumes.
+fn candidates(
+    map: &ClusterMap,
+    eligible: impl Fn(NodeId, IncarnationId) -> bool,
+) -> BTreeMap<NodeId, Candidate> {
+    map.nodes
+        .values()
+        .filter(|node| node.state == NodeState::Up)
+        .filter_map(|node| Some((node.id, node.incarnation?)))
+        .filter(|(node, incarnation)| eligible(*node, *incarnation))
+        .map(|(node, incarnation)| {
+            let candidate = Candidate {
+                incarnation,
+                reached: reached(map, |drive| drive.registrations.contains_key(&incarnation)),
+                volumes: map.owned_by(incarnation).count(),
+            };
+            (node, candidate)
+        })
+        .collect()
 }
 
 /// Whether nobody lives who owns the volume, or is to.

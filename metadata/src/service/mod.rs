@@ -53,6 +53,9 @@ pub use network::RaftService;
 /// The folder of the log.
 const LOG: &str = "log";
 
+/// How long a leader waits for its successor's election. Guessed: several rounds of an election.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+
 type RaftGroup = openraft::Raft<TypeConfig, StateMachine>;
 
 /// What a member needs to know.
@@ -327,6 +330,36 @@ impl MetadataService {
     pub fn has_stopped(&self) -> bool {
         // The leader's duties rest on the others, and end with openraft.
         self.tasks.iter().any(JoinHandle::is_finished)
+    }
+
+    /// Whether this member leads, as far as it knows.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.current_leader == Some(metrics.id)
+    }
+
+    /// If this member leads, passes the leadership to the voter among `eligible` that has the most of the log. Returns
+    /// the new leader, or `None` if this member did not lead, no voter is eligible, or no successor was elected in time.
+    pub fn transfer_leadership(&self, eligible: BTreeSet<NodeId>) -> BoxFuture<'_, Option<NodeId>> {
+        async move {
+            let metrics = self.raft.metrics().borrow_watched().clone();
+            // Only a leader has these.
+            let replicated = metrics.replication.as_ref()?;
+            let voters = metrics.membership_config.membership().voter_ids();
+            let successor = voters
+                .filter(|voter| *voter != metrics.id && eligible.contains(&node_of(*voter)))
+                .max_by_key(|voter| replicated.get(voter).copied().flatten())?;
+            self.raft.trigger().transfer_leader(successor).await.ok()?;
+            let wait = self.raft.wait(Some(TRANSFER_TIMEOUT));
+            let elected = wait.metrics(
+                |now| now.current_leader.is_some_and(|leader| leader != now.id),
+                "another leader",
+            );
+            elected.await.ok()?.current_leader.map(node_of)
+        }
+        .boxed()
     }
 
     /// Stops the member. Its files are closed when this and every service of it are gone.

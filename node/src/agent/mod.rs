@@ -27,14 +27,11 @@ use control::ExitReason;
 
 pub(crate) use data::env;
 
-/// The `state` that `Inspect` reports while the agent waits for `weft init` or `weft join`.
-pub(crate) const IN_NO_CLUSTER: &str = "in no cluster";
-
 /// Runs the agent until it is shut down. Returns the exit code.
 pub(crate) fn main(config: &Path, exit_with_stdin: bool) -> u8 {
     // Logged first, so that the log of a missing agent shows whether its process started at all.
     tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
+        version = crate::VERSION,
         process = std::process::id(),
         "agent starting"
     );

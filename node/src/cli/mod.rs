@@ -12,6 +12,7 @@ pub(crate) mod output;
 mod pool;
 #[cfg(test)]
 mod reference;
+mod upgrade;
 mod volume;
 
 use weft_client::{Client, Result};
@@ -61,6 +62,7 @@ impl Session {
             Command::Volume(command) => self.volume(command).await,
             Command::Host(command) => self.host(command).await,
             Command::Vm(command) => self.vm(command),
+            Command::Upgrade(command) => self.upgrade(command).await,
             Command::Metrics(MetricsCommand::List) => {
                 self.list_metrics();
                 Ok(())

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use weft_node::local_cluster::Agents;
+use weft_state::Level;
 
 use crate::common::{folder, on_host};
 use contents::{Contents, Image, NODES};
@@ -83,17 +84,61 @@ impl Restored {
     }
 }
 
-#[test]
-fn a_cluster_of_level_0_opens_takes_writes_and_restarts() {
+/// Opens the fixture of `level`, and runs `before_restart` between the first writes and the restart.
+fn opens_takes_writes_and_restarts(level: u32, before_restart: impl FnOnce(&mut Agents)) {
     let directory = folder();
-    let mut cluster = Restored::start(directory.path(), 0);
+    let mut cluster = Restored::start(directory.path(), level);
     let in_doubt = cluster.volumes.iter().map(|image| image.in_doubt.len());
     assert!(in_doubt.min() > Some(0), "it was killed under load");
     cluster.verify_and_write(1);
+    assert_eq!(
+        upgrade_status(&cluster.agents)["level"],
+        level,
+        "opening does not raise the level"
+    );
+    before_restart(&mut cluster.agents);
     cluster.kill_and_restart();
     cluster.verify_and_write(2);
-    // Old parity is still right.
+    assert_eq!(upgrade_status(&cluster.agents)["level"], Level::MAX.0);
+    // The stored parity is still right.
     cluster.agents.wait_for_drives(NODES).unwrap();
     cluster.agents.kill(0).unwrap();
     cluster.verify_and_write(3);
+}
+
+fn upgrade_status(agents: &Agents) -> serde_json::Value {
+    agents
+        .wait_until("there is a leader", |agents| agents.leader().is_ok())
+        .unwrap();
+    agents.weft_json(&["upgrade", "status"]).unwrap()
+}
+
+#[test]
+fn a_cluster_of_level_0_opens_and_finishes_its_upgrade_once_every_node_is_up() {
+    opens_takes_writes_and_restarts(0, |agents| {
+        agents.wait_for_drives(NODES).unwrap();
+        agents.kill(4).unwrap();
+        upgrade_status(agents);
+        let refused = agents.weft(&["upgrade", "finish"]).unwrap();
+        let message = String::from_utf8_lossy(&refused.stderr);
+        assert!(
+            refused.status.code() == Some(4) && message.contains("n5 is down"),
+            "{message}"
+        );
+        agents.start(4).unwrap();
+        agents
+            .wait_until("the upgrade is finished", |agents| {
+                agents.weft_ok(&["upgrade", "finish"]).is_ok()
+            })
+            .unwrap();
+        assert_eq!(upgrade_status(agents)["nodes"][0]["version"], weft_node::VERSION);
+    });
+}
+
+#[test]
+fn a_cluster_of_level_1_opens() {
+    opens_takes_writes_and_restarts(1, |agents| {
+        let finished = agents.weft_json(&["upgrade", "finish"]).unwrap();
+        assert_eq!(finished["previous_level"], 1);
+    });
 }

@@ -14,3 +14,4 @@ mod interrupted;
 mod log_budget;
 mod replaced;
 mod resize;
+mod sigterm;

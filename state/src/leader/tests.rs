@@ -440,3 +440,29 @@ fn a_leader_that_is_due_probes_again_and_repeats_what_had_no_effect() {
     };
     assert_eq!(repeated, ms(12) + PATIENCE + ms(1));
 }
+
+#[test]
+fn a_leaving_node_spreads_its_volumes_over_the_available_nodes_that_present_them() {
+    let mut cluster = Checked::cluster(4, 256, geometry(1, 1));
+    let volumes = ["a", "b", "c", "d"].map(|name| cluster.volume(name));
+    for volume in volumes {
+        cluster.serve(volume, 1);
+    }
+    let nodes = |ids: &[u32]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+    let targets = |cluster: &Checked, available| {
+        let moves = plan_moves(&cluster.state.map, NodeId(1), &nodes(available));
+        moves.into_iter().map(|(_, to)| to.0).collect::<Vec<_>>()
+    };
+    assert_eq!(targets(&cluster, &[1, 2, 3]), [2, 3, 2, 3]);
+    assert_eq!(targets(&cluster, &[1]), [0_u32; 0]);
+    cluster.accept(Command::SetPresentation {
+        volume: volumes[0],
+        presentation: crate::map::Presentation::Nodes(nodes(&[1, 3])),
+    });
+    for (volume, to) in [(volumes[2], 2), (volumes[3], 4)] {
+        let to = Some(NodeId(to));
+        cluster.accept(Command::RequestMove { volume, to });
+    }
+    // The third is on its way already, and the fourth was going to a node that is not available.
+    assert_eq!(targets(&cluster, &[2, 3]), [3, 2, 2]);
+}

@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use weft_client::IN_NO_CLUSTER;
 use weft_metadata::service::MetadataService;
-use weft_state::ClusterMap;
+use weft_state::{ClusterMap, Level};
 
-use crate::agent::IN_NO_CLUSTER;
 use crate::agent::data::thread::{DataThread, DataThreadStopped};
 use crate::agent::data::{DataThreadState, persisted_guests};
 
@@ -26,6 +26,8 @@ pub(crate) struct Inspector {
 #[derive(Default)]
 struct ControlState {
     in_cluster: bool,
+    /// The agent is handing its work over before it exits.
+    stopping: bool,
     /// The cluster map as last applied by the local metadata service.
     map: Option<watch::Receiver<Arc<ClusterMap>>>,
 }
@@ -44,6 +46,11 @@ impl Inspector {
         self.control().in_cluster = true;
     }
 
+    /// Notes that the agent is about to exit, so that other agents do not hand their volumes to it.
+    pub(super) fn set_stopping(&self) {
+        self.control().stopping = true;
+    }
+
     /// Notes that the local metadata service is running.
     pub(super) fn set_metadata_service(&self, service: &MetadataService) {
         self.control().map = Some(service.local_map());
@@ -58,6 +65,14 @@ impl Inspector {
     /// # Errors
     /// The agent is shutting down.
     pub(crate) async fn inspect(&self) -> Result<Value, DataThreadStopped> {
+        let mut tree = self.cluster_state().await?;
+        tree["version"] = json!(crate::VERSION);
+        tree["max_level"] = json!(Level::MAX);
+        tree["stopping"] = json!(self.control().stopping);
+        Ok(tree)
+    }
+
+    async fn cluster_state(&self) -> Result<Value, DataThreadStopped> {
         if !self.control().in_cluster {
             return Ok(json!({ "state": IN_NO_CLUSTER }));
         }

@@ -1,6 +1,7 @@
 //! The control plane: starts the agent, handles admin requests, runs the metadata service and shuts the agent down.
 
 mod admin;
+mod handover;
 mod identity;
 mod incarnation;
 mod inspector;
@@ -28,7 +29,7 @@ use weft_state::map::member as member_number;
 use super::data::thread::DataThread;
 use super::data::{DataPlane, DataThreadState, persisted_guests};
 use crate::config::Config;
-use crate::signals::Signals;
+use crate::signals::{SIGTERM, Signals};
 use admin::{AdminError, AdminRequest, AdminService};
 use identity::{DataDir, NodeIdentity};
 use incarnation::IncarnationStart;
@@ -225,13 +226,30 @@ impl ControlPlane {
                 }
             }
         };
+        tokio::pin!(stdin);
         tokio::select! {
             () = work => bail!("the admin service stopped unexpectedly"),
             // `self` holds a sender, so this channel never closes.
-            Some(ended) = ended.recv() => ended.map(|()| ExitReason::Fenced),
-            name = signals.next() => Ok(shutdown_by(name)),
-            () = stdin => Ok(shutdown_by("end of standard input")),
+            Some(ended) = ended.recv() => return ended.map(|()| ExitReason::Fenced),
+            name = signals.next() => if name != SIGTERM {
+                return Ok(shutdown_by(name));
+            },
+            () = &mut stdin => return Ok(shutdown_by("end of standard input")),
         }
+        let Some(membership) = &self.membership else {
+            return Ok(shutdown_by(SIGTERM));
+        };
+        tracing::info!(
+            "SIGTERM received; handing volumes and Raft leadership over (a second signal exits at once)"
+        );
+        self.inspector.set_stopping();
+        Ok(shutdown_by(tokio::select! {
+            () = handover::hand_over(membership) => SIGTERM,
+            // A fenced incarnation has nothing left to hand over, and must not restart now.
+            _ = ended.recv() => SIGTERM,
+            name = signals.next() => name,
+            () = stdin => "end of standard input",
+        }))
     }
 
     async fn handle(&mut self, request: AdminRequest) {

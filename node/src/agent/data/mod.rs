@@ -233,6 +233,7 @@ impl DataPlane {
         loop {
             let map = receiver.borrow_and_update().clone();
             self.followed.replace(map.clone());
+            metrics::gauge!(crate::metrics::CLUSTER_LEVEL).set(map.level.0);
             self.follow_drives(&map);
             self.presenter.follow(&map);
             self.ownership.follow(&map);

@@ -1,0 +1,130 @@
+//! The planned stop after SIGTERM: the agent moves its volumes and the Raft leadership to other nodes before it exits.
+//!
+//! It only requests ordinary moves. Whatever is left when it gives up is taken over as after a crash, so a failure here
+//! costs hosts time and never data.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use futures_util::future::join_all;
+use weft_client::{Client, view};
+use weft_metadata::MetadataClient;
+use weft_proto::id::{NodeId, VolumeId};
+use weft_state::leader::plan_moves;
+use weft_state::map::{Phase, Volume};
+use weft_state::{ClusterMap, Command};
+
+use super::Membership;
+
+/// How long the moves may take in all. With the transfer of the leadership, a stop stays within the 30 s that
+/// Kubernetes allows by default; systemd allows 90.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long to look for a leader. Guessed: several elections. The last nodes of a cluster that is being shut down find
+/// none.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Interval between reads of the cluster map.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long the agent keeps forwarding after the moves, so that hosts read the new ANA states and leave this path by
+/// themselves. Guessed. A host whose write is cut off instead has to wait before it may send it elsewhere.
+const PATH_SWITCH_GRACE: Duration = Duration::from_millis(500);
+
+/// The other nodes that are up, by what their agents said.
+#[derive(Default)]
+struct Peers {
+    /// They serve, and are not stopping themselves.
+    available: BTreeSet<NodeId>,
+    /// Some agent is still starting or did not reply: it will serve soon, or the leader will declare it dead.
+    undecided: bool,
+}
+
+/// Moves the node's volumes away, then the leadership. Logs what it could not hand over.
+pub(super) async fn hand_over(membership: &Membership) {
+    let node = membership.identity.node;
+    let client = membership.client.clone().with_deadline(LEADER_TIMEOUT);
+    let moves = tokio::time::timeout(MOVES_TIMEOUT, move_volumes(&client, node)).await;
+    let (moved, map) = match moves.context("the moves timed out") {
+        Ok(Ok(done)) => done,
+        Ok(Err(error)) | Err(error) => {
+            tracing::warn!(
+                "hand-over incomplete; volumes that are still owned here will fail over: {error:#}"
+            );
+            let Some(service) = &membership.service else {
+                return;
+            };
+            (0, ClusterMap::clone(&service.local_map().borrow()))
+        }
+    };
+    if moved > 0 {
+        tracing::info!(volumes = moved, "volumes handed over to other nodes");
+        tokio::time::sleep(PATH_SWITCH_GRACE).await;
+    }
+    if let Some(service) = membership.service.as_ref().filter(|service| service.is_leader()) {
+        match service
+            .transfer_leadership(peers(&map, node).await.available)
+            .await
+        {
+            Some(leader) => tracing::info!(node = %leader, "Raft leadership handed over"),
+            None => {
+                tracing::warn!("Raft leadership not handed over; the remaining voters must elect a leader")
+            }
+        }
+    }
+}
+
+/// Returns when the node owns no volume and the new owners serve: how many moved, and the map that shows it.
+async fn move_volumes(client: &MetadataClient, node: NodeId) -> anyhow::Result<(usize, ClusterMap)> {
+    let mut leaving: BTreeSet<VolumeId> = BTreeSet::new();
+    let is_here = |volume: &Volume| match volume.phase {
+        Phase::Recovering { owner, .. } | Phase::Serving { owner } => owner.node == node,
+        Phase::Unowned | Phase::Deleting { .. } => false,
+    };
+    loop {
+        let map = client.map().await?;
+        let owned: Vec<&Volume> = map.volumes.values().filter(|volume| is_here(volume)).collect();
+        leaving.extend(owned.iter().map(|volume| volume.id));
+        let mut moved = leaving.iter().filter_map(|volume| map.volumes.get(volume));
+        if owned.is_empty() && !moved.any(|volume| matches!(volume.phase, Phase::Recovering { .. })) {
+            return Ok((leaving.len(), map));
+        }
+        // A move whose target goes down is withdrawn by the owner, and planned again here.
+        if owned.iter().any(|volume| volume.move_to.is_none()) {
+            let Peers { available, undecided } = peers(&map, node).await;
+            ensure!(undecided || !available.is_empty(), "no other node can take them");
+            let request = |(volume, to)| Command::RequestMove { volume, to: Some(to) };
+            let requests: Vec<Command> = plan_moves(&map, node, &available)
+                .into_iter()
+                .map(request)
+                .collect();
+            if !requests.is_empty() {
+                client.propose(Command::Batch(requests)).await?;
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Asks the agents, because the map does not say which of them are stopping too.
+async fn peers(map: &ClusterMap, own: NodeId) -> Peers {
+    let others = map
+        .nodes
+        .values()
+        .filter(|node| node.id != own && view::node_is_up(node));
+    let replies = others.map(async |node| {
+        let address = &node.control_address;
+        let reply = async { Client::new([address])?.inspect_agent(address).await };
+        (node.id, reply.await)
+    });
+    let mut peers = Peers::default();
+    for (node, reply) in join_all(replies).await {
+        match reply {
+            Ok(agent) if agent.is_stopping() => {}
+            Ok(agent) if agent.incarnation().is_some() => _ = peers.available.insert(node),
+            Ok(_) | Err(_) => peers.undecided = true,
+        }
+    }
+    peers
+}

@@ -1,0 +1,49 @@
+//! `weft upgrade`.
+
+use weft_client::{NodeVersion, Result, UpgradeStatus};
+
+use super::Session;
+use super::output::table;
+use crate::args::UpgradeCommand;
+
+impl Session {
+    pub(super) async fn upgrade(&self, command: UpgradeCommand) -> Result<()> {
+        match command {
+            UpgradeCommand::Status => self.output.one(&self.client.upgrade_status().await?, status_text),
+            UpgradeCommand::Finish => {
+                self.output.one(&self.client.finish_upgrade().await?, |finished| {
+                    match (finished.previous_level, finished.level) {
+                        (before, level) if before == level => {
+                            format!("the cluster is at level {level} already\n")
+                        }
+                        (before, level) => format!("cluster level raised from {before} to {level}\n"),
+                    }
+                })
+            }
+        }
+        Ok(())
+    }
+}
+
+fn status_text(status: &UpgradeStatus) -> String {
+    let row = |node: &NodeVersion| {
+        vec![
+            node.name.clone(),
+            if node.up { "up" } else { "down" }.to_owned(),
+            node.version.clone().unwrap_or_else(|| "-".to_owned()),
+            node.max_level
+                .map_or_else(|| "-".to_owned(), |level| level.to_string()),
+        ]
+    };
+    let rows: Vec<_> = status.nodes.iter().map(row).collect();
+    let (level, target) = (status.level, status.target_level);
+    let verdict = if level >= target {
+        "the highest that these releases support".to_owned()
+    } else if status.can_finish {
+        format!("every node supports level {target}: `weft upgrade finish` raises it, and ends the way back")
+    } else {
+        format!("not ready for level {target}: {}", status.obstacles().join(", "))
+    };
+    let nodes = table(&["NODE", "STATE", "VERSION", "MAX LEVEL"], &rows);
+    format!("cluster level {level}; {verdict}\n\n{nodes}")
+}
