@@ -527,6 +527,9 @@ async fn compare_and_write(
         Ok(both) => both,
         Err(status) => return (Err(status), not_written),
     };
+    if !comparing.open.namespace.offers_fused {
+        return (Err(Status::INVALID_FIELD.dnr()), not_written);
+    }
     let info = comparing.open.info();
     match transfer_bytes(range, &info) {
         Ok(bytes) if bytes == total(&second.data) => {}

@@ -72,6 +72,8 @@ pub(crate) struct Namespace {
     pub(crate) ana_group: u32,
     pub(crate) ana: Rc<AnaGroupState>,
     pub(crate) source: Source,
+    /// Whether it accepts fused Compare and Write.
+    pub(crate) offers_fused: bool,
     pub(crate) fused: crate::fused::FusedGate,
 }
 

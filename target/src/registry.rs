@@ -45,6 +45,9 @@ pub struct RegistryConfig {
     /// Command Quiesce Time, in whole milliseconds: how long after a host lost an association a command of it may still
     /// begin. For devices that send commands on to others; what this crate does itself needs none.
     pub command_quiesce: Duration,
+    /// Whether fused Compare and Write is offered for [`Source::PerAssociation`] namespaces. A pair is atomic only among
+    /// the commands of this registry, so this must be off if other nodes present the same namespaces.
+    pub fused_per_association: bool,
 }
 
 impl Default for RegistryConfig {
@@ -57,6 +60,7 @@ impl Default for RegistryConfig {
             ana_group_max: 1024,
             firmware: env!("CARGO_PKG_VERSION").to_owned(),
             command_quiesce: Duration::ZERO,
+            fused_per_association: true,
         }
     }
 }
@@ -334,6 +338,7 @@ impl Registry {
             uuid,
             ana_group,
             ana,
+            offers_fused: self.config().fused_per_association || matches!(source, Source::Reserved(_)),
             source,
             fused: Default::default(),
         };

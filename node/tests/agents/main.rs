@@ -10,6 +10,7 @@ mod fixtures;
 mod full_pool;
 mod ghost_writes;
 mod guests;
+mod identify;
 mod interrupted;
 mod log_budget;
 mod replaced;

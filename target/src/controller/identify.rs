@@ -176,7 +176,7 @@ impl Controller {
         data.oncs =
             (oncs::COMPARE | oncs::DATASET_MANAGEMENT | oncs::WRITE_ZEROES | oncs::VERIFY | reservations)
                 .into();
-        data.fuses = 1.into();
+        data.fuses = u16::from(config.fused_per_association || subsystem.has_drives()).into();
         // Bits 2:1 say 10b: Flush takes no NSID of all namespaces.
         data.vwc = u8::from(self.volatile_write_cache()) | 0b10 << 1;
         data

@@ -217,6 +217,47 @@ fn a_fused_pair_writes_only_what_compares_equal() {
 }
 
 #[test]
+fn a_volume_with_several_paths_neither_advertises_nor_executes_a_fused_pair() {
+    run(async {
+        let config = RegistryConfig {
+            fused_per_association: false,
+            ..RegistryConfig::default()
+        };
+        let target = target_of(config, &[SUBNQN]).await;
+        let (drive, _) = memory_target().await;
+        let device = MemoryDrive::device(1 << 20);
+        let volume = weft_target::NamespaceConfig {
+            nsid: 1,
+            uuid: [1; 16],
+            ana_group: 1,
+            ana_state: weft_proto::nvme::log::AnaState::OPTIMIZED,
+            source: weft_target::Source::PerAssociation(std::rc::Rc::new(move |_, _| device.clone())),
+        };
+        target.registry.add_namespace(&nqn(SUBNQN), volume).unwrap();
+        // FUSES is at byte 522 of Identify Controller.
+        for (address, fuses) in [(target.address, 0), (drive.address, 1)] {
+            let mut host = Identity::default().connect(address).await;
+            let identify = transport(sqe(0x06, 3, 0, &[1]), 4096);
+            assert_eq!(host.admin.execute(identify, &[]).await.ok().data[522], fuses);
+        }
+
+        let mut host = Identity::default().connect(target.address).await;
+        let mut first = inline(sqe(0x05, 1, 1, &[0, 0, 0]), 4096);
+        let mut second = inline(write_sqe(2, 0, 1, false), 4096);
+        (first[1], second[1]) = (first[1] | 1, second[1] | 2);
+        host.io.command(first, &[0; 4096]).await;
+        host.io.command(second, &[7; 4096]).await;
+        assert_eq!(host.io.answer().await.code(), 0x02, "invalid field");
+        assert_eq!(
+            host.io.answer().await.code(),
+            0x09,
+            "aborted due to failed fused command"
+        );
+        assert_eq!(host.io.execute(read_sqe(3, 0, 1), &[]).await.ok().data, [0; 4096]);
+    });
+}
+
+#[test]
 fn a_fused_pair_of_admin_commands_is_refused_as_two() {
     run(async {
         let (target, _) = memory_target().await;

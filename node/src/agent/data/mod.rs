@@ -135,6 +135,8 @@ impl DataPlane {
             cntlid_min: first + 1,
             cntlid_max: first + CNTLIDS_PER_NODE - 1,
             command_quiesce: COMMAND_QUIESCE,
+            // Each path to a volume has its own gate, so hosts on two paths could both win a Compare and Write.
+            fused_per_association: false,
             ..RegistryConfig::default()
         });
         let env = Rc::new(TokioEnv::new());
