@@ -41,3 +41,5 @@ pub mod mirror;
 #[cfg(feature = "agents")]
 pub mod nemesis;
 pub mod sim;
+#[cfg(feature = "agents")]
+pub mod upgrade;

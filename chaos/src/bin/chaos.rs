@@ -6,6 +6,8 @@
 //! the whole history has to be one that a correct volume could have given. The last line says how it went; the exit
 //! status is non-zero if anything failed, and then the folder with logs and history is kept.
 //!
+//! With `--upgrade-from`, a rolling upgrade takes the place of the faults ([`weft_chaos::upgrade`]).
+//!
 //! The program is also the agent that it starts, so that both are always of one build.
 
 use std::collections::BTreeMap;
@@ -25,6 +27,7 @@ use weft_chaos::history;
 use weft_chaos::isolation::{Networks, SmallFileSystem, Throttle};
 use weft_chaos::mirror::Mirror;
 use weft_chaos::nemesis::{Nemesis, Tools};
+use weft_chaos::upgrade::Upgrade;
 use weft_node::config::EngineConfig;
 use weft_node::local_cluster::{Agents, Options};
 
@@ -63,6 +66,9 @@ struct Args {
     /// The `weft` program to run agents with, instead of the one in this program.
     #[arg(long)]
     weft: Option<PathBuf>,
+    /// Instead of random faults, run a rolling upgrade from this older `weft` binary: forward, back and forward again.
+    #[arg(long, value_name = "WEFT", conflicts_with_all = ["weft", "minutes"])]
+    upgrade_from: Option<PathBuf>,
 }
 
 fn main() -> ExitCode {
@@ -140,7 +146,7 @@ fn torment(args: &Args, folder: &std::path::Path, began: Instant) -> anyhow::Res
         std::thread::spawn(move || clients::run(&volumes, &nodes, seed, think, &watch))
     };
     let mut told = Instant::now();
-    let raged = nemesis.rage(until, || {
+    let keep_going = || {
         if told.elapsed() > Duration::from_secs(15) {
             told = Instant::now();
             let answered = watch.answered.load(Ordering::Relaxed);
@@ -150,7 +156,11 @@ fn torment(args: &Args, folder: &std::path::Path, began: Instant) -> anyhow::Res
             );
         }
         !hosts.is_finished()
-    });
+    };
+    let raged = match &args.upgrade_from {
+        Some(old) => Upgrade::new(nemesis.agents(), &volumes, old, &std::env::current_exe()?, began).run(),
+        None => nemesis.rage(until, keep_going),
+    };
     // The load goes on while the cluster heals, and ends on a whole one: then every command has its answer.
     let healed = raged.and_then(|()| nemesis.heal());
     watch.stop.store(true, Ordering::Relaxed);
@@ -191,7 +201,7 @@ fn tools(args: &Args, folder: &std::path::Path) -> Tools {
         tool.inspect_err(|error| eprintln!("without {what}: {error:#}"))
             .ok()
     }
-    if args.loopback || !rustix::process::geteuid().is_root() {
+    if args.loopback || args.upgrade_from.is_some() || !rustix::process::geteuid().is_root() {
         return Tools::default();
     }
     // Its drive alone: an agent whose own files find no room is another story.
@@ -210,7 +220,7 @@ fn tools(args: &Args, folder: &std::path::Path) -> Tools {
 }
 
 fn form(args: &Args, folder: &std::path::Path, tools: &Tools) -> anyhow::Result<Agents> {
-    let program = match &args.weft {
+    let program = match args.weft.as_ref().or(args.upgrade_from.as_ref()) {
         Some(path) => path.clone(),
         None => std::env::current_exe().context("find this program")?,
     };

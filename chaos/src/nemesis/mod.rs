@@ -190,6 +190,11 @@ impl Nemesis {
         Ok(())
     }
 
+    /// The agents, for a scenario that replaces the random faults.
+    pub fn agents(&mut self) -> &mut Agents {
+        &mut self.agents
+    }
+
     /// Addresses of all nodes' NVMe/TCP listeners.
     #[must_use]
     pub fn nvme_addresses(&self) -> Vec<std::net::SocketAddr> {

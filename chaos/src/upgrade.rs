@@ -1,0 +1,270 @@
+//! A rolling upgrade from an older release, as `chaos --upgrade-from` runs it under the checked load.
+//!
+//! The cluster goes forward, back and forward again. The leader is replaced last each time, so either release leads
+//! followers of the other. Half-way, volumes move and fail over between the releases and a snapshot is sent.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Context as _, ensure};
+use weft_metadata::MetadataClient;
+use weft_metadata::service::Timing;
+use weft_node::local_cluster::Agents;
+use weft_proto::id::{NodeId, VolumeId};
+use weft_state::constants::Constant;
+use weft_state::{Command, Level};
+
+use crate::clients::Volume;
+
+/// The release that a binary is of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Release {
+    Old,
+    New,
+}
+
+/// A cluster that the old release has formed, on its way to the new one.
+#[derive(Debug)]
+pub struct Upgrade<'a> {
+    agents: &'a mut Agents,
+    volumes: &'a [Volume],
+    old: PathBuf,
+    new: PathBuf,
+    /// What each agent runs.
+    running: Vec<Release>,
+    began: Instant,
+}
+
+impl<'a> Upgrade<'a> {
+    /// `agents` all run `old`.
+    pub fn new(
+        agents: &'a mut Agents,
+        volumes: &'a [Volume],
+        old: &Path,
+        new: &Path,
+        began: Instant,
+    ) -> Self {
+        Self {
+            running: vec![Release::Old; agents.list.len()],
+            agents,
+            volumes,
+            old: old.to_owned(),
+            new: new.to_owned(),
+            began,
+        }
+    }
+
+    /// Runs the whole upgrade, and leaves all agents running the new release at its level.
+    ///
+    /// # Errors
+    /// The first step that did not behave as the manual says.
+    pub fn run(&mut self) -> anyhow::Result<()> {
+        for release in [Release::New, Release::Old, Release::New] {
+            self.roll(release)?;
+        }
+        self.say(self.agents.weft_ok(&["upgrade", "finish"])?.trim());
+        ensure!(self.agents.weft_json(&["upgrade", "status"])?["level"] == Level::MAX.0);
+        propose(self.leader_address()?, &level_1_command(), 1)?;
+        self.check_old_client()?;
+        self.check_old_agents_are_refused()
+    }
+
+    fn say(&self, what: &str) {
+        eprintln!("{:9.3} s  {what}", self.began.elapsed().as_secs_f64());
+    }
+
+    /// Replaces the agents one by one, the leader last.
+    fn roll(&mut self, release: Release) -> anyhow::Result<()> {
+        let count = self.running.len();
+        for replaced in 0..count {
+            let leader = self.agents.leader()?;
+            let remaining = (0..count).filter(|node| self.running[*node] != release);
+            let node = remaining
+                .min_by_key(|node| *node == leader)
+                .context("a node to replace")?;
+            self.agents.terminate(&[node])?;
+            self.start(node, release)?;
+            if replaced == count / 2 {
+                self.exercise_mixed_cluster()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn use_program(&mut self, release: Release) {
+        self.agents.set_program(match release {
+            Release::Old => &self.old,
+            Release::New => &self.new,
+        });
+    }
+
+    /// Starts an agent and waits as the manual says: until it serves and all drives are online.
+    fn start(&mut self, node: usize, release: Release) -> anyhow::Result<()> {
+        self.use_program(release);
+        self.agents.start(node)?;
+        self.use_program(Release::New);
+        self.running[node] = release;
+        let name = self.name(node);
+        self.agents.wait_until("the agent serves", |agents| {
+            let shown = agents.weft_json(&["node", "show", &name]);
+            shown.is_ok_and(|shown| shown["live"]["incarnation"].is_string())
+        })?;
+        self.agents.wait_for_drives(self.running.len())?;
+        self.say(&format!("{name} runs the {release:?} release"));
+        Ok(())
+    }
+
+    fn name(&self, node: usize) -> String {
+        self.agents.list[node].config.name.clone()
+    }
+
+    /// A voter of `release` that does not lead, or else any node of it.
+    fn follower(&self, release: Release) -> anyhow::Result<usize> {
+        let (leader, status) = (self.agents.leader()?, self.agents.weft_json(&["status"])?);
+        let votes = |node: &usize| {
+            status["voters"]
+                .as_array()
+                .is_some_and(|all| all.contains(&self.name(*node).into()))
+        };
+        let nodes = (0..self.running.len()).filter(|node| self.running[*node] == release && *node != leader);
+        nodes
+            .max_by_key(votes)
+            .with_context(|| format!("no follower of the {release:?} release"))
+    }
+
+    fn exercise_mixed_cluster(&mut self) -> anyhow::Result<()> {
+        let leading = self.running[self.agents.leader()?];
+        self.say(&format!("mixed, and the {leading:?} release leads"));
+        let status = self.agents.weft_json(&["upgrade", "status"])?;
+        for (node, release) in self.running.iter().enumerate() {
+            let is_new = status["nodes"][node]["version"] == weft_node::VERSION;
+            ensure!(is_new == (*release == Release::New), "wrong version in {status}");
+        }
+        let finish = self.agents.weft(&["upgrade", "finish"])?;
+        ensure!(
+            finish.status.code() == Some(4),
+            "a mixed cluster was not refused: {finish:?}"
+        );
+        let refused = propose(self.leader_address()?, &level_1_command(), 1)
+            .err()
+            .context("level 1 was used at level 0")?;
+        ensure!(refused.to_string().contains("`weft upgrade finish`"), "{refused}");
+        self.check_old_client()?;
+
+        // Each release takes a volume over from the other, after a move and after a crash.
+        let volume = &self.volumes[0].name;
+        for (from, to) in [(Release::Old, Release::New), (Release::New, Release::Old)] {
+            let (first, second) = (self.follower(from)?, self.follower(to)?);
+            for node in [first, second] {
+                self.agents
+                    .weft_ok(&["volume", "move", volume, "--to", &self.name(node)])?;
+            }
+            // A pending move decides who takes over.
+            let wish = Command::RequestMove {
+                volume: self.volume_id(volume)?,
+                to: Some(self.node_id(first)?),
+            };
+            let leader = self.leader_address()?;
+            self.agents.pause(second)?;
+            propose(leader, &wish, 1)?;
+            self.agents.kill(second)?;
+            self.agents.wait_until("the volume is taken over", |agents| {
+                agents.owner(volume).is_ok_and(|owner| owner != second)
+            })?;
+            self.say(&format!(
+                "{volume}: {} took over from {}",
+                self.name(self.agents.owner(volume)?),
+                self.name(second)
+            ));
+            self.start(second, to)?;
+        }
+
+        // A voter of the other release misses so much that it needs the leader's snapshot.
+        let other = if leading == Release::Old {
+            Release::New
+        } else {
+            Release::Old
+        };
+        let lagging = self.follower(other)?;
+        self.agents.terminate(&[lagging])?;
+        propose(
+            self.leader_address()?,
+            &Command::Batch(Vec::new()),
+            Timing::default().snapshot_entries * 2,
+        )?;
+        self.start(lagging, other)?;
+        self.agents.wait_until("the snapshot is installed", |agents| {
+            agents.metric(lagging, "weft_raft_snapshots_total", "installed") > Some(0.0)
+        })
+    }
+
+    fn volume_id(&self, name: &str) -> anyhow::Result<VolumeId> {
+        Ok(serde_json::from_value(
+            self.agents.weft_json(&["volume", "show", name])?["id"].take(),
+        )?)
+    }
+
+    fn node_id(&self, node: usize) -> anyhow::Result<NodeId> {
+        let mut shown = self.agents.weft_json(&["node", "show", &self.name(node)])?;
+        Ok(serde_json::from_value(shown["node"]["id"].take())?)
+    }
+
+    fn leader_address(&self) -> anyhow::Result<String> {
+        Ok(self.agents.control_addresses().swap_remove(self.agents.leader()?))
+    }
+
+    /// The old command line keeps working, at either level.
+    fn check_old_client(&mut self) -> anyhow::Result<()> {
+        self.use_program(Release::Old);
+        self.agents
+            .weft_ok(&["volume", "create", "old-client", "--size", "16MiB"])?;
+        self.agents.wait_until_served("old-client")?;
+        for command in [
+            &["status"][..],
+            &["node", "show", "n1"],
+            &["volume", "delete", "old-client"],
+        ] {
+            self.agents.weft_ok(command)?;
+        }
+        self.use_program(Release::New);
+        Ok(())
+    }
+
+    /// After the raise the old release exits with the reason, on every node, and harms nothing.
+    fn check_old_agents_are_refused(&mut self) -> anyhow::Result<()> {
+        for node in 0..self.running.len() {
+            self.agents.terminate(&[node])?;
+            self.use_program(Release::Old);
+            self.agents.start(node)?;
+            let status = self.agents.wait_for_exit(node)?;
+            let log = fs::read_to_string(self.agents.list[node].log_path())?;
+            let last = log.lines().last().unwrap_or_default();
+            ensure!(
+                status.code() == Some(1) && last.contains("the cluster is at level"),
+                "the old release was not refused: {status}: {last}"
+            );
+            self.start(node, Release::New)?;
+        }
+        Ok(())
+    }
+}
+
+fn level_1_command() -> Command {
+    Command::SetConstant {
+        constant: Constant::GrantsRemembered,
+        value: 64,
+    }
+}
+
+/// Proposes a command `times` times, several at once.
+fn propose(leader: String, command: &Command, times: u64) -> anyhow::Result<()> {
+    tokio::runtime::LocalRuntime::new()?.block_on(async {
+        let client = MetadataClient::new([leader]);
+        for first in (0..times).step_by(32) {
+            let proposals = (first..times.min(first + 32)).map(|_| client.propose(command.clone()));
+            futures_util::future::try_join_all(proposals).await?;
+        }
+        Ok(())
+    })
+}
