@@ -1,8 +1,9 @@
 //! What volumes tell hosts about themselves.
 
-use weft_initiator::{Controller, Payload};
+use weft_initiator::Controller;
+use weft_initiator::qpair::Payload;
+use weft_proto::nvme::command::Cns;
 use weft_proto::nvme::command::submit::identify;
-use weft_proto::nvme::identify::Cns;
 
 use crate::common::{cluster, connect_by, folder, on_host, path_options, volume_with};
 

@@ -443,7 +443,7 @@ fn a_leader_that_is_due_probes_again_and_repeats_what_had_no_effect() {
 
 #[test]
 fn a_leaving_node_spreads_its_volumes_over_the_available_nodes_that_present_them() {
-    let mut cluster = Checked::cluster(4, 256, geometry(1, 1));
+    let mut cluster = Checked::cluster(4, 256, crate::tests::geometry(1, 1));
     let volumes = ["a", "b", "c", "d"].map(|name| cluster.volume(name));
     for volume in volumes {
         cluster.serve(volume, 1);
@@ -457,7 +457,7 @@ fn a_leaving_node_spreads_its_volumes_over_the_available_nodes_that_present_them
     assert_eq!(targets(&cluster, &[1]), [0_u32; 0]);
     cluster.accept(Command::SetPresentation {
         volume: volumes[0],
-        presentation: crate::map::Presentation::Nodes(nodes(&[1, 3])),
+        presentation: Presentation::Nodes(nodes(&[1, 3])),
     });
     for (volume, to) in [(volumes[2], 2), (volumes[3], 4)] {
         let to = Some(NodeId(to));
