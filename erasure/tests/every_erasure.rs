@@ -288,7 +288,7 @@ fn a_long_shard_is_coded_like_its_pieces() {
 
 #[test]
 fn long_outputs_are_the_same_wherever_they_begin() {
-    // Some kernels write so much past the caches, but only from the beginning of a line on.
+    // No kernel may depend on outputs that are aligned to a cache line.
     const BYTES: usize = (128 << 10) + 131;
     let stripe = stripe(3, PARITY_SHARDS_MAX, BYTES);
     let (data, expected) = stripe.split_at(3);

@@ -8,7 +8,6 @@
 )]
 
 use std::arch::x86_64::*;
-use std::sync::LazyLock;
 
 use super::{Terms, passes, shape};
 use crate::SHARDS_MAX;
@@ -25,20 +24,6 @@ use crate::field::{BIT_MATRICES, NIBBLE_PRODUCTS, NibbleProducts};
 ///   times as fast, in the second-level cache up to 1.8 times. Outputs alone further ahead were worse. On the Zen 5
 ///   they were no better for it.
 const AHEAD: usize = 256;
-
-/// Outputs that are longer than this together are written past the caches, where that pays: memory is then not read only
-/// to be written over, which the C library spares long copies too. The price is that whoever reads them next reads memory,
-/// so a shard of a full 4+m stripe, which is checked and sent at once, is not so long.
-const CACHED_BYTES_MAX: usize = 128 << 10;
-
-/// Whether such outputs are written past the caches. Measured: on a Zen 5 cold 8+3 takes a fifth less time so, and on most
-/// Xeons such stores are the slower ones.
-fn bypasses_caches(outputs: &[*mut u8], bytes: usize) -> bool {
-    static IS_AMD: LazyLock<bool> = LazyLock::new(|| __cpuid(0).ebx.to_le_bytes() == *b"Auth");
-    outputs.len() * bytes > CACHED_BYTES_MAX
-        && outputs.iter().all(|output| output.addr().is_multiple_of(64))
-        && *IS_AMD
-}
 
 /// Fetches the beginning of a shard: as much as comes while a reconstruction is planned.
 pub(super) fn fetch_beginning(shard: &[u8]) {
@@ -74,8 +59,7 @@ macro_rules! unrolled {
 /// There is one loop for each number of sources, unrolled over them. With cold memory that is what decides: a
 /// processor starts loads only as far ahead as its window of instructions reaches, and a loop over sources fills
 /// the window with its own bookkeeping. One loop for all numbers coded 64 KiB shards at 0.6 to 0.7 of what memory
-/// can do, this one at 0.85 and more. A kernel that has a store to `bypass` the caches takes it for long outputs
-/// ([`bypasses_caches`]).
+/// can do, this one at 0.85 and more.
 ///
 /// And one for each [`shape`] that the kernel looks for, which leaves out the products that are not needed.
 ///
@@ -86,7 +70,7 @@ macro_rules! kernel {
     (
         $(#[$doc:meta])*
         $name:ident, features $features:literal, bytes $bytes:literal, streams $streams:expr,
-        zero $zero:ident, load $load:ident, store $store:ident, $(bypass $bypass:ident,)? xor $xor:ident,
+        zero $zero:ident, load $load:ident, store $store:ident, xor $xor:ident,
         table $table:ident, $(shapes [$($shape:ident)+],)?
         product |$vector:ident, $entry:ident| $product:expr
     ) => {
@@ -112,7 +96,6 @@ macro_rules! kernel {
                 let table: [[_; R]; W] =
                     std::array::from_fn(|source| std::array::from_fn(|row| $table(terms.rows[row][source])));
                 let done = terms.bytes / STEP * STEP;
-                let bypass = !stringify!($($bypass)?).is_empty() && bypasses_caches(&outputs, done);
                 // What the loop does not fetch ahead, all at once: a tenth of what a short, cold shard takes.
                 for line in (0..AHEAD).step_by(64) {
                     for source in sources {
@@ -124,11 +107,9 @@ macro_rules! kernel {
                 }
                 for at in (0..done).step_by(STEP) {
                     let mut sums = [[$zero(); 2]; R];
-                    if !bypass {
-                        for output in outputs {
-                            for line in (0..STEP).step_by(64) {
-                                _mm_prefetch::<_MM_HINT_T0>(output.wrapping_add(at + AHEAD + line).cast());
-                            }
+                    for output in outputs {
+                        for line in (0..STEP).step_by(64) {
+                            _mm_prefetch::<_MM_HINT_T0>(output.wrapping_add(at + AHEAD + line).cast());
                         }
                     }
                     unrolled!(index < W {
@@ -165,16 +146,6 @@ macro_rules! kernel {
                             *sum = [$xor(sum[0], before[0]), $xor(sum[1], before[1])];
                         }
                     }
-                    $(if bypass {
-                        for (sum, output) in sums.iter().zip(outputs) {
-                            // SAFETY: as below. They begin at whole lines (`bypasses_caches`), and a fence follows.
-                            unsafe {
-                                $bypass(output.add(at).cast(), sum[0]);
-                                $bypass(output.add(at + $bytes).cast(), sum[1]);
-                            }
-                        }
-                        continue;
-                    })?
                     for (sum, output) in sums.iter().zip(outputs) {
                         // SAFETY: at + STEP <= done <= bytes, the output's length (`Terms`).
                         unsafe {
@@ -182,9 +153,6 @@ macro_rules! kernel {
                             $store(output.add(at + $bytes).cast(), sum[1]);
                         }
                     }
-                }
-                if bypass {
-                    _mm_sfence();
                 }
                 done
             }
@@ -259,8 +227,8 @@ fn nibble_products(coefficient: u8) -> &'static NibbleProducts {
 kernel! {
     /// 128 bytes a step.
     gfni_avx512, features "gfni,avx512f,avx512bw", bytes 64, streams SHARDS_MAX,
-    zero _mm512_setzero_si512, load _mm512_loadu_si512, store _mm512_storeu_si512, bypass _mm512_stream_si512,
-    xor _mm512_xor_si512, table bit_matrix,
+    zero _mm512_setzero_si512, load _mm512_loadu_si512, store _mm512_storeu_si512, xor _mm512_xor_si512,
+    table bit_matrix,
     product |vector, matrix| _mm512_gf2p8affine_epi64_epi8::<0>(vector, _mm512_set1_epi64(matrix))
 }
 
