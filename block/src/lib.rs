@@ -27,7 +27,7 @@
 //!    [`BlockError::OutOfRange`]; it never panics on one.
 //!
 //! Reasons and alternatives: `docs/design/data-thread.md`, "The block contract". Every implementation runs
-//! [`testing::conformance`].
+//! `testing::conformance`. The modules `testing` and `faulty` need the feature `testing`.
 //!
 //! ```
 //! use weft_block::{BlockError, Durability, memory::MemoryDrive};
@@ -50,6 +50,7 @@
 pub mod batch;
 pub mod copy;
 pub mod drive;
+#[cfg(feature = "testing")]
 pub mod faulty;
 pub mod huge;
 mod io;
@@ -58,6 +59,7 @@ pub mod memory;
 pub mod metrics;
 pub mod polling;
 pub mod reply;
+#[cfg(feature = "testing")]
 pub mod testing;
 
 pub use io::Io;

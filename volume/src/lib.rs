@@ -1,8 +1,8 @@
 //! The log-structured, erasure-coded volume engine.
 //!
 //! [`engine`] is the life of one volume: writes, reads, checkpoints, recovery, compaction. [`map`] knows where each block
-//! lies, and [`format`] what stands on drives. [`seams`] is what they need from outside, and `testing` a simulated world
-//! that provides it.
+//! lies, and [`format`] what stands on drives. [`seams`] is what they need from outside, and `testing` (behind
+//! the feature of that name) a simulated world that provides it.
 //!
 //! Architecture invariant: the engine knows blocks, bands and epochs. It knows no NVMe, no socket and no
 //! clock; see [`seams`].
@@ -23,5 +23,5 @@ pub mod settings;
 mod stripes;
 pub mod sub_block;
 mod sync;
-#[cfg(not(fuzzing))]
+#[cfg(all(feature = "testing", not(fuzzing)))]
 pub mod testing;
