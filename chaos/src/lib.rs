@@ -30,11 +30,9 @@
 //!   in a thousand; chrony may go to one part in twelve unless `maxslewrate` says less (by their manuals, not tried
 //!   here).
 
-pub mod checker;
 #[cfg(feature = "agents")]
 pub mod clients;
 pub mod guest;
-pub mod history;
 pub mod isolation;
 #[cfg(feature = "agents")]
 pub mod mirror;
@@ -43,3 +41,5 @@ pub mod nemesis;
 pub mod sim;
 #[cfg(feature = "agents")]
 pub mod upgrade;
+
+pub use weft_volume::testing::{checker, history};

@@ -8,9 +8,11 @@
 //! What it does not simulate: NVMe, Raft, a network. Those have tests of their own.
 
 pub mod answer;
+pub mod checker;
 pub mod cluster;
 pub mod directory;
 pub mod drive;
+pub mod history;
 pub mod lease;
 pub mod metadata;
 pub mod monitor;

@@ -23,7 +23,7 @@ use std::fmt;
 
 use foldhash::fast::FixedState;
 
-use crate::history::{Action, Block, Outcome, Record, Value};
+use super::history::{Action, Block, Outcome, Record, Value};
 
 /// Operations on one block that may be pending at once: bits of a mask.
 const PENDING_MAX: usize = 128;
