@@ -1,8 +1,8 @@
 //! A crash after every effect. Each script runs once to count its effects (writes that landed, commands that metadata
 //! committed), and then once per effect: the world stops right after that effect, the owner dies, what it
 //! had in flight is lost, lands, or lands in part or later; sometimes drives die with it, sometimes power fails.
-//! A new epoch takes over, and the oracle judges what it reads; it goes on writing, drives come back, and the oracle
-//! judges again.
+//! A new epoch takes over, and the checker verifies what it reads; it goes on writing, drives come back, and the
+//! checker runs again.
 //!
 //! `WEFT_SEEDS=0..100` runs each script with more seeds; `WEFT_ALL_POINTS=1` takes all effects of the longest scripts
 //! as well; `WEFT_TRACE=1` prints every effect.

@@ -1,4 +1,4 @@
-//! The engine against the oracle: random operations side by side, while drives fail and come back, checkpoints are
+//! The engine against the checker: random operations side by side, while drives fail and come back, checkpoints are
 //! taken, and the volume is closed, killed and opened again. `WEFT_SEEDS=7` or `WEFT_SEEDS=0..1000` runs other seeds;
 //! `WEFT_TRACE=1` prints every effect.
 
@@ -166,7 +166,7 @@ fn a_stopped_owner_that_wakes_after_its_takeover_changes_and_answers_nothing() {
         let _work = workload(&fabric, &first, &mut rng, 4, 1000);
         fabric.world.run_for(some_time(&mut rng)).expect("no stop");
         fabric.world.pause(first.incarnation());
-        fabric.oracle.borrow_mut().all_unknown();
+        fabric.recorder.borrow_mut().all_unknown();
         let second = fabric.open();
         // One lease plus drift after its fence, as `node` waits before it serves.
         fabric

@@ -1,22 +1,22 @@
-//! Per-block linearizability with unknown outcomes: whether there is an order of all operations on a block in which
-//! each takes effect once, between its invocation and its end, and every read sees the write before it.
+//! Per-block linearizability checker. A history is linearizable if the operations on each block have an order in which
+//! each takes effect once, between its invocation and its completion, and every read returns the preceding write.
 //!
-//! How an operation ended decides until when it may take effect:
-//! - ok: until its completion, and it must;
-//! - refused: until its completion, or never;
-//! - unknown: at any time after its invocation, or never.
+//! The outcome of an operation bounds when it may take effect:
+//! - ok: by its completion, and it must;
+//! - refused: by its completion, or never (the block contract allows a failed write to be partly applied);
+//! - unknown: at any time after its invocation, or never. [`settle`] gives it a deadline.
 //!
 //! # Method
 //!
-//! Written values are unique, which settles most of what is unknown before the search: a write without an answer that
-//! no read saw need not have happened, and one that was seen must have happened before the first such read completed.
-//! Only zeroes remain ambiguous. The search then walks the invocations and completions by time and keeps every possible
-//! state: what the block holds, and which of the pending operations have taken effect. An operation takes effect no
-//! earlier than some completion demands it, so states are few: as many as there are concurrent writers' orders, not as
-//! many as there are operations. When a completion leaves no state, no order explains it.
+//! Written values are unique, which resolves most unknown outcomes before the search: an unacknowledged write that no
+//! read returned is dropped, and one that a read returned must have taken effect before the first such read completed.
+//! Only zeroing operations remain ambiguous. The search then walks the invocations and completions in time order and
+//! keeps every possible state: the block's value, and which pending operations have taken effect. An operation takes
+//! effect only when a completion requires it, so the number of states depends on the orders of concurrent writes and
+//! not on the length of the history. A completion that leaves no state is a violation.
 //!
-//! What it does not do: look across blocks. A command of several blocks is as many operations, as NVMe has it without
-//! atomic boundaries.
+//! Blocks are checked independently. A multi-block command counts as one operation per block, as in NVMe without atomic
+//! boundaries.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -25,35 +25,35 @@ use foldhash::fast::FixedState;
 
 use super::history::{Action, Block, Outcome, Record, Value};
 
-/// Operations on one block that may be pending at once: bits of a mask.
+/// Limit on concurrent operations on one block: each takes one bit of a `u128`.
 const PENDING_MAX: usize = 128;
 
-/// Lines of history that a violation shows from before it.
+/// Number of preceding operations that a violation lists.
 const SHOWN: usize = 24;
 
-/// Why a block's history is not one of a correct volume.
+/// Evidence that the history of a block is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// The block.
     pub block: Block,
-    /// What cannot be.
+    /// The kind of violation.
     pub reason: Reason,
-    /// The operation at whose completion it showed.
+    /// The operation at whose completion it was detected.
     pub record: Record,
-    /// What the block could have held there.
+    /// The values that the block could have held at that point.
     pub possible: Vec<Value>,
-    /// The block's last operations up to it, by completion.
+    /// The last operations on the block up to that point, in order of completion.
     pub history: Vec<Record>,
 }
 
-/// What cannot be.
+/// The kind of a [`Violation`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// A read saw what no operation wrote to the block.
+    /// A read returned data that no operation wrote to the block.
     NeverWritten,
-    /// No order of the operations explains it.
+    /// No order of the operations explains the values that were read.
     NoOrder,
-    /// More operations were pending than the checker can tell apart.
+    /// More operations were pending than the checker can track.
     TooConcurrent,
 }
 
@@ -71,7 +71,21 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Checks every block of a history. Returns at most one violation for each block, by block.
+/// Gives a deadline to every operation that had ended with an unknown outcome by `now_ns`: it has taken effect by then
+/// or never will. Call it when a new owner starts to serve, because a write that recovery did not find must not appear
+/// later.
+///
+/// A refused operation has exactly that meaning, so the records become [`Outcome::Refused`], completed at `now_ns`.
+pub fn settle(history: &mut [Record], now_ns: u64) {
+    for record in history {
+        if record.outcome == Outcome::Unknown && record.completed_ns <= now_ns {
+            record.outcome = Outcome::Refused;
+            record.completed_ns = now_ns;
+        }
+    }
+}
+
+/// Checks every block of a history. Returns at most one violation per block, in block order.
 #[must_use]
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut blocks: BTreeMap<Block, Vec<Record>> = BTreeMap::new();
@@ -92,7 +106,7 @@ pub fn check_block(records: &[Record]) -> Result<(), Box<Violation>> {
     let operations = operations(records)?;
     let mut events = Vec::with_capacity(operations.len() * 2);
     for (index, operation) in operations.iter().enumerate() {
-        // Of equal times the invocation comes first: what cannot be told apart counts as concurrent.
+        // At equal times invocations sort before completions, so that such operations count as concurrent.
         events.push((operation.from, false, index));
         if let Some(until) = operation.until {
             events.push((until, true, index));
@@ -145,13 +159,13 @@ fn violation(
 struct Operation {
     record: Record,
     from: u64,
-    /// When it has taken effect, or never will. `None`: there is no such time.
+    /// The latest time at which it can take effect, if there is one.
     until: Option<u64>,
     /// Whether it must take effect.
     required: bool,
 }
 
-/// Leaves out what need not have happened, and bounds what must have.
+/// Drops failed reads and unacknowledged writes that no read returned, and computes the deadlines of the rest.
 fn operations(records: &[Record]) -> Result<Vec<Operation>, Box<Violation>> {
     let mut seen: BTreeMap<Value, u64> = BTreeMap::new();
     let mut written: BTreeSet<Value> = BTreeSet::from([Value::Zero]);
@@ -178,7 +192,7 @@ fn operations(records: &[Record]) -> Result<Vec<Operation>, Box<Violation>> {
                 let end = (outcome == Outcome::Refused).then_some(record.completed_ns);
                 match seen.get(&record.value) {
                     _ if record.value == Value::Zero => (end, false),
-                    // Seen before it was asked for: the read's completion shows that.
+                    // If it was read before its invocation, the search fails at that read's completion.
                     Some(seen) => {
                         let until = end.map_or(*seen, |end| end.min(*seen));
                         (Some(until.max(record.invoked_ns)), true)
@@ -197,16 +211,17 @@ fn operations(records: &[Record]) -> Result<Vec<Operation>, Box<Violation>> {
     Ok(operations)
 }
 
-/// What may be true at one moment: what the block holds, and which pending operations have taken effect.
+/// One possible state: the value of the block, and a mask of which pending operations have taken effect.
 type State = (Value, u128);
 
 struct Search {
     operations: Vec<Operation>,
-    /// Pending operations by bit. Zeroes without an end are not among them: they are all alike, and counted.
+    /// Pending operations by mask bit. Zeroing operations without a deadline are interchangeable, so they take no
+    /// slot and are only counted.
     slots: Vec<Option<usize>>,
-    /// Zeroes of unknown outcome invoked so far.
+    /// Number of zeroing operations without a deadline that were invoked so far.
     zeroes: u32,
-    /// Every state, with the fewest such zeroes it takes: the more are left, the more can still be explained.
+    /// Every state, with the fewest of those zeroing operations that reach it: unused ones can explain later reads.
     states: HashMap<State, u32, FixedState>,
     /// Values before the last completion.
     possible: BTreeSet<Value>,
@@ -277,7 +292,7 @@ impl Search {
             if zeroes < self.zeroes && state.0 != Value::Zero {
                 open.push((self.with_reads((Value::Zero, state.1)), zeroes + 1));
             }
-            // One that may never have taken effect, and did not.
+            // An optional operation may also complete without taking effect.
             if !self.operations[index].required {
                 done.push((state, zeroes));
             }
@@ -292,7 +307,7 @@ impl Search {
         Ok(())
     }
 
-    /// A pending read that could see what the block holds does so at once: that takes no other possibility away.
+    /// Lets every pending read of the current value take effect now. Doing so early never rules out a valid order.
     fn with_reads(&self, (value, mut mask): State) -> State {
         for (slot, index) in self.slots.iter().enumerate() {
             let sees = |index: usize| {

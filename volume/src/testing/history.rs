@@ -1,10 +1,10 @@
-//! What hosts did and saw: one record for each block of each command, and the bytes that say which write a block holds.
+//! The history of host I/O, with one record per block of each command, and the data pattern that identifies a write.
 //!
-//! A block that a client writes carries volume, block, client and version in a header and a stream made of them in the
-//! rest, so that a read names the one write it saw and every byte of it is compared. Zeroes carry nothing: never
-//! written, written as zeroes and deallocated look the same, and are the same to whoever reads.
+//! A written block has a header with volume, LBA, client and version, followed by a pseudo-random stream derived from
+//! them. A read therefore identifies the write that it returned, and every byte is compared. Zeroes carry no identity:
+//! unwritten, zeroed and deallocated blocks are indistinguishable to a reader.
 //!
-//! Times are of one clock of one process, in nanoseconds since the run began.
+//! Times are nanoseconds since the start of the run, on a single clock.
 
 use std::fmt;
 use std::io::Write;
@@ -14,13 +14,13 @@ use weft_buffer::Bytes;
 /// Bytes of a block.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// Opens every block that a client wrote.
+/// The first bytes of every block that a client wrote.
 const MAGIC: [u8; 8] = *b"WEFTCHAO";
 
-/// Of which this says whose it is: magic, place, client, version.
+/// Size of the header: magic, LBA, volume, client and version.
 const HEADER_BYTES: usize = 24;
 
-/// A block that nobody wrote.
+/// The contents of an unwritten block.
 static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 /// A block of a volume of the run.
@@ -37,14 +37,14 @@ pub struct Block {
 pub enum Value {
     /// Zeroes.
     Zero,
-    /// What this client wrote with this version; the pair is used once in a run.
+    /// The data of one write. The pair of client and version is unique within a run.
     Written {
-        /// Who.
+        /// The client that wrote it.
         client: u16,
-        /// Which of its writes.
+        /// Identifies the write among those of the client.
         version: u32,
     },
-    /// Bytes that no client makes for this block.
+    /// Data that is not a valid pattern for this block.
     Foreign,
 }
 
@@ -58,7 +58,7 @@ impl fmt::Debug for Value {
     }
 }
 
-/// What was asked for.
+/// The kind of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Read.
@@ -71,12 +71,12 @@ pub enum Action {
     Deallocate,
 }
 
-/// How it ended.
+/// How a command ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// With success.
+    /// It succeeded.
     Ok,
-    /// With an error that promises no effect after it; there may have been one before.
+    /// It failed. It may have taken effect before its completion, but not afterwards.
     Refused,
     /// It may have happened, and may still happen.
     Unknown,
@@ -85,19 +85,19 @@ pub enum Outcome {
 /// One block of one command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Which block.
+    /// The block.
     pub block: Block,
-    /// Who asked.
+    /// The client that sent the command.
     pub client: u16,
-    /// For what.
+    /// The kind of the command.
     pub action: Action,
-    /// How it ended.
+    /// How the command ended.
     pub outcome: Outcome,
-    /// What was written, or what a read saw.
+    /// The value that was written or read.
     pub value: Value,
-    /// When it was asked for.
+    /// When the command was submitted.
     pub invoked_ns: u64,
-    /// When the answer was there.
+    /// When the command completed, or the client stopped waiting for it.
     pub completed_ns: u64,
 }
 
@@ -118,10 +118,10 @@ impl fmt::Display for Record {
     }
 }
 
-/// Writes a history, one line for each record: seconds of invocation and completion, who, where, what, how it ended.
+/// Writes one line per record: invocation and completion in seconds, client, block, action, value and outcome.
 ///
 /// # Errors
-/// The writer's.
+/// When writing to `to` fails.
 pub fn write_text(history: &[Record], to: &mut impl Write) -> std::io::Result<()> {
     history.iter().try_for_each(|record| writeln!(to, "{record}"))
 }
@@ -134,10 +134,10 @@ pub fn stamp(block: Block, client: u16, version: u32) -> Bytes {
     bytes.into()
 }
 
-/// The same, into `bytes`.
+/// Like [`stamp`], but fills `bytes`.
 ///
 /// # Panics
-/// When they are not one block.
+/// When `bytes` is not exactly one block.
 pub fn stamp_into(bytes: &mut [u8], block: Block, client: u16, version: u32) {
     assert_eq!(bytes.len(), BLOCK_BYTES, "one block is stamped");
     let (head, stream) = bytes.split_at_mut(HEADER_BYTES);
@@ -148,7 +148,7 @@ pub fn stamp_into(bytes: &mut [u8], block: Block, client: u16, version: u32) {
     }
 }
 
-/// Client and version that a block names, whatever the rest of it holds.
+/// Returns the client and version in a block's header, without checking the rest of the block.
 #[must_use]
 pub fn named(bytes: &[u8]) -> Option<(u16, u32)> {
     if !bytes.starts_with(&MAGIC) {
@@ -159,7 +159,7 @@ pub fn named(bytes: &[u8]) -> Option<(u16, u32)> {
     Some((client, version))
 }
 
-/// What a read of `block` saw in `bytes`.
+/// Identifies the value in `bytes`, which a read of `block` returned.
 #[must_use]
 pub fn observe(block: Block, bytes: &[u8]) -> Value {
     if bytes == ZEROES {
@@ -168,14 +168,14 @@ pub fn observe(block: Block, bytes: &[u8]) -> Value {
     let Some((client, version)) = named(bytes) else {
         return Value::Foreign;
     };
-    // The whole block is compared: its place, and every byte of the stream.
+    // The whole block is compared: its address, and every byte of the stream.
     if bytes.len() != BLOCK_BYTES || !bytes.starts_with(&header(block, client, version)) {
         return Value::Foreign;
     }
     let mut count = first_count(block, client, version);
     let words = bytes[HEADER_BYTES..].as_chunks::<8>().0.iter();
     let differing = words.map(|word| u64::from_le_bytes(*word) ^ next_word(&mut count));
-    // All of them, without a branch for each.
+    // Compares all words without a branch per word.
     if differing.fold(0, |all, differing| all | differing) == 0 {
         Value::Written { client, version }
     } else {
@@ -183,9 +183,9 @@ pub fn observe(block: Block, bytes: &[u8]) -> Value {
     }
 }
 
-// A block is a header and a stream of words, which count from a start that is the block's and the write's own, mixed.
-// It is made or compared for every block that is written, lands or is read, by far the most frequent thing that a
-// simulated run does: nothing is allocated, and no word waits for the one before it.
+// The stream is a mixed counter whose start depends on the block and the write. It is generated or compared for every
+// block that is written, lands on a drive or is read, which is by far the most frequent work of a simulated run. So it
+// allocates nothing, and no word depends on the output before it.
 
 fn header(block: Block, client: u16, version: u32) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
@@ -199,8 +199,8 @@ fn header(block: Block, client: u16, version: u32) -> [u8; HEADER_BYTES] {
 
 fn first_count(block: Block, client: u16, version: u32) -> u64 {
     let identity = u64::from(block.lba) << 32 | u64::from(version);
-    let who = u64::from(block.volume) << 16 | u64::from(client);
-    let first = (identity ^ who.rotate_left(24)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let writer = u64::from(block.volume) << 16 | u64::from(client);
+    let first = (identity ^ writer.rotate_left(24)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     first ^ first >> 32
 }
 
@@ -216,7 +216,7 @@ mod tests {
     const BLOCK: Block = Block { volume: 1, lba: 77 };
 
     #[test]
-    fn a_block_names_the_write_it_holds() {
+    fn a_stamped_block_identifies_its_write() {
         let bytes = stamp(BLOCK, 5, 9);
         assert_eq!(bytes.len(), BLOCK_BYTES);
         assert_eq!(
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_of_another_place_or_with_a_wrong_byte_is_foreign() {
+    fn a_misplaced_corrupt_or_short_block_is_foreign() {
         let bytes = stamp(BLOCK, 5, 9);
         for other in [Block { lba: 78, ..BLOCK }, Block { volume: 0, ..BLOCK }] {
             assert_eq!(observe(other, &bytes), Value::Foreign);

@@ -22,9 +22,10 @@ use weft_volume::settings::{Settings, VolumeIdentity};
 use weft_volume::testing::World;
 use weft_volume::testing::cluster::{Takeover, add_drives, readmit, take_over};
 use weft_volume::testing::drive::{DriveSpec, Health};
+use weft_volume::testing::history::Outcome;
 use weft_volume::testing::metadata::MetadataSpec;
 use weft_volume::testing::monitor::assert_clean;
-use weft_volume::testing::oracle::{Oracle, contents};
+use weft_volume::testing::recorder::{OperationId, Recorder};
 use weft_volume::testing::rng::Rng;
 use weft_volume::testing::world::{InFlight, Stopped};
 
@@ -71,10 +72,10 @@ impl Spec {
     }
 }
 
-/// Drives, a metadata service and a volume, with the oracle that watches it.
+/// Drives, a metadata service and a volume, with the history of its I/O.
 pub struct Fabric {
     pub world: Rc<World>,
-    pub oracle: Rc<RefCell<Oracle>>,
+    pub recorder: Rc<RefCell<Recorder>>,
     pub spec: Spec,
     pub mark: Rc<Cell<u64>>,
 }
@@ -100,7 +101,7 @@ impl Fabric {
         world.create_volume(VOLUME, spec.blocks * 4096, spec.geometry);
         Self {
             world,
-            oracle: Rc::default(),
+            recorder: Rc::default(),
             spec,
             mark: Rc::default(),
         }
@@ -122,11 +123,11 @@ impl Fabric {
         );
         let opened = self.world.block_on(takeover.incarnation, open)?;
         Ok(opened.map(|engine| {
-            self.oracle.borrow_mut().settle();
+            self.recorder.borrow_mut().settle();
             let host = Host {
                 world: Rc::downgrade(&self.world),
                 env: self.world.env(takeover.incarnation),
-                oracle: Rc::clone(&self.oracle),
+                recorder: Rc::clone(&self.recorder),
                 engine,
                 mark: Rc::clone(&self.mark),
             };
@@ -148,7 +149,7 @@ impl Fabric {
         for incarnation in self.world.living() {
             self.world.crash(incarnation, in_flight);
         }
-        self.oracle.borrow_mut().all_unknown();
+        self.recorder.borrow_mut().all_unknown();
     }
 
     /// Stops every agent that lives, as SIGSTOP does. What it was asked may still happen.
@@ -157,7 +158,7 @@ impl Fabric {
         for incarnation in self.world.living() {
             self.world.pause(incarnation);
         }
-        self.oracle.borrow_mut().all_unknown();
+        self.recorder.borrow_mut().all_unknown();
     }
 
     /// Runs `future` on the owner where nothing stops it.
@@ -182,7 +183,7 @@ impl Fabric {
 
     /// Whether everything so far can be explained, and no rule was broken.
     pub fn check(&self, what: &str) {
-        if let Err(violation) = self.oracle.borrow().check() {
+        if let Err(violation) = self.recorder.borrow().check() {
             panic!("seed {}, {what}: {violation}", self.world.seed());
         }
         assert_clean(&self.world);
@@ -195,12 +196,12 @@ impl Fabric {
     }
 }
 
-/// A host on the volume. Every operation is told to the oracle.
+/// A host on the volume. Every operation is recorded.
 #[derive(Clone)]
 pub struct Host {
     world: Weak<World>,
     pub env: Rc<dyn Env>,
-    oracle: Rc<RefCell<Oracle>>,
+    recorder: Rc<RefCell<Recorder>>,
     pub engine: Engine,
     mark: Rc<Cell<u64>>,
 }
@@ -228,8 +229,7 @@ impl Host {
 
     pub async fn write(&self, start: u64, count: u64) -> Result<(), BlockError> {
         let range = range(start, count);
-        let id = self.oracle.borrow_mut().write(range);
-        let data = contents(id, range);
+        let (id, data) = self.recorder.borrow_mut().write(range);
         let write = self.engine.write(range.start, &[data], Durability::Durable);
         let result = write.await;
         self.ended(id, &result);
@@ -238,7 +238,7 @@ impl Host {
 
     pub async fn zeroes(&self, start: u64, count: u64) -> Result<(), BlockError> {
         let range = range(start, count);
-        let id = self.oracle.borrow_mut().zeroes(range);
+        let id = self.recorder.borrow_mut().write_zeroes(range);
         let write = self.engine.write_zeroes(range, false, Durability::Durable);
         let result = write.await;
         self.ended(id, &result);
@@ -247,22 +247,21 @@ impl Host {
 
     pub async fn trim(&self, start: u64, count: u64) -> Result<(), BlockError> {
         let range = range(start, count);
-        let id = self.oracle.borrow_mut().zeroes(range);
+        let id = self.recorder.borrow_mut().deallocate(range);
         let result = self.engine.deallocate(vec![range]).await;
         self.ended(id, &result);
         result
     }
 
-    /// Reads, and leaves the judgement to the oracle. An error other than "not on this path" is a failure: redundancy
+    /// Reads, and leaves the verdict to the checker. An error other than "not on this path" is a failure: redundancy
     /// covers whatever these tests break.
     pub async fn read(&self, start: u64, count: u64) -> Result<(), BlockError> {
         let range = range(start, count);
-        let id = self.oracle.borrow_mut().read(range);
+        let id = self.recorder.borrow_mut().read(range);
         let result = self.engine.read(range).await;
         match result {
             Ok(bytes) => {
-                // Remembered by the oracle, and reported at its next check.
-                let _ = self.oracle.borrow_mut().answered(id, &bytes);
+                self.recorder.borrow_mut().read_completed(id, &bytes);
                 Ok(())
             }
             Err(BlockError::NotReady) => Err(BlockError::NotReady),
@@ -270,14 +269,14 @@ impl Host {
         }
     }
 
-    fn ended(&self, id: weft_volume::testing::oracle::OperationId, result: &Result<(), BlockError>) {
-        let mut oracle = self.oracle.borrow_mut();
-        match result {
-            Ok(()) => oracle.acknowledged(id),
+    fn ended(&self, id: OperationId, result: &Result<(), BlockError>) {
+        let outcome = match result {
+            Ok(()) => Outcome::Ok,
             // An engine that stops with a stripe in flight cannot say whether the next owner finds it.
-            Err(BlockError::Unknown | BlockError::NotReady) => oracle.unknown(id),
-            Err(_) => oracle.refused(id),
-        }
+            Err(BlockError::Unknown | BlockError::NotReady) => Outcome::Unknown,
+            Err(_) => Outcome::Refused,
+        };
+        self.recorder.borrow_mut().completed(id, outcome);
     }
 
     /// A write that has to succeed while this owner is one.

@@ -1,4 +1,4 @@
-//! Histories edited by hand, and small random ones judged by a slow checker that tries every order.
+//! Fixed histories with known verdicts, and small random ones compared with a brute-force checker.
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -103,7 +103,7 @@ fn a_value_that_flips_back_is_rejected() {
         ],
         Reason::NoOrder,
     );
-    // Nobody heard of the second write, but somebody saw it.
+    // The second write was not acknowledged, but a read returned it.
     rejects(
         &[write(1, 0, 1), unknown(2, 2, 3), read(2, 4, 5), read(1, 6, 7)],
         Reason::NoOrder,
@@ -173,13 +173,34 @@ fn an_unknown_write_may_take_effect_late_or_never() {
 }
 
 #[test]
-fn a_refused_write_may_take_effect_before_its_answer_or_never() {
+fn a_refused_write_may_take_effect_before_its_completion_or_never() {
     accepts(&[write(1, 0, 1), refused(2, 2, 5), read(1, 6, 7)]);
     accepts(&[write(1, 0, 1), refused(2, 2, 5), read(2, 6, 7)]);
     rejects(
         &[write(1, 0, 1), refused(2, 2, 5), read(1, 6, 7), read(2, 8, 9)],
         Reason::NoOrder,
     );
+}
+
+#[test]
+fn a_settled_operation_takes_effect_by_its_deadline_or_never() {
+    for in_doubt in [unknown(2, 2, 3), zeroes(Outcome::Unknown, 2, 3)] {
+        let settled_at = |now_ns, reads: &[Record]| {
+            let mut history = [&[write(1, 0, 1), in_doubt], reads].concat();
+            settle(&mut history, now_ns);
+            history
+        };
+        let read_new = |from, until| Record {
+            value: in_doubt.value,
+            ..read(0, from, until)
+        };
+        accepts(&settled_at(10, &[read(1, 11, 12)]));
+        accepts(&settled_at(10, &[read(1, 4, 5), read_new(11, 12)]));
+        let late = [read(1, 11, 12), read_new(13, 14)];
+        rejects(&settled_at(10, &late), Reason::NoOrder);
+        // An operation that was still running gets no deadline.
+        accepts(&settled_at(2, &late));
+    }
 }
 
 #[test]
@@ -201,7 +222,7 @@ fn each_zeroes_of_unknown_outcome_takes_effect_once() {
 }
 
 #[test]
-fn blocks_are_judged_each_by_itself() {
+fn blocks_are_checked_independently() {
     let other = |mut record: Record| {
         record.block = Block { volume: 1, ..BLOCK };
         record
@@ -218,7 +239,7 @@ fn some_order(rest: &[Record], held: Value) -> bool {
     }
     (0..rest.len()).any(|index| {
         let next = rest[index];
-        // Nothing that had to happen before `next` was invoked may be left; refused ones are given up then.
+        // Nothing that had to happen before `next` was invoked may be left; refused ones are dropped then.
         let mut left = rest.to_vec();
         left.remove(index);
         let too_late =
@@ -238,7 +259,7 @@ fn some_order(rest: &[Record], held: Value) -> bool {
 }
 
 #[test]
-fn small_random_histories_are_judged_as_by_trying_every_order() {
+fn random_histories_get_the_same_verdict_as_by_brute_force() {
     let mut random = SmallRng::seed_from_u64(11);
     let mut verdicts = [0, 0];
     for _ in 0..6000 {
