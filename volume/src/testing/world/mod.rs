@@ -30,7 +30,6 @@ use weft_proto::id::{DriveId, IncarnationId};
 pub use self::env::SimEnv;
 pub use self::life::InFlight;
 use self::life::Life;
-use super::answer::{Answer, answer};
 use super::drive::{DriveSpec, SimDrive};
 use super::metadata::Metadata;
 use super::rng::Rng;
@@ -339,8 +338,13 @@ impl World {
         incarnation: IncarnationId,
         future: impl Future<Output = T> + 'static,
     ) -> Running<T> {
-        let (giver, result) = answer();
-        self.spawn(incarnation, Box::pin(async move { giver.give(future.await) }));
+        let result = Rc::new(RefCell::new(None));
+        let slot = Rc::clone(&result);
+        let task = async move {
+            let output = future.await;
+            *slot.borrow_mut() = Some(output);
+        };
+        self.spawn(incarnation, Box::pin(task));
         Running(result)
     }
 
@@ -543,13 +547,13 @@ impl Drop for World {
 }
 
 /// A task that was started and whose result is wanted.
-pub struct Running<T>(Answer<T>);
+pub struct Running<T>(Rc<RefCell<Option<T>>>);
 
 impl<T> Running<T> {
     /// Whether it has ended and its result was not yet taken.
     #[must_use]
     pub fn is_done(&self) -> bool {
-        self.0.is_given()
+        self.0.borrow().is_some()
     }
 
     /// Its result, once.
