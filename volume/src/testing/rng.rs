@@ -1,7 +1,14 @@
-//! A small seeded generator, so that one number reproduces a whole simulated history.
+//! Seeded random numbers, so that one seed reproduces a whole simulated history.
 //!
-//! SplitMix64: not for secrets, not for statistics; it is here because this module must build without a
-//! dependency that only tests need.
+//! The generator is [`SplitMix64`]. Ranges and shuffles are computed here and not by `rand`, whose results may change
+//! between its versions: tests name seeds that must keep their histories.
+
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
+
+/// The amount by which SplitMix64 advances its state for each number. [`Rng`] tracks the state itself, because
+/// [`Rng::fork`] needs it and [`SplitMix64`] does not expose it.
+const STATE_INCREMENT: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A stream of random numbers. Streams forked with different labels are independent.
 #[derive(Clone, Debug)]
@@ -25,11 +32,9 @@ impl Rng {
 
     /// The next number.
     pub fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        let number = SplitMix64::seed_from_u64(self.0).next_u64();
+        self.0 = self.0.wrapping_add(STATE_INCREMENT);
+        number
     }
 
     /// A number below `bound`, which is not 0. Slightly biased for bounds near 2^64, which nobody asks for.
@@ -71,5 +76,13 @@ mod tests {
         assert_eq!(draw(Rng::new(7)), draw(Rng::new(7)));
         assert_ne!(draw(Rng::new(7)), draw(Rng::new(8)));
         assert_ne!(draw(Rng::new(7).fork(1)), draw(Rng::new(7).fork(2)));
+    }
+
+    #[test]
+    fn streams_and_forks_keep_their_numbers() {
+        let mut rng = Rng::new(7);
+        assert_eq!(rng.next_u64(), 0x63cb_e1e4_5932_0dd7);
+        assert_eq!(rng.fork(3).next_u64(), 0x910a_1634_1da4_45b5);
+        assert_eq!(rng.next_u64(), 0x044c_3cd7_f43c_661c);
     }
 }
