@@ -2,7 +2,8 @@
 //!
 //! [`engine`] is the life of one volume: writes, reads, checkpoints, recovery, compaction. [`map`] knows where each block
 //! lies, and [`format`] what stands on drives. [`seams`] is what they need from outside, and `testing` (behind
-//! the feature of that name) a simulated world that provides it.
+//! the feature of that name) a simulated world that provides it. [`memory_directory`] stands in for the metadata
+//! service in benchmarks.
 //!
 //! Architecture invariant: the engine knows blocks, bands and epochs. It knows no NVMe, no socket and no
 //! clock; see [`seams`].
@@ -17,6 +18,7 @@ pub mod entry;
 pub mod error;
 pub mod format;
 pub mod map;
+pub mod memory_directory;
 pub mod metrics;
 pub mod seams;
 pub mod settings;

@@ -1,28 +1,25 @@
 //! What an engine needs from outside, so that its instructions can be counted: a clock that stands still, tasks without
-//! a runtime, devices that never wait, and a directory that grants one place after the other and takes none back.
+//! a runtime, devices that never wait, and a directory in memory that never reuses a chunk.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use futures_util::future::{LocalBoxFuture, pending, ready};
+use futures_util::StreamExt as _;
+use futures_util::future::{LocalBoxFuture, pending};
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
-use weft_block::Device;
 use weft_block::memory::MemoryDrive;
 use weft_buffer::PooledFuture;
-use weft_proto::band::{
-    Band, BandPurpose, ChunkAddress, ChunkSize, EpochGrant, Geometry, Replacement, RootUpdate,
-    WINDOW_ROWS_DEFAULT,
-};
-use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, LayerId, StripeNumber, VolumeId};
+use weft_proto::band::{BandPurpose, ChunkSize, EpochGrant, Geometry};
+use weft_proto::id::{ClusterId, DriveId, VolumeId};
 use weft_proto::units::MIB;
 use weft_volume::engine::Engine;
 use weft_volume::format::header::HeaderKey;
-use weft_volume::seams::{Directory, DirectoryError, Drives, Env, Lease, Seams, Timestamp};
+use weft_volume::memory_directory::{ChunkAllocator, MemoryDirectory};
+use weft_volume::seams::{Directory, Drives, Env, Lease, Seams, Timestamp};
 use weft_volume::settings::{GarbageMax, Settings, VolumeIdentity};
 
 const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
@@ -30,27 +27,22 @@ const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
 /// Of each device: for all the writes of a benchmark.
 const DEVICE_BYTES: u64 = 256 * MIB;
 
-/// See the module.
+/// The engine's clock, executor and lease, with its directory.
 pub(crate) struct World {
-    devices: Vec<Device>,
+    directory: Rc<MemoryDirectory<BumpAllocator>>,
     tasks: RefCell<FuturesUnordered<LocalBoxFuture<'static, ()>>>,
     spawned: RefCell<Vec<LocalBoxFuture<'static, ()>>>,
-    bands: Cell<u64>,
-    /// The first MiB of each device is a label's.
-    next_mib: Cell<u32>,
-    root_version: Cell<u64>,
 }
 
 impl World {
     pub(crate) fn new() -> Rc<Self> {
         let devices = (0..GEOMETRY.n()).map(|_| MemoryDrive::device(DEVICE_BYTES));
+        // The first MiB of each device is reserved for the label.
+        let allocator = BumpAllocator { next_mib: 1 };
         Rc::new(Self {
-            devices: devices.collect(),
+            directory: Rc::new(MemoryDirectory::new(GEOMETRY, devices.collect(), allocator)),
             tasks: RefCell::default(),
             spawned: RefCell::default(),
-            bands: Cell::new(0),
-            next_mib: Cell::new(1),
-            root_version: Cell::new(0),
         })
     }
 
@@ -58,9 +50,9 @@ impl World {
     pub(crate) fn open(self: &Rc<Self>, size_bytes: u64) -> Engine {
         let seams = Seams {
             env: Rc::clone(self) as Rc<dyn Env>,
-            drives: Rc::clone(self) as Rc<dyn Drives>,
+            drives: Rc::clone(&self.directory) as Rc<dyn Drives>,
             lease: Rc::clone(self) as Rc<dyn Lease>,
-            directory: Rc::clone(self) as Rc<dyn Directory>,
+            directory: Rc::clone(&self.directory) as Rc<dyn Directory>,
         };
         let identity = VolumeIdentity {
             cluster: ClusterId([7; 16]),
@@ -124,122 +116,22 @@ impl Env for World {
     }
 }
 
-impl Drives for World {
-    fn device(&self, drive: DriveId) -> Option<Device> {
-        self.devices
-            .get(usize::try_from(drive.0).ok()?.checked_sub(1)?)
-            .cloned()
-    }
-}
-
 impl Lease for World {
     fn confirmed_at(&self, _: DriveId) -> Option<Timestamp> {
         Some(self.now())
     }
 }
 
-impl World {
-    fn grant(&self, volume: VolumeId, epoch: Epoch, chunk_size: ChunkSize) -> Result<Band, DirectoryError> {
-        let offset_mib = self.next_mib.get();
-        if u64::from(offset_mib + chunk_size.mib()) * MIB > DEVICE_BYTES {
-            return Err(DirectoryError::NoSpace);
-        }
-        self.next_mib.set(offset_mib + chunk_size.mib());
-        self.bands.set(self.bands.get() + 1);
-        let drives = 1..=u32::from(GEOMETRY.n());
-        Ok(Band {
-            id: BandId(self.bands.get()),
-            volume,
-            layer: LayerId(1),
-            epoch,
-            geometry: GEOMETRY,
-            chunk_size,
-            window_rows: WINDOW_ROWS_DEFAULT,
-            version: 1,
-            columns: drives
-                .map(|drive| ChunkAddress {
-                    drive: DriveId(drive),
-                    offset_mib,
-                })
-                .collect(),
-        })
-    }
-
-    fn publish(&self) -> LocalBoxFuture<'static, Result<u64, DirectoryError>> {
-        self.root_version.set(self.root_version.get() + 1);
-        ready(Ok(self.root_version.get())).boxed_local()
-    }
+/// Allocates chunks in ascending order and never reuses one, so that every write goes to untouched memory.
+struct BumpAllocator {
+    next_mib: u32,
 }
 
-impl Directory for World {
-    fn grant_bands(
-        &self,
-        volume: VolumeId,
-        epoch: Epoch,
-        chunk_size: ChunkSize,
-        _: u32,
-        _: BandPurpose,
-    ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
-        ready(self.grant(volume, epoch, chunk_size).map(|band| vec![band])).boxed_local()
+impl ChunkAllocator for BumpAllocator {
+    fn allocate(&mut self, size: ChunkSize, _: BandPurpose) -> Option<u32> {
+        let end_mib = self.next_mib + size.mib();
+        (u64::from(end_mib) * MIB <= DEVICE_BYTES).then(|| std::mem::replace(&mut self.next_mib, end_mib))
     }
 
-    fn publish_root(&self, _: RootUpdate) -> LocalBoxFuture<'static, Result<u64, DirectoryError>> {
-        self.publish()
-    }
-
-    fn finish_takeover(
-        &self,
-        _: RootUpdate,
-        _: Option<Epoch>,
-        _: StripeNumber,
-    ) -> LocalBoxFuture<'static, Result<u64, DirectoryError>> {
-        self.publish()
-    }
-
-    fn bands(&self, _: VolumeId) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
-        // The engine has what it was granted, and no chunk ever moves.
-        ready(Ok(Vec::new())).boxed_local()
-    }
-
-    fn grant_replacement(
-        &self,
-        _: VolumeId,
-        _: Epoch,
-        _: BandId,
-        _: u8,
-        _: u64,
-    ) -> LocalBoxFuture<'static, Result<Replacement, DirectoryError>> {
-        // Nothing is lost here, and there are no drives but those of the bands.
-        ready(Err(DirectoryError::NoSpace)).boxed_local()
-    }
-
-    fn install_replacement(
-        &self,
-        _: VolumeId,
-        _: Epoch,
-        replacement: Replacement,
-        _: bool,
-    ) -> LocalBoxFuture<'static, Result<Band, DirectoryError>> {
-        let band = replacement.band;
-        ready(Err(DirectoryError::BandChanged { band })).boxed_local()
-    }
-
-    fn return_replacement(
-        &self,
-        _: VolumeId,
-        _: Epoch,
-        _: Replacement,
-        _: bool,
-    ) -> LocalBoxFuture<'static, Result<(), DirectoryError>> {
-        ready(Ok(())).boxed_local()
-    }
-
-    fn return_bands(
-        &self,
-        _: VolumeId,
-        _: Epoch,
-        _: Vec<BandId>,
-    ) -> LocalBoxFuture<'static, Result<(), DirectoryError>> {
-        ready(Ok(())).boxed_local()
-    }
+    fn release(&mut self, _: u32, _: ChunkSize) {}
 }
