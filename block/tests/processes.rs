@@ -1,7 +1,8 @@
 //! What takes a process of its own: a lock that outlives nobody, a process that may have no ring, and one for which a
 //! drive hangs.
 //!
-//! A child is this very test binary, asked to run one test that does nothing unless it is a child.
+//! A test that needs a child process runs this binary again with its own name. [`DRIVE`] tells the test that it is the
+//! child.
 #![expect(clippy::unwrap_used, reason = "the helpers of tests are tests")]
 
 use std::io::{BufRead, BufReader};
@@ -15,7 +16,7 @@ use weft_block::{BlockDevice, Durability};
 use weft_buffer::Bytes;
 use weft_proto::units::{Lba, LbaRange};
 
-/// Tells a child which drive to use.
+/// Environment variable with the path of the drive. It is set only in a child.
 const DRIVE: &str = "WEFT_TEST_DRIVE";
 
 /// What a child says once its drive is open and works.
@@ -44,10 +45,15 @@ impl Drop for Running {
     }
 }
 
-/// Runs `role`, one of the tests below, in a child, and waits until its drive works.
-fn child(role: &str, drive: &Path) -> Running {
+/// Returns the drive to use if this process is a child.
+fn drive_of_child() -> Option<PathBuf> {
+    std::env::var_os(DRIVE).map(PathBuf::from)
+}
+
+/// Runs `test` in a child process, and waits until the child reports that its drive works.
+fn child(test: &str, drive: &Path) -> Running {
     let child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", role, "--nocapture"])
+        .args(["--exact", test, "--include-ignored", "--nocapture"])
         .env(DRIVE, drive)
         .stdout(Stdio::piped())
         .spawn()
@@ -57,7 +63,11 @@ fn child(role: &str, drive: &Path) -> Running {
     let mut lines = BufReader::new(stdout).lines().map_while(Result::ok);
     let works = lines.any(|line| line.contains(WORKS));
     drop(lines);
-    assert!(works, "{role} ended without a drive: {:?}", child.0.wait());
+    assert!(
+        works,
+        "the child of {test} ended without a drive: {:?}",
+        child.0.wait()
+    );
     child
 }
 
@@ -66,16 +76,10 @@ async fn write_one(drive: &Drive, byte: u8) {
     drive.write(Lba(1), &data, Durability::Durable).await.unwrap();
 }
 
-/// A role: keeps writes in flight until it is killed.
-#[test]
-fn role_writes_until_killed() {
-    let Some(path) = std::env::var_os(DRIVE) else {
-        return;
-    };
+/// Child: keeps writes in flight until it is killed.
+fn write_until_killed(path: &Path) {
     run(async {
-        let drive = Drive::open(Path::new(&path), DriveOptions::default())
-            .await
-            .unwrap();
+        let drive = Drive::open(path, DriveOptions::default()).await.unwrap();
         write_one(&drive, 1).await;
         println!("{WORKS}");
         loop {
@@ -89,8 +93,11 @@ fn role_writes_until_killed() {
 
 #[test]
 fn a_killed_agents_drives_are_free_for_the_next_one() {
+    if let Some(path) = drive_of_child() {
+        return write_until_killed(&path);
+    }
     let (_folder, path) = drive_file();
-    let mut writer = child("role_writes_until_killed", &path);
+    let mut writer = child("a_killed_agents_drives_are_free_for_the_next_one", &path);
     run(async {
         let at_once = DriveOptions {
             lock_wait: Duration::ZERO,
@@ -116,12 +123,8 @@ fn a_killed_agents_drives_are_free_for_the_next_one() {
     });
 }
 
-/// A role: may open the drive's file and nothing more, so that there is no descriptor for a ring.
-#[test]
-fn role_has_no_ring() {
-    let Some(path) = std::env::var_os(DRIVE) else {
-        return;
-    };
+/// Child: may open the drive's file and nothing more, so that there is no descriptor for a ring.
+fn write_without_a_ring(path: &Path) {
     run(async {
         // The lowest descriptor that is free is the file's.
         let next = std::fs::File::open("/dev/null").unwrap();
@@ -132,9 +135,7 @@ fn role_has_no_ring() {
             maximum: rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum,
         };
         rustix::process::setrlimit(rustix::process::Resource::Nofile, limit).unwrap();
-        let drive = Drive::open(Path::new(&path), DriveOptions::default())
-            .await
-            .unwrap();
+        let drive = Drive::open(path, DriveOptions::default()).await.unwrap();
         assert!(drive.uses_threads());
         write_one(&drive, 7).await;
         println!("{WORKS}");
@@ -143,8 +144,11 @@ fn role_has_no_ring() {
 
 #[test]
 fn without_a_ring_a_drive_works_through_threads() {
+    if let Some(path) = drive_of_child() {
+        return write_without_a_ring(&path);
+    }
     let (_folder, path) = drive_file();
-    let mut without = child("role_has_no_ring", &path);
+    let mut without = child("without_a_ring_a_drive_works_through_threads", &path);
     assert!(without.0.wait().unwrap().success());
     assert_eq!(std::fs::read(&path).unwrap()[4096], 7);
 }
@@ -158,23 +162,29 @@ struct HungDrive {
 }
 
 impl HungDrive {
-    /// `None` where there are no loop devices or no groups for I/O: that takes root.
-    fn new(bytes_per_second: u64) -> Option<Self> {
+    /// Panics if it cannot create the loop device or the cgroup.
+    fn new(bytes_per_second: u64) -> Self {
         let (folder, file) = drive_file();
         let attached = Command::new("losetup")
             .args(["--find", "--show"])
             .arg(&file)
-            .output();
-        let attached = attached.ok().filter(|output| output.status.success())?;
+            .output()
+            .expect("this test needs `losetup`");
+        assert!(
+            attached.status.success(),
+            "this test needs root to attach a loop device: {}",
+            String::from_utf8_lossy(&attached.stderr)
+        );
         let device = PathBuf::from(String::from_utf8(attached.stdout).unwrap().trim());
         let hung = Self {
             group: Self::group(&device),
             device,
             _folder: folder,
         };
-        std::fs::create_dir(&hung.group).ok()?;
-        hung.limit(bytes_per_second).ok()?;
-        Some(hung)
+        std::fs::create_dir(&hung.group).expect("this test needs root and /sys/fs/cgroup/blkio");
+        hung.limit(bytes_per_second)
+            .expect("this test needs blkio throttling");
+        hung
     }
 
     /// Those for whom `device` hangs.
@@ -234,36 +244,32 @@ fn waits_for_a_drive(reader: &Running) -> bool {
     state.unwrap().contains("(dd) D")
 }
 
-/// A role: opens a drive that hangs for it.
-#[test]
-fn role_opens_a_hung_drive() {
-    let Some(path) = std::env::var_os(DRIVE) else {
-        return;
-    };
-    let path = Path::new(&path);
+/// Child: opens a drive that hangs for it.
+fn open_hung_drive(path: &Path) {
     std::fs::write(HungDrive::group(path).join("cgroup.procs"), "0").unwrap();
     run(async { drop(Drive::open(path, DriveOptions::default()).await.unwrap()) });
     println!("{WORKS}");
 }
 
 #[test]
+#[ignore = "needs root and the blkio controller of cgroup v1"]
 fn a_drive_is_opened_without_waiting_for_it() {
-    let Some(hung) = HungDrive::new(256) else {
-        return eprintln!("not tested: it takes root");
-    };
+    if let Some(path) = drive_of_child() {
+        return open_hung_drive(&path);
+    }
+    let hung = HungDrive::new(256);
     let reader = hung.reader();
-    let _opener = child("role_opens_a_hung_drive", &hung.device);
+    let _opener = child("a_drive_is_opened_without_waiting_for_it", &hung.device);
     assert!(waits_for_a_drive(&reader), "it took as long as to read the drive");
     // Before the reader is waited for.
     hung.limit(0).unwrap();
 }
 
 #[test]
+#[ignore = "needs root and the blkio controller of cgroup v1"]
 fn a_look_at_a_drive_does_not_wait_for_those_that_it_keeps_waiting() {
     // What a reader asks for takes a minute.
-    let Some(hung) = HungDrive::new(256) else {
-        return eprintln!("not tested: it takes root");
-    };
+    let hung = HungDrive::new(256);
     run(async {
         let options = DriveOptions {
             health_interval: Duration::from_millis(1),

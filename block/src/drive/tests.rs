@@ -21,6 +21,11 @@ async fn open(path: &Path, engine: Engine) -> Drive {
     Drive::open(path, options).await.unwrap()
 }
 
+/// [`Engine::Auto`] falls back to threads, with which a test of the ring would pass without using one.
+fn assert_uses_io_uring(drive: &Drive) {
+    assert!(!drive.uses_threads(), "this test needs io_uring");
+}
+
 /// Runs on a runtime as the data path has it.
 fn run<T>(test: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::LocalRuntime::new().unwrap();
@@ -57,8 +62,15 @@ async fn conformance_in(folder: &TempDir, engine: Engine, depth: usize) {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn a_file_keeps_the_contract_through_io_uring() {
-    run(conformance_in(&folder(), Engine::Auto, 128));
+    run(async {
+        let folder = folder();
+        let path = folder.path().join("probe");
+        create_file(&path, MIB).unwrap();
+        assert_uses_io_uring(&open(&path, Engine::Auto).await);
+        conformance_in(&folder, Engine::Auto, 128).await;
+    });
 }
 
 #[test]
@@ -296,6 +308,7 @@ fn a_failed_durable_write_or_flush_poisons_the_drive() {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn more_operations_than_the_ring_has_entries_are_all_done() {
     run(async {
         let folder = folder();
@@ -306,6 +319,7 @@ fn more_operations_than_the_ring_has_entries_are_all_done() {
             ..DriveOptions::default()
         };
         let drive = Drive::open(&path, options).await.unwrap();
+        assert_uses_io_uring(&drive);
         let count = 6000;
         let writes: Vec<_> = (0..count)
             .map(|at| drive.write(Lba(at), &block(at as u8), Durability::Cached))
@@ -319,6 +333,7 @@ fn more_operations_than_the_ring_has_entries_are_all_done() {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn two_drives_of_a_thread_share_its_ring() {
     run(async {
         let folder = folder();
@@ -328,6 +343,7 @@ fn two_drives_of_a_thread_share_its_ring() {
             create_file(&path, 16 * MIB).unwrap();
             drives.push(open(&path, Engine::Auto).await);
         }
+        drives.iter().for_each(assert_uses_io_uring);
         let rings: Vec<_> = drives.iter().map(|drive| drive.0.port.ring_address()).collect();
         assert!(rings[0].is_some() && rings[0] == rings[1]);
         let writes = drives
