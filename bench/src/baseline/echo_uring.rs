@@ -187,23 +187,26 @@ mod tests {
     use crate::machine::Cores;
 
     #[test]
-    fn both_echo_servers_complete_reads_and_writes() {
-        // Containers may forbid io_uring. The socket server is tested regardless.
-        let has_ring = io_uring::IoUring::new(1).is_ok();
-        for backend in [Backend::Sockets, Backend::Ring]
-            .into_iter()
-            .take(1 + usize::from(has_ring))
-        {
-            let payload: Bytes = vec![3; 128 << 10].into();
-            let workload = |depth| random(50, depth);
-            let table = Table::new((workload(1).area.1 * 4096) as usize);
-            let echo = Echo::start(Cores::unpinned(), backend, 4, table).unwrap();
-            let mut host = Host::to_echo(echo.address, 4, &payload).unwrap();
-            echo.set_active(true);
-            for depth in [1, 32] {
-                let window = host.run(&workload(depth), Duration::from_millis(1)).unwrap();
-                assert!(window.latency.count() > 0, "{backend:?} {depth}");
-            }
+    fn the_socket_echo_completes_reads_and_writes() {
+        completes_reads_and_writes(Backend::Sockets);
+    }
+
+    #[test]
+    #[ignore = "needs io_uring"]
+    fn the_ring_echo_completes_reads_and_writes() {
+        completes_reads_and_writes(Backend::Ring);
+    }
+
+    fn completes_reads_and_writes(backend: Backend) {
+        let payload: Bytes = vec![3; 128 << 10].into();
+        let workload = |depth| random(50, depth);
+        let table = Table::new((workload(1).area.1 * 4096) as usize);
+        let echo = Echo::start(Cores::unpinned(), backend, 4, table).unwrap();
+        let mut host = Host::to_echo(echo.address, 4, &payload).unwrap();
+        echo.set_active(true);
+        for depth in [1, 32] {
+            let window = host.run(&workload(depth), Duration::from_millis(1)).unwrap();
+            assert!(window.latency.count() > 0, "{backend:?} {depth}");
         }
     }
 }

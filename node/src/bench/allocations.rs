@@ -129,6 +129,7 @@ fn a_host_s_command_to_a_volume_allocates_nothing() {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn a_command_to_a_file_drive_allocates_nothing() {
     let (runtime, directory) = (LocalRuntime::new().unwrap(), tempfile::tempdir().unwrap());
     let path = directory.path().join("drive");

@@ -144,16 +144,13 @@ mod tests {
 
     /// The ranges of a machine's first MiB, and what comes behind it. Needs two free huge pages (`vm.nr_hugepages`).
     #[test]
+    #[ignore = "needs huge pages"]
     fn memory_in_huge_pages_is_mapped_from_the_middle_of_one() {
         let flags = MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB;
-        let Ok(file) = memfd_create("weft-test", flags) else {
-            return eprintln!("this kernel has no huge pages");
-        };
+        let file = memfd_create("weft-test", flags).expect("this test needs a kernel with huge pages");
         ftruncate(&file, 4 << 20).unwrap();
-        let whole = match Mapping::new(file.as_fd(), 0, 4 << 20, true) {
-            Err(Errno::NOMEM) => return eprintln!("there are no huge pages"),
-            whole => whole.unwrap(),
-        };
+        let whole =
+            Mapping::new(file.as_fd(), 0, 4 << 20, true).expect("this test needs two free huge pages");
         let low = Mapping::new(file.as_fd(), 0, 640 << 10, true).unwrap();
         let high = Mapping::new(file.as_fd(), 1 << 20, 3 << 20, true).unwrap();
         low.write(0, &[1; 8]);

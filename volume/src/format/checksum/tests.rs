@@ -47,21 +47,23 @@ fn the_crc_is_the_one_of_its_polynomial() {
     assert_eq!(payload_crc(b""), 0);
 }
 
-/// On a processor without the instructions for it, nothing is folded, and this says nothing.
+/// Checks `payload_crc` on every CPU, and each folding implementation that this CPU has.
 #[test]
 fn folding_keeps_the_crc() {
     let noise: Vec<u8> = (0..4).flat_map(noise).collect();
     let step = fold::STEP_BYTES;
-    for folding in Folding::available() {
-        for bytes in (1..12).chain([15, 16, 32, 48]).map(|times| times * step) {
-            // At any address.
-            for start in [0, 1, 72] {
-                let payload = &noise[start..start + bytes];
-                let expected = checksum_with_params(*PARAMS, payload) as u32;
+    for bytes in (1..12).chain([15, 16, 32, 48]).map(|times| times * step) {
+        // At any address.
+        for start in [0, 1, 72] {
+            let payload = &noise[start..start + bytes];
+            let expected = checksum_with_params(*PARAMS, payload) as u32;
+            assert_eq!(payload_crc(payload), expected);
+            for folding in Folding::available() {
                 assert_eq!(folding.crc(payload), Some(expected), "{bytes} bytes");
-                assert_eq!(payload_crc(payload), expected);
             }
         }
+    }
+    for folding in Folding::available() {
         for bytes in [0, 1, step - 1, step + 1, 4 * step + 8] {
             assert_eq!(folding.crc(&noise[..bytes]), None, "{bytes} bytes");
         }
