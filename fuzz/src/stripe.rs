@@ -1,7 +1,7 @@
 //! The header block of a shard, as a scan finds it on a drive.
 //!
 //! A header that parses fits the place it was read from, its shape can be walked, and encoding it again gives a header
-//! that parses to the same.
+//! that parses to the same. An unknown version, which stops an engine, is reported only for a block with a valid tag.
 
 use std::mem::offset_of;
 
@@ -11,7 +11,7 @@ use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, LayerId, Sequence, Strip
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use weft_volume::entry::{ColumnSet, Shape};
 use weft_volume::format::header::{
-    BlockRecord, HeaderKey, MAGIC, ShardPart, StripeHeader, VERSION, ZeroRecord,
+    BlockRecord, HeaderError, HeaderKey, MAGIC, ShardPart, StripeHeader, VERSION, ZeroRecord,
 };
 
 use crate::input::Input;
@@ -125,7 +125,12 @@ pub fn run(data: &[u8]) {
     }
     let band = band();
     bounded(64 << 10, || {
-        let Ok((header, part)) = StripeHeader::parse(&block, &KEY, CLUSTER, &band, ROW, column) else {
+        let parsed = StripeHeader::parse(&block, &KEY, CLUSTER, &band, ROW, column);
+        if let Err(HeaderError::Version(_)) = parsed {
+            let tag = blake3::keyed_hash(&KEY.0, &block[..COMMON_TAG]);
+            assert_eq!(block[COMMON_TAG..COMMON_TAG + 16], tag.as_bytes()[..16]);
+        }
+        let Ok((header, part)) = parsed else {
             return;
         };
         let columns: Vec<u8> = header.shape.columns(header.geometry).collect();

@@ -97,6 +97,18 @@ pub enum VolumeError {
         /// w.
         needed: u8,
     },
+    /// A band holds an authentic stripe header of a version that this release cannot read. The engine has stopped, and
+    /// writes and frees nothing more.
+    #[error(
+        "{band} has a stripe header of version {version}, which a newer release of Weft wrote and this one cannot \
+         read; run the newer release again"
+    )]
+    UnknownStripeVersion {
+        /// The band.
+        band: BandId,
+        /// The version in the header.
+        version: u16,
+    },
     /// The epoch is over: the engine has stopped.
     #[error("fenced: the epoch has ended or the drives refuse this incarnation")]
     Fenced,
@@ -132,6 +144,7 @@ impl VolumeError {
             | Self::RebuildUnderWay { .. }
             | Self::BandChanged { .. }
             | Self::ReplacementNotWritten { .. }
+            | Self::UnknownStripeVersion { .. }
             | Self::Fenced
             | Self::Closed
             | Self::Directory(_) => BlockError::NotReady,

@@ -86,7 +86,7 @@ impl Core {
     async fn while_serving<T>(&self, work: impl Future<Output = T>) -> Result<T, VolumeError> {
         match select(pin!(work), pin!(self.serves_no_more())).await {
             Either::Left((done, _)) => Ok(done),
-            Either::Right(_) => Err(VolumeError::Closed),
+            Either::Right(_) => Err(self.alive().err().unwrap_or(VolumeError::Closed)),
         }
     }
 

@@ -99,6 +99,8 @@ pub(crate) struct Core {
     /// Earlier epochs, and the last valid stripe of each.
     pub(crate) ended: RefCell<Vec<(Epoch, StripeNumber)>>,
     pub(crate) life: Cell<Life>,
+    /// The error that closed the engine, if one did.
+    failure: OnceCell<VolumeError>,
     /// Something that a task may wait for changed: bands, health, life, flights, space.
     pub(crate) changed: Rc<Notify>,
     /// There may be something to compact: a band was sealed, space is short.
@@ -337,6 +339,7 @@ impl Core {
             size_bytes: Cell::new(grant.size_bytes),
             ended: RefCell::new(grant.ended.clone()),
             life: Cell::new(Life::Opening),
+            failure: OnceCell::new(),
             changed: Rc::default(),
             worth_compacting: Rc::default(),
             pump: Rc::default(),
@@ -398,7 +401,7 @@ impl Core {
     pub(crate) fn alive(&self) -> Result<(), VolumeError> {
         match self.life.get() {
             Life::Opening | Life::Serving | Life::Quiescing => Ok(()),
-            Life::Closed => Err(VolumeError::Closed),
+            Life::Closed => Err(self.failure.get().cloned().unwrap_or(VolumeError::Closed)),
             Life::Fenced => Err(VolumeError::Fenced),
         }
     }
@@ -450,6 +453,15 @@ impl Core {
         if !self.is_over() {
             tracing::warn!(volume = %self.volume, epoch = %self.epoch, "fenced: the engine stops");
             self.stop(Life::Fenced);
+        }
+    }
+
+    /// Stops the engine because it cannot go on safely. Every operation that checks [`Self::alive`] returns `error`.
+    pub(crate) fn fail(&self, error: &VolumeError) {
+        if !self.is_over() {
+            tracing::error!(volume = %self.volume, epoch = %self.epoch, %error, "engine stopped; the volume serves no I/O");
+            self.failure.get_or_init(|| error.clone());
+            self.stop(Life::Closed);
         }
     }
 

@@ -136,15 +136,7 @@ impl Core {
                     continue;
                 }
             };
-            let parsed = StripeHeader::parse(
-                &block,
-                &self.identity.key,
-                self.identity.cluster,
-                &band.band.borrow(),
-                pointer.row,
-                column,
-            );
-            if let Ok((header, _)) = parsed
+            if let Some((header, _)) = self.parse_header(band, pointer.row, column, &block)?
                 && header.stripe == pointer.stripe
             {
                 return Ok(header);

@@ -21,7 +21,7 @@ use crate::band::{BandState, Rebuild};
 use crate::entry::{ColumnSet, MapEntry};
 use crate::error::VolumeError;
 use crate::format::checksum::{followed_by_block, payload_crc};
-use crate::format::header::{ShardPart, StripeHeader};
+use crate::format::header::{HeaderError, ShardPart, StripeHeader};
 
 /// A stripe of which at least one header was found.
 pub(crate) struct Found {
@@ -144,6 +144,39 @@ impl Rows {
 }
 
 impl Core {
+    /// Parses the block at (`row`, `column`) of `band`. Returns `None` if it is not a valid header for that location.
+    /// The engine parses headers nowhere else, so that no caller can mistake an unknown version for a missing header.
+    ///
+    /// # Errors
+    /// [`VolumeError::UnknownStripeVersion`], after stopping the engine.
+    pub(crate) fn parse_header(
+        &self,
+        band: &BandState,
+        row: u32,
+        column: u8,
+        block: &[u8],
+    ) -> Result<Option<(StripeHeader, ShardPart)>, VolumeError> {
+        let (key, cluster) = (&self.identity.key, self.identity.cluster);
+        let parsed = StripeHeader::parse(block, key, cluster, &band.band.borrow(), row, column);
+        match parsed {
+            Ok(parsed) => Ok(Some(parsed)),
+            Err(HeaderError::Version(version)) => {
+                let error = VolumeError::UnknownStripeVersion {
+                    band: band.id,
+                    version,
+                };
+                self.fail(&error);
+                Err(error)
+            }
+            Err(
+                HeaderError::NoMagic
+                | HeaderError::NotAuthentic
+                | HeaderError::Elsewhere
+                | HeaderError::Inconsistent,
+            ) => Ok(None),
+        }
+    }
+
     /// Every stripe of `band` with a readable header, by number. It is an error if one may have been missed because of
     /// columns that are unreachable for now.
     ///
@@ -198,6 +231,7 @@ impl Core {
                     .map(|cursor| self.walk_piece(band, cursor, end, walk, &known)),
             )
             .await;
+            let pieces: Vec<_> = pieces.into_iter().collect::<Result<_, _>>()?;
             for (header, part, whole) in pieces.into_iter().flatten() {
                 last_end = last_end.max(header.row + 1 + u32::from(header.d));
                 let stripe = found.entry(header.stripe).or_insert_with(|| Found {
@@ -259,18 +293,18 @@ impl Core {
         end: u32,
         walk: &Walk,
         known: &Known,
-    ) -> Vec<(Rc<StripeHeader>, ShardPart, bool)> {
+    ) -> Result<Vec<(Rc<StripeHeader>, ShardPart, bool)>, VolumeError> {
         let mut found = Vec::new();
         if cursor.missing || cursor.row >= end {
-            return found;
+            return Ok(found);
         }
         let start = cursor.row;
         let Some(rows) = self.piece(band, cursor, end - start).await else {
             cursor.missing = true;
-            return found;
+            return Ok(found);
         };
         while cursor.row < end {
-            let Some((header, part)) = self.header_at(band, cursor, &rows, start, known) else {
+            let Some((header, part)) = self.header_at(band, cursor, &rows, start, known)? else {
                 let was_header = |block: &[u8]| {
                     let (cluster, row) = (self.identity.cluster, cursor.row);
                     walk.wary && StripeHeader::names(block, cluster, band.id, row, cursor.column)
@@ -298,7 +332,7 @@ impl Core {
                 break;
             }
         }
-        found
+        Ok(found)
     }
 
     /// The header where the cursor stands, in `rows` from row `start` on.
@@ -309,30 +343,25 @@ impl Core {
         rows: &Rows,
         start: u32,
         known: &Known,
-    ) -> Option<(Rc<StripeHeader>, ShardPart)> {
+    ) -> Result<Option<(Rc<StripeHeader>, ShardPart)>, VolumeError> {
         let index = (cursor.row - start) as usize;
-        let block = rows.get(index)?;
+        let Some(block) = rows.get(index) else {
+            return Ok(None);
+        };
         let key = &self.identity.key;
         if let Some((sibling, header)) = known.borrow().get(&cursor.row)
             && let Some(part) = header.parse_sibling(sibling, block, key, cursor.column)
         {
-            return Some((Rc::clone(header), part));
+            return Ok(Some((Rc::clone(header), part)));
         }
-        let place = band.band.borrow();
-        let parsed = StripeHeader::parse(
-            block,
-            key,
-            self.identity.cluster,
-            &place,
-            cursor.row,
-            cursor.column,
-        );
-        let (header, part) = parsed.ok()?;
+        let Some((header, part)) = self.parse_header(band, cursor.row, cursor.column, block)? else {
+            return Ok(None);
+        };
         let header = Rc::new(header);
-        known
-            .borrow_mut()
-            .insert(cursor.row, (rows.keep(index)?, Rc::clone(&header)));
-        Some((header, part))
+        if let Some(block) = rows.keep(index) {
+            known.borrow_mut().insert(cursor.row, (block, Rc::clone(&header)));
+        }
+        Ok(Some((header, part)))
     }
 
     /// The checksum of the payload in the rows `shard`, of which `rows` has those from row `start` on; others are read.

@@ -18,13 +18,13 @@ use super::scan::Found;
 use crate::band::BandState;
 use crate::error::VolumeError;
 use crate::format::checksum::{block_crc, payload_crc};
-use crate::format::header::{ShardPart, StripeHeader};
+use crate::format::header::{HeaderTemplate, ShardPart, StripeHeader};
 use crate::map::{HOST_LBA_END, Mapping, PageId, PageState, is_map_lba};
 
 /// What one column has of a stripe.
 enum Shard {
     /// Header and payload check.
-    Whole(Bytes),
+    Whole { header: Bytes, payload: Bytes },
     /// Something else lies there, or the medium lost it.
     Absent,
     /// No answer.
@@ -49,25 +49,32 @@ impl Core {
         let columns = self.sources(band, shape, Some(wanted));
         let (first, rest) = columns.split_at(usize::from(shape.w).min(columns.len()));
         let mut present: Vec<(u8, Bytes)> = Vec::new();
+        // A surviving header. The rebuilt one is made from it, so that all headers of a stripe have the same version.
+        let mut surviving = None;
         let mut unreachable = 0;
         for batch in [first, rest] {
             let reads = batch.iter().map(|(index, column)| async {
                 (*index, self.read_shard(band, *column, *index, header).await)
             });
             for (index, shard) in join_all(reads).await {
-                match shard {
-                    Shard::Whole(payload) => present.push((index, payload)),
+                match shard? {
+                    Shard::Whole { header, payload } => {
+                        surviving.get_or_insert(header);
+                        present.push((index, payload));
+                    }
                     Shard::Absent => {}
                     Shard::Unreachable => unreachable += 1,
                 }
             }
-            if let Some(payload) = self.solve_shard(header, wanted, &present) {
+            if let Some(surviving) = &surviving
+                && let Some(payload) = self.solve_shard(header, wanted, &present)
+            {
                 let part = ShardPart {
                     index: wanted,
                     column,
                     payload_crc: payload_crc(&payload),
                 };
-                let mut shard = vec![header.template(&self.identity.key).shard(part)];
+                let mut shard = vec![HeaderTemplate::from_parsed(surviving, &self.identity.key).shard(part)];
                 if !payload.is_empty() {
                     shard.push(payload);
                 }
@@ -98,34 +105,30 @@ impl Core {
         column: u8,
         index: u8,
         header: &StripeHeader,
-    ) -> Shard {
+    ) -> Result<Shard, VolumeError> {
         let bytes = match self
             .read_rows(band, column, header.row, 1 + u32::from(header.d))
             .await
         {
             Some(Ok(bytes)) => bytes,
-            Some(Err(BlockError::Unrecovered { .. })) => return Shard::Absent,
-            Some(Err(_)) | None => return Shard::Unreachable,
+            Some(Err(BlockError::Unrecovered { .. })) => return Ok(Shard::Absent),
+            Some(Err(_)) | None => return Ok(Shard::Unreachable),
         };
-        let parsed = StripeHeader::parse(
-            &bytes[..BLOCK_BYTES],
-            &self.identity.key,
-            self.identity.cluster,
-            &band.band.borrow(),
-            header.row,
-            column,
-        );
+        let parsed = self.parse_header(band, header.row, column, &bytes[..BLOCK_BYTES])?;
         let payload = bytes.slice(BLOCK_BYTES..);
-        match parsed {
-            Ok((parsed, part))
+        Ok(match parsed {
+            Some((parsed, part))
                 if parsed == *header
                     && part.index == index
                     && (part.payload_crc == payload_crc(&payload) || planted(Bug::RebuildUnproven)) =>
             {
-                Shard::Whole(payload)
+                Shard::Whole {
+                    header: bytes.slice(..BLOCK_BYTES),
+                    payload,
+                }
             }
-            Ok(_) | Err(_) => Shard::Absent,
-        }
+            Some(_) | None => Shard::Absent,
+        })
     }
 
     /// The payload of shard `wanted` from those present, each of which has been proven by its own header.

@@ -195,8 +195,9 @@ pub enum HeaderError {
     /// Not a header at all, or truncated.
     #[error("not a stripe header")]
     NoMagic,
-    /// Written by a later version of this program.
-    #[error("stripe header version {0} is not known")]
+    /// Authentic and written for this band, but by a newer release. The stripe may hold acknowledged writes, so the
+    /// caller must fail: it must not treat the header as absent.
+    #[error("unknown stripe header version {0}")]
     Version(u16),
     /// A tag does not match: damaged, or not written by this cluster.
     #[error("stripe header is not authentic")]
@@ -218,6 +219,19 @@ pub struct HeaderTemplate {
 }
 
 impl HeaderTemplate {
+    /// Returns the template of an existing stripe, in the version that the stripe was written in. `block` is one of its
+    /// headers that [`StripeHeader::parse`] has accepted. Bytes that no tag covers are zeroed, since they may be damaged.
+    pub(crate) fn from_parsed(block: &[u8], key: &HeaderKey) -> Self {
+        let (raw, _) = RawHeader::ref_from_prefix(block).expect("the header was parsed");
+        let mut block = BytesMut::from(block);
+        block[SHARD_TAG_AT..size_of::<RawHeader>()].fill(0);
+        block[raw.length.get() as usize..].fill(0);
+        Self {
+            block: block.freeze(),
+            key: *key,
+        }
+    }
+
     /// The header block of one shard.
     #[must_use]
     pub fn shard(&self, part: ShardPart) -> Bytes {
@@ -332,7 +346,7 @@ impl StripeHeader {
             return Err(HeaderError::NoMagic);
         }
         if ![VERSION, VERSION_BEFORE].contains(&raw.version.get()) {
-            return Err(HeaderError::Version(raw.version.get()));
+            return Err(raw.unknown_version(key, cluster, band));
         }
         let length = raw.length.get() as usize;
         let (block_count, zeroes_count) = (
@@ -430,6 +444,22 @@ impl StripeHeader {
 }
 
 impl RawHeader {
+    /// Classifies a block with the magic and an unknown version, using only the fields that every version keeps.
+    ///
+    /// [`HeaderError::Version`] stops an engine, so it needs proof. Without the tag, a guest's data could cause it.
+    /// Without the identity, a stale header in a reused chunk could.
+    fn unknown_version(&self, key: &HeaderKey, cluster: ClusterId, band: &Band) -> HeaderError {
+        if self.common_tag != common_tag(key, self.as_bytes()) {
+            HeaderError::NotAuthentic
+        } else if self.cluster != cluster.0
+            || (self.volume.get(), self.band.get()) != (band.volume.0, band.id.0)
+        {
+            HeaderError::Elsewhere
+        } else {
+            HeaderError::Version(self.version.get())
+        }
+    }
+
     /// Whether the common part and the table are as they were written. `used` begins with this.
     fn is_authentic(&self, key: &HeaderKey, used: &[u8]) -> bool {
         let table = &used[size_of::<Self>()..];

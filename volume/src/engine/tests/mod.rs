@@ -6,6 +6,7 @@ mod evacuation;
 mod life;
 mod rebuild;
 mod space;
+mod versions;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -169,10 +169,62 @@ fn example_of_version_2() -> Vec<u8> {
 #[test]
 fn what_was_written_before_an_upgrade_is_read_after_it() {
     assert_eq!(parse(&example_of_version_2()), Ok((header(), PART)));
-    let mut other = example();
-    for version in [1, 4] {
-        other[8] = version;
-        assert_eq!(parse(&other), Err(HeaderError::Version(version.into())));
+}
+
+/// A header of a future version that keeps only the fields that `docs/format/stripe.md` fixes for all versions.
+fn example_of_future_version(version: u16) -> Vec<u8> {
+    let mut bytes = vec![0xEE; 4096];
+    bytes[..8].copy_from_slice(b"WEFTSTRP");
+    bytes[8..10].copy_from_slice(&version.to_le_bytes());
+    bytes[16..32].fill(0xC1);
+    bytes[32..40].copy_from_slice(&[0x0C, 0, 0, 0, 0, 0, 0, 0]);
+    bytes[56..64].copy_from_slice(&[0x0B, 0, 0, 0, 0, 0, 0, 0]);
+    let tag = blake3::keyed_hash(&KEY.0, &bytes[..128]);
+    bytes[128..144].copy_from_slice(&tag.as_bytes()[..16]);
+    bytes
+}
+
+#[test]
+fn an_unknown_version_is_reported_only_if_the_tag_verifies() {
+    for version in [4, 0x100, u16::MAX] {
+        let mut block = example_of_future_version(version);
+        assert_eq!(parse(&block), Err(HeaderError::Version(version)));
+        block[128] ^= 1;
+        assert_eq!(parse(&block), Err(HeaderError::NotAuthentic));
+    }
+    let mut damaged = example();
+    damaged[8] = 4;
+    assert_eq!(parse(&damaged), Err(HeaderError::NotAuthentic));
+}
+
+#[test]
+fn an_unknown_version_left_over_from_another_band_is_not_reported() {
+    let block = example_of_future_version(4);
+    let other_band = Band {
+        id: BandId(9),
+        ..band()
+    };
+    let other_volume = Band {
+        volume: VolumeId(9),
+        ..band()
+    };
+    for (cluster, band) in [
+        (CLUSTER, other_band),
+        (CLUSTER, other_volume),
+        (ClusterId([0; 16]), band()),
+    ] {
+        let parsed = StripeHeader::parse(&block, &KEY, cluster, &band, 7, 0);
+        assert_eq!(parsed, Err(HeaderError::Elsewhere));
+    }
+}
+
+#[test]
+fn a_template_from_a_parsed_header_keeps_its_version_and_drops_unauthenticated_bytes() {
+    for original in [example(), example_of_version_2()] {
+        let mut source = original.clone();
+        (source[180], source[4000]) = (1, 1);
+        assert!(parse(&source).is_ok());
+        assert_eq!(HeaderTemplate::from_parsed(&source, &KEY).shard(PART), original);
     }
 }
 
