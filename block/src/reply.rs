@@ -1,37 +1,92 @@
-//! Where the outcome of one operation is left for whoever waits for it: a one-shot channel within a thread.
+//! A oneshot channel within one thread, for the outcome of an operation.
+//!
+//! [`channel`] returns the two ends. [`Oneshot`] is the state between them, for a caller that embeds it in a struct of
+//! its own or has several possible senders.
 
 use std::cell::Cell;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use weft_buffer::Shared;
 
-struct State<T> {
-    /// Until it is taken.
+/// Holds one outcome for one waiter. Any holder may complete it, and the first outcome wins. If none does, the waiter
+/// waits forever.
+pub struct Oneshot<T> {
+    /// The outcome, until the waiter takes it.
     outcome: Cell<Option<T>>,
     is_final: Cell<bool>,
     waker: Cell<Option<Waker>>,
 }
 
-/// The device's end.
-pub struct Reply<T: 'static>(Shared<State<T>>);
+impl<T> Default for Oneshot<T> {
+    fn default() -> Self {
+        Self::with(None)
+    }
+}
 
-/// The waiting end. Dropping it abandons the answer, never the operation.
-pub struct Answer<T: 'static>(Shared<State<T>>);
+impl<T> Oneshot<T> {
+    #[inline]
+    fn with(outcome: Option<T>) -> Self {
+        Self {
+            outcome: Cell::new(outcome),
+            is_final: Cell::new(false),
+            waker: Cell::new(None),
+        }
+    }
 
-/// Both ends. `unanswered` is the outcome if the reply is dropped, as it is with its runtime.
+    /// Stores the outcome and wakes the waiter. Does nothing if it has been completed before.
+    #[inline]
+    pub fn complete(&self, outcome: T) {
+        if !self.is_final.get() {
+            self.outcome.set(Some(outcome));
+            self.finalize();
+        }
+    }
+
+    #[inline]
+    fn finalize(&self) {
+        self.is_final.set(true);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+
+    /// Takes the outcome, or registers the task to be woken when there is one.
+    ///
+    /// # Panics
+    /// If it has returned the outcome before.
+    #[inline]
+    pub fn poll(&self, context: &mut Context<'_>) -> Poll<T> {
+        if self.is_final.get() {
+            return Poll::Ready(self.outcome.take().expect("not polled after it was ready"));
+        }
+        let known = self.waker.take().filter(|known| known.will_wake(context.waker()));
+        self.waker.set(known.or_else(|| Some(context.waker().clone())));
+        Poll::Pending
+    }
+
+    /// Returns a future that calls [`Self::poll`].
+    pub fn wait(&self) -> impl Future<Output = T> {
+        poll_fn(|context| self.poll(context))
+    }
+}
+
+/// The sending end, which the device holds.
+pub struct Reply<T: 'static>(Shared<Oneshot<T>>);
+
+/// The receiving end. Dropping it discards the outcome, and does not cancel the operation.
+pub struct Answer<T: 'static>(Shared<Oneshot<T>>);
+
+/// Returns both ends. `unanswered` is the outcome if the [`Reply`] is dropped, as it is with its runtime.
 #[inline]
 pub fn channel<T>(unanswered: T) -> (Reply<T>, Answer<T>) {
-    let state = Shared::new(State {
-        outcome: Cell::new(Some(unanswered)),
-        is_final: Cell::new(false),
-        waker: Cell::new(None),
-    });
+    let state = Shared::new(Oneshot::with(Some(unanswered)));
     (Reply(state.clone()), Answer(state))
 }
 
 impl<T> Reply<T> {
-    /// Leaves the outcome and wakes whoever waits.
+    /// Stores the outcome and wakes the receiver.
     #[inline]
     pub fn complete(self, outcome: T) {
         self.0.outcome.set(Some(outcome));
@@ -40,10 +95,7 @@ impl<T> Reply<T> {
 
 impl<T> Drop for Reply<T> {
     fn drop(&mut self) {
-        self.0.is_final.set(true);
-        if let Some(waker) = self.0.waker.take() {
-            waker.wake();
-        }
+        self.0.finalize();
     }
 }
 
@@ -51,16 +103,7 @@ impl<T> Future for Answer<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let state = &self.0;
-        if state.is_final.get() {
-            return Poll::Ready(state.outcome.take().expect("not polled after it was ready"));
-        }
-        let known = state
-            .waker
-            .take()
-            .filter(|known| known.will_wake(context.waker()));
-        state.waker.set(known.or_else(|| Some(context.waker().clone())));
-        Poll::Pending
+        self.0.poll(context)
     }
 }
 
@@ -78,5 +121,17 @@ mod tests {
             tokio::task::spawn_local(async move { outcome.map(|outcome| reply.complete(outcome)) });
             assert_eq!(answer.await, outcome.unwrap_or(0));
         }
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn the_first_of_several_senders_wins_and_wakes_the_waiter() {
+        let oneshot = Shared::new(Oneshot::default());
+        assert_eq!(oneshot.wait().now_or_never(), None);
+        let sender = oneshot.clone();
+        tokio::task::spawn_local(async move {
+            sender.complete(1);
+            sender.complete(2);
+        });
+        assert_eq!(oneshot.wait().await, 1);
     }
 }
