@@ -13,29 +13,45 @@
 //! What it does not do: fence anybody, watch drives, decide who owns what. `incarnation` does that, and opens an engine
 //! under an [`EpochGrant`] once the former owner is fenced. `docs/design/engine.md` tells the reasons.
 
+#[path = "write/append.rs"]
 mod append;
+#[path = "read/single_block.rs"]
 mod block_read;
 mod checkpoint;
+#[path = "compaction/policy.rs"]
 mod compaction;
+#[path = "compaction/copies.rs"]
 mod copies;
 mod device;
+#[path = "write/encoding.rs"]
 mod encoding;
+#[path = "compaction/relocation.rs"]
 mod evacuation;
+#[path = "write/in_flight.rs"]
 mod flight;
+#[path = "write/group_commit.rs"]
 mod gathering;
 mod health;
 mod lease;
+#[path = "compaction/live_read.rs"]
 mod live_read;
+#[path = "recovery/opening.rs"]
 mod opening;
+#[path = "page_store.rs"]
 mod pages;
+#[path = "read/range.rs"]
 mod read;
 mod rebuild;
 mod recovery;
+#[path = "read/scan.rs"]
 mod scan;
+#[path = "rebuild/shard.rs"]
 mod shard;
 mod space;
 mod stats;
+#[path = "write/band_prefetch.rs"]
 mod supply;
+#[path = "write/work.rs"]
 mod work;
 
 use std::cell::{Cell, OnceCell, RefCell};

@@ -1,8 +1,11 @@
 //! The engine on simulated drives: what S's model and crash harness in `volume/tests` do not look at closely.
 
+#[path = "group_commit.rs"]
 mod batching;
 mod degraded;
+#[path = "relocation.rs"]
 mod evacuation;
+#[path = "lifecycle.rs"]
 mod life;
 mod rebuild;
 mod space;
