@@ -1,10 +1,10 @@
-//! A band in use: where its next stripe goes, what is in flight in it, and when it may be freed.
+//! A band in use: where its next stripe goes, which writes are in flight in it, and when it may be freed.
 //!
-//! Invariant: a row of a column is given to one stripe only (`Writer::reserve` moves the column's frontier past
-//! it at once). Rows that an abandoned stripe held are never given again.
+//! Invariant: each row of a column is assigned to one stripe only (`Writer::reserve` advances the column's frontier at
+//! once). The rows of an abandoned stripe are never reused.
 //!
-//! Columns whose drives are out of service are passed over stripe by stripe; nothing of that is remembered
-//! here, because a row that was skipped is simply never written.
+//! Columns whose drives are out of service are skipped stripe by stripe. That needs no state here, because a skipped
+//! row is never written.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,20 +17,19 @@ use weft_proto::id::{BandId, StripeNumber};
 
 use crate::entry::{ColumnSet, Shape};
 use crate::error::VolumeError;
-use crate::seams::Timestamp;
 
 /// Columns of the widest band.
 const COLUMNS_MAX: usize = (DATA_SHARDS_MAX + PARITY_SHARDS_MAX) as usize;
 
-/// Rows by which the columns of a [`Series`] may get ahead of the others. A guess: one lone write in 32 goes to other
-/// drives then, and a recovery reads no more than this in vain.
+/// Rows by which the columns of a [`Series`] may lead the others. Guessed: one QD1 write in 32 then changes drives, and
+/// recovery reads at most this many extra rows.
 const LEAD_ROWS_MAX: u32 = 32;
 
-/// Stripes of a [`Series`] for each row of its lead. A wider stripe starts below the lead, and the rows beside it are
-/// lost: so they are few beside what the series has written.
+/// Stripes that a [`Series`] must have written per row of its lead. A wider stripe starts below the lead and wastes the
+/// rows beside it, so this keeps the waste small relative to the series.
 const STRIPES_PER_LEAD_ROW: u32 = 8;
 
-/// Where a band is in its life. Freed bands are not kept.
+/// The lifecycle phase of a band. Freed bands are not tracked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// Granted, nothing written yet.
@@ -41,36 +40,20 @@ pub(crate) enum Phase {
     Sealed,
 }
 
-/// How far the rebuild of a column is; one at a time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rebuild {
-    /// None is under way.
-    None,
-    /// Its chunk is being asked for and filled: the band is as it was.
-    Filling,
-    /// The swap was asked for and has no answer yet: the old chunk may be somebody else's already.
-    Installing,
-}
-
 /// One band of the volume, of this epoch or an earlier one.
 pub(crate) struct BandState {
     pub(crate) id: BandId,
     pub(crate) geometry: Geometry,
     /// Rows of a column.
     pub(crate) rows: u32,
-    /// As the directory has it; chunks may be replaced.
+    /// The directory's record of the band. A rebuild may replace its chunks.
     pub(crate) band: RefCell<Rc<Band>>,
     pub(crate) phase: Cell<Phase>,
     pub(crate) writer: RefCell<Writer>,
-    pub(crate) sent: Sent,
-    pub(crate) rebuild: Cell<Rebuild>,
-    /// Readers hold clones: a band is not freed under one.
+    pub(crate) sent: WriteTracker,
+    /// Readers hold clones, which keep the band from being freed.
     pub(crate) pin: Rc<()>,
-    /// Compaction found nothing live in it.
-    pub(crate) evacuated: Cell<bool>,
-    /// Until when compaction has no hope of it.
-    pub(crate) put_off_until: Cell<Timestamp>,
-    /// Grows by one with each band that was opened: the age of its data.
+    /// Position in the order in which bands were opened, which gives the age of the data.
     pub(crate) order: Cell<u64>,
 }
 
@@ -79,25 +62,24 @@ pub(crate) struct Writer {
     geometry: Geometry,
     rows: u32,
     window: u32,
-    /// By column: the first row never given to a stripe.
+    /// For each column, the first row not yet assigned to a stripe.
     frontier: Vec<u32>,
     /// The column after the last stripe's last one.
     next: u8,
-    /// First rows of stripes not closed.
+    /// First row of each open stripe.
     open: BTreeMap<StripeNumber, u32>,
-    /// The row behind the last stripe that was written whole.
+    /// The row after the last complete stripe.
     whole: u32,
     series: Option<Series>,
-    /// The last question to [`Self::lowest`], with its answer: it is asked four times for each stripe.
+    /// Caches the last arguments and result of [`Self::lowest`], which is called four times per stripe.
     lowest: Cell<Option<((u8, ColumnSet), Corner)>>,
 }
 
 /// Row and column at which a stripe starts.
 type Corner = (u32, u8);
 
-/// Stripes of one width, each begun when all before it were closed: those of a host that waits for each answer. They
-/// stay on the same columns for a while, whose targets are awake and have warm caches
-/// (`docs/design/engine.md`, "QD1 writes").
+/// Consecutive stripes of one width, each started after all earlier ones were closed, as QD1 writes are. They stay on
+/// the same columns for a while, whose targets are awake and have warm caches (`docs/design/engine.md`, "QD1 writes").
 #[derive(Clone, Copy)]
 struct Series {
     last: Shape,
@@ -112,57 +94,57 @@ pub(crate) struct Reservation {
     pub(crate) shape: Shape,
 }
 
-/// The writes sent to a band's chunks.
-pub(crate) struct Sent {
-    /// Not answered yet.
-    unanswered: Cell<u32>,
-    /// The same by column.
+/// Tracks the writes submitted to a band's chunks.
+pub(crate) struct WriteTracker {
+    /// Writes that have not completed.
+    outstanding: Cell<u32>,
+    /// Writes that have not completed, by column.
     by_column: Box<[Cell<u32>]>,
-    /// Chunks to which a write ended with an unknown outcome: it may land at any time.
+    /// Chunks with a write of unknown outcome, which may land at any time.
     unknown: RefCell<BTreeSet<ChunkAddress>>,
 }
 
-impl Sent {
+impl WriteTracker {
     fn new(geometry: Geometry) -> Self {
         Self {
-            unanswered: Cell::new(0),
+            outstanding: Cell::new(0),
             by_column: (0..geometry.n()).map(|_| Cell::new(0)).collect(),
             unknown: RefCell::default(),
         }
     }
 
-    /// A write to `column` is on its way.
-    pub(crate) fn begin(&self, column: u8) {
+    /// Records that a write to `column` was submitted.
+    pub(crate) fn submit(&self, column: u8) {
         let of_column = &self.by_column[usize::from(column)];
         of_column.set(of_column.get() + 1);
-        self.unanswered.set(self.unanswered.get() + 1);
+        self.outstanding.set(self.outstanding.get() + 1);
     }
 
-    /// A write to `column`, which was `chunk` then, has ended.
-    pub(crate) fn end(&self, column: u8, chunk: ChunkAddress, result: &Result<(), BlockError>) {
+    /// Records the completion of a write to `column`, which was at `chunk` when it was submitted.
+    pub(crate) fn complete(&self, column: u8, chunk: ChunkAddress, result: &Result<(), BlockError>) {
         let of_column = &self.by_column[usize::from(column)];
         of_column.set(of_column.get() - 1);
-        self.unanswered.set(self.unanswered.get() - 1);
+        self.outstanding.set(self.outstanding.get() - 1);
         if *result == Err(BlockError::Unknown) && !planted(Bug::ForgetUnsettled) {
             self.unknown.borrow_mut().insert(chunk);
         }
     }
 
-    /// Whether every write has ended.
-    pub(crate) fn is_answered(&self) -> bool {
-        self.unanswered.get() == 0
+    /// Whether every write has completed.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.outstanding.get() == 0
     }
 
-    fn is_answered_by(&self, column: u8) -> bool {
+    fn is_column_drained(&self, column: u8) -> bool {
         self.by_column[usize::from(column)].get() == 0
     }
 
-    /// Whether every write to `chunk` ended in a known way, of those that ended.
+    /// Whether every completed write to `chunk` had a known outcome.
     pub(crate) fn is_known(&self, chunk: ChunkAddress) -> bool {
         !self.unknown.borrow().contains(&chunk)
     }
 
-    /// The chunk is the band's no more, and the directory has been told what is known of it.
+    /// Forgets a chunk that has left the band, once the directory knows whether it is in doubt.
     pub(crate) fn forget(&self, chunk: ChunkAddress) {
         self.unknown.borrow_mut().remove(&chunk);
     }
@@ -187,17 +169,14 @@ impl BandState {
                 series: None,
                 lowest: Cell::new(None),
             }),
-            sent: Sent::new(band.geometry),
-            rebuild: Cell::new(Rebuild::None),
+            sent: WriteTracker::new(band.geometry),
             band: RefCell::new(Rc::new(band)),
             pin: Rc::new(()),
-            evacuated: Cell::new(false),
-            put_off_until: Cell::new(Timestamp(0)),
             order: Cell::new(order),
         })
     }
 
-    /// That so many columns are unreachable.
+    /// Returns the error for `missing` unreachable columns.
     pub(crate) fn too_many_missing(&self, missing: u8) -> VolumeError {
         VolumeError::TooManyMissing {
             band: self.id,
@@ -206,48 +185,49 @@ impl BandState {
         }
     }
 
-    /// Where `column` lies now.
+    /// Returns the current address of `column`.
     pub(crate) fn chunk(&self, column: u8) -> Option<ChunkAddress> {
         self.band.borrow().columns.get(usize::from(column)).copied()
     }
 
-    /// Chunks that a write of this engine may still reach: not reused before this incarnation has been fenced there.
-    pub(crate) fn unsettled(&self) -> Vec<ChunkAddress> {
+    /// Returns the chunks that a write of this engine may still reach. They must not be reused before this incarnation
+    /// is fenced on their drives.
+    pub(crate) fn in_doubt_chunks(&self) -> Vec<ChunkAddress> {
         let band = self.band.borrow();
         let columns = (0u8..).zip(&band.columns);
-        let unanswered = columns.filter(|(column, _)| !self.sent.is_answered_by(*column));
+        let outstanding = columns.filter(|(column, _)| !self.sent.is_column_drained(*column));
         let mut chunks = self.sent.unknown.borrow().clone();
-        chunks.extend(unanswered.map(|(_, chunk)| *chunk));
+        chunks.extend(outstanding.map(|(_, chunk)| *chunk));
         chunks.into_iter().collect()
     }
 
-    /// Sealed, and every stripe of it closed: nothing is appended to it any more.
-    pub(crate) fn takes_no_more(&self) -> bool {
+    /// Whether the band is sealed and all its stripes are closed.
+    pub(crate) fn is_closed(&self) -> bool {
         self.phase.get() == Phase::Sealed && !self.writer.borrow().has_open_stripes()
     }
 
-    /// Blocks of payload that a band written only with full, deep stripes holds: what its live blocks are measured by.
+    /// Payload blocks of a band that is filled with full, deep stripes: the reference for its share of live blocks.
     pub(crate) fn capacity_blocks(&self) -> u64 {
         u64::from(self.rows) * u64::from(self.geometry.k)
     }
 
-    /// Whether nobody reads it or has a write to it unanswered.
+    /// Whether the band has no reader and no write in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        Rc::strong_count(&self.pin) == 1 && self.sent.is_answered()
+        Rc::strong_count(&self.pin) == 1 && self.sent.is_drained()
     }
 }
 
 impl Writer {
-    /// The rows that a stripe on `shards` columns could have at most, header included, and where it would start.
-    /// `None` when too few columns are in service.
+    /// Returns the most rows, header included, that a stripe on `shards` columns can have now. Returns `None` if too
+    /// few columns are in service.
     pub(crate) fn room(&self, shards: u8, skipped: ColumnSet) -> Option<u32> {
         let (row, _) = self.lowest(shards, skipped)?;
         Some(self.room_from(row))
     }
 
     fn room_from(&self, row: u32) -> u32 {
-        // A recovery goes on for a window behind the last stripe that it finds. Of one that was abandoned it may find
-        // nothing, and what was in it may have gone to another band.
+        // Recovery scans one window past the last stripe that it finds. It may find nothing of an abandoned stripe,
+        // whose blocks may have gone to another band.
         let found = self
             .open
             .values()
@@ -307,7 +287,7 @@ impl Writer {
         Reservation { row, shape }
     }
 
-    /// The place below the last stripe of `series`, if one of `rows` rows may go there.
+    /// Returns the position below the last stripe of `series`, if a stripe of `rows` rows may go there.
     fn below(&self, Series { last, stripes }: Series, rows: u32) -> Option<Corner> {
         let shards = last.w + self.geometry.m;
         // Where columns are left over, the next stripes would stand across a lead and lose the rows beside it.
@@ -318,7 +298,7 @@ impl Writer {
         (fills_rows && lead <= lead_max && rows <= self.room_from(row)).then_some((row, last.start))
     }
 
-    /// A stripe that ends before `row` was written whole.
+    /// Records that a stripe ending before `row` is complete.
     pub(crate) fn complete(&mut self, row: u32) {
         self.whole = self.whole.max(row);
     }
@@ -328,12 +308,12 @@ impl Writer {
         self.open.remove(&number);
     }
 
-    /// Whether a stripe of it is not closed. What the window leaves no room for has some once it is.
+    /// Whether any stripe is open. Closing one may make room in the window.
     pub(crate) fn has_open_stripes(&self) -> bool {
         !self.open.is_empty()
     }
 
-    /// The row from which a recovery has to look: below it, every stripe is closed.
+    /// Returns the row at which recovery must start: every stripe before it is closed.
     pub(crate) fn append_row(&self) -> u32 {
         let frontier = self.frontier.iter().copied().min().unwrap_or(0);
         self.open
@@ -343,7 +323,7 @@ impl Writer {
             .map_or(frontier, |row| row.min(frontier))
     }
 
-    /// Whether anything was ever given away.
+    /// Whether no row has been assigned yet.
     pub(crate) fn is_untouched(&self) -> bool {
         self.frontier.iter().all(|row| *row == 0)
     }
@@ -351,12 +331,12 @@ impl Writer {
     /// The lowest row at which `shards` columns in cyclic order are free, and the first of them. Of equal
     /// rows the one next to the last stripe, so that stripes stand side by side.
     fn lowest(&self, shards: u8, skipped: ColumnSet) -> Option<Corner> {
-        let asked = (shards, skipped);
+        let arguments = (shards, skipped);
         let corner = match self.lowest.get() {
-            Some((before, corner)) if before == asked => corner,
+            Some((before, corner)) if before == arguments => corner,
             _ => self.search_lowest(shards, skipped)?,
         };
-        self.lowest.set(Some((asked, corner)));
+        self.lowest.set(Some((arguments, corner)));
         Some(corner)
     }
 
@@ -372,9 +352,9 @@ impl Writer {
         if shards > healthy {
             return None;
         }
-        // On all of them it is the same row for every start.
+        // A stripe on all columns has the same row for every start.
         let starts = if shards == healthy { 1 } else { healthy };
-        // So that the columns of a stripe stand side by side wherever it starts.
+        // Repeat the first columns, so that those of any stripe are contiguous.
         columns.copy_within(..shards, healthy);
         columns[..starts + shards - 1]
             .windows(shards)
@@ -471,7 +451,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn columns_out_of_service_are_passed_over() {
+    fn columns_out_of_service_are_skipped() {
         let band = band();
         let mut writer = band.writer.borrow_mut();
         let skipped = ColumnSet::NONE.with(1).with(4);
@@ -518,7 +498,7 @@ pub(crate) mod tests {
         assert!(!writer.has_open_stripes());
     }
 
-    /// Behind a window in which it finds nothing a recovery looks no further.
+    /// Recovery stops after a window in which it finds nothing.
     #[test]
     fn stripes_that_left_nothing_do_not_move_the_window_on() {
         let band = open_band(ChunkSize::Mib8, 256);

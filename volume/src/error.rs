@@ -1,4 +1,4 @@
-//! Why an engine could not be opened, or could not serve.
+//! Errors of the volume engine.
 
 use weft_block::BlockError;
 use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber};
@@ -7,101 +7,108 @@ use weft_proto::units::Lba;
 use crate::map::MapError;
 use crate::seams::DirectoryError;
 
-/// Why blocks could not be served or a volume could not be opened. What a host is told of it is a
-/// [`BlockError`].
+/// Why a volume could not be opened, or an operation on it failed. Hosts see it as a [`BlockError`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeError {
-    /// So many columns of a band are unreachable that what is needed of it was not found. Nothing is lost yet: try again
-    /// when drives come back.
-    #[error("band {band}: {missing} columns are unreachable; it has {tolerated} of parity")]
+    /// Too many columns of a band are unreachable to read what is needed. Nothing is lost yet: retry when the drives
+    /// return.
+    #[error("band {band} has {missing} unreachable columns and tolerates {tolerated}; bring its drives back")]
     TooManyMissing {
         /// The band.
         band: BandId,
         /// Columns that cannot be read.
         missing: u8,
-        /// m.
+        /// Missing columns that the band tolerates: m.
         tolerated: u8,
     },
-    /// An acknowledged stripe cannot be decoded from what was found.
-    #[error("stripe {stripe} of {epoch} in band {band}: {valid} valid shards, {needed} needed")]
+    /// An acknowledged stripe has too few valid shards to be decoded.
+    #[error(
+        "stripe {stripe} of epoch {epoch} in band {band} cannot be decoded: {valid} valid shards, \
+         {needed} needed; check the band's drives"
+    )]
     Undecodable {
-        /// The epoch that is recovered.
+        /// The epoch that wrote the stripe.
         epoch: Epoch,
         /// The band.
         band: BandId,
         /// The stripe.
         stripe: StripeNumber,
-        /// Shards whose header and payload check.
+        /// Shards with a valid header and payload.
         valid: u8,
-        /// w.
+        /// Shards needed to decode it: w.
         needed: u8,
     },
     /// The root that the directory names cannot be read from any w of its columns.
-    #[error("the root in band {band} cannot be read")]
+    #[error("the volume's root in band {band} cannot be read from any column; check the band's drives")]
     RootUnreadable {
         /// The band.
         band: BandId,
     },
-    /// The directory names a root in a band that it does not list.
-    #[error("{band} is not among the volume's bands")]
+    /// The engine does not hold this band, although the root, the map or the caller names it.
+    #[error("band {band} does not belong to the volume")]
     UnknownBand {
         /// The band.
         band: BandId,
     },
-    /// Only what takes no more appends is rebuilt.
-    #[error("{band} is not sealed")]
+    /// A rebuild was requested for a band that still takes appends.
+    #[error("band {band} still takes appends; only a sealed band can be rebuilt")]
     NotSealed {
         /// The band.
         band: BandId,
     },
-    /// A band without this column.
-    #[error("{band} has no column {column}")]
+    /// A rebuild was requested for a column that the band does not have.
+    #[error("band {band} has no column {column}")]
     NoSuchColumn {
         /// The band.
         band: BandId,
-        /// Asked for.
+        /// The requested column.
         column: u8,
     },
-    /// One column of a band is rebuilt at a time.
-    #[error("a column of {band} is being rebuilt")]
+    /// Another column of the band is being rebuilt.
+    #[error("a column of band {band} is already being rebuilt; retry when that has finished")]
     RebuildUnderWay {
         /// The band.
         band: BandId,
     },
-    /// The band was freed, or a column of it replaced, while one was being rebuilt: nothing was installed.
-    #[error("{band} has changed meanwhile")]
+    /// The band was freed or had a column replaced during a rebuild. Nothing was installed.
+    #[error("band {band} was freed or changed during the rebuild; nothing was installed")]
     BandChanged {
         /// The band.
         band: BandId,
     },
-    /// The fresh chunk of a rebuild did not take a write: nothing was installed, and another attempt takes another
-    /// chunk.
-    #[error("the fresh chunk on {drive} for column {column} of {band} was not written: {error}")]
+    /// A write to the new chunk of a rebuild failed. Nothing was installed, and the next attempt takes another chunk.
+    #[error(
+        "cannot write the new chunk for column {column} of band {band} on drive {drive}: {error}; \
+         retry the rebuild"
+    )]
     ReplacementNotWritten {
         /// The band.
         band: BandId,
-        /// Its column.
+        /// The column being rebuilt.
         column: u8,
-        /// Where the fresh chunk lies.
+        /// The drive of the new chunk.
         drive: DriveId,
-        /// What the drive said; [`BlockError::Unknown`] when it stalled.
+        /// The drive's error, or [`BlockError::Unknown`] after a timeout.
         error: BlockError,
     },
     /// A block could be neither read nor reconstructed.
-    #[error("block {lba} lost: {present} of {needed} shards readable")]
+    #[error(
+        "block {lba} cannot be reconstructed from {present} readable shards, {needed} valid ones needed; \
+         rewrite it from a backup"
+    )]
     BlockLost {
         /// The block.
         lba: Lba,
         /// Readable shards of its row.
         present: u8,
-        /// w.
+        /// Shards needed to reconstruct it: w.
         needed: u8,
     },
     /// A band holds an authentic stripe header of a version that this release cannot read. The engine has stopped, and
     /// writes and frees nothing more.
     #[error(
-        "{band} has a stripe header of version {version}, which a newer release of Weft wrote and this one cannot \
-         read; run the newer release again"
+        "band {band} has a stripe header of version {version}, which a newer release of Weft wrote and this one \
+         cannot read; run the newer release again"
     )]
     UnknownStripeVersion {
         /// The band.
@@ -109,13 +116,13 @@ pub enum VolumeError {
         /// The version in the header.
         version: u16,
     },
-    /// The epoch is over: the engine has stopped.
-    #[error("fenced: the epoch has ended or the drives refuse this incarnation")]
+    /// The epoch has ended, and the engine has stopped.
+    #[error("the volume is fenced: its epoch has ended, or the drives refuse this incarnation")]
     Fenced,
-    /// The engine is being closed.
-    #[error("closed")]
+    /// The engine is stopping or has stopped.
+    #[error("the volume's engine is stopping or has stopped")]
     Closed,
-    /// The metadata service refused.
+    /// The metadata service refused a request.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     /// The page map is damaged.
@@ -124,7 +131,7 @@ pub enum VolumeError {
 }
 
 impl VolumeError {
-    /// Whether drives that come back would cure it.
+    /// Whether the operation can succeed once offline drives return.
     #[must_use]
     pub fn waits_for_drives(&self) -> bool {
         match self {
@@ -134,7 +141,7 @@ impl VolumeError {
         }
     }
 
-    /// What a host that asked for `lba` is told.
+    /// Returns the error to report to a host that accessed `lba`.
     #[must_use]
     pub fn to_block(&self, lba: Lba) -> BlockError {
         match self {

@@ -1,7 +1,7 @@
-//! Stripe numbers: which are given, which are closed, and H.
+//! Stripe numbers and the closed-stripe watermark.
 //!
-//! A stripe is closed when it is complete, or when every block of it is in other stripes that are. H is the highest
-//! number up to which all are closed; every header carries it, and recovery believes it.
+//! A stripe is closed when it is complete, or when all its blocks are in other complete stripes. `closed_through` is
+//! the highest number up to which all stripes are closed. Every header carries it, and recovery relies on it.
 
 use std::collections::BTreeSet;
 
@@ -13,12 +13,12 @@ use weft_proto::id::StripeNumber;
 pub(crate) struct StripeNumbers {
     last: u64,
     open: BTreeSet<u64>,
-    /// The highest number given to a stripe that re-appends an abandoned one.
+    /// The highest number assigned to a stripe that re-appends an abandoned one.
     reappended: u64,
 }
 
 impl StripeNumbers {
-    /// The next number. It is open until [`Self::close`].
+    /// Assigns the next number, which is open until [`Self::close`].
     pub(crate) fn next(&mut self, reappends: bool) -> StripeNumber {
         self.last += 1;
         self.open.insert(self.last);
@@ -28,13 +28,13 @@ impl StripeNumbers {
         StripeNumber(self.last)
     }
 
-    /// Every block of it is durable, there or elsewhere.
+    /// Closes a stripe whose blocks are all durable, in it or elsewhere.
     pub(crate) fn close(&mut self, number: StripeNumber) {
         let was_open = self.open.remove(&number.0);
-        assert!(was_open, "a stripe number is given once and closed once");
+        assert!(was_open, "a stripe number is assigned once and closed once");
     }
 
-    /// H.
+    /// Returns the highest number up to which all stripes are closed.
     pub(crate) fn closed_through(&self) -> StripeNumber {
         if planted(Bug::ClosedThroughTooHigh) {
             return self.last();
@@ -42,12 +42,12 @@ impl StripeNumbers {
         StripeNumber(self.open.first().map_or(self.last, |lowest| lowest - 1))
     }
 
-    /// The last number given.
+    /// Returns the last number assigned.
     pub(crate) fn last(&self) -> StripeNumber {
         StripeNumber(self.last)
     }
 
-    /// The highest number that was given to a stripe with re-appended blocks.
+    /// Returns the highest number assigned to a stripe with re-appended blocks.
     pub(crate) fn reappended(&self) -> StripeNumber {
         StripeNumber(self.reappended)
     }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn h_stops_below_the_lowest_open_stripe() {
+    fn closed_through_stops_below_the_lowest_open_stripe() {
         let mut numbers = StripeNumbers::default();
         assert_eq!(numbers.closed_through(), StripeNumber(0));
         let [first, second, third] = [(); 3].map(|()| numbers.next(false));

@@ -1,7 +1,7 @@
-//! Waiting within one thread: a condition that changed, and the answer to one question.
+//! Single-threaded waiting: notifications, timeouts, and helpers for starting futures.
 //!
-//! Nothing here is `Send` and nothing can be missed: a [`Changed`] is made after its condition was looked at,
-//! with no await in between.
+//! Nothing here is `Send`. No wake-up is lost as long as no await lies between checking a condition and creating its
+//! [`Changed`].
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{Either, MaybeDone, join_all, maybe_done, select};
+use weft_block::reply::Oneshot;
 use weft_block::{BlockError, Io};
 use weft_buffer::{List, PooledFuture};
 
 use crate::seams::{Env, Timestamp};
 
-/// Wakes everyone who waits for something to change.
+/// Wakes all tasks that wait for a change.
 #[derive(Default)]
 pub(crate) struct Notify {
     generation: Cell<u64>,
@@ -25,10 +26,10 @@ pub(crate) struct Notify {
 }
 
 impl Notify {
-    /// Something changed.
+    /// Wakes all current waiters.
     pub(crate) fn notify(&self) {
         self.generation.set(self.generation.get().wrapping_add(1));
-        // Wakers only schedule: nobody comes back to the list from here.
+        // Wakers only schedule tasks, so none of them re-enters this list.
         for waker in self.wakers.borrow_mut().drain(..) {
             waker.wake();
         }
@@ -64,93 +65,27 @@ impl Future for Changed {
     }
 }
 
-/// An answer that is given once. The first one counts.
-pub(crate) struct Reply<T> {
-    value: RefCell<Option<T>>,
-    given: Cell<bool>,
-    waker: RefCell<Option<Waker>>,
-}
-
-impl<T> Default for Reply<T> {
-    fn default() -> Self {
-        Self {
-            value: RefCell::new(None),
-            given: Cell::new(false),
-            waker: RefCell::new(None),
-        }
-    }
-}
-
-impl<T> Reply<T> {
-    pub(crate) fn new() -> Rc<Self> {
-        Rc::default()
-    }
-
-    /// Gives the answer unless there is one.
-    pub(crate) fn give(&self, value: T) {
-        if self.given.replace(true) {
-            return;
-        }
-        *self.value.borrow_mut() = Some(value);
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
-        }
-    }
-
-    /// The answer, or a wake-up when there is one. One waiter only.
-    pub(crate) fn poll(&self, context: &mut Context<'_>) -> Poll<T> {
-        match self.value.take() {
-            Some(value) => Poll::Ready(value),
-            None => {
-                let mut waker = self.waker.borrow_mut();
-                if !waker
-                    .as_ref()
-                    .is_some_and(|known| known.will_wake(context.waker()))
-                {
-                    *waker = Some(context.waker().clone());
-                }
-                Poll::Pending
-            }
-        }
-    }
-
-    /// Waits for it. One waiter only.
-    pub(crate) fn wait(self: &Rc<Self>) -> ReplyWait<T> {
-        ReplyWait(Rc::clone(self))
-    }
-}
-
-/// The future of [`Reply::wait`].
-pub(crate) struct ReplyWait<T>(Rc<Reply<T>>);
-
-impl<T> Future for ReplyWait<T> {
-    type Output = T;
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        self.0.poll(context)
-    }
-}
-
-/// Starts `work` now and lets it run to its end whatever becomes of the answer's future, as the block contract asks of
-/// what changes a device. Work that needs no waiting is done when this returns.
+/// Starts `work` now and runs it to completion even if the returned future is dropped, as the block contract requires
+/// of commands that modify a device. Work that never waits is complete on return.
 pub(crate) fn detached<T: 'static>(
     env: &dyn Env,
     work: impl Future<Output = Result<T, BlockError>> + 'static,
 ) -> Io<T> {
     let mut work = PooledFuture::new(work);
-    // The waker of this first poll wakes nobody; the task's own poll replaces it.
+    // This first poll uses a no-op waker, which the task's own poll replaces.
     match (&mut work).now_or_never() {
         Some(output) => Io::ready(output),
         None => {
-            let reply = Reply::new();
-            let answer = Rc::clone(&reply);
-            env.spawn(Box::pin(async move { answer.give(work.await) }));
-            Io::running(reply.wait())
+            let reply = Rc::new(Oneshot::default());
+            let sender = Rc::clone(&reply);
+            env.spawn(Box::pin(async move { sender.complete(work.await) }));
+            Io::running(async move { reply.wait().await })
         }
     }
 }
 
-/// Starts `work` now; it goes on as its answer is waited for, and ends with it: for what changes nothing.
+/// Starts `work` now. It advances only while the returned future is polled and is cancelled with it, so it must not
+/// modify anything.
 pub(crate) fn started<T: 'static>(work: impl Future<Output = Result<T, BlockError>> + 'static) -> Io<T> {
     let mut work = PooledFuture::new(work);
     match (&mut work).now_or_never() {
@@ -159,12 +94,12 @@ pub(crate) fn started<T: 'static>(work: impl Future<Output = Result<T, BlockErro
     }
 }
 
-/// Futures of which each is asked whenever one of them has called. For more it pays to know which one that was.
-const FEW: usize = 32;
+/// Up to this many futures are all polled on every wake-up. With more, tracking which one woke pays off.
+const POLL_ALL_MAX: usize = 32;
 
-/// The outputs of all `futures`, in their order. Of a few that takes nothing from the allocator.
+/// Returns the outputs of all `futures` in order. Does not call the allocator for up to [`POLL_ALL_MAX`] futures.
 pub(crate) async fn all<F: Future + Unpin>(futures: impl ExactSizeIterator<Item = F>) -> List<F::Output> {
-    if futures.len() > FEW {
+    if futures.len() > POLL_ALL_MAX {
         return join_all(futures).await.into_iter().collect();
     }
     let mut futures: List<MaybeDone<F>> = futures.map(maybe_done).collect();
@@ -181,11 +116,11 @@ pub(crate) async fn all<F: Future + Unpin>(futures: impl ExactSizeIterator<Item 
     .await
 }
 
-/// Lets every other task that can run have its turn. Those that wait for a socket may not: see [`Env::give_way`].
+/// Yields to every other runnable task. Tasks that wait for a socket may not run: see [`Env::give_way`].
 pub(crate) async fn yield_now() {
-    let mut given = false;
+    let mut yielded = false;
     poll_fn(|context| {
-        if std::mem::replace(&mut given, true) {
+        if std::mem::replace(&mut yielded, true) {
             return Poll::Ready(());
         }
         context.waker().wake_by_ref();
@@ -194,30 +129,30 @@ pub(crate) async fn yield_now() {
     .await;
 }
 
-/// Parts in which a wait for others is measured. A guess: after a stop of this process at least three of four are left.
-const PATIENCE_PARTS: u32 = 4;
+/// Sleeps that a [`StallTimer`] consists of. Guessed: at least three of four remain after a pause of this process.
+const STALL_TIMER_PARTS: u32 = 4;
 
-/// Time in which this process ran. A machine that stands still stops its clock of nothing: whoever was asked may have
-/// stood still with it, so a part that took too long counts as one part, and blames nobody.
-pub(crate) struct Patience {
+/// A timeout that tolerates a pause of this process. It is several sleeps in a row, so a pause uses up at most one of
+/// them, and a healthy drive that was paused along with the process is not marked suspect.
+pub(crate) struct StallTimer {
     part: Duration,
-    /// After the one under way.
+    /// Sleeps left after the current one.
     left: u32,
     sleep: PooledFuture<()>,
 }
 
-impl Patience {
-    /// For `time` from `start` on, which is now.
+impl StallTimer {
+    /// Starts a timer of `time` at `start`, which is the current time.
     pub(crate) fn new(env: &dyn Env, start: Timestamp, time: Duration) -> Self {
-        let part = time / PATIENCE_PARTS;
+        let part = time / STALL_TIMER_PARTS;
         Self {
             part,
-            left: PATIENCE_PARTS - 1,
+            left: STALL_TIMER_PARTS - 1,
             sleep: env.sleep_until(start.after(part)),
         }
     }
 
-    /// Ready when it has come to its end, once.
+    /// Returns `Ready` when the timer expires. Must not be polled after that.
     pub(crate) fn poll(&mut self, env: &dyn Env, context: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.sleep.poll_unpin(context));
@@ -230,26 +165,26 @@ impl Patience {
     }
 }
 
-/// Completes after `time` in which this process ran, see [`Patience`].
-pub(crate) async fn patience(env: &dyn Env, time: Duration) {
-    let mut patience = Patience::new(env, env.now(), time);
-    poll_fn(|context| patience.poll(env, context)).await;
+/// Completes when a [`StallTimer`] of `time` expires.
+pub(crate) async fn stall_timeout(env: &dyn Env, time: Duration) {
+    let mut timer = StallTimer::new(env, env.now(), time);
+    poll_fn(|context| timer.poll(env, context)).await;
 }
 
-/// The output of `future`, or `None` when [`patience`] for `time` ends first. The future is dropped then.
-pub(crate) async fn patiently<T>(
+/// Returns the output of `future`, or drops it and returns `None` if a [`StallTimer`] of `time` expires first.
+pub(crate) async fn with_stall_timeout<T>(
     env: &dyn Env,
     time: Duration,
     future: impl Future<Output = T> + Unpin,
 ) -> Option<T> {
-    match select(future, pin!(patience(env, time))).await {
+    match select(future, pin!(stall_timeout(env, time))).await {
         Either::Left((output, _)) => Some(output),
         Either::Right(_) => None,
     }
 }
 
-/// The output of `future`, or `None` when `deadline` comes first. The future is dropped then.
-pub(crate) async fn within<T>(
+/// Returns the output of `future`, or drops it and returns `None` at `deadline`.
+pub(crate) async fn timeout_at<T>(
     env: &dyn Env,
     deadline: Timestamp,
     future: impl Future<Output = T> + Unpin,

@@ -1,99 +1,108 @@
-//! The owner's lease: without it, neither is a read answered nor a write acknowledged.
+//! The owner's lease. Without it the engine completes no read and acknowledges no write.
 //!
-//! A lease holds for one second (less one percent, for clocks that drift) from the **sending** of the check that
-//! completed m+1 of the n drives of one of the volume's unsealed bands. A successor has fenced n−m of the same drives,
-//! so the two sets meet (`docs/design/overview.md`, "The owner's lease"). Unsealed, because the chunks of a sealed band
-//! may be rebuilt elsewhere and the band may be freed, and then a successor fences other drives; so the last band is
-//! only sealed when another one is open.
+//! A lease lasts one second (less one percent for clock drift) from the **sending** of the check that completed m+1 of
+//! the n drives of one of the volume's unsealed bands. A successor has fenced n−m of the same drives, so the two sets
+//! intersect (`docs/design/overview.md`, "The owner's lease"). The band must be unsealed because a sealed band may be
+//! rebuilt elsewhere or freed, and a successor would then fence other drives. So the last band is sealed only once
+//! another one is open.
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::DriveId;
 
-use super::{Core, Life};
+use super::shared::{Core, State};
+use super::write;
 use crate::band::Phase;
 use crate::error::VolumeError;
 use crate::seams::{LEASE, LEASE_DRIFT, Timestamp};
 
-impl Core {
-    /// Waits until an answer may be given.
-    pub(crate) async fn leased(self: &Rc<Self>) -> Result<(), VolumeError> {
-        loop {
-            let changed = self.changed.changed();
-            self.alive()?;
-            if self.is_leased() || planted(Bug::AnswerWithoutLease) {
-                return Ok(());
-            }
-            self.changed_or_retry(changed).await;
-        }
-    }
+/// State of the lease.
+#[derive(Default)]
+pub(crate) struct LeaseState {
+    /// The expiry as last computed, in nanoseconds. 0 forces a recomputation.
+    until: Cell<u64>,
+    /// The engine has been without a lease for a while, so stripes exclude drives that do not confirm one.
+    seeking: Cell<bool>,
+}
 
-    /// Whether an answer may be given now.
-    pub(crate) fn is_leased(&self) -> bool {
-        self.is_leased_at(self.seams.env.now())
+impl LeaseState {
+    /// Discards the cached expiry, because a band that it may depend on was sealed.
+    pub(crate) fn invalidate(&self) {
+        self.until.set(0);
     }
+}
 
-    /// The same for one who has looked at the clock since what it answers was done.
-    pub(crate) fn is_leased_at(&self, now: Timestamp) -> bool {
-        if now.0 < self.lease_until.get() {
-            return true;
+/// Waits until the lease is valid, or fails when the engine stops.
+pub(crate) async fn wait_until_valid(core: &Rc<Core>) -> Result<(), VolumeError> {
+    loop {
+        let changed = core.changed.changed();
+        core.check_running()?;
+        if is_valid(core) || planted(Bug::AnswerWithoutLease) {
+            return Ok(());
         }
-        let until = self.compute_lease();
-        self.lease_until.set(until.0);
-        if now < until {
-            self.seeks_lease.set(false);
-        }
-        now < until
+        core.changed_or_retry(changed).await;
     }
+}
 
-    /// Looks for other drives to rest the lease on, for an engine that has been without one for a while. Hosts get no
-    /// answers then, so nobody writes, and nothing else would open a band elsewhere.
-    pub(crate) fn seek_lease(self: &Rc<Self>) {
-        if self.life.get() == Life::Serving && !self.is_leased() {
-            self.seeks_lease.set(true);
-            // A band elsewhere is asked for, or opened if it is there. The answer is for who has something to write.
-            let _ = self.next_band(&self.internal);
-        }
+/// Whether the lease is valid now.
+pub(crate) fn is_valid(core: &Core) -> bool {
+    is_valid_at(core, core.deps.env.now())
+}
+
+/// Whether the lease is valid at `now`. The caller must have read `now` after finishing the I/O that it completes.
+pub(crate) fn is_valid_at(core: &Core, now: Timestamp) -> bool {
+    if now.0 < core.lease.until.get() {
+        return true;
     }
-
-    /// Whether bands on `drive` are passed over because it would not give a lease.
-    pub(crate) fn keeps_no_lease(&self, drive: DriveId) -> bool {
-        if !self.seeks_lease.get() {
-            return false;
-        }
-        let now = self.seams.env.now();
-        let confirmed = self.seams.lease.confirmed_at(drive);
-        confirmed.is_none_or(|sent| now >= sent.after(LEASE))
+    let until = compute_expiry(core);
+    core.lease.until.set(until.0);
+    if now < until {
+        core.lease.seeking.set(false);
     }
+    now < until
+}
 
-    fn compute_lease(&self) -> Timestamp {
-        let mut length = LEASE.saturating_sub(LEASE_DRIFT);
-        if planted(Bug::LeaseTooLong) {
-            length *= 4;
-        }
-        let mut best = Timestamp(0);
-        // Those that are not sealed. A volume may have tens of thousands that are.
-        let streams = [&self.host, &self.internal];
-        let open = streams
+/// Tries to move the lease to other drives, for an engine that has been without one for a while. Hosts get no
+/// completions then and so send no writes, and nothing else would open a band elsewhere.
+pub(crate) fn seek_other_drives(core: &Rc<Core>) {
+    if core.state() == State::Serving && !is_valid(core) {
+        core.lease.seeking.set(true);
+        // Requests a band on other drives, or opens one that is ready.
+        write::open_internal_band(core);
+    }
+}
+
+/// Whether `drive` is excluded from stripes because it does not confirm the lease.
+pub(crate) fn excludes_drive(core: &Core, drive: DriveId) -> bool {
+    if !core.lease.seeking.get() {
+        return false;
+    }
+    let now = core.deps.env.now();
+    let confirmed = core.deps.lease.confirmed_at(drive);
+    confirmed.is_none_or(|sent| now >= sent.after(LEASE))
+}
+
+fn compute_expiry(core: &Core) -> Timestamp {
+    let mut length = LEASE.saturating_sub(LEASE_DRIFT);
+    if planted(Bug::LeaseTooLong) {
+        length *= 4;
+    }
+    let mut best = Timestamp(0);
+    for band in core.write.unsealed_bands() {
+        debug_assert!(band.phase.get() != Phase::Sealed && band.band.borrow().epoch == core.epoch);
+        let mut confirmed: Vec<Timestamp> = band
+            .band
+            .borrow()
+            .columns
             .iter()
-            .filter_map(|stream| stream.current.borrow().clone());
-        let ready = streams.iter().flat_map(|stream| stream.ready.borrow().clone());
-        let full = self.full_unsealed.borrow().clone();
-        for band in open.chain(ready).chain(full) {
-            debug_assert!(band.phase.get() != Phase::Sealed && band.band.borrow().epoch == self.epoch);
-            let mut confirmed: Vec<Timestamp> = band
-                .band
-                .borrow()
-                .columns
-                .iter()
-                .filter_map(|chunk| self.seams.lease.confirmed_at(chunk.drive))
-                .collect();
-            confirmed.sort_unstable_by(|a, b| b.cmp(a));
-            if let Some(sent) = confirmed.get(usize::from(band.geometry.m)) {
-                best = best.max(sent.after(length));
-            }
+            .filter_map(|chunk| core.deps.lease.confirmed_at(chunk.drive))
+            .collect();
+        confirmed.sort_unstable_by(|a, b| b.cmp(a));
+        if let Some(sent) = confirmed.get(usize::from(band.geometry.m)) {
+            best = best.max(sent.after(length));
         }
-        best
     }
+    best
 }

@@ -1,99 +1,89 @@
-//! Whether there is space, and who waits for it.
+//! Tracks whether space can be reclaimed, between the write path, checkpoints and compaction.
 //!
-//! A pool without space is not the end: garbage may be turned into space. Only when a compaction pass freed
-//! nothing do writes that need space fail; a TRIM, or a band that was freed, starts the search again.
+//! When the pool has no space, compaction may still turn garbage into space. Writes that need space fail only after a
+//! search has freed nothing. A TRIM or a freed band allows a new search.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-use super::Core;
-use crate::band::BandState;
-use crate::seams::Timestamp;
-use crate::sync::Notify;
+use crate::sync::{Changed, Notify};
 
 /// State of the search for space.
+#[derive(Default)]
 pub(crate) struct Space {
     wanted: Cell<bool>,
     exhausted: Cell<bool>,
-    /// TRIMs that are visible, and those of them that a run of the map has told of.
-    pub(crate) trims: Cell<u64>,
-    pub(crate) trims_known: Cell<u64>,
-    /// Until when the whole map is not merged again, unless a search needs it.
-    pub(crate) merged_until: Cell<Timestamp>,
-    /// The pool has little left, for any volume.
-    pub(crate) tight: Cell<bool>,
-    /// Compaction is at work.
-    pub(crate) busy: Cell<bool>,
-    /// Bands of this volume were freed.
-    pub(crate) freed: Rc<Notify>,
-}
-
-impl Default for Space {
-    fn default() -> Self {
-        Self {
-            wanted: Cell::default(),
-            exhausted: Cell::default(),
-            trims: Cell::default(),
-            trims_known: Cell::default(),
-            merged_until: Cell::new(Timestamp(0)),
-            tight: Cell::default(),
-            busy: Cell::default(),
-            freed: Rc::default(),
-        }
-    }
+    /// Number of visible TRIMs. `trims_counted` of them are in a run of the map, and so in its counts.
+    trims: Cell<u64>,
+    trims_counted: Cell<u64>,
+    /// The pool as a whole is low on space.
+    low: Cell<bool>,
+    /// Notified when bands of this volume were freed.
+    freed: Rc<Notify>,
 }
 
 impl Space {
-    /// A grant was refused: compaction is asked for space.
+    /// Whether the pool as a whole is low on space.
+    pub(crate) fn is_low(&self) -> bool {
+        self.low.get()
+    }
+
+    /// Records whether the pool is low on space, and returns whether that has changed.
+    pub(crate) fn set_low(&self, low: bool) -> bool {
+        self.low.replace(low) != low
+    }
+
+    /// Returns a future that completes at the next [`Self::notify_freed`].
+    pub(crate) fn freed(&self) -> Changed {
+        self.freed.changed()
+    }
+
+    /// Makes refused band requests retry now.
+    pub(crate) fn notify_freed(&self) {
+        self.freed.notify();
+    }
+
+    /// Returns the number of visible TRIMs.
+    pub(crate) fn trims(&self) -> u64 {
+        self.trims.get()
+    }
+
+    /// Records that the map's counts reflect the first `trims` TRIMs.
+    pub(crate) fn set_trims_counted(&self, trims: u64) {
+        self.trims_counted.set(trims);
+    }
+
+    /// Asks compaction for space, after a band request was refused.
     pub(crate) fn request(&self) {
         self.wanted.set(true);
     }
 
-    /// Whether compaction is asked for space.
+    /// Whether compaction has been asked for space.
     pub(crate) fn is_wanted(&self) -> bool {
         self.wanted.get()
     }
 
-    /// Compaction has done what it could.
-    pub(crate) fn settle(&self, found: bool) {
+    /// Ends a search, which has `found` space or not.
+    pub(crate) fn end_search(&self, found: bool) {
         self.wanted.set(false);
-        // Nobody has looked yet what the last TRIMs gain.
-        let hopes = self.trims.get() != self.trims_known.get();
-        self.exhausted.set(!found && !hopes);
+        // The search has not seen the garbage from the latest TRIMs.
+        let has_uncounted_trims = self.trims.get() != self.trims_counted.get();
+        self.exhausted.set(!found && !has_uncounted_trims);
     }
 
-    /// Something may be gained now: a TRIM, a freed band.
-    pub(crate) fn hope(&self) {
+    /// Allows a new search, after a TRIM, a grant or a freed band.
+    pub(crate) fn allow_search(&self) {
         self.exhausted.set(false);
     }
 
-    /// A TRIM is visible.
-    pub(crate) fn trim(&self) {
+    /// Records that a TRIM has become visible.
+    pub(crate) fn count_trim(&self) {
         self.trims.set(self.trims.get() + 1);
-        self.hope();
+        self.allow_search();
     }
 
-    /// Nothing can be gained.
+    /// Whether the last search found nothing, and nothing has changed since.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.exhausted.get()
     }
-}
-
-impl Core {
-    /// Bytes of the drives that the volume's bands take.
-    pub(crate) fn held_bytes(&self) -> u64 {
-        self.bands
-            .borrow()
-            .values()
-            .map(|band| band.band.borrow().chunk_size.bytes() * u64::from(band.geometry.n()))
-            .sum()
-    }
-}
-
-/// The share of a band that moving `live` blocks out of it, into full stripes elsewhere, would gain.
-pub(crate) fn gain(band: &BandState, live: u64) -> f64 {
-    let capacity = band.capacity_blocks() as f64;
-    // A full stripe is 32 rows of payload under a header row.
-    let best = capacity * 32.0 / 33.0;
-    (1.0 - live as f64 / best).max(0.0)
 }

@@ -1,31 +1,32 @@
-//! What an engine tells of itself.
+//! Statistics of an engine.
 
 use std::collections::BTreeMap;
 
 use weft_proto::units::BLOCK_BYTES;
 
-use super::Core;
+use super::lease;
+use super::shared::Core;
 use crate::map::MapStats;
 use crate::metrics::SentBytes;
 
-/// Figures of one engine since it was opened, and of its volume as of now.
+/// Counters of one engine since it was opened, and the current state of its volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Bytes that hosts wrote and got acknowledged.
+    /// Bytes of acknowledged host writes.
     pub user_bytes: u64,
     /// Bytes that hosts read.
     pub user_read_bytes: u64,
-    /// Bytes sent to drives, in all.
+    /// Total bytes written to drives. The next five fields break it down.
     pub drive_bytes: u64,
-    /// Of these: payload of host writes, at their first placement.
+    /// Payload of host writes, when first written.
     pub drive_user_bytes: u64,
-    /// Of these: payload of compaction, repair, recovery, and of stripes that were abandoned.
+    /// Payload written by compaction, repair and recovery, and re-appended from abandoned stripes.
     pub drive_copy_bytes: u64,
-    /// Of these: parity.
+    /// Parity.
     pub drive_parity_bytes: u64,
-    /// Of these: shard headers.
+    /// Shard headers.
     pub drive_header_bytes: u64,
-    /// Of these: map blocks and roots.
+    /// Map blocks and roots.
     pub drive_map_bytes: u64,
     /// Read commands sent to drives.
     pub drive_reads: u64,
@@ -33,15 +34,15 @@ pub struct Stats {
     pub stripes: BTreeMap<(u8, u32), u64>,
     /// Stripes abandoned because a column failed or stalled.
     pub stripes_abandoned: u64,
-    /// Times a drive was passed over.
+    /// Times a drive was excluded.
     pub drives_suspected: u64,
-    /// Drives passed over now.
+    /// Drives excluded now.
     pub drives_suspect: usize,
     /// Blocks that did not match their checksum.
     pub checksum_mismatches: u64,
     /// Blocks re-appended because of a mismatch.
     pub repaired: u64,
-    /// Blocks computed from other columns.
+    /// Blocks reconstructed from other columns.
     pub reconstructed: u64,
     /// Bytes of chunks that were rebuilt and installed.
     pub rebuilt_bytes: u64,
@@ -57,7 +58,7 @@ pub struct Stats {
     pub bands_freed: u64,
     /// Bands held now, of all epochs.
     pub bands: usize,
-    /// Bytes of the drives that the bands take.
+    /// Drive space that the bands occupy, in bytes.
     pub allocated_bytes: u64,
     /// Upper bound of the live bytes, map blocks included, parity and headers not.
     pub live_bytes: u64,
@@ -65,56 +66,54 @@ pub struct Stats {
     pub queued: usize,
     /// Stripes in flight.
     pub stripes_in_flight: usize,
-    /// Whether the lease holds.
+    /// Whether the lease is valid.
     pub leased: bool,
-    /// The page map.
+    /// Statistics of the page map.
     pub map: MapStats,
 }
 
-impl Core {
-    pub(crate) fn stats(&self) -> Stats {
-        let counters = &self.counters;
-        let bands = self.bands.borrow();
-        let map = self.map.get();
-        let kinds = [
-            SentBytes::User,
-            SentBytes::Copy,
-            SentBytes::Parity,
-            SentBytes::Header,
-            SentBytes::Map,
-        ];
-        Stats {
-            user_bytes: counters.user_bytes.get(),
-            user_read_bytes: counters.user_read_bytes.get(),
-            drive_bytes: kinds.into_iter().map(|kind| counters.bytes(kind)).sum(),
-            drive_user_bytes: counters.bytes(SentBytes::User),
-            drive_copy_bytes: counters.bytes(SentBytes::Copy),
-            drive_parity_bytes: counters.bytes(SentBytes::Parity),
-            drive_header_bytes: counters.bytes(SentBytes::Header),
-            drive_map_bytes: counters.bytes(SentBytes::Map),
-            drive_reads: counters.drive_reads.get(),
-            stripes: counters.stripes(),
-            stripes_abandoned: counters.abandoned.get(),
-            drives_suspected: counters.suspected.get(),
-            drives_suspect: self.health.passed_over(),
-            checksum_mismatches: counters.mismatches.get(),
-            repaired: counters.repaired.get(),
-            reconstructed: counters.reconstructed.get(),
-            rebuilt_bytes: counters.rebuilt.get(),
-            compacted_blocks: counters.compacted.get(),
-            capacity_exceeded: counters.full.get(),
-            checkpoints: counters.checkpoints.get(),
-            bands_granted: counters.bands_granted.get(),
-            bands_freed: counters.bands_freed.get(),
-            bands: bands.len(),
-            allocated_bytes: self.held_bytes(),
-            live_bytes: map.map_or(0, |map| {
-                bands.keys().map(|band| map.references(*band)).sum::<u64>() * BLOCK_BYTES as u64
-            }),
-            queued: self.host.queue.borrow().len(),
-            stripes_in_flight: self.host.in_flight.get() + self.internal.in_flight.get(),
-            leased: self.is_leased(),
-            map: map.map_or_else(MapStats::default, |map| map.stats()),
-        }
+pub(crate) fn collect(core: &Core) -> Stats {
+    let counters = &core.counters;
+    let bands = core.bands.borrow();
+    let map = core.try_map();
+    let kinds = [
+        SentBytes::User,
+        SentBytes::Copy,
+        SentBytes::Parity,
+        SentBytes::Header,
+        SentBytes::Map,
+    ];
+    Stats {
+        user_bytes: counters.user_bytes.get(),
+        user_read_bytes: counters.user_read_bytes.get(),
+        drive_bytes: kinds.into_iter().map(|kind| counters.bytes(kind)).sum(),
+        drive_user_bytes: counters.bytes(SentBytes::User),
+        drive_copy_bytes: counters.bytes(SentBytes::Copy),
+        drive_parity_bytes: counters.bytes(SentBytes::Parity),
+        drive_header_bytes: counters.bytes(SentBytes::Header),
+        drive_map_bytes: counters.bytes(SentBytes::Map),
+        drive_reads: counters.drive_reads.get(),
+        stripes: counters.stripes(),
+        stripes_abandoned: counters.abandoned.get(),
+        drives_suspected: counters.suspected.get(),
+        drives_suspect: core.health.excluded_count(),
+        checksum_mismatches: counters.mismatches.get(),
+        repaired: counters.repaired.get(),
+        reconstructed: counters.reconstructed.get(),
+        rebuilt_bytes: counters.rebuilt.get(),
+        compacted_blocks: counters.compacted.get(),
+        capacity_exceeded: counters.full.get(),
+        checkpoints: counters.checkpoints.get(),
+        bands_granted: counters.bands_granted.get(),
+        bands_freed: counters.bands_freed.get(),
+        bands: bands.len(),
+        allocated_bytes: core.held_bytes(),
+        live_bytes: map.map_or(0, |map| {
+            bands.keys().map(|band| map.references(*band)).sum::<u64>() * BLOCK_BYTES as u64
+        }),
+        queued: core.write.queued_host_parts(),
+        stripes_in_flight: core.write.stripes_in_flight(),
+        leased: lease::is_valid(core),
+        map: map.map_or_else(MapStats::default, |map| map.stats()),
     }
 }

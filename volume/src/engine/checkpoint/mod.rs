@@ -1,89 +1,81 @@
-//! Checkpoints: the map's changes as a run, then a root, then one compare-and-swap in the directory.
+//! Checkpoints: write the map's changes as a run, write a root, and publish it with one compare-and-swap.
 //!
 //! ```text
-//! capture (no await):  freeze the map · H · append rows · band states
-//! write:               the run · the root · wait until H covers the root's stripe
-//! publish:             root in, bands that nothing refers to out
+//! capture (no await):  freeze the map · closed_through · append rows · band states
+//! write:               the run · the root · wait until closed_through covers the root's stripe
+//! publish:             the new root replaces the old one, and unreferenced bands are freed
 //! ```
 //!
-//! Runs are merged between roots, and no root waits for that unless there are far too many.
+//! Runs are merged between checkpoints ([`merge`]). A checkpoint waits for a merge only if there are far too many runs.
 //!
-//! Writes go on all the while. A root is published only when every stripe up to its own is closed, so everything
-//! a root refers to lies at or below the H that a recovery starts from.
+//! Host writes continue throughout. A root is published only when every stripe up to its own is closed, so everything
+//! that it refers to lies at or below the `closed_through` that recovery starts from.
 //!
-//! TRIM records: one that became visible before stripe N was given can be forgotten once a root's replay starts
-//! above N, because no stripe formed later holds an older copy (see [`super::copies`]). Stripes that
-//! re-append abandoned ones may; while a replay would see one of those, nothing is forgotten.
+//! A zero record that became visible before stripe N was numbered can be dropped once a root's replay starts above N,
+//! because no later stripe holds an older copy of its blocks (see `compaction::copies`). Stripes that re-append
+//! abandoned ones may, so no record is dropped while a replay would see such a stripe.
+
+mod merge;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::pin::pin;
 use std::rc::Rc;
 
-use futures_util::future::{Either, select};
 use weft_block::BlockError;
-use weft_buffer::{Bytes, List};
-use weft_proto::band::{Band, ChunkAddress, RootPointer, RootUpdate};
+use weft_proto::band::{Band, ChunkAddress, EpochGrant, RootPointer, RootUpdate};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, Sequence, StripeNumber};
-use weft_proto::units::{BLOCK_BYTES, Lba};
 
-use super::append::plan;
-use super::supply::NextBand;
-use super::work::{BlockWork, Target};
-use super::{Core, Life};
 use crate::band::{BandState, Phase};
+use crate::engine::shared::{Core, State};
+use crate::engine::write;
 use crate::error::VolumeError;
-use crate::format::checksum::block_crc;
-use crate::map::{
-    MapError, MergeProgress, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, ROOT_LBA_START, Root, RootBand, RootBandState,
-};
+use crate::map::{MapError, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, Root, RootBand, RootBandState};
 use crate::seams::{DirectoryError, Timestamp};
-use crate::sync::{Reply, yield_now};
 
-/// Where a root lies, once its stripe is written.
-type RootReply = Rc<Reply<Result<RootPointer, BlockError>>>;
+pub(super) use merge::{merge_runs, merge_whole_map};
 
-/// Blocks of merging between two looks at whether a root is due.
-const MERGE_STEP_BLOCKS: usize = 16;
-/// What checkpoints remember between each other.
-pub(crate) struct Checkpoints {
+/// State of checkpoints and map merges.
+pub(crate) struct CheckpointState {
+    /// Version and location of the published root. The location is `None` before the first checkpoint.
+    root: Cell<(u64, Option<RootPointer>)>,
     /// Bytes written to drives since the last capture.
     bytes: Cell<u64>,
     running: Cell<bool>,
-    /// When the last one began.
-    pub(crate) begun_at: Cell<Timestamp>,
-    /// Blocks zeroed since the last capture. What they were is dead, and nobody knows of it before a run of the map
-    /// says so.
+    /// When the last checkpoint started.
+    started_at: Cell<Timestamp>,
+    /// Blocks zeroed since the last capture. Their old versions are dead, but the counts show that only once the map
+    /// has written a run.
     zeroed: Cell<u64>,
-    /// They would fill a band.
-    pub(crate) hides_garbage: Cell<bool>,
-    /// Zero records that are not visible yet.
-    pub(crate) zeroes_pending: RefCell<BTreeSet<Sequence>>,
-    /// Captures whose stripes a replay could still see: the last number then, and the sequence below which every zero
-    /// record was visible.
+    /// The blocks zeroed since the last capture would fill a band.
+    hides_garbage: Cell<bool>,
+    /// Sequences of the zero records that are queued or in flight, and so not yet visible.
+    zeroes_pending: RefCell<BTreeSet<Sequence>>,
+    /// Captures whose stripes a replay could still see: the last stripe number at the capture, and the sequence below
+    /// which every zero record was visible.
     captures: RefCell<Vec<(StripeNumber, Sequence)>>,
-    /// Zero records below this may be forgotten.
+    /// Zero records below this sequence may be dropped.
     floor: Cell<Sequence>,
-    /// The same as of the last capture that has become a run: until then an older version may be in memory alone, and a
-    /// merge that forgets the record would bring it back.
+    /// The value of `floor` at the last capture that has been written as a run. Until then an older version of a block
+    /// may exist only in memory, and a merge that dropped the zero record would bring it back.
     merge_floor: Cell<Sequence>,
-    /// Runs have come since there was nothing left to merge.
+    /// Runs were added since merging last ran out of work.
     merges_due: Cell<bool>,
-    /// Table blocks of the published root have run numbers from here on, if it has any.
-    pub(crate) tables_from: Cell<u32>,
+    /// First run number of the published root's table blocks, if it has any.
+    tables_from: Cell<u32>,
 }
 
-impl Default for Checkpoints {
-    fn default() -> Self {
+impl CheckpointState {
+    pub(crate) fn new(grant: &EpochGrant) -> Self {
         let none = Sequence {
             epoch: Epoch(0),
             counter: 0,
         };
         Self {
+            root: Cell::new((grant.root_version, grant.root)),
             bytes: Cell::new(0),
             running: Cell::new(false),
-            begun_at: Cell::new(Timestamp(0)),
+            started_at: Cell::new(Timestamp(0)),
             zeroed: Cell::new(0),
             hides_garbage: Cell::new(false),
             zeroes_pending: RefCell::default(),
@@ -94,486 +86,327 @@ impl Default for Checkpoints {
             tables_from: Cell::new(0),
         }
     }
-}
 
-impl Checkpoints {
-    /// Bytes written to drives since the last capture.
+    /// Returns the bytes written to drives since the last capture.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.bytes.get()
     }
 
-    /// Counts towards the log budget.
-    pub(crate) fn written(&self, bytes: u64, core: &Core) {
-        let before = self.bytes.get();
-        self.bytes.set(before + bytes);
-        let budget = core.settings.log_budget_bytes;
-        if before < budget && before + bytes >= budget {
-            core.changed.notify();
-        }
+    /// Returns when the last checkpoint started.
+    pub(crate) fn started_at(&self) -> Timestamp {
+        self.started_at.get()
     }
 
-    /// Counts blocks whose zero record has become visible, in `band`.
-    pub(crate) fn zeroed(&self, blocks: u64, band: &BandState, core: &Core) {
-        self.zeroed.set(self.zeroed.get().saturating_add(blocks));
-        if self.zeroed.get() >= band.capacity_blocks() && !self.hides_garbage.replace(true) {
-            core.worth_compacting.notify();
-        }
+    /// Whether enough blocks were zeroed since the last capture that a checkpoint could reveal a band of garbage.
+    pub(crate) fn hides_garbage(&self) -> bool {
+        self.hides_garbage.get()
+    }
+
+    /// Returns the location of the published root, if there is one.
+    pub(crate) fn published_root(&self) -> Option<RootPointer> {
+        self.root.get().1
+    }
+
+    /// Returns the first run number of the published root's table blocks.
+    pub(crate) fn first_table_run(&self) -> u32 {
+        self.tables_from.get()
+    }
+
+    /// Records a zero record that is queued. No later zero record is dropped until this one is visible.
+    pub(crate) fn zero_record_queued(&self, sequence: Sequence) {
+        self.zeroes_pending.borrow_mut().insert(sequence);
     }
 }
 
-/// What a checkpoint is for.
+/// Counts `bytes` towards the log budget, and wakes the checkpoint loop when they use it up.
+pub(crate) fn count_log_bytes(core: &Core, bytes: u64) {
+    let before = core.checkpoint.bytes.replace(core.checkpoint.bytes.get() + bytes);
+    let budget = core.settings.log_budget_bytes;
+    if before < budget && before + bytes >= budget {
+        core.changed.notify();
+    }
+}
+
+/// Records that a zero record of `blocks` blocks in `band` has become visible. Wakes compaction once a band's worth of
+/// blocks has been zeroed.
+pub(crate) fn zero_record_visible(core: &Core, sequence: Sequence, blocks: u64, band: &BandState) {
+    let state = &core.checkpoint;
+    state.zeroed.set(state.zeroed.get().saturating_add(blocks));
+    if state.zeroed.get() >= band.capacity_blocks() && !state.hides_garbage.replace(true) {
+        core.compaction.wake();
+    }
+    state.zeroes_pending.borrow_mut().remove(&sequence);
+}
+
+/// The reason for a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// The log is long, or somebody asked.
+    /// The log budget is used up, or a caller requested it.
     Ordinary,
-    /// The last one of this epoch.
+    /// The last checkpoint of the epoch.
     Final,
-    /// The first one: with it the epoch begins to count.
+    /// The first checkpoint of the epoch, which commits the epoch.
     Takeover {
         recovered: Option<Epoch>,
         ended_at: StripeNumber,
     },
 }
 
-/// State taken in one step with the freeze.
+/// State that is captured atomically with freezing the map.
 struct Capture {
     closed_through: StripeNumber,
     counter_next: u64,
     bands: Vec<RootBand>,
-    /// Nothing is appended to them any more.
-    over: Vec<BandId>,
+    /// Bands that were sealed and had no open stripe.
+    closed: Vec<BandId>,
 }
 
-impl Core {
-    pub(crate) async fn checkpoint_loop(self: &Rc<Self>) {
-        loop {
-            let changed = self.changed.changed();
-            if self.life.get() != Life::Serving {
-                return;
+/// Publishes a checkpoint whenever the log budget is used up, and merges runs in between, while the engine serves.
+pub(crate) async fn checkpoint_loop(core: &Rc<Core>) {
+    loop {
+        let changed = core.changed.changed();
+        if core.state() != State::Serving {
+            return;
+        }
+        if core.checkpoint.log_bytes() >= core.settings.log_budget_bytes {
+            if let Err(error) = run(core, Purpose::Ordinary).await {
+                tracing::warn!(volume = %core.volume, %error, "checkpoint failed; retrying, and no space is freed until it succeeds");
+                core.sleep(core.settings.retry * 10).await;
             }
-            if self.checkpoints.log_bytes() >= self.settings.log_budget_bytes {
-                if let Err(error) = self.checkpoint(Purpose::Ordinary).await {
-                    tracing::warn!(volume = %self.volume, %error, "checkpoint put off");
-                    self.sleep(self.settings.retry * 10).await;
-                }
-                continue;
-            }
-            if self.checkpoints.merges_due.get() {
-                self.merge(1).await;
-                continue;
-            }
-            changed.await;
+            continue;
         }
+        if core.checkpoint.merges_due.get() {
+            merge_runs(core, 1).await;
+            continue;
+        }
+        changed.await;
     }
+}
 
-    /// Goes on with merging the map's runs for so many steps, or until there is nothing to merge. What cannot be read
-    /// is tried again after the next root.
-    pub(super) async fn merge(&self, steps: usize) {
-        for _ in 0..steps {
-            match self.merge_step().await {
-                Ok(MergeProgress::Working | MergeProgress::Done) => continue,
-                Ok(MergeProgress::Idle) => {}
-                Err(error) => tracing::warn!(volume = %self.volume, %error, "map not merged"),
-            }
-            return self.checkpoints.merges_due.set(false);
+/// Publishes a checkpoint and returns the number of bands freed. Checkpoints run one at a time.
+pub(crate) async fn run(core: &Rc<Core>, purpose: Purpose) -> Result<usize, VolumeError> {
+    loop {
+        let changed = core.changed.changed();
+        core.check_running()?;
+        if !core.checkpoint.running.replace(true) {
+            break;
         }
+        changed.await;
     }
+    let result = write_and_publish(core, purpose).await;
+    core.checkpoint.running.set(false);
+    core.compaction.wake();
+    core.changed.notify();
+    core.write.wake();
+    result
+}
 
-    /// One step of merging, which ends with the service: whoever has the volume next would find a write of it under
-    /// way.
-    async fn merge_step(&self) -> Result<MergeProgress, VolumeError> {
-        // Others want to merge too, and the lock would not have them take turns.
-        yield_now().await;
-        let stopped = pin!(self.serves_no_more());
-        let floor = self.checkpoints.merge_floor.get();
-        let step = pin!(self.map().merge_step(MERGE_STEP_BLOCKS, floor));
-        let progress = match select(stopped, step).await {
-            Either::Left(_) => MergeProgress::Idle,
-            Either::Right((progress, _)) => progress?,
-        };
-        if progress == MergeProgress::Done {
-            // It has told what is dead.
-            self.worth_compacting.notify();
-        }
-        Ok(progress)
+async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, VolumeError> {
+    let map = Rc::clone(core.map());
+    core.checkpoint.started_at.set(core.deps.env.now());
+    // A failed attempt may have left a frozen delta.
+    write_frozen(core, purpose).await?;
+    let trims = core.space.trims();
+    let capture = capture_state(core, purpose);
+    write_frozen(core, purpose).await?;
+    core.space.set_trims_counted(trims);
+    let floor = core.checkpoint.floor.get();
+    core.checkpoint.merge_floor.set(floor);
+    core.checkpoint.merges_due.set(true);
+    // A hand-over or takeover does not wait for merges. A failed merge does not hold up the root either: merges fail
+    // while part of the map is on offline drives.
+    if purpose == Purpose::Ordinary
+        && let Err(error) = map.merge_newest(floor).await
+    {
+        tracing::warn!(volume = %core.volume, %error, "page map merge failed; retrying after the next checkpoint");
     }
-
-    /// Has the map tell exactly what is dead. All of it is read and written for that, which takes minutes where it is
-    /// large. Roots go on meanwhile, and give back what was merged away. Nobody waits any longer once it `is_enough`; a
-    /// merge that has begun then goes on in the background.
-    pub(super) async fn merge_whole_map(
-        self: &Rc<Self>,
-        is_enough: impl Fn() -> bool,
-    ) -> Result<(), VolumeError> {
-        // First what is under way, so that there are never two copies more than are needed.
-        self.checkpoint(Purpose::Ordinary).await?;
-        self.merge_until(&is_enough).await?;
-        if !is_enough() {
-            self.checkpoint(Purpose::Ordinary).await?;
-        }
-        while !is_enough() && !self.map().is_exact() {
-            let floor = self.checkpoints.merge_floor.get();
-            let is_begun = self.map().begin_whole_merge(floor).await?;
-            // Whoever merges in the background goes on with it, should nobody wait here any more.
-            self.checkpoints.merges_due.set(true);
-            self.changed.notify();
-            self.merge_until(&is_enough).await?;
-            if is_begun {
-                break;
-            }
-        }
-        if is_enough() {
-            return Ok(());
-        }
-        // It gives back what was merged away, here or in the background.
-        self.checkpoint(Purpose::Ordinary).await.map(drop)
+    core.check_running()?;
+    // There must be no await between the snapshot and the choice of bands to free.
+    let snapshot = map.snapshot();
+    let freed = unreferenced_bands(core, &capture);
+    let unsettled = in_doubt_chunks_of(core, &freed);
+    let (expected_version, _) = core.checkpoint.root.get();
+    let root = Root {
+        cluster: core.identity.cluster,
+        volume: core.volume,
+        name: core.identity.name.clone(),
+        size_bytes: core.size_bytes.get(),
+        layer: core.layer,
+        layers: vec![core.layer],
+        geometry: core.geometry,
+        epoch: core.epoch,
+        root_version: expected_version + 1,
+        counter_next: capture.counter_next,
+        stripe_next: StripeNumber(capture.closed_through.0 + 1),
+        complete: capture.closed_through,
+        ended: core.recovery.ended_epochs(),
+        bands: capture
+            .bands
+            .into_iter()
+            .filter(|band| freed.binary_search(&band.band.id).is_err())
+            .collect(),
+        map: snapshot,
+    };
+    let tables_from = map.next_run_number();
+    let blocks = root.write(&map, ROOT_INLINE_MAX, ROOT_BLOCKS_MAX).await?;
+    let pointer = write::write_root(core, blocks).await?;
+    write::wait_closed(core, pointer.stripe).await?;
+    let update = RootUpdate {
+        volume: core.volume,
+        epoch: core.epoch,
+        expected_version,
+        root: pointer,
+        freed: freed.clone(),
+        unsettled,
+    };
+    let version = commit_root(core, update, purpose).await?;
+    core.checkpoint.root.set((version, Some(pointer)));
+    core.checkpoint.tables_from.set(tables_from);
+    for band in &freed {
+        core.bands.borrow_mut().remove(band);
+        map.forget(*band);
     }
-
-    /// Merges until there is nothing to merge, or it `is_enough`.
-    async fn merge_until(&self, is_enough: &impl Fn() -> bool) -> Result<(), VolumeError> {
-        while !is_enough() && self.merge_step().await? != MergeProgress::Idle {}
-        match self.life.get() {
-            Life::Serving => Ok(()),
-            _ => Err(VolumeError::Closed),
-        }
+    let counters = &core.counters;
+    counters.checkpoints.add(1);
+    counters.bands_freed.add(freed.len() as u64);
+    if !freed.is_empty() {
+        core.space.allow_search();
+        core.space.notify_freed();
     }
+    tracing::debug!(volume = %core.volume, version, stripe = %pointer.stripe, freed = freed.len(), "checkpoint published");
+    Ok(freed.len())
+}
 
-    pub(crate) async fn checkpoint_now(self: &Rc<Self>) -> Result<(), VolumeError> {
-        self.checkpoint(Purpose::Ordinary).await.map(|_| ())
-    }
-
-    /// Publishes a checkpoint; answers how many bands it freed. One at a time.
-    pub(crate) async fn checkpoint(self: &Rc<Self>, purpose: Purpose) -> Result<usize, VolumeError> {
-        loop {
-            let changed = self.changed.changed();
-            self.alive()?;
-            if !self.checkpoints.running.replace(true) {
-                break;
-            }
-            changed.await;
-        }
-        let result = self.run_checkpoint(purpose).await;
-        self.checkpoints.running.set(false);
-        self.worth_compacting.notify();
-        self.changed.notify();
-        self.pump.notify();
-        result
-    }
-
-    async fn run_checkpoint(self: &Rc<Self>, purpose: Purpose) -> Result<usize, VolumeError> {
-        let map = Rc::clone(self.map());
-        self.checkpoints.begun_at.set(self.seams.env.now());
-        // Left over from an attempt that failed.
-        self.write_frozen(purpose).await?;
-        let trims = self.space.trims.get();
-        let capture = self.capture(purpose);
-        self.write_frozen(purpose).await?;
-        self.space.trims_known.set(trims);
-        let floor = self.checkpoints.floor.get();
-        self.checkpoints.merge_floor.set(floor);
-        self.checkpoints.merges_due.set(true);
-        // A hand-over and a takeover do not wait for merges, and no root for one that fails, as it does while a part of
-        // the map lies on drives that are away.
-        if purpose == Purpose::Ordinary
-            && let Err(error) = map.merge_newest(floor).await
+/// Freezes the map and captures the rest of the root's contents at the same instant.
+fn capture_state(core: &Core, purpose: Purpose) -> Capture {
+    let frozen = core.map().freeze();
+    debug_assert!(frozen, "what was frozen before has been written");
+    core.checkpoint.bytes.set(0);
+    core.checkpoint.zeroed.set(0);
+    core.checkpoint.hides_garbage.set(false);
+    let closed_through = core.write.closed_through();
+    let visible_below = core
+        .checkpoint
+        .zeroes_pending
+        .borrow()
+        .first()
+        .copied()
+        .unwrap_or(Sequence {
+            epoch: core.epoch,
+            counter: write::last_sequence(core).counter + 1,
+        });
+    let mut captures = core.checkpoint.captures.borrow_mut();
+    if core.write.last_reappending_stripe() <= closed_through {
+        // A replay from this capture starts above `closed_through`.
+        while let Some((last, floor)) = captures.first().copied()
+            && last <= closed_through
         {
-            tracing::warn!(volume = %self.volume, %error, "map not merged");
+            core.checkpoint.floor.set(core.checkpoint.floor.get().max(floor));
+            captures.remove(0);
         }
-        self.alive()?;
-        // No await from the snapshot to the choice of bands to free.
-        let snapshot = map.snapshot();
-        let freed = self.unreferenced(&capture);
-        let unsettled = self.unsettled(&freed);
-        let (expected_version, _) = self.root.get();
-        let root = Root {
-            cluster: self.identity.cluster,
-            volume: self.volume,
-            name: self.identity.name.clone(),
-            size_bytes: self.size_bytes.get(),
-            layer: self.layer,
-            layers: vec![self.layer],
-            geometry: self.geometry,
-            epoch: self.epoch,
-            root_version: expected_version + 1,
-            counter_next: capture.counter_next,
-            stripe_next: StripeNumber(capture.closed_through.0 + 1),
-            complete: capture.closed_through,
-            ended: self.ended.borrow().clone(),
-            bands: capture
-                .bands
-                .into_iter()
-                .filter(|band| freed.binary_search(&band.band.id).is_err())
-                .collect(),
-            map: snapshot,
+    }
+    captures.push((core.write.last_stripe(), visible_below));
+    let held = core.bands.borrow();
+    let closed = held
+        .values()
+        .filter(|band| band.is_closed())
+        .map(|band| band.id)
+        .collect();
+    let bands = held
+        .values()
+        .map(|band| {
+            let writer = band.writer.borrow();
+            let ours = band.band.borrow().epoch == core.epoch;
+            let ended = !ours || band.phase.get() == Phase::Sealed || purpose == Purpose::Final;
+            let state = if ended && !writer.has_open_stripes() {
+                RootBandState::Sealed
+            } else if writer.is_untouched() && ours {
+                RootBandState::Granted
+            } else {
+                RootBandState::Open
+            };
+            RootBand {
+                band: Band::clone(&band.band.borrow()),
+                state,
+                append_row: if ours { writer.append_row() } else { band.rows },
+                order: band.order.get(),
+            }
+        })
+        .collect();
+    Capture {
+        closed_through,
+        counter_next: write::last_sequence(core).counter + 1,
+        bands,
+        closed,
+    }
+}
+
+/// Returns the bands that the next root does not need and that have no read or write in flight, in ascending order.
+///
+/// Only bands that were closed at the capture qualify. A later append may be a zero record, which the root's map lacks
+/// and only a replay of the band would find.
+fn unreferenced_bands(core: &Core, capture: &Capture) -> Vec<BandId> {
+    let bands = core.bands.borrow();
+    capture
+        .closed
+        .iter()
+        .filter_map(|band| bands.get(band))
+        .filter(|band| band.is_idle())
+        .filter(|band| !core.map().refers_to(band.id) || planted(Bug::FreeBandTooEarly))
+        .map(|band| band.id)
+        .collect()
+}
+
+/// Returns the chunks of `bands` that a write of unknown outcome may still reach.
+fn in_doubt_chunks_of(core: &Core, bands: &[BandId]) -> Vec<ChunkAddress> {
+    bands
+        .iter()
+        .filter_map(|band| core.band(*band))
+        .flat_map(|band| band.in_doubt_chunks())
+        .collect()
+}
+
+async fn write_frozen(core: &Rc<Core>, purpose: Purpose) -> Result<(), VolumeError> {
+    loop {
+        let written = match purpose {
+            Purpose::Ordinary => core.map().write_frozen().await,
+            // A host is waiting, so skip the garbage survey. The checkpoint after next surveys again.
+            Purpose::Final | Purpose::Takeover { .. } => core.map().write_frozen_unsurveyed().await,
         };
-        let tables_from = map.next_run_number();
-        let blocks = root.write(&map, ROOT_INLINE_MAX, ROOT_BLOCKS_MAX).await?;
-        let pointer = self.write_root(blocks).await?;
-        self.wait_closed(pointer.stripe).await?;
-        let update = RootUpdate {
-            volume: self.volume,
-            epoch: self.epoch,
-            expected_version,
-            root: pointer,
-            freed: freed.clone(),
-            unsettled,
+        match written {
+            Ok(()) => return Ok(()),
+            Err(MapError::Store(BlockError::NotReady | BlockError::Unknown)) => {
+                core.check_running()?;
+                core.sleep(core.settings.retry).await;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+async fn commit_root(core: &Core, update: RootUpdate, purpose: Purpose) -> Result<u64, VolumeError> {
+    let directory = &core.deps.directory;
+    loop {
+        core.check_running()?;
+        let result = match purpose {
+            Purpose::Ordinary | Purpose::Final => directory.publish_root(update.clone()).await,
+            Purpose::Takeover { recovered, ended_at } => {
+                directory
+                    .finish_takeover(update.clone(), recovered, ended_at)
+                    .await
+            }
         };
-        let version = self.publish(update, purpose).await?;
-        self.root.set((version, Some(pointer)));
-        self.checkpoints.tables_from.set(tables_from);
-        for band in &freed {
-            self.bands.borrow_mut().remove(band);
-            map.forget(*band);
-        }
-        let counters = &self.counters;
-        counters.checkpoints.add(1);
-        counters.bands_freed.add(freed.len() as u64);
-        if !freed.is_empty() {
-            self.space.hope();
-            self.space.freed.notify();
-        }
-        tracing::debug!(volume = %self.volume, version, stripe = %pointer.stripe, freed = freed.len(), "checkpoint");
-        Ok(freed.len())
-    }
-
-    /// Everything a root says, as of one moment.
-    fn capture(&self, purpose: Purpose) -> Capture {
-        let frozen = self.map().freeze();
-        debug_assert!(frozen, "what was frozen before has been written");
-        self.checkpoints.bytes.set(0);
-        self.checkpoints.zeroed.set(0);
-        self.checkpoints.hides_garbage.set(false);
-        let numbers = self.numbers.borrow();
-        let closed_through = numbers.closed_through();
-        let visible_below = self
-            .checkpoints
-            .zeroes_pending
-            .borrow()
-            .first()
-            .copied()
-            .unwrap_or(Sequence {
-                epoch: self.epoch,
-                counter: self.last_sequence().counter + 1,
-            });
-        let mut captures = self.checkpoints.captures.borrow_mut();
-        if numbers.reappended() <= closed_through {
-            // A replay from this capture starts above `closed_through`.
-            while let Some((last, floor)) = captures.first().copied()
-                && last <= closed_through
-            {
-                self.checkpoints
-                    .floor
-                    .set(self.checkpoints.floor.get().max(floor));
-                captures.remove(0);
+        match result {
+            Ok(version) => return Ok(version),
+            Err(error) => {
+                if let Some(error) = core.check_epoch_ended(&error) {
+                    return Err(error);
+                }
+                if error != DirectoryError::Unavailable {
+                    tracing::warn!(volume = %core.volume, %error, "metadata service refused the root; retrying");
+                }
+                core.sleep(core.settings.retry * 5).await;
             }
         }
-        captures.push((numbers.last(), visible_below));
-        let held = self.bands.borrow();
-        let over = held
-            .values()
-            .filter(|band| band.takes_no_more())
-            .map(|band| band.id)
-            .collect();
-        let bands = held
-            .values()
-            .map(|band| {
-                let writer = band.writer.borrow();
-                let ours = band.band.borrow().epoch == self.epoch;
-                let ended = !ours || band.phase.get() == Phase::Sealed || purpose == Purpose::Final;
-                let state = if ended && !writer.has_open_stripes() {
-                    RootBandState::Sealed
-                } else if writer.is_untouched() && ours {
-                    RootBandState::Granted
-                } else {
-                    RootBandState::Open
-                };
-                RootBand {
-                    band: Band::clone(&band.band.borrow()),
-                    state,
-                    append_row: if ours { writer.append_row() } else { band.rows },
-                    order: band.order.get(),
-                }
-            })
-            .collect();
-        Capture {
-            closed_through,
-            counter_next: self.last_sequence().counter + 1,
-            bands,
-            over,
-        }
-    }
-
-    /// Bands that the next root does not need, and that nobody reads or has a write to in flight, in ascending order.
-    ///
-    /// Only those that were over at the capture: what was appended since may be a TRIM record, which the root's map
-    /// does not have and only a replay of the band would find.
-    fn unreferenced(&self, capture: &Capture) -> Vec<BandId> {
-        let bands = self.bands.borrow();
-        capture
-            .over
-            .iter()
-            .filter_map(|band| bands.get(band))
-            .filter(|band| band.is_idle())
-            .filter(|band| !self.map().refers_to(band.id) || planted(Bug::FreeBandTooEarly))
-            .map(|band| band.id)
-            .collect()
-    }
-
-    /// Chunks of these bands that a write of unknown outcome may still reach.
-    fn unsettled(&self, bands: &[BandId]) -> Vec<ChunkAddress> {
-        bands
-            .iter()
-            .filter_map(|band| self.band(*band))
-            .flat_map(|band| band.unsettled())
-            .collect()
-    }
-
-    async fn write_frozen(self: &Rc<Self>, purpose: Purpose) -> Result<(), VolumeError> {
-        loop {
-            let written = match purpose {
-                Purpose::Ordinary => self.map().write_frozen().await,
-                // Somebody waits, and the next checkpoint but one looks at garbage again.
-                Purpose::Final | Purpose::Takeover { .. } => self.map().write_frozen_unsurveyed().await,
-            };
-            match written {
-                Ok(()) => return Ok(()),
-                Err(MapError::Store(BlockError::NotReady | BlockError::Unknown)) => {
-                    self.alive()?;
-                    self.sleep(self.settings.retry).await;
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
-
-    /// Writes a root as one stripe of its own.
-    async fn write_root(self: &Rc<Self>, blocks: Vec<Bytes>) -> Result<RootPointer, VolumeError> {
-        loop {
-            let changed = self.changed.changed();
-            self.alive()?;
-            match self.send_root(&blocks)? {
-                None => self.changed_or_retry(changed).await,
-                Some(reply) => match reply.wait().await {
-                    Ok(pointer) => return Ok(pointer),
-                    // Abandoned: the next attempt passes over the column that failed.
-                    Err(_) => self.alive()?,
-                },
-            }
-        }
-    }
-
-    /// Sends a root's stripe, if there is a place for it now.
-    fn send_root(self: &Rc<Self>, blocks: &[Bytes]) -> Result<Option<RootReply>, VolumeError> {
-        loop {
-            let NextBand::Ready(band, skipped, transfer) = self.next_band(&self.internal) else {
-                return Ok(None);
-            };
-            let plan = plan(&band, skipped, transfer, blocks.len(), 0);
-            let Some(plan) = plan.filter(|plan| plan.blocks == blocks.len()) else {
-                if band.writer.borrow().has_open_stripes() {
-                    return Ok(None);
-                }
-                if band.writer.borrow().is_untouched() {
-                    // No other band would take it either: its drives take short transfers.
-                    let bytes = blocks.len() * BLOCK_BYTES;
-                    return Err(MapError::RootTooLarge { bytes }.into());
-                }
-                // What is left of the band, or of its window, is too short for a root.
-                self.retire(&self.internal);
-                continue;
-            };
-            let reply = Reply::new();
-            let work = blocks.iter().enumerate().map(|(index, data)| {
-                let lba = Lba(ROOT_LBA_START.0 + index as u64);
-                let sequence = self.next_sequence();
-                BlockWork {
-                    lba,
-                    sequence,
-                    crc: block_crc(self.volume, lba, sequence, data),
-                    data: data.clone(),
-                    target: Target::Root(Rc::clone(&reply)),
-                    was_in: Vec::new(),
-                }
-            });
-            if let Some(flight) = self.send_stripe(
-                &self.internal,
-                &band,
-                skipped,
-                plan,
-                (work.collect(), List::new()),
-            ) {
-                self.spawn(flight);
-            }
-            return Ok(Some(reply));
-        }
-    }
-
-    /// Waits until H has reached `stripe`.
-    async fn wait_closed(&self, stripe: StripeNumber) -> Result<(), VolumeError> {
-        loop {
-            let changed = self.changed.changed();
-            self.alive()?;
-            if self.numbers.borrow().closed_through() >= stripe {
-                return Ok(());
-            }
-            changed.await;
-        }
-    }
-
-    async fn publish(&self, update: RootUpdate, purpose: Purpose) -> Result<u64, VolumeError> {
-        let directory = &self.seams.directory;
-        loop {
-            self.alive()?;
-            let answer = match purpose {
-                Purpose::Ordinary | Purpose::Final => directory.publish_root(update.clone()).await,
-                Purpose::Takeover { recovered, ended_at } => {
-                    directory
-                        .finish_takeover(update.clone(), recovered, ended_at)
-                        .await
-                }
-            };
-            match answer {
-                Ok(version) => return Ok(version),
-                Err(error) => {
-                    if let Some(error) = self.directory_error(&error) {
-                        return Err(error);
-                    }
-                    if error != DirectoryError::Unavailable {
-                        tracing::warn!(volume = %self.volume, %error, "root not taken");
-                    }
-                    self.sleep(self.settings.retry * 5).await;
-                }
-            }
-        }
-    }
-
-    /// Finishes what is in flight and publishes the final root.
-    pub(crate) async fn finish(self: &Rc<Self>) -> Result<(), VolumeError> {
-        loop {
-            let changed = self.changed.changed();
-            self.alive()?;
-            let compacting = self.space.busy.get() || !self.copies.is_empty();
-            if self.host.is_idle() && self.internal.is_idle() && !compacting {
-                break;
-            }
-            self.changed_or_retry(changed).await;
-        }
-        self.return_unused().await;
-        self.checkpoint(Purpose::Final).await.map(drop)
-    }
-
-    /// Whether every write that was sent has ended.
-    pub(crate) fn is_drained(&self) -> bool {
-        let bands = self.bands.borrow();
-        bands.values().all(|band| band.sent.is_answered())
-    }
-
-    /// Chunks to which a write is still on its way, or may be: the next owner may free them, but not reuse them.
-    pub(crate) fn unsettled_chunks(&self) -> Vec<ChunkAddress> {
-        self.bands
-            .borrow()
-            .values()
-            .flat_map(|band| band.unsettled())
-            .collect()
     }
 }

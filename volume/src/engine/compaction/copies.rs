@@ -1,35 +1,35 @@
-//! Blocks that compaction and repair are moving.
+//! Registry of the blocks that compaction and repair are relocating.
 //!
-//! Each is registered by LBA before it is looked up, and every newer version that becomes visible from then on kills
-//! it. So no stripe formed after a TRIM became visible holds an older copy, which is what lets TRIM records be
-//! forgotten.
+//! A copy is registered by LBA before it is looked up, and any newer version that becomes visible afterwards supersedes
+//! it. So no stripe formed after a TRIM became visible holds an older copy, which is why zero records can be dropped.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use weft_block::BlockError;
 use weft_buffer::Shared;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::Sequence;
 use weft_proto::units::Lba;
 
-use super::work::Op;
+use crate::engine::write::Op;
 use crate::entry::MapEntry;
 use crate::map::Generation;
 
-/// A block on its way.
-pub(crate) struct Copy {
-    pub(crate) lba: Lba,
-    /// The version that is copied, once it has been looked up.
-    pub(crate) sequence: Cell<Option<Sequence>>,
+/// A block that is being relocated.
+pub(crate) struct BlockCopy {
+    pub(super) lba: Lba,
+    /// The version being copied; `None` until the lookup returns.
+    sequence: Cell<Option<Sequence>>,
     /// The highest version that became visible since the copy was registered.
     newest: Cell<Option<Sequence>>,
-    /// Copies that are waited for together.
-    pub(crate) group: RefCell<Shared<Op>>,
+    /// The operation that this copy is one part of.
+    pub(super) group: RefCell<Shared<Op>>,
 }
 
-impl Copy {
-    pub(crate) fn new(lba: Lba, group: &Shared<Op>) -> Rc<Self> {
+impl BlockCopy {
+    pub(super) fn new(lba: Lba, group: &Shared<Op>) -> Rc<Self> {
         Rc::new(Self {
             lba,
             sequence: Cell::new(None),
@@ -38,36 +38,52 @@ impl Copy {
         })
     }
 
+    /// Records the version that the lookup returned.
+    pub(crate) fn set_sequence(&self, sequence: Sequence) {
+        self.sequence.set(Some(sequence));
+    }
+
+    /// Reports to the copy's operation that it will not be written.
+    pub(crate) fn fail(&self, error: BlockError) {
+        self.group.borrow().fail(error);
+    }
+
     /// Whether a newer version is visible.
-    pub(crate) fn is_dead(&self) -> bool {
+    pub(crate) fn is_superseded(&self) -> bool {
         self.sequence.get().is_some()
             && self.newest.get() > self.sequence.get()
             && !planted(Bug::CopyWinsOverNewer)
     }
 }
 
-/// A block that was found to live: a lookup since `seen` has answered `expected`.
-pub(crate) struct Live {
-    pub(crate) copy: Rc<Copy>,
+/// A live block: a lookup in map generation `seen` or later returned `expected`.
+pub(crate) struct LiveBlock {
+    pub(crate) copy: Rc<BlockCopy>,
     pub(crate) expected: MapEntry,
     pub(crate) seen: Generation,
 }
 
-/// All of them, by LBA.
+/// The registered copies, by LBA.
 #[derive(Default)]
-pub(crate) struct Copies(RefCell<BTreeMap<u64, Vec<Rc<Copy>>>>);
+pub(crate) struct Copies(RefCell<BTreeMap<u64, Vec<Rc<BlockCopy>>>>);
 
 impl Copies {
-    /// A block of which a copy may be made.
-    pub(crate) fn register(&self, lba: Lba, group: &Shared<Op>) -> Rc<Copy> {
-        let copy = Copy::new(lba, group);
+    /// Registers a block that may be relocated.
+    pub(crate) fn register(&self, lba: Lba, group: &Shared<Op>) -> Rc<BlockCopy> {
+        let copy = BlockCopy::new(lba, group);
         let mut copies = self.0.borrow_mut();
         copies.entry(lba.0).or_default().push(Rc::clone(&copy));
         copy
     }
 
-    /// It is moved, or will not be.
-    pub(crate) fn unregister(&self, copy: &Rc<Copy>) {
+    /// Removes a queued copy that has been written or superseded, and completes its part of the operation.
+    pub(crate) fn complete(&self, copy: &Rc<BlockCopy>) {
+        self.unregister(copy);
+        copy.group.borrow().part_done();
+    }
+
+    /// Removes a copy from the registry.
+    pub(super) fn unregister(&self, copy: &Rc<BlockCopy>) {
         let mut copies = self.0.borrow_mut();
         if let Some(of_lba) = copies.get_mut(&copy.lba.0) {
             of_lba.retain(|other| !Rc::ptr_eq(other, copy));
@@ -77,8 +93,8 @@ impl Copies {
         }
     }
 
-    /// A version of these blocks becomes visible: copies of older ones are not wanted any more. A version that comes
-    /// late and is older than what a copy was made from leaves the copy alone.
+    /// Records that version `sequence` of these blocks has become visible, which supersedes copies of older versions. A
+    /// late version that is older than a copy's source does not affect it.
     pub(crate) fn supersede(&self, start: u64, count: u64, sequence: Sequence) {
         let copies = self.0.borrow();
         if copies.is_empty() {
@@ -90,7 +106,7 @@ impl Copies {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }
 }

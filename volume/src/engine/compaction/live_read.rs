@@ -1,7 +1,7 @@
-//! What compaction reads: the live blocks of its victims, neighbours on a drive in one command.
+//! Reads the live blocks of compaction's victims, coalescing neighbours on a drive into one command.
 //!
-//! A command costs both of its ends more than some dead blocks between two that live. What it does not bring as the map
-//! has it is read again by itself, and reconstructed if need be.
+//! A command costs initiator and target more than a few dead blocks between two live ones. A block that fails its
+//! checksum is read again on its own, and reconstructed if necessary.
 
 use std::rc::Rc;
 
@@ -10,92 +10,91 @@ use weft_buffer::Bytes;
 use weft_proto::id::BandId;
 use weft_proto::units::BLOCK_BYTES;
 
-use super::Core;
-use super::copies::Live;
+use super::copies::LiveBlock;
+use crate::engine::read;
+use crate::engine::shared::Core;
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
 use crate::format::checksum::block_crc;
 
-/// Rows between two live ones up to which both are read at once: copying them takes less than another command.
+/// Largest gap between two live rows that one read spans. Copying the gap costs less than another command.
 const GAP_ROWS_MAX: u32 = 3;
-/// Rows of one read. As much as any drive takes, and no long wait for a host's read behind it.
+
+/// Rows per read. Every drive accepts this size, and a host read does not wait long behind it.
 const READ_ROWS_MAX: u32 = 32;
 
-impl Core {
-    /// The bytes of each of these blocks.
-    pub(super) async fn read_live(self: &Rc<Self>, live: &[Live]) -> Vec<Result<Bytes, VolumeError>> {
-        let mut order: Vec<usize> = (0..live.len()).collect();
-        order.sort_unstable_by_key(|index| place(&live[*index].expected));
-        let reads: Vec<_> = together(&order, |index| place(&live[index].expected))
-            .map(|neighbours| self.read_neighbours(live, neighbours))
-            .collect();
-        let mut blocks = vec![None; live.len()];
-        for (index, block) in join_all(reads).await.into_iter().flatten() {
-            blocks[index] = Some(block);
-        }
-        let checked = live.iter().zip(blocks).map(|(found, block)| async {
-            match block {
-                Some(block) => Ok(block),
-                None => self.read_entry_or_dead(found).await,
-            }
-        });
-        join_all(checked.collect::<Vec<_>>()).await
+/// Reads each block of `live`, and returns the results in the same order.
+pub(super) async fn read_live(core: &Rc<Core>, live: &[LiveBlock]) -> Vec<Result<Bytes, VolumeError>> {
+    let mut order: Vec<usize> = (0..live.len()).collect();
+    order.sort_unstable_by_key(|index| location(&live[*index].expected));
+    let reads: Vec<_> = coalesce(&order, |index| location(&live[index].expected))
+        .map(|neighbours| read_neighbours(core, live, neighbours))
+        .collect();
+    let mut blocks = vec![None; live.len()];
+    for (index, block) in join_all(reads).await.into_iter().flatten() {
+        blocks[index] = Some(block);
     }
-
-    /// Blocks of one chunk, in the order of their rows, by their places in `live`. Those that are not what they should
-    /// be are left out.
-    async fn read_neighbours(self: &Rc<Self>, live: &[Live], neighbours: &[usize]) -> Vec<(usize, Bytes)> {
-        let ends = neighbours.first().zip(neighbours.last());
-        let Some((first, last)) = ends.map(|(first, last)| (live[*first].expected, live[*last].expected))
-        else {
-            return Vec::new();
-        };
-        let Some(band) = self.band(first.band) else {
-            return Vec::new();
-        };
-        let count = last.row - first.row + 1;
-        let Some(Ok(rows)) = self.read_rows(&band, first.column, first.row, count).await else {
-            return Vec::new();
-        };
-        let blocks = neighbours.iter().map(|&index| {
-            let start = (live[index].expected.row - first.row) as usize * BLOCK_BYTES;
-            (index, rows.slice(start..start + BLOCK_BYTES))
-        });
-        blocks
-            .filter(|(index, block)| {
-                let Live { copy, expected, .. } = &live[*index];
-                block_crc(self.volume, copy.lba, expected.sequence, block) == expected.crc
-            })
-            .collect()
-    }
-
-    /// The bytes of one live block; anything at all once a newer version has killed the copy.
-    async fn read_entry_or_dead(self: &Rc<Self>, found: &Live) -> Result<Bytes, VolumeError> {
-        match self.read_unmapped(found.copy.lba, &found.expected).await {
-            Err(_) if found.copy.is_dead() => Ok(Bytes::new()),
-            result => result,
+    let checked = live.iter().zip(blocks).map(|(found, block)| async {
+        match block {
+            Some(block) => Ok(block),
+            None => read_entry_or_dead(core, found).await,
         }
+    });
+    join_all(checked.collect::<Vec<_>>()).await
+}
+
+/// Reads blocks of one chunk with one command. `neighbours` are indexes into `live`, in row order. Blocks that fail
+/// their checksum are left out of the result.
+async fn read_neighbours(core: &Rc<Core>, live: &[LiveBlock], neighbours: &[usize]) -> Vec<(usize, Bytes)> {
+    let ends = neighbours.first().zip(neighbours.last());
+    let Some((first, last)) = ends.map(|(first, last)| (live[*first].expected, live[*last].expected)) else {
+        return Vec::new();
+    };
+    let Some(band) = core.band(first.band) else {
+        return Vec::new();
+    };
+    let count = last.row - first.row + 1;
+    let Some(Ok(rows)) = read::read_rows(core, &band, first.column, first.row, count).await else {
+        return Vec::new();
+    };
+    let blocks = neighbours.iter().map(|&index| {
+        let start = (live[index].expected.row - first.row) as usize * BLOCK_BYTES;
+        (index, rows.slice(start..start + BLOCK_BYTES))
+    });
+    blocks
+        .filter(|(index, block)| {
+            let LiveBlock { copy, expected, .. } = &live[*index];
+            block_crc(core.volume, copy.lba, expected.sequence, block) == expected.crc
+        })
+        .collect()
+}
+
+/// Reads one live block. A read error is ignored if a newer version has superseded the copy.
+async fn read_entry_or_dead(core: &Rc<Core>, found: &LiveBlock) -> Result<Bytes, VolumeError> {
+    match read::read_unmapped(core, found.copy.lba, &found.expected).await {
+        Err(_) if found.copy.is_superseded() => Ok(Bytes::new()),
+        result => result,
     }
 }
 
 /// A band and one of its columns.
 type Chunk = (BandId, u8);
 
-/// Where a block lies: chunk and row.
-fn place(entry: &MapEntry) -> (Chunk, u32) {
+/// Returns the chunk and row of a block.
+fn location(entry: &MapEntry) -> (Chunk, u32) {
     ((entry.band, entry.column), entry.row)
 }
 
-/// Splits `order`, which is by place, into what one read brings.
-fn together(order: &[usize], place: impl Fn(usize) -> (Chunk, u32)) -> impl Iterator<Item = &[usize]> {
+/// Splits `order`, which is sorted by location, into groups that one read covers.
+fn coalesce(order: &[usize], location: impl Fn(usize) -> (Chunk, u32)) -> impl Iterator<Item = &[usize]> {
     let mut rest = order;
     std::iter::from_fn(move || {
-        let (chunk, first) = place(*rest.first()?);
+        let (chunk, first) = location(*rest.first()?);
         let mut last = first;
         let count = rest
             .iter()
             .take_while(|index| {
-                let (its_chunk, row) = place(**index);
+                let (its_chunk, row) = location(**index);
                 let near =
                     its_chunk == chunk && row - last <= 1 + GAP_ROWS_MAX && row - first < READ_ROWS_MAX;
                 last = row;
@@ -113,8 +112,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_read_brings_neighbours_of_a_column_and_little_else() {
-        let places = [
+    fn nearby_rows_of_a_column_are_coalesced() {
+        let locations = [
             (0, 1),
             (0, 2),
             (0, 6),
@@ -125,16 +124,18 @@ mod tests {
             (2, 4),
             (2, 8),
         ];
-        let order: Vec<usize> = (0..places.len()).collect();
-        let reads: Vec<&[usize]> =
-            together(&order, |index| ((BandId(1), places[index].0), places[index].1)).collect();
+        let order: Vec<usize> = (0..locations.len()).collect();
+        let reads: Vec<&[usize]> = coalesce(&order, |index| {
+            ((BandId(1), locations[index].0), locations[index].1)
+        })
+        .collect();
         assert_eq!(reads, [&[0, 1, 2][..], &[3], &[4, 5], &[6, 7, 8]]);
     }
 
     #[test]
-    fn a_read_is_no_longer_than_a_drive_takes() {
+    fn a_coalesced_read_is_limited_to_32_rows() {
         let order: Vec<usize> = (0..80).collect();
-        let reads: Vec<usize> = together(&order, |index| ((BandId(1), 3), 100 + index as u32))
+        let reads: Vec<usize> = coalesce(&order, |index| ((BandId(1), 3), 100 + index as u32))
             .map(<[usize]>::len)
             .collect();
         assert_eq!(reads, [32, 32, 16]);

@@ -1,8 +1,8 @@
-//! Finding stripes in a band by their headers.
+//! Finds the stripes of a band by their headers.
 //!
-//! A band is walked in pieces, all columns of a piece at once. Where a header stands, the walk jumps over its shard;
-//! where none does (payload of a lost header, a hole, the end), it goes on row by row. An open band ends when a whole
-//! window has no shard on any column: writes in flight never span more.
+//! A band is scanned in batches of rows, all columns of a batch at once. At a header the scan jumps over its shard.
+//! Elsewhere (the payload of a lost header, a hole, the end) it advances row by row. An open band ends where a whole
+//! window has no shard on any column, because writes in flight never span more than a window.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,36 +16,37 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::StripeNumber;
 use weft_proto::units::BLOCK_BYTES;
 
-use super::Core;
-use crate::band::{BandState, Rebuild};
+use super::column::{locate_rows, read_rows};
+use crate::band::BandState;
+use crate::engine::shared::Core;
 use crate::entry::{ColumnSet, MapEntry};
 use crate::error::VolumeError;
 use crate::format::checksum::{followed_by_block, payload_crc};
 use crate::format::header::{HeaderError, ShardPart, StripeHeader};
 
-/// A stripe of which at least one header was found.
-pub(crate) struct Found {
+/// A stripe of which the scan found at least one header.
+pub(crate) struct ScannedStripe {
     pub(crate) header: Rc<StripeHeader>,
-    /// Columns whose shard is whole; without `verify`, whose header is.
+    /// Columns with a valid shard. Without [`ScanOptions::verify`], columns with a valid header.
     pub(crate) valid: ColumnSet,
-    /// Whether it cannot be decoded now, may be complete, and can be decoded once drives are back.
-    pub(crate) awaited: bool,
+    /// The stripe cannot be decoded now, but may be complete and decodable once offline drives return.
+    pub(crate) needs_drives: bool,
 }
 
-impl Found {
-    /// Whether the payload can be computed.
+impl ScannedStripe {
+    /// Whether enough shards are valid to decode the payload.
     pub(crate) fn is_decodable(&self) -> bool {
         self.valid.count() >= self.header.shape.w
     }
 
-    /// Whether a shard of it, header or payload, lies there.
+    /// Whether one of the stripe's shards, header or payload, occupies this column and row.
     fn takes(&self, column: u8, row: u32) -> bool {
         let header = &self.header;
         (header.row..=header.row + u32::from(header.d)).contains(&row)
             && header.shape.shard_index(header.geometry, column).is_some()
     }
 
-    /// Where block `index` of it lies.
+    /// Returns the map entry of the stripe's block `index`.
     pub(crate) fn entry(&self, index: usize) -> Option<MapEntry> {
         let header = &self.header;
         let record = header.blocks.get(index)?;
@@ -64,57 +65,55 @@ impl Found {
     }
 }
 
-/// How a band is walked.
+/// Parameters of a scan.
 #[derive(Clone, Copy)]
-pub(crate) struct Walk {
+pub(crate) struct ScanOptions {
     /// First row.
     pub(crate) from: u32,
-    /// Headers are looked for up to this row, exclusive.
+    /// End of the rows that are searched for headers, exclusive.
     pub(crate) until: u32,
     /// Rows read at once.
-    pub(crate) piece: u32,
-    /// Stop after this many rows without a shard; `None` walks on to `until`.
+    pub(crate) batch_rows: u32,
+    /// Stop after this many rows without a shard. `None` scans up to `until`.
     pub(crate) window: Option<u32>,
-    /// Whether payloads are checked.
+    /// Whether to verify payload checksums.
     pub(crate) verify: bool,
-    /// Whether a damaged header counts as one that the medium has lost. A write that was torn may have left one too:
-    /// whoever could wait for ever because of that takes it for none.
-    pub(crate) wary: bool,
+    /// Whether a damaged header counts as lost by the medium. A torn write can leave one too, so a caller that could
+    /// wait forever because of it turns this off.
+    pub(crate) damaged_is_lost: bool,
 }
 
-impl Walk {
-    /// For the headers in these rows, a few at once: a deep stripe is mostly payload.
+impl ScanOptions {
+    /// Options that find only the headers in these rows. Batches are small, since a deep stripe is mostly payload.
     pub(crate) fn for_headers(from: u32, until: u32) -> Self {
         Self {
             from,
             until,
-            piece: 8,
+            batch_rows: 8,
             window: None,
             verify: false,
-            wary: false,
+            damaged_is_lost: false,
         }
     }
 }
 
-/// One column's walk.
+/// The scan position in one column.
 struct Cursor {
     column: u8,
     row: u32,
     missing: bool,
-    /// Rows that the medium has lost, and in which a header may have stood; and of headers whose payload could not be
-    /// read.
+    /// Rows that may have held a header and that the medium lost, and rows of headers whose payload is unreadable.
     lost: Vec<u32>,
 }
 
-/// Headers of a piece by their row, and the blocks that they were parsed from: one of each stripe is authenticated
-/// whole.
+/// The headers parsed in one batch and their source blocks, by row. Only one header per stripe is fully authenticated.
 type Known = RefCell<BTreeMap<u32, (Bytes, Rc<StripeHeader>)>>;
 
-/// Rows of a column as they were read.
+/// Rows read from one column.
 enum Rows {
-    /// At once.
+    /// Read with one command.
     Whole(Bytes),
-    /// Each by itself, where the medium lost some of them.
+    /// Read row by row, because the medium lost some of them.
     Single(Vec<Option<Bytes>>),
 }
 
@@ -126,7 +125,7 @@ impl Rows {
         }
     }
 
-    /// The row at `index`, below [`Rows::len`]; `None` if the medium lost it.
+    /// Returns the row at `index`, which is below [`Rows::len`], or `None` if the medium lost it.
     fn get(&self, index: usize) -> Option<&[u8]> {
         match self {
             Self::Whole(bytes) => bytes.get(index * BLOCK_BYTES..(index + 1) * BLOCK_BYTES),
@@ -134,7 +133,7 @@ impl Rows {
         }
     }
 
-    /// The bytes of `row`, which is one of these, without copying them.
+    /// Returns the row at `index` without copying it.
     fn keep(&self, index: usize) -> Option<Bytes> {
         match self {
             Self::Whole(bytes) => Some(bytes.slice(index * BLOCK_BYTES..(index + 1) * BLOCK_BYTES)),
@@ -143,284 +142,280 @@ impl Rows {
     }
 }
 
-impl Core {
-    /// Parses the block at (`row`, `column`) of `band`. Returns `None` if it is not a valid header for that location.
-    /// The engine parses headers nowhere else, so that no caller can mistake an unknown version for a missing header.
-    ///
-    /// # Errors
-    /// [`VolumeError::UnknownStripeVersion`], after stopping the engine.
-    pub(crate) fn parse_header(
-        &self,
-        band: &BandState,
-        row: u32,
-        column: u8,
-        block: &[u8],
-    ) -> Result<Option<(StripeHeader, ShardPart)>, VolumeError> {
-        let (key, cluster) = (&self.identity.key, self.identity.cluster);
-        let parsed = StripeHeader::parse(block, key, cluster, &band.band.borrow(), row, column);
-        match parsed {
-            Ok(parsed) => Ok(Some(parsed)),
-            Err(HeaderError::Version(version)) => {
-                let error = VolumeError::UnknownStripeVersion {
-                    band: band.id,
-                    version,
-                };
-                self.fail(&error);
-                Err(error)
-            }
-            Err(
-                HeaderError::NoMagic
-                | HeaderError::NotAuthentic
-                | HeaderError::Elsewhere
-                | HeaderError::Inconsistent,
-            ) => Ok(None),
-        }
-    }
-
-    /// Every stripe of `band` with a readable header, by number. It is an error if one may have been missed because of
-    /// columns that are unreachable for now.
-    ///
-    /// A scan believes what is absent. A chunk that a rebuild has replaced may be somebody else's before a read of it
-    /// that was under way is answered, so a scan that met an installation is made again.
-    pub(crate) async fn scan_band(
-        self: &Rc<Self>,
-        band: &Rc<BandState>,
-        walk: Walk,
-    ) -> Result<BTreeMap<StripeNumber, Found>, VolumeError> {
-        loop {
-            while band.rebuild.get() == Rebuild::Installing {
-                self.alive()?;
-                self.sleep(self.settings.retry).await;
-            }
-            let version = band.band.borrow().version;
-            let found = self.scan_once(band, &walk).await;
-            if band.band.borrow().version == version && band.rebuild.get() != Rebuild::Installing {
-                return found;
-            }
-        }
-    }
-
-    async fn scan_once(
-        self: &Rc<Self>,
-        band: &Rc<BandState>,
-        walk: &Walk,
-    ) -> Result<BTreeMap<StripeNumber, Found>, VolumeError> {
-        let mut found: BTreeMap<StripeNumber, Found> = BTreeMap::new();
-        let mut cursors: Vec<Cursor> = (0..band.geometry.n())
-            .map(|column| Cursor {
-                column,
-                row: walk.from,
-                missing: false,
-                lost: Vec::new(),
-            })
-            .collect();
-        let mut last_end = walk.from;
-        let mut at = walk.from;
-        let rows = walk.until.min(band.rows);
-        while at < rows
-            && walk
-                .window
-                .is_none_or(|window| at < last_end.saturating_add(window))
-        {
-            self.alive()?;
-            let end = at.saturating_add(walk.piece).min(rows);
-            let known = Known::default();
-            let pieces = join_all(
-                cursors
-                    .iter_mut()
-                    .map(|cursor| self.walk_piece(band, cursor, end, walk, &known)),
-            )
-            .await;
-            let pieces: Vec<_> = pieces.into_iter().collect::<Result<_, _>>()?;
-            for (header, part, whole) in pieces.into_iter().flatten() {
-                last_end = last_end.max(header.row + 1 + u32::from(header.d));
-                let stripe = found.entry(header.stripe).or_insert_with(|| Found {
-                    header,
-                    valid: ColumnSet::NONE,
-                    awaited: false,
-                });
-                if whole {
-                    stripe.valid = stripe.valid.with(part.column);
-                }
-            }
-            let missing = cursors.iter().filter(|cursor| cursor.missing).count() as u8;
-            if missing > band.geometry.m && !planted(Bug::RecoverFromTooFew) {
-                return Err(band.too_many_missing(missing));
-            }
-            // Where every column stands past the piece, nothing in between need be read.
-            let reached = cursors
-                .iter()
-                .filter(|cursor| !cursor.missing)
-                .map(|cursor| cursor.row)
-                .min();
-            at = reached.unwrap_or(end).max(end);
-        }
-        let unseen = unseen(&cursors, &found);
-        if unseen > band.geometry.m {
-            return Err(band.too_many_missing(unseen));
-        }
-        for stripe in found.values_mut().filter(|stripe| !stripe.is_decodable()) {
-            stripe.awaited = self.is_awaited(band, stripe, &cursors);
-        }
-        Ok(found)
-    }
-
-    /// Whether drives that are away could make a stripe whole. Not if a column of it was read and has something else:
-    /// then it was never complete, as after a write that was torn.
-    fn is_awaited(&self, band: &BandState, stripe: &Found, cursors: &[Cursor]) -> bool {
-        let header = &stripe.header;
-        let mut away = 0;
-        for column in header.shape.columns(band.geometry) {
-            let cursor = &cursors[usize::from(column)];
-            if stripe.valid.contains(column) {
-                continue;
-            }
-            // A drive may also have gone after its last piece was read.
-            if cursor.missing || self.rows(band, column, header.row, 1).is_none() {
-                away += 1;
-            } else if !cursor.lost.contains(&header.row) {
-                return false;
-            }
-        }
-        stripe.valid.count() + away >= header.shape.w
-    }
-
-    /// Walks one column up to `end`.
-    async fn walk_piece(
-        self: &Rc<Self>,
-        band: &Rc<BandState>,
-        cursor: &mut Cursor,
-        end: u32,
-        walk: &Walk,
-        known: &Known,
-    ) -> Result<Vec<(Rc<StripeHeader>, ShardPart, bool)>, VolumeError> {
-        let mut found = Vec::new();
-        if cursor.missing || cursor.row >= end {
-            return Ok(found);
-        }
-        let start = cursor.row;
-        let Some(rows) = self.piece(band, cursor, end - start).await else {
-            cursor.missing = true;
-            return Ok(found);
-        };
-        while cursor.row < end {
-            let Some((header, part)) = self.header_at(band, cursor, &rows, start, known)? else {
-                let was_header = |block: &[u8]| {
-                    let (cluster, row) = (self.identity.cluster, cursor.row);
-                    walk.wary && StripeHeader::names(block, cluster, band.id, row, cursor.column)
-                };
-                if rows.get((cursor.row - start) as usize).is_none_or(was_header) {
-                    cursor.lost.push(cursor.row);
-                }
-                cursor.row += 1;
-                continue;
+/// Parses the block at (`row`, `column`) of `band`. Returns `None` if it is not a valid header for that location.
+/// The engine parses headers nowhere else, so that no caller can mistake an unknown version for a missing header.
+///
+/// # Errors
+/// [`VolumeError::UnknownStripeVersion`], after stopping the engine.
+pub(crate) fn parse_header(
+    core: &Core,
+    band: &BandState,
+    row: u32,
+    column: u8,
+    block: &[u8],
+) -> Result<Option<(StripeHeader, ShardPart)>, VolumeError> {
+    let (key, cluster) = (&core.identity.key, core.identity.cluster);
+    let parsed = StripeHeader::parse(block, key, cluster, &band.band.borrow(), row, column);
+    match parsed {
+        Ok(parsed) => Ok(Some(parsed)),
+        Err(HeaderError::Version(version)) => {
+            let error = VolumeError::UnknownStripeVersion {
+                band: band.id,
+                version,
             };
-            let shard = cursor.row + 1..cursor.row + 1 + u32::from(header.d);
-            cursor.row = shard.end;
-            let crc = if walk.verify {
-                self.shard_crc(band, cursor.column, shard, &rows, start).await
-            } else {
-                Some(Some(part.payload_crc))
-            };
-            match crc {
-                Some(None) => cursor.lost.push(header.row),
-                Some(Some(_)) => {}
-                None => cursor.missing = true,
-            }
-            found.push((header, part, crc == Some(Some(part.payload_crc))));
-            if cursor.missing {
-                break;
-            }
+            core.fail(&error);
+            Err(error)
         }
-        Ok(found)
+        Err(
+            HeaderError::NoMagic
+            | HeaderError::NotAuthentic
+            | HeaderError::Elsewhere
+            | HeaderError::Inconsistent,
+        ) => Ok(None),
     }
+}
 
-    /// The header where the cursor stands, in `rows` from row `start` on.
-    fn header_at(
-        &self,
-        band: &BandState,
-        cursor: &Cursor,
-        rows: &Rows,
-        start: u32,
-        known: &Known,
-    ) -> Result<Option<(Rc<StripeHeader>, ShardPart)>, VolumeError> {
-        let index = (cursor.row - start) as usize;
-        let Some(block) = rows.get(index) else {
-            return Ok(None);
-        };
-        let key = &self.identity.key;
-        if let Some((sibling, header)) = known.borrow().get(&cursor.row)
-            && let Some(part) = header.parse_sibling(sibling, block, key, cursor.column)
-        {
-            return Ok(Some((Rc::clone(header), part)));
+/// Returns every stripe of `band` that has a readable header, by number. Fails if unreachable columns may hide one.
+///
+/// A scan draws conclusions from absent headers. A chunk that a rebuild has replaced may be reused before a read of it
+/// completes, so a scan that overlaps an installation is repeated.
+pub(crate) async fn scan_band(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    options: ScanOptions,
+) -> Result<BTreeMap<StripeNumber, ScannedStripe>, VolumeError> {
+    loop {
+        while core.rebuild.is_installing(band.id) {
+            core.check_running()?;
+            core.sleep(core.settings.retry).await;
         }
-        let Some((header, part)) = self.parse_header(band, cursor.row, cursor.column, block)? else {
-            return Ok(None);
-        };
-        let header = Rc::new(header);
-        if let Some(block) = rows.keep(index) {
-            known.borrow_mut().insert(cursor.row, (block, Rc::clone(&header)));
-        }
-        Ok(Some((header, part)))
-    }
-
-    /// The checksum of the payload in the rows `shard`, of which `rows` has those from row `start` on; others are read.
-    /// `Some(None)` when one of them is lost, `None` when the column is unreachable.
-    async fn shard_crc(
-        self: &Rc<Self>,
-        band: &Rc<BandState>,
-        column: u8,
-        shard: Range<u32>,
-        rows: &Rows,
-        start: u32,
-    ) -> Option<Option<u32>> {
-        let mut crc = 0;
-        for row in shard {
-            let index = (row - start) as usize;
-            let block = if index < rows.len() {
-                rows.get(index).map(payload_crc)
-            } else {
-                match self.read_rows(band, column, row, 1).await? {
-                    Ok(bytes) => Some(payload_crc(&bytes)),
-                    Err(BlockError::Unrecovered { .. }) => None,
-                    Err(_) => return None,
-                }
-            };
-            let Some(block) = block else {
-                return Some(None);
-            };
-            crc = followed_by_block(crc, block);
-        }
-        Some(Some(crc))
-    }
-
-    /// The rows of a piece, each by itself where the medium lost some of them. `None` when the column is
-    /// unreachable.
-    async fn piece(self: &Rc<Self>, band: &Rc<BandState>, cursor: &Cursor, count: u32) -> Option<Rows> {
-        match self.read_rows(band, cursor.column, cursor.row, count).await? {
-            Ok(bytes) => Some(Rows::Whole(bytes)),
-            Err(BlockError::Unrecovered { .. }) => {
-                let mut rows = Vec::with_capacity(count as usize);
-                for row in cursor.row..cursor.row + count {
-                    match self.read_rows(band, cursor.column, row, 1).await? {
-                        Ok(bytes) => rows.push(Some(bytes)),
-                        Err(BlockError::Unrecovered { .. }) => rows.push(None),
-                        Err(_) => return None,
-                    }
-                }
-                Some(Rows::Single(rows))
-            }
-            Err(_) => None,
+        let version = band.band.borrow().version;
+        let found = scan_once(core, band, &options).await;
+        if band.band.borrow().version == version && !core.rebuild.is_installing(band.id) {
+            return found;
         }
     }
 }
 
-/// Of one row, the most columns that may have the header of a stripe nobody has seen: unreachable, or lost by the
-/// medium, and not part of a stripe that was found. A stripe has more than m headers, so with up to m such columns
-/// there is none.
+async fn scan_once(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    options: &ScanOptions,
+) -> Result<BTreeMap<StripeNumber, ScannedStripe>, VolumeError> {
+    let mut found: BTreeMap<StripeNumber, ScannedStripe> = BTreeMap::new();
+    let mut cursors: Vec<Cursor> = (0..band.geometry.n())
+        .map(|column| Cursor {
+            column,
+            row: options.from,
+            missing: false,
+            lost: Vec::new(),
+        })
+        .collect();
+    let mut last_end = options.from;
+    let mut at = options.from;
+    let rows = options.until.min(band.rows);
+    while at < rows
+        && options
+            .window
+            .is_none_or(|window| at < last_end.saturating_add(window))
+    {
+        core.check_running()?;
+        let end = at.saturating_add(options.batch_rows).min(rows);
+        let known = Known::default();
+        let batches = join_all(
+            cursors
+                .iter_mut()
+                .map(|cursor| scan_column(core, band, cursor, end, options, &known)),
+        )
+        .await;
+        let batches: Vec<_> = batches.into_iter().collect::<Result<_, _>>()?;
+        for (header, part, whole) in batches.into_iter().flatten() {
+            last_end = last_end.max(header.row + 1 + u32::from(header.d));
+            let stripe = found.entry(header.stripe).or_insert_with(|| ScannedStripe {
+                header,
+                valid: ColumnSet::NONE,
+                needs_drives: false,
+            });
+            if whole {
+                stripe.valid = stripe.valid.with(part.column);
+            }
+        }
+        let missing = cursors.iter().filter(|cursor| cursor.missing).count() as u8;
+        if missing > band.geometry.m && !planted(Bug::RecoverFromTooFew) {
+            return Err(band.too_many_missing(missing));
+        }
+        // If every column is past the batch, skip the rows in between.
+        let reached = cursors
+            .iter()
+            .filter(|cursor| !cursor.missing)
+            .map(|cursor| cursor.row)
+            .min();
+        at = reached.unwrap_or(end).max(end);
+    }
+    let unseen = hiding_columns(&cursors, &found);
+    if unseen > band.geometry.m {
+        return Err(band.too_many_missing(unseen));
+    }
+    for stripe in found.values_mut().filter(|stripe| !stripe.is_decodable()) {
+        stripe.needs_drives = needs_offline_drives(core, band, stripe, &cursors);
+    }
+    Ok(found)
+}
+
+/// Whether offline drives could make a stripe decodable. Not if one of its columns was read and holds something else:
+/// then the stripe was never complete, as after a torn write.
+fn needs_offline_drives(core: &Core, band: &BandState, stripe: &ScannedStripe, cursors: &[Cursor]) -> bool {
+    let header = &stripe.header;
+    let mut offline = 0;
+    for column in header.shape.columns(band.geometry) {
+        let cursor = &cursors[usize::from(column)];
+        if stripe.valid.contains(column) {
+            continue;
+        }
+        // A drive may also have gone offline after its last batch was read.
+        if cursor.missing || locate_rows(core, band, column, header.row, 1).is_none() {
+            offline += 1;
+        } else if !cursor.lost.contains(&header.row) {
+            return false;
+        }
+    }
+    stripe.valid.count() + offline >= header.shape.w
+}
+
+/// Scans one column up to row `end`.
+async fn scan_column(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    cursor: &mut Cursor,
+    end: u32,
+    options: &ScanOptions,
+    known: &Known,
+) -> Result<Vec<(Rc<StripeHeader>, ShardPart, bool)>, VolumeError> {
+    let mut found = Vec::new();
+    if cursor.missing || cursor.row >= end {
+        return Ok(found);
+    }
+    let start = cursor.row;
+    let Some(rows) = read_batch(core, band, cursor, end - start).await else {
+        cursor.missing = true;
+        return Ok(found);
+    };
+    while cursor.row < end {
+        let Some((header, part)) = header_at(core, band, cursor, &rows, start, known)? else {
+            let was_header = |block: &[u8]| {
+                let (cluster, row) = (core.identity.cluster, cursor.row);
+                options.damaged_is_lost && StripeHeader::names(block, cluster, band.id, row, cursor.column)
+            };
+            if rows.get((cursor.row - start) as usize).is_none_or(was_header) {
+                cursor.lost.push(cursor.row);
+            }
+            cursor.row += 1;
+            continue;
+        };
+        let shard = cursor.row + 1..cursor.row + 1 + u32::from(header.d);
+        cursor.row = shard.end;
+        let crc = if options.verify {
+            shard_crc(core, band, cursor.column, shard, &rows, start).await
+        } else {
+            Some(Some(part.payload_crc))
+        };
+        match crc {
+            Some(None) => cursor.lost.push(header.row),
+            Some(Some(_)) => {}
+            None => cursor.missing = true,
+        }
+        found.push((header, part, crc == Some(Some(part.payload_crc))));
+        if cursor.missing {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// Parses the header at the cursor. `rows` starts at row `start`.
+fn header_at(
+    core: &Core,
+    band: &BandState,
+    cursor: &Cursor,
+    rows: &Rows,
+    start: u32,
+    known: &Known,
+) -> Result<Option<(Rc<StripeHeader>, ShardPart)>, VolumeError> {
+    let index = (cursor.row - start) as usize;
+    let Some(block) = rows.get(index) else {
+        return Ok(None);
+    };
+    let key = &core.identity.key;
+    if let Some((sibling, header)) = known.borrow().get(&cursor.row)
+        && let Some(part) = header.parse_sibling(sibling, block, key, cursor.column)
+    {
+        return Ok(Some((Rc::clone(header), part)));
+    }
+    let Some((header, part)) = parse_header(core, band, cursor.row, cursor.column, block)? else {
+        return Ok(None);
+    };
+    let header = Rc::new(header);
+    if let Some(block) = rows.keep(index) {
+        known.borrow_mut().insert(cursor.row, (block, Rc::clone(&header)));
+    }
+    Ok(Some((header, part)))
+}
+
+/// Computes the payload checksum of the rows `shard`. `rows` starts at row `start`, and rows beyond it are read.
+/// Returns `Some(None)` if a row is lost, and `None` if the column is unreachable.
+async fn shard_crc(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    column: u8,
+    shard: Range<u32>,
+    rows: &Rows,
+    start: u32,
+) -> Option<Option<u32>> {
+    let mut crc = 0;
+    for row in shard {
+        let index = (row - start) as usize;
+        let block = if index < rows.len() {
+            rows.get(index).map(payload_crc)
+        } else {
+            match read_rows(core, band, column, row, 1).await? {
+                Ok(bytes) => Some(payload_crc(&bytes)),
+                Err(BlockError::Unrecovered { .. }) => None,
+                Err(_) => return None,
+            }
+        };
+        let Some(block) = block else {
+            return Some(None);
+        };
+        crc = followed_by_block(crc, block);
+    }
+    Some(Some(crc))
+}
+
+/// Reads one batch of a column, row by row if the medium lost some. Returns `None` if the column is unreachable.
+async fn read_batch(core: &Rc<Core>, band: &Rc<BandState>, cursor: &Cursor, count: u32) -> Option<Rows> {
+    match read_rows(core, band, cursor.column, cursor.row, count).await? {
+        Ok(bytes) => Some(Rows::Whole(bytes)),
+        Err(BlockError::Unrecovered { .. }) => {
+            let mut rows = Vec::with_capacity(count as usize);
+            for row in cursor.row..cursor.row + count {
+                match read_rows(core, band, cursor.column, row, 1).await? {
+                    Ok(bytes) => rows.push(Some(bytes)),
+                    Err(BlockError::Unrecovered { .. }) => rows.push(None),
+                    Err(_) => return None,
+                }
+            }
+            Some(Rows::Single(rows))
+        }
+        Err(_) => None,
+    }
+}
+
+/// Returns the largest number of columns in one row that could hide the header of an undiscovered stripe: columns that
+/// are unreachable or lost there, and not occupied by a known stripe. A stripe has more than m headers, so up to m such
+/// columns hide none.
 ///
-/// Only while a column is unreachable, and can come back: what the medium alone has lost would be waited for in vain.
-fn unseen(cursors: &[Cursor], found: &BTreeMap<StripeNumber, Found>) -> u8 {
+/// Returns 0 unless a column is unreachable and so can come back. Waiting cannot restore what only the medium lost.
+fn hiding_columns(cursors: &[Cursor], found: &BTreeMap<StripeNumber, ScannedStripe>) -> u8 {
     if cursors.iter().all(|cursor| !cursor.missing) {
         return 0;
     }

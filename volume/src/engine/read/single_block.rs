@@ -1,8 +1,7 @@
-//! The read of one block that is where the map says it is: nearly every read of a host that reads at random.
+//! Fast path for reading one block whose map entry is cached, which covers nearly all random host reads.
 //!
-//! Hundreds of them wait at once, so what one of them holds is kept small, and it is looked at twice: when its answer
-//! is first asked for, and when that has come. Whatever is out of the ordinary is left to [`super::read`], in a box of
-//! its own.
+//! Hundreds of these reads are in flight at once, so their future is small and is polled twice: once to register, once
+//! on completion. Anything unusual falls back to [`super::range`], in a boxed future.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -16,30 +15,35 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{DriveId, Sequence};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
-use super::Core;
+use super::column::locate_rows;
+use super::range::read_range;
+use super::{complete_host_read, count_read};
+use crate::engine::shared::Core;
+use crate::engine::{health, lease};
 use crate::format::checksum::block_crc;
 use crate::seams::Timestamp;
-use crate::sync::{Patience, started};
+use crate::sync::{StallTimer, started};
 
-/// A block that was asked of the drive that the map names.
-pub(super) struct BlockRead {
+/// A single-block read that was submitted to the drive that the map names.
+pub(crate) struct BlockRead {
     core: Rc<Core>,
     lba: Lba,
     sequence: Sequence,
     crc: u32,
     drive: DriveId,
     arrived: Timestamp,
-    /// Its band is not freed meanwhile.
+    /// Keeps the band from being freed during the read.
     pin: Rc<()>,
 }
 
 impl BlockRead {
-    /// Starts it, without a read of the map. `None` where it takes more than that, which is for [`Core::read_range`].
-    pub(super) fn start(core: &Rc<Core>, lba: Lba, arrived: Timestamp) -> Option<Io<Bytes>> {
+    /// Submits the read. Returns `None` if the map entry is not cached or the drive is out of service; the caller then
+    /// uses [`read_range`].
+    pub(crate) fn start(core: &Rc<Core>, lba: Lba, arrived: Timestamp) -> Option<Io<Bytes>> {
         let entry = core.map().lookup_cached(lba)?.entry()?;
         let band = core.band(entry.band)?;
         let drive = band.chunk(entry.column)?.drive;
-        let (device, range) = core.rows(&band, entry.column, entry.row, 1)?;
+        let (device, range) = locate_rows(core, &band, entry.column, entry.row, 1)?;
         core.counters.drive_reads.add(1);
         let io = device.read(range);
         let read = Self {
@@ -52,23 +56,23 @@ impl BlockRead {
             pin: Rc::clone(&band.pin),
         };
         Some(match io.take_ready() {
-            Ok(answer) => match read.judge(Some(answer)) {
+            Ok(completion) => match read.finish(Some(completion)) {
                 Ok(bytes) => Io::ready(Ok(bytes)),
-                Err(general) => started(general),
+                Err(slow_path) => started(slow_path),
             },
-            Err(io) => Io::running(Waiting::Asked {
+            Err(io) => Io::running(ReadFuture::Submitted {
                 read,
                 io,
-                patience: None,
+                timer: None,
             }),
         })
     }
 
-    /// What the host is told of the drive's answer, or of none in all the time there was; otherwise the general way to
-    /// tell it.
-    fn judge(
+    /// Checks the drive's completion (`None` for a timeout). Returns the block if the host can have it now, and
+    /// otherwise a future that finishes the read on the slow path.
+    fn finish(
         &self,
-        answer: Option<Result<Bytes, BlockError>>,
+        completion: Option<Result<Bytes, BlockError>>,
     ) -> Result<Bytes, LocalBoxFuture<'static, Result<Bytes, BlockError>>> {
         let (core, range) = (
             &self.core,
@@ -77,78 +81,78 @@ impl BlockRead {
                 count: 1,
             },
         );
-        let sound = match answer {
-            Some(Ok(bytes)) if self.is_sound(&bytes) => {
-                let now = core.seams.env.now();
-                if core.accepts() && core.is_leased_at(now) {
-                    core.count_read(range, self.arrived, now);
+        let verified = match completion {
+            Some(Ok(bytes)) if self.is_intact(&bytes) => {
+                let now = core.deps.env.now();
+                if core.is_serving() && lease::is_valid_at(core, now) {
+                    count_read(core, range, self.arrived, now);
                     return Ok(bytes);
                 }
                 Some(bytes)
             }
             Some(Ok(_)) => None,
             Some(Err(error)) => {
-                if !core.is_over() {
-                    core.drive_error(self.drive, &error);
+                if !core.is_stopped() {
+                    health::handle_drive_error(core, self.drive, &error);
                 }
                 None
             }
             None => {
-                core.suspect(self.drive);
+                health::mark_suspect(core, self.drive);
                 None
             }
         };
         let (core, arrived, pin) = (Rc::clone(core), self.arrived, Rc::clone(&self.pin));
         Err(async move {
-            let result = match sound {
+            let result = match verified {
                 Some(bytes) => Ok(bytes),
-                None => core.read_range(range).await,
+                None => read_range(&core, range).await,
             };
             drop(pin);
-            core.answer(range, result, arrived).await
+            complete_host_read(&core, range, result, arrived).await
         }
         .boxed_local())
     }
 
-    /// Whether these are the bytes that were asked for.
-    fn is_sound(&self, bytes: &[u8]) -> bool {
+    /// Whether `bytes` has the length and the checksum of the requested block.
+    fn is_intact(&self, bytes: &[u8]) -> bool {
         let crc = block_crc(self.core.volume, self.lba, self.sequence, bytes);
         bytes.len() == BLOCK_BYTES && (crc == self.crc || planted(Bug::ForgetChecksum))
     }
 }
 
-/// For the drive, or for the general way.
-enum Waiting {
-    Asked {
+/// The future of a single-block read.
+enum ReadFuture {
+    Submitted {
         read: BlockRead,
         io: Io<Bytes>,
-        /// As soon as the answer was looked for.
-        patience: Option<Patience>,
+        /// Started at the first poll that finds the read pending.
+        timer: Option<StallTimer>,
     },
-    General(LocalBoxFuture<'static, Result<Bytes, BlockError>>),
+    Slow(LocalBoxFuture<'static, Result<Bytes, BlockError>>),
 }
 
-impl Future for Waiting {
+impl Future for ReadFuture {
     type Output = Result<Bytes, BlockError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let (read, io, patience) = match &mut *self {
-            Self::Asked { read, io, patience } => (read, io, patience),
-            Self::General(general) => return general.as_mut().poll(context),
+        let (read, io, timer) = match &mut *self {
+            Self::Submitted { read, io, timer } => (read, io, timer),
+            Self::Slow(slow_path) => return slow_path.as_mut().poll(context),
         };
-        let answer = match Pin::new(io).poll(context) {
-            Poll::Ready(answer) => Some(answer),
+        let completion = match Pin::new(io).poll(context) {
+            Poll::Ready(completion) => Some(completion),
             Poll::Pending => {
-                let (env, stall) = (&*read.core.seams.env, read.core.settings.read_stall);
-                let patience = patience.get_or_insert_with(|| Patience::new(env, read.arrived, stall));
-                ready!(patience.poll(env, context));
+                let (env, stall) = (&*read.core.deps.env, read.core.settings.read_stall);
+                let timer = timer.get_or_insert_with(|| StallTimer::new(env, read.arrived, stall));
+                ready!(timer.poll(env, context));
                 None
             }
         };
-        match read.judge(answer) {
+        match read.finish(completion) {
             Ok(bytes) => Poll::Ready(Ok(bytes)),
-            Err(general) => {
-                *self = Self::General(general);
+            Err(slow_path) => {
+                *self = Self::Slow(slow_path);
                 self.poll(context)
             }
         }

@@ -1,4 +1,4 @@
-//! An engine that is not open yet: for whoever may have to end the opening, and then has to know what was sent.
+//! A handle to an engine that is being opened, for a caller that may cancel the open and must know what it wrote.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -8,13 +8,15 @@ use futures_util::future::LocalBoxFuture;
 use weft_proto::band::{ChunkAddress, EpochGrant};
 use weft_proto::id::StripeNumber;
 
-use super::{Core, Engine, Life};
+use super::open;
+use crate::engine::shared::{Core, State};
+use crate::engine::{Engine, checkpoint, compaction};
 use crate::error::VolumeError;
 use crate::seams::Seams;
 use crate::settings::{Settings, VolumeIdentity};
 
-/// What [`Engine::open`] opens. The future of [`Self::open`] may be dropped at any time; what it had sent until then is
-/// known here.
+/// One attempt of [`Engine::open`]. The future of [`Self::open`] may be dropped at any time; this handle still knows
+/// which writes it submitted.
 #[derive(Clone)]
 pub struct Opening {
     engine: Engine,
@@ -22,7 +24,7 @@ pub struct Opening {
 }
 
 impl Opening {
-    /// Of this volume, which nothing is sent of yet.
+    /// Prepares to open a volume. Performs no I/O.
     #[must_use]
     pub fn new(seams: Seams, settings: Settings, identity: VolumeIdentity, grant: EpochGrant) -> Self {
         let core = Core::new(seams, settings, identity, &grant);
@@ -32,37 +34,40 @@ impl Opening {
         }
     }
 
-    /// See [`Engine::open`]. Once.
+    /// Opens the volume as [`Engine::open`] describes. Call it at most once.
     pub fn open(&self) -> LocalBoxFuture<'_, Result<Engine, VolumeError>> {
         self.open_now().boxed_local()
     }
 
     async fn open_now(&self) -> Result<Engine, VolumeError> {
         let core: &Rc<Core> = &self.engine.0;
-        match core.open(self.grant.clone()).await {
+        match open(core, self.grant.clone()).await {
             Ok(()) => {
-                core.life.set(Life::Serving);
-                core.changed.notify();
-                core.start_background();
+                core.start_serving();
+                start_background_tasks(core);
                 Ok(self.engine.clone())
             }
             Err(error) => {
-                core.stop(Life::Closed);
+                core.stop(State::Closed);
                 Err(error)
             }
         }
     }
 
-    /// Whether a stripe of the epoch may be on a drive. Until then a failed attempt may be followed by another one with
-    /// the same grant; afterwards only a new epoch can open the volume, since stripe numbers and sequences are given
-    /// once.
+    /// Whether a stripe of the epoch may be on a drive. If not, a failed attempt may be retried with the same grant.
+    /// Otherwise only a new epoch can open the volume, since stripe numbers and sequences are assigned once.
     #[must_use]
     pub fn has_written(&self) -> bool {
-        self.engine.0.numbers.borrow().last() > StripeNumber(0)
+        self.engine.0.write.last_stripe() > StripeNumber(0)
     }
 
-    /// [`Engine::abort_and_drain`] of an engine that may be open or not, when nobody polls [`Self::open`] any more.
+    /// Does [`Engine::abort_and_drain`], whether or not the engine has opened. [`Self::open`] must no longer be polled.
     pub async fn abort_and_drain(&self, limit: Duration) -> Vec<ChunkAddress> {
         self.engine.abort_and_drain(limit).await
     }
+}
+
+fn start_background_tasks(core: &Rc<Core>) {
+    core.spawn_with(|core| async move { checkpoint::checkpoint_loop(&core).await });
+    core.spawn_with(|core| async move { compaction::compaction_loop(&core).await });
 }

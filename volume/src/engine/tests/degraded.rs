@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::band::BandState;
+use crate::engine::read;
 
 const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
 
@@ -390,7 +391,7 @@ fn a_drive_that_misdirects_writes_costs_no_read() {
                         let _ = engine.write(start, &data, Durability::Durable).await;
                     } else if rng.chance(1, 10) {
                         let _ = engine.deallocate(vec![LbaRange { start, count }]).await;
-                    } else if let Err(error) = engine.0.read_range(LbaRange { start, count }).await {
+                    } else if let Err(error) = read::read_range(&engine.0, LbaRange { start, count }).await {
                         failed
                             .borrow_mut()
                             .push(format!("read of {count} at {start}: {error:?}"));
@@ -421,10 +422,8 @@ fn stripes_that_are_abandoned_again_and_again_do_not_fill_the_window_for_good() 
     let core = Rc::clone(&fixture.engine.0);
     let mut lba = 0;
     while core
-        .host
-        .current
-        .borrow()
-        .as_ref()
+        .write
+        .current_band(weft_proto::band::BandPurpose::User)
         .is_none_or(|band| band.rows <= 256)
     {
         let writes: Vec<(u64, u64)> = (lba..lba + 512).map(|lba| (lba, lba + 1)).collect();
@@ -442,7 +441,10 @@ fn stripes_that_are_abandoned_again_and_again_do_not_fill_the_window_for_good() 
         .world
         .start(fixture.owner.incarnation, futures_util::future::join_all(futures));
     for _ in 0..4 {
-        fixture.world.run_until(|| core.host.in_flight.get() > 0).unwrap();
+        fixture
+            .world
+            .run_until(|| core.write.host_stripes_in_flight() > 0)
+            .unwrap();
         for drive in 1..=6 {
             fixture.set_health(drive, Health::Stalled);
         }
@@ -742,7 +744,7 @@ fn a_move_does_not_wait_for_what_compaction_asks_of_a_map_on_drives_that_are_awa
     let fixture = without_a_part_of_the_map();
     let core = &fixture.engine.0;
     core.space.request();
-    core.worth_compacting.notify();
+    core.compaction.wake();
     fixture.world.run_for(Duration::from_secs(1)).unwrap();
     let engine = fixture.engine.clone();
     let moved = async move { engine.quiesce().await };

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::engine::checkpoint;
 use crate::seams::Timestamp;
 
 fn fixture() -> Fixture {
@@ -259,7 +260,7 @@ fn a_planned_move_does_not_wait_until_the_map_is_merged() {
     }
     let merge = |fixture: &Fixture| {
         let core = Rc::clone(&fixture.engine.0);
-        let merged = async move { core.merge_whole_map(|| false).await };
+        let merged = async move { checkpoint::merge_whole_map(&core, || false).await };
         fixture.world.start(fixture.owner.incarnation, merged)
     };
     let began = fixture.world.now().0;
@@ -520,7 +521,7 @@ fn an_opening_that_is_ended_names_the_chunks_that_a_write_may_still_reach() {
             let opened = opening.clone();
             let env = Rc::clone(&owner.seams.env);
             let drained = async move {
-                let cut = crate::sync::within(&*env, opening_ends, Box::pin(opened.open())).await;
+                let cut = crate::sync::timeout_at(&*env, opening_ends, Box::pin(opened.open())).await;
                 assert!(cut.is_none_or(|opened| opened.is_ok()));
                 opening.abort_and_drain(limit).await
             };

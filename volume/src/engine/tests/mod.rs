@@ -1,13 +1,10 @@
-//! The engine on simulated drives: what S's model and crash harness in `volume/tests` do not look at closely.
+//! The engine on simulated drives: cases that the model and crash tests in `volume/tests` do not cover closely.
 
-#[path = "group_commit.rs"]
-mod batching;
 mod degraded;
-#[path = "relocation.rs"]
-mod evacuation;
-#[path = "lifecycle.rs"]
-mod life;
+mod group_commit;
+mod lifecycle;
 mod rebuild;
+mod relocation;
 mod space;
 mod versions;
 

@@ -1,13 +1,14 @@
 //! One column at a time into a fresh chunk: what is rebuilt, what is refused, and what an attempt leaves behind.
 
 use futures_util::future::{Either, select};
+use weft_block::reply;
 use weft_proto::band::{Band, ChunkAddress, ChunkSize};
 use weft_proto::id::{BandId, StripeNumber};
 
 use super::*;
 use crate::engine::Rebuilt;
-use crate::engine::scan::Walk;
-use crate::sync::Reply;
+use crate::engine::read::ScanOptions;
+use crate::engine::{checkpoint, read};
 use crate::testing::monitor::assert_clean;
 
 fn mib1() -> Settings {
@@ -75,15 +76,15 @@ impl Fixture {
         let core = Rc::clone(&self.engine.0);
         async move {
             let band = core.band(id).expect("a band of the engine");
-            let walk = Walk {
+            let options = ScanOptions {
                 from: 0,
                 until: band.rows,
-                piece: band.rows,
+                batch_rows: band.rows,
                 window: None,
                 verify: false,
-                wary: true,
+                damaged_is_lost: true,
             };
-            let found = core.scan_band(&band, walk).await.expect("scanned");
+            let found = read::scan_band(&core, &band, options).await.expect("scanned");
             found.into_keys().collect()
         }
     }
@@ -295,7 +296,7 @@ fn a_band_that_is_freed_while_it_is_rebuilt_ends_the_attempt() {
         fixture.write_all(&writes);
     }
     fixture.checkpoint();
-    fixture.run(async move { core.merge(1000).await });
+    fixture.run(async move { checkpoint::merge_runs(&core, 1000).await });
     let (rebuilding, engine) = (fixture.engine.clone(), fixture.engine.clone());
     let (rebuilt, _) = fixture.run(async move {
         let freeing = async {
@@ -370,8 +371,7 @@ fn a_rebuild_that_was_dropped_is_not_forgotten_once_it_asked() {
     let band = fixture.engine.sealed_bands().remove(0);
     let whole = fixture.run(fixture.scan(band.id));
     let (engine, id) = (fixture.engine.clone(), band.id);
-    let dropped = Reply::new();
-    let drop_it = dropped.wait();
+    let (dropped, drop_it) = reply::channel(());
     let rebuilding = async move {
         let rebuild = std::pin::pin!(engine.rebuild(id, 0));
         matches!(select(rebuild, drop_it).await, Either::Right(_))
@@ -383,7 +383,7 @@ fn a_rebuild_that_was_dropped_is_not_forgotten_once_it_asked() {
             .run_for(std::time::Duration::from_micros(1))
             .unwrap();
     }
-    dropped.give(());
+    dropped.complete(());
     fixture.overwrite(band.columns[0]);
     fixture.set_health(band.columns[1].drive.0, Health::Dead);
     assert_eq!(fixture.run(fixture.scan(id)), whole);

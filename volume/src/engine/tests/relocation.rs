@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::*;
 use crate::band::BandState;
-use crate::engine::Core;
+use crate::engine::compaction;
+use crate::engine::shared::Core;
 use crate::settings::GarbageMax;
 
 /// Overwritten at random until it fills many bands, none of which is compacted.
@@ -30,7 +31,7 @@ fn overwritten() -> Fixture {
 
 fn sealed_without_pages(core: &Core) -> Vec<Rc<BandState>> {
     let mut bands: Vec<_> = core.bands.borrow().values().cloned().collect();
-    bands.retain(|band| band.takes_no_more() && !core.map().has_pages_in(band.id));
+    bands.retain(|band| band.is_closed() && !core.map().has_pages_in(band.id));
     assert!(bands.len() > 4, "{} bands", bands.len());
     bands
 }
@@ -43,7 +44,7 @@ fn bands_that_are_emptied_together_lose_nothing_and_are_freed() {
     // Hosts go on: some of what lives is overwritten before it is looked for, while it is moved, and after.
     let emptied = {
         let (core, bands) = (Rc::clone(&core), bands.clone());
-        let emptied = async move { core.evacuate_together(&bands).await };
+        let emptied = async move { compaction::relocate_bands(&core, &bands).await };
         fixture.world.start(fixture.owner.incarnation, emptied)
     };
     for round in 0..40 {
@@ -81,7 +82,7 @@ fn what_lives_in_several_bands_is_read_in_few_commands() {
     let core = Rc::clone(&fixture.engine.0);
     let bands = sealed_without_pages(&core);
     let before = fixture.engine.stats();
-    let emptied = fixture.run(async move { core.evacuate_together(&bands).await });
+    let emptied = fixture.run(async move { compaction::relocate_bands(&core, &bands).await });
     assert!(emptied.expect("drives answer"));
     let after = fixture.engine.stats();
     let moved = after.compacted_blocks - before.compacted_blocks;

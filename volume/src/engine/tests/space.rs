@@ -5,7 +5,8 @@ use weft_proto::band::BandPurpose;
 use super::*;
 use crate::band::{BandState, Phase};
 use crate::engine::Stats;
-use crate::engine::work::{BlockWork, Op, Target, Work, ZeroWork};
+use crate::engine::write::{BlockWork, Op, Target, Work, ZeroWork};
+use crate::engine::{health, write};
 use crate::map::Mapping;
 
 const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
@@ -133,12 +134,12 @@ fn a_full_pool_is_read_and_trimmed_though_no_band_takes_appends() {
     let (fixture, taken) = full_pool();
     // What the internal stream last had to write filled its band, and nothing asks for another.
     let core = Rc::clone(&fixture.engine.0);
-    core.space.tight.set(true);
-    for stream in [&core.host, &core.internal] {
-        while core.open_ready(stream, 0) {}
+    core.space.set_low(true);
+    for stream in [BandPurpose::User, BandPurpose::Internal] {
+        while write::test_hooks::open_ready(&core, stream) {}
     }
-    core.retire(&core.host);
-    core.retire(&core.internal);
+    write::test_hooks::retire(&core, BandPurpose::User);
+    write::test_hooks::retire(&core, BandPurpose::Internal);
     fixture.world.run_for(std::time::Duration::from_secs(2)).unwrap();
     let unsealed = |band: &&Rc<BandState>| band.phase.get() != Phase::Sealed;
     assert_eq!(core.bands.borrow().values().filter(unsealed).count(), 1);
@@ -282,8 +283,8 @@ fn a_tight_pool_makes_a_volume_give_up_garbage_that_it_would_keep() {
     is_given_up(&mut fixture, &kept);
 }
 
-/// What an abandoned stripe held keeps H back. Hosts get no space for it before a checkpoint frees some, which waits
-/// for H.
+/// What an abandoned stripe held keeps `closed_through` back. Hosts get no space for it before a checkpoint frees
+/// some, which waits for `closed_through`.
 #[test]
 fn a_checkpoint_does_not_wait_for_space_that_only_it_can_free() {
     let mut fixture = Fixture::with(6, 64, GEOMETRY, 64 * MIB, tight());
@@ -296,11 +297,14 @@ fn a_checkpoint_does_not_wait_for_space_that_only_it_can_free() {
     });
     let writes = futures_util::future::join_all(writes.collect::<Vec<_>>());
     let writes = fixture.world.start(fixture.owner.incarnation, writes);
-    fixture.world.run_until(|| core.host.in_flight.get() > 0).unwrap();
+    fixture
+        .world
+        .run_until(|| core.write.host_stripes_in_flight() > 0)
+        .unwrap();
     fixture.set_health(2, Health::Stalled);
     // They were the last ones that fitted.
-    while core.open_ready(&core.host, 0) {}
-    core.retire(&core.host);
+    while write::test_hooks::open_ready(&core, BandPurpose::User) {}
+    write::test_hooks::retire(&core, BandPurpose::User);
     let engine = fixture.engine.clone();
     let checkpoint = fixture.world.start(
         fixture.owner.incarnation,
@@ -325,8 +329,8 @@ fn last_band_of_a_mirror() -> (Fixture, DriveId) {
     fixture.write(0, &[1]).unwrap();
     fixture.set_reserve(64);
     let core = Rc::clone(&fixture.engine.0);
-    while core.open_ready(&core.host, 0) {}
-    let band = core.host.current.borrow().clone().unwrap();
+    while write::test_hooks::open_ready(&core, BandPurpose::User) {}
+    let band = core.write.current_band(BandPurpose::User).unwrap();
     let drive = band.chunk(1).unwrap().drive;
     (fixture, drive)
 }
@@ -338,7 +342,10 @@ fn a_full_pools_checkpoint_does_not_wait_for_drives_that_are_away() {
     let core = Rc::clone(&fixture.engine.0);
     let write = fixture.engine.write(Lba(7), &[block(12)], Durability::Cached);
     let write = fixture.world.start(fixture.owner.incarnation, write);
-    fixture.world.run_until(|| core.host.in_flight.get() > 0).unwrap();
+    fixture
+        .world
+        .run_until(|| core.write.host_stripes_in_flight() > 0)
+        .unwrap();
     fixture.set_health(lost.0, Health::Stalled);
     let engine = fixture.engine.clone();
     let checkpoint = fixture.world.start(
@@ -389,19 +396,21 @@ fn no_band_is_sealed_for_one_that_has_lost_too_many_drives() {
     let core = Rc::clone(&fixture.engine.0);
     fixture
         .world
-        .run_until(|| !core.host.ready.borrow().is_empty())
+        .run_until(|| !core.write.ready_host_bands().is_empty())
         .unwrap();
     let drive = |band: &Rc<BandState>| band.chunk(0).unwrap().drive;
-    core.suspect(drive(&core.host.ready.borrow()[0]));
-    assert!(!core.open_ready(&core.host, 0), "it takes no stripe");
+    health::mark_suspect(&core, drive(&core.write.ready_host_bands()[0]));
+    assert!(
+        !write::test_hooks::open_ready(&core, BandPurpose::User),
+        "it takes no stripe"
+    );
 
-    core.host.ready.take();
-    core.internal.ready.take();
-    let current = |stream: &crate::engine::append::Stream| stream.current.borrow().clone().unwrap();
-    let (host, internal) = (current(&core.host), current(&core.internal));
-    core.suspect(drive(&host));
-    core.retire(&core.internal);
-    core.retire(&core.host);
+    core.write.forget_ready_bands();
+    let current = |purpose| core.write.current_band(purpose).unwrap();
+    let (host, internal) = (current(BandPurpose::User), current(BandPurpose::Internal));
+    health::mark_suspect(&core, drive(&host));
+    write::test_hooks::retire(&core, BandPurpose::Internal);
+    write::test_hooks::retire(&core, BandPurpose::User);
     assert_eq!(
         (host.phase.get(), internal.phase.get()),
         (Phase::Open, Phase::Open)
@@ -420,9 +429,9 @@ fn a_trims_record_goes_out_alone_when_the_blocks_of_its_stripe_have_died() {
             start: Lba(100),
             count: 8,
         },
-        sequence: core.next_sequence(),
+        sequence: write::next_sequence(&core),
         op: op.clone(),
-        was_in: Vec::new(),
+        abandoned_in: Vec::new(),
     };
     let group = Op::new(4);
     let read = fixture.run({
@@ -433,24 +442,30 @@ fn a_trims_record_goes_out_alone_when_the_blocks_of_its_stripe_have_died() {
         panic!("block 0 was written");
     };
     let copies = (0..4).map(|lba| {
-        let copy = core.copies.register(Lba(lba), &group);
-        copy.sequence.set(Some(expected.sequence));
-        core.copies.supersede(lba, 1, core.last_sequence());
+        let copy = core.compaction.copies().register(Lba(lba), &group);
+        copy.set_sequence(expected.sequence);
+        core.compaction
+            .copies()
+            .supersede(lba, 1, write::last_sequence(&core));
         let seen = core.map().generation();
         Work::Block(BlockWork {
             lba: Lba(lba),
             sequence: expected.sequence,
             crc: expected.crc,
             data: block(1),
-            target: Target::Copy(Rc::new(crate::engine::copies::Live { copy, expected, seen })),
-            was_in: Vec::new(),
+            target: Target::Copy(Rc::new(crate::engine::compaction::LiveBlock {
+                copy,
+                expected,
+                seen,
+            })),
+            abandoned_in: Vec::new(),
         })
     });
     for work in std::iter::once(Work::Zeroes(record)).chain(copies.collect::<Vec<_>>()) {
-        core.enqueue(BandPurpose::Internal, work);
+        write::enqueue(&core, BandPurpose::Internal, work);
     }
-    assert_eq!(fixture.run(async move { op.answer().await }), Ok(()));
-    assert_eq!(fixture.run(async move { group.answer().await }), Ok(()));
+    assert_eq!(fixture.run(async move { op.wait().await }), Ok(()));
+    assert_eq!(fixture.run(async move { group.wait().await }), Ok(()));
     fixture.check_all();
     fixture.fail_over();
     fixture.check_all();
@@ -475,11 +490,14 @@ fn a_planned_move_does_not_wait_for_a_write_that_waits_for_space() {
         .run_for(std::time::Duration::from_millis(100))
         .unwrap();
     let core = Rc::clone(&fixture.engine.0);
-    while core.open_ready(&core.host, 0) {}
-    core.retire(&core.host);
+    while write::test_hooks::open_ready(&core, BandPurpose::User) {}
+    write::test_hooks::retire(&core, BandPurpose::User);
     let write = fixture.engine.write(Lba(0), &[block(7)], Durability::Cached);
     let write = fixture.world.start(fixture.owner.incarnation, write);
-    fixture.world.run_until(|| core.host.no_space.get()).unwrap();
+    fixture
+        .world
+        .run_until(|| core.write.is_host_refused_space())
+        .unwrap();
     assert!(
         !write.is_done(),
         "it waits for space {:?} {:?}",

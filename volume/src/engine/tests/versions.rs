@@ -5,6 +5,7 @@ use std::time::Duration;
 use weft_proto::band::{Band, ChunkAddress, ChunkSize};
 
 use super::*;
+use crate::engine::compaction;
 use crate::settings::GarbageMax;
 use crate::testing::monitor::assert_clean;
 
@@ -181,7 +182,8 @@ fn compaction_stops_the_engine_at_an_unknown_version_and_frees_nothing() {
     let before = fixture.footprint();
     fixture.replace(&headers, |header| header.in_version(FUTURE_VERSION));
     let core = Rc::clone(&fixture.engine.0);
-    let relocated = fixture.run(async move { core.evacuate(&core.band(band.id).unwrap()).await });
+    let relocated =
+        fixture.run(async move { compaction::relocate_band(&core, &core.band(band.id).unwrap()).await });
     let error = relocated.unwrap_err();
     assert_eq!(fixture.write(0, &[7]), Err(BlockError::NotReady));
     let engine = fixture.engine.clone();

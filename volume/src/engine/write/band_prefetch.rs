@@ -1,8 +1,9 @@
-//! The band that the next stripe goes to, and bands ahead of need.
+//! Chooses the band for the next stripe, and requests bands ahead of need.
 //!
-//! A stream asks for the next band when it opens its last one, so a write waits for metadata only when it is faster
-//! than Raft. In a tight pool hosts ask when half of that is used, and compaction when it has none. A volume starts
-//! with chunks of 1 MiB and grows, so a thousand small volumes stay small.
+//! A stream requests its next band when it opens its last one, so a write waits for the metadata service only if it
+//! outruns Raft. In a pool that is low on space, the host stream requests when half of its band is used, and the
+//! internal stream when it has no band. A volume starts with chunks of 1 MiB and grows from there, so that a thousand
+//! small volumes stay small.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,382 +11,372 @@ use std::time::Duration;
 use weft_proto::band::{BandPurpose, ChunkSize};
 use weft_proto::id::BandId;
 
-use super::Core;
-use super::append::Stream;
+use super::append::divert_reappends;
+use super::stream::Stream;
 use super::work::Work;
 use crate::band::{BandState, Phase};
+use crate::engine::health;
+use crate::engine::shared::Core;
 use crate::entry::ColumnSet;
 use crate::seams::DirectoryError;
-use crate::sync::within;
+use crate::sync::timeout_at;
 
-/// Bands of 1 MiB chunks before 8 MiB ones are asked for, and of those before 64 MiB ones: an eighth of what the
-/// next size takes. Guessed.
+/// Bands of 1 MiB chunks that a stream uses before it requests 8 MiB chunks, and bands of those before 64 MiB chunks.
+/// Each step is an eighth of the next size. Guessed.
 const SMALL_BANDS: u32 = 8;
 
-/// Bands that a stream holds unopened before it asks for no more, while what it has passes over drives: one that was
-/// asked for ahead, and one that was granted since the drives went away. When they are used up, others are asked for.
+/// Unopened bands at which a stream with excluded drives stops requesting more: one prefetched, and one granted after
+/// the drives went offline. It requests again when they are used up.
 const READY_MAX: usize = 2;
 
-/// How long bands are kept of which too many drives are away. By then the cluster knows it too, and grants others.
-const GIVEN_BACK_AFTER: Duration = Duration::from_secs(2);
+/// How long to keep ready bands that have too many drives offline. By then the cluster knows too, and grants others.
+const UNUSABLE_BAND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What can be done with the stream's bands now.
-pub(crate) enum NextBand {
-    /// Append to this band, passing over these columns; longest transfer in blocks.
+/// Where a stream's next stripe can go.
+pub(super) enum NextBand {
+    /// Append to this band and skip these columns. The last field is the largest transfer, in blocks.
     Ready(Rc<BandState>, ColumnSet, u32),
-    /// Wait: a band was asked for, the window is full, or too few columns are in service.
+    /// Wait: a band request is in flight, the window is full, or too few columns are in service.
     Wait,
-    /// The pool is full and nothing can be gained: work that needs space fails.
+    /// The pool is full and compaction cannot help, so work that needs space fails.
     Full,
 }
 
-impl Core {
-    /// The band that the next stripe goes to, opening one if need be.
-    pub(crate) fn next_band(self: &Rc<Self>, stream: &Stream) -> NextBand {
-        loop {
-            let current = stream.current.borrow().clone();
-            let Some(band) = current else {
-                if self.open_ready(stream, 0) {
-                    continue;
-                }
-                return self.no_band(stream);
-            };
-            let (skipped, transfer) = self.service(&band);
-            let healthy = band.geometry.n() - skipped.count();
-            let needed = band.geometry.m + 1;
-            if skipped == ColumnSet::NONE {
-                stream.useless_since.set(None);
-            } else {
-                // Narrow stripes are costly: a band on other drives is better, if there is one. This runs for every
-                // stripe, and what is granted may pass over as many: without a bound the whole pool would end up here.
-                self.ask_for_better(stream);
-                if self.open_ready(stream, healthy) {
-                    continue;
-                }
-            }
-            if healthy < needed {
-                self.look_again(stream);
-                return self.wait_for_band(stream, true);
-            }
-            let writer = band.writer.borrow();
-            let rows_needed = 2;
-            let rows_left = writer.rows_left(needed, skipped);
-            if rows_left < rows_needed {
-                drop(writer);
-                if self.open_ready(stream, 0) {
-                    continue;
-                }
-                self.retire(stream);
+/// Returns the band for the stream's next stripe, opening one if necessary.
+pub(super) fn next_band(core: &Rc<Core>, stream: &Stream) -> NextBand {
+    loop {
+        let current = stream.current.borrow().clone();
+        let Some(band) = current else {
+            if open_ready_band(core, stream, 0) {
                 continue;
             }
-            if writer.room(needed, skipped).unwrap_or(0) < rows_needed {
-                drop(writer);
-                if stream.in_flight.get() > 0 {
-                    return NextBand::Wait;
-                }
-                // Only abandoned stripes hold the window then. What they wait for is in this queue, or was diverted.
-                let is_here = stream.queue.borrow().iter().any(Work::is_promised);
-                if band.writer.borrow().has_open_stripes() && !is_here {
-                    if self.open_ready(stream, 0) {
-                        continue;
-                    }
-                    self.ask_for_bands(stream);
-                    return self.wait_for_band(stream, true);
-                }
-                if !self.open_ready(stream, 0) {
-                    self.retire(stream);
-                }
+            return wait_without_band(core, stream);
+        };
+        let (skipped, transfer) = health::excluded_columns(core, &band);
+        let healthy = band.geometry.n() - skipped.count();
+        let needed = band.geometry.m + 1;
+        if skipped == ColumnSet::NONE {
+            stream.unusable_since.set(None);
+        } else {
+            // Narrow stripes are costly, so prefer a band on other drives. This runs for every stripe, and a new band
+            // may have as many excluded drives, so the requests are bounded, or they would take the whole pool.
+            request_healthier_band(core, stream);
+            if open_ready_band(core, stream, healthy) {
                 continue;
             }
+        }
+        if healthy < needed {
+            schedule_drive_recheck(core, stream);
+            return wait_for_band(core, stream, true);
+        }
+        let writer = band.writer.borrow();
+        let rows_needed = 2;
+        let rows_left = writer.rows_left(needed, skipped);
+        if rows_left < rows_needed {
             drop(writer);
-            // Where none was asked for when this one was opened, in time for a search for space.
-            let ahead = stream.purpose == BandPurpose::User && rows_left <= band.rows / 2;
-            if ahead && stream.ready.borrow().is_empty() {
-                self.ask_for_bands(stream);
+            if open_ready_band(core, stream, 0) {
+                continue;
             }
-            stream.starved_since.set(None);
-            self.seal_full();
-            return NextBand::Ready(band, skipped, transfer.max(2));
+            retire_band(core, stream);
+            continue;
         }
-    }
-
-    fn no_band(self: &Rc<Self>, stream: &Stream) -> NextBand {
-        self.ask_for_better(stream);
-        let awaits_drives = !stream.ready.borrow().is_empty();
-        if awaits_drives {
-            self.look_again(stream);
-        }
-        self.wait_for_band(stream, awaits_drives)
-    }
-
-    /// What becomes of work that no band takes now. With `is_held_up` there is one that will: it has lost too many drives,
-    /// which may come back before the pool has space elsewhere, or stripes of it are being written again in another band.
-    /// Then a search in vain is not the end.
-    fn wait_for_band(&self, stream: &Stream, is_held_up: bool) -> NextBand {
-        if stream.purpose != BandPurpose::User || !stream.no_space.get() {
-            return NextBand::Wait;
-        }
-        let now = self.seams.env.now();
-        let since = stream.starved_since.get().unwrap_or(now);
-        stream.starved_since.set(Some(since));
-        // An error that tells the host why is better than its own time-out, which does not.
-        let too_long = now >= since.after(self.settings.space_wait);
-        // Without a band for internal work, nothing can be compacted either.
-        let stuck = self.internal.no_space.get() && self.internal.current.borrow().is_none();
-        let is_hopeless = !is_held_up && (stuck || self.space.is_exhausted());
-        // The search ends with the service, and a move is not to wait for what nobody looks for.
-        if too_long || is_hopeless || self.is_leaving() {
-            return NextBand::Full;
-        }
-        self.divert_promised(stream);
-        NextBand::Wait
-    }
-
-    /// Columns of `band` whose drives are in service. A stripe takes more than m.
-    fn in_service(&self, band: &BandState) -> u8 {
-        band.geometry.n() - self.service(band).0.count()
-    }
-
-    /// Asks for a band on drives that are in service, unless enough are ready. Those may have been granted before
-    /// anybody knew which drives are away: where none of them can be used they are given back, from time to time.
-    fn ask_for_better(self: &Rc<Self>, stream: &Stream) {
-        if stream.ready.borrow().len() >= READY_MAX {
-            if stream
-                .ready
-                .borrow()
-                .iter()
-                .any(|band| self.in_service(band) > self.geometry.m)
-            {
-                stream.useless_since.set(None);
-                return;
+        if writer.room(needed, skipped).unwrap_or(0) < rows_needed {
+            drop(writer);
+            if stream.in_flight.get() > 0 {
+                return NextBand::Wait;
             }
-            let now = self.seams.env.now();
-            let since = stream.useless_since.get().unwrap_or(now);
-            stream.useless_since.set(Some(since));
-            if stream.asking.get() || now < since.after(GIVEN_BACK_AFTER) {
-                return;
+            // Only abandoned stripes hold the window now. Their parts are in this queue, or were diverted.
+            let is_here = stream.queue.borrow().iter().any(Work::is_reappend);
+            if band.writer.borrow().has_open_stripes() && !is_here {
+                if open_ready_band(core, stream, 0) {
+                    continue;
+                }
+                request_band(core, stream);
+                return wait_for_band(core, stream, true);
             }
-            stream.useless_since.set(None);
-            let useless = stream.ready.take();
-            stream
-                .given_back
-                .set(stream.given_back.get() + useless.len() as u32);
-            let core = Rc::clone(self);
-            self.spawn(async move {
-                core.return_bands(useless.iter().map(|band| band.id).collect())
-                    .await
-            });
+            if !open_ready_band(core, stream, 0) {
+                retire_band(core, stream);
+            }
+            continue;
         }
-        self.ask_for_bands(stream);
-    }
-
-    /// Drives come back without a word to the engine: looks again in a moment. Also while a grant is awaited, which the
-    /// metadata service may not answer for long.
-    fn look_again(self: &Rc<Self>, stream: &Stream) {
-        if stream.looking.replace(true) {
-            return;
+        drop(writer);
+        // If no band was requested when this one was opened, request one now, in time for a search for space.
+        let ahead = stream.purpose == BandPurpose::User && rows_left <= band.rows / 2;
+        if ahead && stream.ready.borrow().is_empty() {
+            request_band(core, stream);
         }
-        let core = Rc::clone(self);
-        let purpose = stream.purpose;
-        self.spawn(async move {
-            core.sleep(core.settings.retry * 5).await;
-            core.stream(purpose).looking.set(false);
-            core.pump.notify();
-        });
+        stream.starved_since.set(None);
+        seal_retired_bands(core);
+        return NextBand::Ready(band, skipped, transfer.max(2));
     }
+}
 
-    /// Whether stripes wait for drives to come back.
-    pub(crate) fn lacks_columns(&self) -> bool {
-        self.host.looking.get() || self.internal.looking.get()
+fn wait_without_band(core: &Rc<Core>, stream: &Stream) -> NextBand {
+    request_healthier_band(core, stream);
+    let awaits_drives = !stream.ready.borrow().is_empty();
+    if awaits_drives {
+        schedule_drive_recheck(core, stream);
     }
+    wait_for_band(core, stream, awaits_drives)
+}
 
-    /// Opens the ready band with the most columns in service, if it has more than `better_than` and takes stripes: the
-    /// lease rests on what is open.
-    pub(crate) fn open_ready(self: &Rc<Self>, stream: &Stream, better_than: u8) -> bool {
-        let best = stream
+/// Decides whether work that no band can take waits or fails. `is_held_up` means that a band will take it later: the
+/// band has too many drives offline, which may return before the pool has space, or its stripes are being re-appended
+/// in another band. A failed search for space is not final then.
+fn wait_for_band(core: &Core, stream: &Stream, is_held_up: bool) -> NextBand {
+    if stream.purpose != BandPurpose::User || !stream.no_space.get() {
+        return NextBand::Wait;
+    }
+    let now = core.deps.env.now();
+    let since = stream.starved_since.get().unwrap_or(now);
+    stream.starved_since.set(Some(since));
+    // An error with a reason serves the host better than its own timeout.
+    let too_long = now >= since.after(core.settings.space_wait);
+    // Compaction cannot run without a band for internal work.
+    let stuck = core.write.internal.no_space.get() && core.write.internal.current.borrow().is_none();
+    let is_hopeless = !is_held_up && (stuck || core.space.is_exhausted());
+    // The search stops when the engine quiesces, so a planned move must not wait for it.
+    if too_long || is_hopeless || core.is_quiescing() {
+        return NextBand::Full;
+    }
+    divert_reappends(core, stream);
+    NextBand::Wait
+}
+
+/// Counts the columns of `band` whose drives are in service. A stripe needs more than m.
+fn columns_in_service(core: &Core, band: &BandState) -> u8 {
+    band.geometry.n() - health::excluded_columns(core, band).0.count()
+}
+
+/// Requests a band on drives that are in service, unless enough are ready. Ready bands may have been granted before the
+/// drives were known to be offline, so they are returned periodically if none is usable.
+fn request_healthier_band(core: &Rc<Core>, stream: &Stream) {
+    if stream.ready.borrow().len() >= READY_MAX {
+        if stream
             .ready
             .borrow()
             .iter()
-            .enumerate()
-            .map(|(index, band)| (self.in_service(band), index))
-            .max_by_key(|(healthy, index)| (*healthy, std::cmp::Reverse(*index)));
-        let Some((_, index)) = best.filter(|(healthy, _)| *healthy > better_than.max(self.geometry.m)) else {
-            return false;
-        };
-        let Some(band) = stream.ready.borrow_mut().remove(index) else {
-            return false;
-        };
-        band.phase.set(Phase::Open);
-        stream.opened_at.set(self.seams.env.now());
-        if let Some(former) = stream.current.replace(Some(band)) {
-            self.seal(&former);
-        }
-        self.seal_full();
-        // In a tight pool a band that is kept unused costs as much as if it were full: compaction waits for its next
-        // one, and hosts ask for theirs when half of this one is used.
-        if !self.space.tight.get() && stream.ready.borrow().is_empty() {
-            self.ask_for_bands(stream);
-        }
-        true
-    }
-
-    /// Ends the stream's current band, in which there is no room. Without any other that takes appends it stays
-    /// unsealed until there is one: the lease rests on unsealed bands, and reads are to go on while the pool or the
-    /// metadata service grants nothing.
-    pub(crate) fn retire(&self, stream: &Stream) {
-        let Some(band) = stream.current.take() else {
+            .any(|band| columns_in_service(core, band) > core.geometry.m)
+        {
+            stream.unusable_since.set(None);
             return;
-        };
-        if self.has_open_band() {
-            self.seal(&band);
-        } else {
-            self.full_unsealed.borrow_mut().push(band);
         }
-    }
-
-    /// Seals the bands that [`Core::retire`] kept, now that another one takes appends.
-    fn seal_full(&self) {
-        for full in self.full_unsealed.take() {
-            self.seal(&full);
+        let now = core.deps.env.now();
+        let since = stream.unusable_since.get().unwrap_or(now);
+        stream.unusable_since.set(Some(since));
+        if stream.requesting.get() || now < since.after(UNUSABLE_BAND_TIMEOUT) {
+            return;
         }
+        stream.unusable_since.set(None);
+        let unusable = stream.ready.take();
+        stream.returned.set(stream.returned.get() + unusable.len() as u32);
+        core.spawn_with(|core| async move {
+            return_bands(&core, unusable.iter().map(|band| band.id).collect()).await
+        });
     }
+    request_band(core, stream);
+}
 
-    /// Whether a band is open that the lease can rest on.
-    fn has_open_band(&self) -> bool {
-        [&self.host, &self.internal].into_iter().any(|stream| {
+/// Wakes the append loop shortly, because the engine is not notified when drives return. This is needed during a band
+/// request too, which the metadata service may leave pending for a long time.
+fn schedule_drive_recheck(core: &Rc<Core>, stream: &Stream) {
+    if stream.recheck_scheduled.replace(true) {
+        return;
+    }
+    let purpose = stream.purpose;
+    core.spawn_with(move |core| async move {
+        core.sleep(core.settings.retry * 5).await;
+        core.write.stream(purpose).recheck_scheduled.set(false);
+        core.write.wake();
+    });
+}
+
+/// Opens the ready band with the most columns in service, if it has more than `better_than` and can take stripes. The
+/// lease depends on the open bands.
+pub(super) fn open_ready_band(core: &Rc<Core>, stream: &Stream, better_than: u8) -> bool {
+    let best = stream
+        .ready
+        .borrow()
+        .iter()
+        .enumerate()
+        .map(|(index, band)| (columns_in_service(core, band), index))
+        .max_by_key(|(healthy, index)| (*healthy, std::cmp::Reverse(*index)));
+    let Some((_, index)) = best.filter(|(healthy, _)| *healthy > better_than.max(core.geometry.m)) else {
+        return false;
+    };
+    let Some(band) = stream.ready.borrow_mut().remove(index) else {
+        return false;
+    };
+    band.phase.set(Phase::Open);
+    stream.opened_at.set(core.deps.env.now());
+    if let Some(former) = stream.current.replace(Some(band)) {
+        seal_band(core, &former);
+    }
+    seal_retired_bands(core);
+    // In a pool that is low on space, an unused band costs as much as a full one. So the internal stream requests on
+    // demand, and the host stream when half of this band is used.
+    if !core.space.is_low() && stream.ready.borrow().is_empty() {
+        request_band(core, stream);
+    }
+    true
+}
+
+/// Ends the stream's current band, which has no room left. If no other band takes appends, it stays unsealed until one
+/// does: the lease needs an unsealed band, and reads must continue while the pool or the metadata service grants
+/// nothing.
+pub(super) fn retire_band(core: &Core, stream: &Stream) {
+    let Some(band) = stream.current.take() else {
+        return;
+    };
+    if has_open_band(core) {
+        seal_band(core, &band);
+    } else {
+        core.write.retired.borrow_mut().push(band);
+    }
+}
+
+/// Seals the bands that [`retire_band`] left unsealed, now that another band takes appends.
+fn seal_retired_bands(core: &Core) {
+    for full in core.write.retired.take() {
+        seal_band(core, &full);
+    }
+}
+
+/// Whether an open band has enough drives in service to carry the lease.
+fn has_open_band(core: &Core) -> bool {
+    [&core.write.host, &core.write.internal]
+        .into_iter()
+        .any(|stream| {
             let current = stream.current.borrow();
             current
                 .as_ref()
-                .is_some_and(|band| self.in_service(band) > self.geometry.m)
+                .is_some_and(|band| columns_in_service(core, band) > core.geometry.m)
         })
-    }
+}
 
-    /// No more appends to `band`.
-    fn seal(&self, band: &BandState) {
-        debug_assert!(self.has_open_band(), "the lease has no band to rest on");
-        tracing::debug!(volume = %self.volume, band = %band.id, "sealed");
-        band.phase.set(Phase::Sealed);
-        // The lease may rest on this band only while it is unsealed.
-        self.lease_until.set(0);
-        self.changed.notify();
-        self.worth_compacting.notify();
-    }
+/// Marks `band` as taking no more appends.
+fn seal_band(core: &Core, band: &BandState) {
+    debug_assert!(has_open_band(core), "the lease needs an open band");
+    tracing::debug!(volume = %core.volume, band = %band.id, "band sealed");
+    band.phase.set(Phase::Sealed);
+    // Only unsealed bands count for the lease.
+    core.lease.invalidate();
+    core.changed.notify();
+    core.compaction.wake();
+}
 
-    /// Sees to it that a band will be ready. Asks at most once at a time.
-    pub(crate) fn ask_for_bands(self: &Rc<Self>, stream: &Stream) {
-        if self.is_over() || stream.asking.replace(true) {
+/// Requests a band in the background, unless the stream already has a request in flight.
+pub(super) fn request_band(core: &Rc<Core>, stream: &Stream) {
+    if core.is_stopped() || stream.requesting.replace(true) {
+        return;
+    }
+    let purpose = stream.purpose;
+    core.spawn_with(move |core| async move {
+        run_band_request(&core, purpose).await;
+    });
+}
+
+async fn run_band_request(core: &Rc<Core>, purpose: BandPurpose) {
+    let stream = core.write.stream(purpose);
+    let mut size = next_chunk_size(core, stream);
+    loop {
+        if core.is_stopped() {
             return;
         }
-        let core = Rc::clone(self);
-        let purpose = stream.purpose;
-        self.spawn(async move {
-            core.ask(purpose).await;
-        });
-    }
-
-    async fn ask(self: &Rc<Self>, purpose: BandPurpose) {
-        let stream = self.stream(purpose);
-        let mut size = self.chunk_size(stream);
-        loop {
-            if self.is_over() {
-                return;
+        let freed = core.space.freed();
+        let result = core
+            .deps
+            .directory
+            .grant_bands(core.volume, core.epoch, size, 1, purpose)
+            .await;
+        match result {
+            Ok(bands) => {
+                for band in bands {
+                    core.counters.bands_granted.add(1);
+                    stream.granted.set(stream.granted.get() + 1);
+                    let band = core.add_band(band, Phase::Granted);
+                    stream.ready.borrow_mut().push_back(band);
+                }
+                stream.no_space.set(false);
+                stream.starved_since.set(None);
+                core.space.allow_search();
+                break;
             }
-            let freed = self.space.freed.changed();
-            let answer = self
-                .seams
-                .directory
-                .grant_bands(self.volume, self.epoch, size, 1, purpose)
-                .await;
-            match answer {
-                Ok(bands) => {
-                    for band in bands {
-                        self.counters.bands_granted.add(1);
-                        stream.granted.set(stream.granted.get() + 1);
-                        let band = self.add_band(band, Phase::Granted);
-                        stream.ready.borrow_mut().push_back(band);
+            Err(error) if core.check_epoch_ended(&error).is_some() => return,
+            Err(DirectoryError::NoSpace | DirectoryError::TooFewDomains { .. })
+                if size != ChunkSize::Mib1 =>
+            {
+                size = match size {
+                    ChunkSize::Mib64 => ChunkSize::Mib8,
+                    ChunkSize::Mib8 | ChunkSize::Mib1 => ChunkSize::Mib1,
+                };
+                continue;
+            }
+            Err(error) => {
+                if error == DirectoryError::NoSpace {
+                    stream.no_space.set(true);
+                    // Skip the search if the last one failed and nothing was trimmed, granted or freed since.
+                    if !core.space.is_exhausted() {
+                        core.space.request();
+                        core.compaction.wake();
                     }
+                }
+                // Let waiting work see the refusal, then retry: space may come back.
+                core.changed.notify();
+                core.write.wake();
+                // Retry at once if this volume frees a band, and periodically because other volumes free some too.
+                let deadline = core.deps.env.now().after(core.settings.retry * 5);
+                let _ = timeout_at(&*core.deps.env, deadline, Box::pin(freed)).await;
+                if stream.queue.borrow().is_empty() {
+                    // Space returns without notice, so a later write must query the pool before it is refused.
                     stream.no_space.set(false);
                     stream.starved_since.set(None);
-                    self.space.hope();
                     break;
                 }
-                Err(error) if self.directory_error(&error).is_some() => return,
-                Err(DirectoryError::NoSpace | DirectoryError::TooFewDomains { .. })
-                    if size != ChunkSize::Mib1 =>
-                {
-                    size = match size {
-                        ChunkSize::Mib64 => ChunkSize::Mib8,
-                        ChunkSize::Mib8 | ChunkSize::Mib1 => ChunkSize::Mib1,
-                    };
-                    continue;
-                }
-                Err(error) => {
-                    if error == DirectoryError::NoSpace {
-                        stream.no_space.set(true);
-                        // Searched already, and nothing was trimmed, granted or freed since.
-                        if !self.space.is_exhausted() {
-                            self.space.request();
-                            self.worth_compacting.notify();
-                        }
-                    }
-                    // The waiters look at what was learnt, then this is asked again: space comes back.
-                    self.changed.notify();
-                    self.pump.notify();
-                    // At once when something was freed here; from time to time because others free something too.
-                    let deadline = self.seams.env.now().after(self.settings.retry * 5);
-                    let _ = within(&*self.seams.env, deadline, Box::pin(freed)).await;
-                    if stream.queue.borrow().is_empty() {
-                        // Space comes back without a word: who wants some later has the pool asked before he is
-                        // refused.
-                        stream.no_space.set(false);
-                        stream.starved_since.set(None);
-                        break;
-                    }
-                    // What has come back may be more than a small chunk would leave of it.
-                    size = self.chunk_size(stream);
-                }
+                // Enough space may have returned for a larger chunk.
+                size = next_chunk_size(core, stream);
             }
         }
-        stream.asking.set(false);
-        self.changed.notify();
-        self.pump.notify();
     }
+    stream.requesting.set(false);
+    core.changed.notify();
+    core.write.wake();
+}
 
-    fn chunk_size(&self, stream: &Stream) -> ChunkSize {
-        let grown = match stream.granted.get() - stream.given_back.get() {
-            0..SMALL_BANDS => ChunkSize::Mib1,
-            granted if granted < 2 * SMALL_BANDS => ChunkSize::Mib8,
-            _ => ChunkSize::Mib64,
-        };
-        let by_size = ChunkSize::for_volume(self.size_bytes.get(), self.geometry);
-        grown.min(by_size).min(self.settings.chunk_size_max)
+fn next_chunk_size(core: &Core, stream: &Stream) -> ChunkSize {
+    let grown = match stream.granted.get() - stream.returned.get() {
+        0..SMALL_BANDS => ChunkSize::Mib1,
+        granted if granted < 2 * SMALL_BANDS => ChunkSize::Mib8,
+        _ => ChunkSize::Mib64,
+    };
+    let by_size = ChunkSize::for_volume(core.size_bytes.get(), core.geometry);
+    grown.min(by_size).min(core.settings.chunk_size_max)
+}
+
+/// Returns the bands that were granted and never opened to the pool.
+pub(crate) async fn return_unused_bands(core: &Rc<Core>) {
+    let unused: Vec<BandId> = [&core.write.host, &core.write.internal]
+        .into_iter()
+        .flat_map(|stream| stream.ready.take())
+        .map(|band| band.id)
+        .collect();
+    return_bands(core, unused).await;
+}
+
+async fn return_bands(core: &Core, unused: Vec<BandId>) {
+    if unused.is_empty() {
+        return;
     }
-
-    /// Gives back what was granted and never opened.
-    pub(crate) async fn return_unused(self: &Rc<Self>) {
-        let unused: Vec<BandId> = [&self.host, &self.internal]
-            .into_iter()
-            .flat_map(|stream| stream.ready.take())
-            .map(|band| band.id)
-            .collect();
-        self.return_bands(unused).await;
+    for band in &unused {
+        core.bands.borrow_mut().remove(band);
     }
-
-    async fn return_bands(&self, unused: Vec<BandId>) {
-        if unused.is_empty() {
-            return;
-        }
-        for band in &unused {
-            self.bands.borrow_mut().remove(band);
-        }
-        let answer = self
-            .seams
-            .directory
-            .return_bands(self.volume, self.epoch, unused)
-            .await;
-        if let Err(error) = answer {
-            // They stay granted; the next owner frees them.
-            self.directory_error(&error);
-        }
+    let result = core
+        .deps
+        .directory
+        .return_bands(core.volume, core.epoch, unused)
+        .await;
+    if let Err(error) = result {
+        // The bands stay granted, and the next owner frees them.
+        core.check_epoch_ended(&error);
     }
 }

@@ -1,7 +1,7 @@
-//! The bytes of a stripe's shards: each is a header block and d blocks of payload.
+//! Encodes the shards of a stripe. Each is a header block and d payload blocks.
 //!
-//! Data shards are made of the blocks where they lie, and their checksums of the blocks' checksums, so they are there at
-//! once. Only parity has to be computed, and is when it is asked for.
+//! Data shards reference the blocks in place and derive their checksums from the blocks' checksums, so they are ready
+//! at once. Only parity needs computing, which happens on demand.
 
 use weft_buffer::{AlignedBuf, Bytes, List};
 use weft_erasure::Codec;
@@ -9,19 +9,17 @@ use weft_proto::band::Geometry;
 use weft_proto::units::BLOCK_BYTES;
 
 use super::work::BlockWork;
+use crate::engine::shared::ZERO_BLOCK;
 use crate::entry::Shape;
 use crate::format::checksum::{ZERO_BLOCK_CRC, content_crc, exclusive_or, followed_by_block, payload_crc};
 use crate::format::header::{HeaderKey, HeaderTemplate, ShardPart, StripeHeader};
 
-/// A payload block of zeroes: padding, and what a block without data reads as.
-pub(crate) static ZERO_BLOCK: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-
-/// What is written to one column.
+/// The bytes written to one column.
 pub(super) struct Shard {
     pub(super) column: u8,
     /// The header block, then the payload.
-    pub(super) pieces: List<Bytes>,
-    /// [`payload_crc`] of all pieces but the first.
+    pub(super) buffers: List<Bytes>,
+    /// [`payload_crc`] of all buffers but the first.
     crc: u32,
 }
 
@@ -35,7 +33,7 @@ pub(super) struct Encoding {
 }
 
 impl Encoding {
-    /// Of the stripe that `header` describes, and that carries `blocks`.
+    /// Encodes the data shards of the stripe that `header` describes and that carries `blocks`.
     pub(super) fn new(header: &StripeHeader, key: &HeaderKey, blocks: &[BlockWork]) -> Self {
         let (w, d) = (usize::from(header.shape.w), usize::from(header.d));
         let mut encoding = Self {
@@ -47,8 +45,8 @@ impl Encoding {
         };
         for (index, column) in encoding.columns().take(w) {
             let mut crc = payload_crc(&[]);
-            let mut pieces = List::with_capacity(1 + d);
-            pieces.push(Bytes::new());
+            let mut buffers = List::with_capacity(1 + d);
+            buffers.push(Bytes::new());
             for at in index * d..(index + 1) * d {
                 let (block_crc, bytes) = match blocks.get(at) {
                     Some(block) => (
@@ -58,15 +56,15 @@ impl Encoding {
                     None => (ZERO_BLOCK_CRC, Bytes::from_static(&ZERO_BLOCK)),
                 };
                 crc = followed_by_block(crc, block_crc);
-                pieces.push(bytes);
+                buffers.push(bytes);
             }
-            let shard = encoding.shard(index, column, pieces, crc);
+            let shard = encoding.shard(index, column, buffers, crc);
             encoding.data.push(shard);
         }
         encoding
     }
 
-    /// The w data shards.
+    /// Returns the w data shards.
     pub(super) fn data(&self) -> &[Shard] {
         &self.data
     }
@@ -77,9 +75,9 @@ impl Encoding {
         let mut shards = List::with_capacity(m);
         let columns = self.columns().skip(w);
         if let [only] = self.data() {
-            // The first coefficient is 1 in every parity: copies, and no arithmetic.
+            // The first coefficient of every parity is 1, so the parity shards are plain copies.
             shards.extend(
-                columns.map(|(index, column)| self.shard(index, column, only.pieces.clone(), only.crc)),
+                columns.map(|(index, column)| self.shard(index, column, only.buffers.clone(), only.crc)),
             );
         } else {
             let (parity, shard_bytes) = (self.encode(), self.d * BLOCK_BYTES);
@@ -97,31 +95,31 @@ impl Encoding {
         shards
     }
 
-    /// The payloads of all parity shards, one after the other.
+    /// Returns the payloads of all parity shards, concatenated.
     fn encode(&self) -> Bytes {
         let codec = Codec::new(self.geometry.m).expect("a Geometry has 1 to 4 parity shards");
         let shard_bytes = self.d * BLOCK_BYTES;
-        // Of the pool: encoding writes every byte.
+        // Not zeroed: encoding overwrites every byte of the pooled buffer.
         let mut parity = AlignedBuf::new(usize::from(self.geometry.m) * shard_bytes);
-        let sources: List<&[Bytes]> = self.data.iter().map(|shard| &shard.pieces[1..]).collect();
+        let sources: List<&[Bytes]> = self.data.iter().map(|shard| &shard.buffers[1..]).collect();
         let mut outputs: List<&mut [u8]> = parity.chunks_exact_mut(shard_bytes).collect();
         codec.encode_scattered(&sources, &mut outputs);
         drop(outputs);
         parity.freeze()
     }
 
-    /// Index and column of each shard.
+    /// Returns the index and column of each shard.
     fn columns(&self) -> impl Iterator<Item = (usize, u8)> + use<> {
         self.shape.columns(self.geometry).enumerate()
     }
 
-    /// A shard of `pieces`, of which the first is a place for its header.
-    fn shard(&self, index: usize, column: u8, mut pieces: List<Bytes>, crc: u32) -> Shard {
-        pieces[0] = self.template.shard(ShardPart {
+    /// Builds a shard from `buffers`, whose first element is a placeholder for the header.
+    fn shard(&self, index: usize, column: u8, mut buffers: List<Bytes>, crc: u32) -> Shard {
+        buffers[0] = self.template.shard(ShardPart {
             index: index as u8,
             column,
             payload_crc: crc,
         });
-        Shard { column, pieces, crc }
+        Shard { column, buffers, crc }
     }
 }

@@ -1,7 +1,7 @@
-//! One stripe on its way: encoded, sent to w+m drives, and complete, or abandoned at the first column that fails.
+//! Stripes in flight: each is encoded, written to w+m drives, and then completed, or abandoned when a column fails.
 //!
-//! Complete means durable on every column. Only then do its blocks become visible and its writes are acknowledged.
-//! An abandoned stripe keeps its number open until each of its parts is in another stripe that is complete.
+//! A stripe is complete when it is durable on every column. Only then do its blocks become visible and its writes get
+//! acknowledged. An abandoned stripe keeps its number open until each of its parts is in another, complete stripe.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use futures_util::FutureExt;
+use futures_util::FutureExt as _;
 use weft_block::{BlockError, Device, Durability, Io};
 use weft_buffer::{Bytes, List, PooledFuture};
 use weft_proto::band::{BandPurpose, ChunkAddress, Geometry, RootPointer};
@@ -17,408 +17,413 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{DriveId, StripeNumber};
 use weft_proto::units::{BLOCK_BYTES, Lba};
 
-use super::append::{Plan, Stream};
-use super::copies::Live;
+use super::append::Plan;
 use super::encoding::{Encoding, Shard};
+use super::stream::Stream;
 use super::work::{Abandoned, BlockWork, Target, Work, ZeroWork};
-use super::{Core, Life};
 use crate::band::{BandState, Reservation};
+use crate::engine::compaction::LiveBlock;
+use crate::engine::shared::{Core, State};
+use crate::engine::{checkpoint, health};
 use crate::entry::{ColumnSet, MapEntry};
 use crate::format::header::{BlockRecord, StripeHeader, ZeroRecord};
 use crate::metrics::SentBytes;
-use crate::sync::{patience, yield_now};
+use crate::sync::{stall_timeout, yield_now};
 
-/// Blocks from which on a stripe's data leaves before its parity is computed. A guess: that takes some microseconds then,
-/// which is more than the two further turns of the thread.
+/// From this many blocks on, a stripe's data shards are submitted before its parity is computed. Computing it then
+/// takes several microseconds, which is more than two extra event-loop iterations. Guessed.
 const DATA_FIRST_BLOCKS: usize = 32;
 
-/// A stripe that was sent.
-struct Flight {
+/// A stripe that has been submitted to its drives.
+struct InFlightStripe {
     number: StripeNumber,
     band: Rc<BandState>,
     purpose: BandPurpose,
-    place: Reservation,
+    reservation: Reservation,
     d: u32,
     blocks: List<BlockWork>,
     zeroes: List<ZeroWork>,
 }
 
-/// The answer of one column.
-type Answer = (u8, ChunkAddress, Result<(), BlockError>);
+/// The column, chunk and result of one shard write.
+type ShardCompletion = (u8, ChunkAddress, Result<(), BlockError>);
 
-impl Core {
-    /// Sends one stripe of `plan`'s shape with these blocks and zero records in it, unless there are none. What it answers
-    /// has to be polled to its end.
-    #[must_use]
-    pub(crate) fn send_stripe(
-        self: &Rc<Self>,
-        stream: &Stream,
-        band: &Rc<BandState>,
-        skipped: ColumnSet,
-        plan: Plan,
-        (blocks, zeroes): (List<BlockWork>, List<ZeroWork>),
-    ) -> Option<PooledFuture<()>> {
-        if blocks.is_empty() && zeroes.is_empty() {
-            return None;
-        }
-        // Where all blocks have died the records go out alone: as copies of a header, whatever shape the blocks would
-        // have taken.
-        let (w, d) = if blocks.is_empty() {
-            (1, 0)
-        } else {
-            (plan.w, plan.d)
-        };
-        let reappends = blocks.iter().any(|block| !block.was_in.is_empty())
-            || zeroes.iter().any(|record| !record.was_in.is_empty());
-        let (number, closed_through) = {
-            let mut numbers = self.numbers.borrow_mut();
-            let number = numbers.next(reappends);
-            (number, numbers.closed_through())
-        };
-        let place = band.writer.borrow_mut().reserve(number, w, d + 1, skipped);
-        let header = StripeHeader {
-            cluster: self.identity.cluster,
-            volume: self.volume,
-            layer: self.layer,
-            epoch: self.epoch,
-            band: band.id,
-            stripe: number,
-            closed_through,
-            row: place.row,
-            d: d as u16,
-            geometry: band.geometry,
-            shape: place.shape,
-            blocks: blocks.iter().map(BlockWork::record).collect(),
-            zeroes: zeroes
-                .iter()
-                .map(|record| ZeroRecord {
-                    range: record.range,
-                    sequence: record.sequence,
-                })
-                .collect(),
-        };
-        let encoding = Encoding::new(&header, &self.identity.key, &blocks);
-        let bytes = self.count_stripe(band.geometry, w, d, &blocks);
-        self.checkpoints.written(bytes, self);
-        stream.in_flight.set(stream.in_flight.get() + 1);
-        let flight = Flight {
-            number,
-            band: Rc::clone(band),
-            purpose: stream.purpose,
-            place,
-            d,
-            blocks,
-            zeroes,
-        };
-        let mut writes = ShardWrites(List::with_capacity(usize::from(w + band.geometry.m)));
-        self.send_shards(&flight, encoding.data(), &mut writes);
-        let core = Rc::clone(self);
-        // All shards of several stripes leave together: drives are at one while this thread is at the next.
-        let is_alone = stream.in_flight.get() == 1 && stream.queue.borrow().is_empty();
-        if flight.blocks.len() >= DATA_FIRST_BLOCKS && is_alone {
-            return Some(PooledFuture::new(core.fly_data_first(flight, encoding, writes)));
-        }
-        self.send_shards(&flight, &encoding.parity(), &mut writes);
-        Some(PooledFuture::new(core.fly(flight, writes)))
+/// Submits one stripe with the shape of `plan`, unless there is no block and no zero record. The caller must poll the
+/// returned future to completion.
+#[must_use]
+pub(super) fn send_stripe(
+    core: &Rc<Core>,
+    stream: &Stream,
+    band: &Rc<BandState>,
+    skipped: ColumnSet,
+    plan: Plan,
+    (blocks, zeroes): (List<BlockWork>, List<ZeroWork>),
+) -> Option<PooledFuture<()>> {
+    if blocks.is_empty() && zeroes.is_empty() {
+        return None;
     }
+    // If all blocks were superseded, the zero records go out alone as copies of a header, whatever the plan says.
+    let (w, d) = if blocks.is_empty() {
+        (1, 0)
+    } else {
+        (plan.w, plan.d)
+    };
+    let reappends = blocks.iter().any(|block| !block.abandoned_in.is_empty())
+        || zeroes.iter().any(|record| !record.abandoned_in.is_empty());
+    let (number, closed_through) = {
+        let mut numbers = core.write.numbers.borrow_mut();
+        let number = numbers.next(reappends);
+        (number, numbers.closed_through())
+    };
+    let reservation = band.writer.borrow_mut().reserve(number, w, d + 1, skipped);
+    let header = StripeHeader {
+        cluster: core.identity.cluster,
+        volume: core.volume,
+        layer: core.layer,
+        epoch: core.epoch,
+        band: band.id,
+        stripe: number,
+        closed_through,
+        row: reservation.row,
+        d: d as u16,
+        geometry: band.geometry,
+        shape: reservation.shape,
+        blocks: blocks.iter().map(BlockWork::record).collect(),
+        zeroes: zeroes
+            .iter()
+            .map(|record| ZeroRecord {
+                range: record.range,
+                sequence: record.sequence,
+            })
+            .collect(),
+    };
+    let encoding = Encoding::new(&header, &core.identity.key, &blocks);
+    let bytes = count_stripe(core, band.geometry, w, d, &blocks);
+    checkpoint::count_log_bytes(core, bytes);
+    stream.in_flight.set(stream.in_flight.get() + 1);
+    let stripe = InFlightStripe {
+        number,
+        band: Rc::clone(band),
+        purpose: stream.purpose,
+        reservation,
+        d,
+        blocks,
+        zeroes,
+    };
+    let mut writes = ShardWrites(List::with_capacity(usize::from(w + band.geometry.m)));
+    send_shards(core, &stripe, encoding.data(), &mut writes);
 
-    /// Counts what a stripe sends to drives, and answers how many bytes that is.
-    fn count_stripe(&self, geometry: Geometry, w: u8, d: u32, blocks: &[BlockWork]) -> u64 {
-        let counters = &self.counters;
-        counters.stripe_sent(w, d);
-        let block = BLOCK_BYTES as u64;
-        let header = u64::from(w + geometry.m) * block;
-        let parity = u64::from(geometry.m) * u64::from(d) * block;
-        counters.sent(SentBytes::Header, header);
-        counters.sent(SentBytes::Parity, parity);
-        for alike in blocks.chunk_by(|one, next| self.kind(one) == self.kind(next)) {
-            counters.sent(self.kind(&alike[0]), alike.len() as u64 * block);
-        }
-        // Padding is what its stripe is.
-        let padding = u64::from(w) * u64::from(d) - blocks.len() as u64;
-        if let Some(first) = blocks.first() {
-            counters.sent(self.kind(first), padding * block);
-        }
-        header + parity + u64::from(w) * u64::from(d) * block
+    // With several stripes, all shards are submitted together: drives work on one stripe while this thread encodes the
+    // next.
+    let is_alone = stream.in_flight.get() == 1 && stream.queue.borrow().is_empty();
+    if stripe.blocks.len() >= DATA_FIRST_BLOCKS && is_alone {
+        return Some(PooledFuture::new(await_stripe_data_first(
+            Rc::clone(core),
+            stripe,
+            encoding,
+            writes,
+        )));
     }
+    send_shards(core, &stripe, &encoding.parity(), &mut writes);
+    Some(PooledFuture::new(await_stripe(Rc::clone(core), stripe, writes)))
+}
 
-    fn kind(&self, work: &BlockWork) -> SentBytes {
-        match work.target {
-            Target::Page(..) | Target::Root(_) => SentBytes::Map,
-            Target::Copy(_) => SentBytes::Copy,
-            Target::Host(_) if self.life.get() == Life::Opening || !work.was_in.is_empty() => SentBytes::Copy,
-            Target::Host(_) => SentBytes::User,
-        }
+/// Updates the metrics for one stripe, and returns the bytes that it writes to drives.
+fn count_stripe(core: &Core, geometry: Geometry, w: u8, d: u32, blocks: &[BlockWork]) -> u64 {
+    let counters = &core.counters;
+    counters.stripe_sent(w, d);
+    let block = BLOCK_BYTES as u64;
+    let header = u64::from(w + geometry.m) * block;
+    let parity = u64::from(geometry.m) * u64::from(d) * block;
+    counters.sent(SentBytes::Header, header);
+    counters.sent(SentBytes::Parity, parity);
+    for alike in blocks.chunk_by(|one, next| traffic_kind(core, one) == traffic_kind(core, next)) {
+        counters.sent(traffic_kind(core, &alike[0]), alike.len() as u64 * block);
     }
-
-    /// Starts the writes of these shards.
-    fn send_shards(&self, flight: &Flight, shards: &[Shard], writes: &mut ShardWrites) {
-        for Shard { column, pieces, .. } in shards {
-            let Some(chunk) = flight.band.chunk(*column) else {
-                continue;
-            };
-            let io: Io<()> = match self.seams.drives.device(chunk.drive) {
-                Some(device) => write_rows(&device, chunk, flight.place.row, pieces),
-                None => Io::ready(Err(BlockError::NotReady)),
-            };
-            flight.band.sent.begin(*column);
-            writes.0.push(ShardWrite {
-                column: *column,
-                chunk,
-                io,
-            });
-        }
+    // Padding counts as the same kind of traffic as the stripe's first block.
+    let padding = u64::from(w) * u64::from(d) - blocks.len() as u64;
+    if let Some(first) = blocks.first() {
+        counters.sent(traffic_kind(core, first), padding * block);
     }
+    header + parity + u64::from(w) * u64::from(d) * block
+}
 
-    /// The flight of a stripe of which only the data shards are on their way. While drives are at those this thread computes
-    /// parity, and while they are at that it does what the last stripe has left to do.
-    async fn fly_data_first(self: Rc<Self>, flight: Flight, encoding: Encoding, mut writes: ShardWrites) {
-        // Whoever sends what was given to a drive has been woken, and comes first.
+fn traffic_kind(core: &Core, work: &BlockWork) -> SentBytes {
+    match work.target {
+        Target::Page(..) | Target::Root(_) => SentBytes::Map,
+        Target::Copy(_) => SentBytes::Copy,
+        Target::Host(_) if core.state() == State::Opening || !work.abandoned_in.is_empty() => SentBytes::Copy,
+        Target::Host(_) => SentBytes::User,
+    }
+}
+
+/// Submits the writes of `shards`.
+fn send_shards(core: &Core, stripe: &InFlightStripe, shards: &[Shard], writes: &mut ShardWrites) {
+    for Shard { column, buffers, .. } in shards {
+        let Some(chunk) = stripe.band.chunk(*column) else {
+            continue;
+        };
+        let io: Io<()> = match core.deps.drives.device(chunk.drive) {
+            Some(device) => write_rows(&device, chunk, stripe.reservation.row, buffers),
+            None => Io::ready(Err(BlockError::NotReady)),
+        };
+        stripe.band.sent.submit(*column);
+        writes.0.push(ShardWrite {
+            column: *column,
+            chunk,
+            io,
+        });
+    }
+}
+
+/// Drives a stripe of which only the data shards have been submitted. This thread computes parity while the drives
+/// write the data, and applies the previous stripe's deferred map inserts while they write the parity.
+async fn await_stripe_data_first(
+    core: Rc<Core>,
+    stripe: InFlightStripe,
+    encoding: Encoding,
+    mut writes: ShardWrites,
+) {
+    // Let the tasks that transmit the submitted writes run first.
+    yield_now().await;
+    // A stopped engine may already have reported which chunks it wrote to, so it must not submit more. The stripe fails
+    // below.
+    if !core.is_stopped() {
+        send_shards(&core, &stripe, &encoding.parity(), &mut writes);
+        drop(encoding);
         yield_now().await;
-        // An engine that has stopped may have told already which chunks it has written to. The stripe fails below.
-        if !self.is_over() {
-            self.send_shards(&flight, &encoding.parity(), &mut writes);
-            drop(encoding);
-            yield_now().await;
-            self.map().catch_up();
-        }
-        self.fly(flight, writes).await;
+        core.map().catch_up();
     }
+    await_stripe(core, stripe, writes).await;
+}
 
-    async fn fly(self: Rc<Self>, flight: Flight, mut writes: ShardWrites) {
-        let mut stall = pin!(patience(&*self.seams.env, self.settings.stall));
-        let complete = loop {
-            if writes.0.is_empty() || planted(Bug::AcknowledgeBeforeDurable) && writes.0.len() == 1 {
-                break true;
-            }
-            if self.is_over() {
-                break false;
-            }
-            match self.next_event(&mut writes, stall.as_mut()).await {
-                Event::Answer((column, chunk, result)) => {
-                    let band = &flight.band;
-                    band.sent.end(column, chunk, &result);
-                    match result {
-                        Ok(()) => {}
-                        Err(_) if planted(Bug::AcknowledgeDespiteError) => {}
-                        Err(error) => {
-                            let drive = chunk.drive;
-                            tracing::warn!(volume = %self.volume, %drive, stripe = %flight.number, %error, "shard not written");
-                            self.drive_error(drive, &error);
-                            // Whatever the error says of the drive, this column did not take the shard.
-                            if self.health.takes_writes(drive) {
-                                self.suspect(drive);
-                            }
-                            break false;
+async fn await_stripe(core: Rc<Core>, stripe: InFlightStripe, mut writes: ShardWrites) {
+    let mut stall = pin!(stall_timeout(&*core.deps.env, core.settings.stall));
+    let complete = loop {
+        if writes.0.is_empty() || planted(Bug::AcknowledgeBeforeDurable) && writes.0.len() == 1 {
+            break true;
+        }
+        if core.is_stopped() {
+            break false;
+        }
+        match next_event(&core, &mut writes, stall.as_mut()).await {
+            Event::Completion((column, chunk, result)) => {
+                let band = &stripe.band;
+                band.sent.complete(column, chunk, &result);
+                match result {
+                    Ok(()) => {}
+                    Err(_) if planted(Bug::AcknowledgeDespiteError) => {}
+                    Err(error) => {
+                        let drive = chunk.drive;
+                        tracing::warn!(volume = %core.volume, %drive, stripe = %stripe.number, %error, "shard write failed; its stripe is written again without this drive");
+                        health::handle_drive_error(&core, drive, &error);
+                        // Whatever the error means for the drive, this column did not take the shard.
+                        if core.health.takes_writes(drive) {
+                            health::mark_suspect(&core, drive);
                         }
-                    }
-                }
-                Event::Changed => {
-                    // Another stripe found out about a column that this one waits for: do not wait for the
-                    // stall time again.
-                    if !writes.drives().all(|drive| self.health.takes_writes(drive)) {
                         break false;
                     }
                 }
-                Event::Stalled => {
-                    for drive in writes.drives() {
-                        self.suspect(drive);
-                    }
+            }
+            Event::Changed => {
+                // If another stripe has found one of these drives faulty, do not wait out the stall timeout again.
+                if !writes.drives().all(|drive| core.health.takes_writes(drive)) {
                     break false;
                 }
             }
+            Event::Stalled => {
+                for drive in writes.drives() {
+                    health::mark_suspect(&core, drive);
+                }
+                break false;
+            }
+        }
+    };
+    let stream = core.write.stream(stripe.purpose);
+    stream.in_flight.set(stream.in_flight.get() - 1);
+    if !writes.0.is_empty() {
+        drain_writes(&core, Rc::clone(&stripe.band), writes);
+    }
+    if core.is_stopped() {
+        stripe.fail();
+    } else if complete {
+        complete_stripe(&core, stripe);
+    } else {
+        abandon_stripe(&core, stripe);
+    }
+    core.changed.notify();
+    core.write.wake();
+}
+
+async fn next_event(
+    core: &Core,
+    writes: &mut ShardWrites,
+    mut stall: impl Future<Output = ()> + Unpin,
+) -> Event {
+    let mut changed = core.changed.changed();
+    poll_fn(|context| {
+        if let Poll::Ready(completion) = writes.poll_next(context) {
+            return Poll::Ready(Event::Completion(completion));
+        }
+        if changed.poll_unpin(context).is_ready() {
+            return Poll::Ready(Event::Changed);
+        }
+        stall.poll_unpin(context).map(|()| Event::Stalled)
+    })
+    .await
+}
+
+/// Awaits writes whose result is no longer needed, because the band must not be freed before they complete.
+fn drain_writes(core: &Core, band: Rc<BandState>, mut writes: ShardWrites) {
+    let changed = Rc::clone(&core.changed);
+    core.spawn(async move {
+        while !writes.0.is_empty() {
+            let (column, chunk, result) = poll_fn(|context| writes.poll_next(context)).await;
+            band.sent.complete(column, chunk, &result);
+        }
+        changed.notify();
+    });
+}
+
+fn complete_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
+    core.write.completed_at.set(core.deps.env.now());
+    let columns: List<u8> = stripe.reservation.shape.columns(stripe.band.geometry).collect();
+    let first = stripe.blocks.first();
+    if let Some(Target::Root(reply)) = first.map(|block| block.target.clone()) {
+        reply.complete(Ok(RootPointer {
+            band: stripe.band.id,
+            row: stripe.reservation.row,
+            start: stripe.reservation.shape.start,
+            w: stripe.reservation.shape.w,
+            d: stripe.d as u16,
+            stripe: stripe.number,
+        }));
+    }
+    let InFlightStripe {
+        blocks,
+        zeroes,
+        reservation,
+        band,
+        d,
+        number,
+        ..
+    } = stripe;
+    for record in zeroes {
+        core.compaction
+            .copies()
+            .supersede(record.range.start.0, record.range.count, record.sequence);
+        core.map().zero_range(record.range, record.sequence);
+        checkpoint::zero_record_visible(core, record.sequence, record.range.count, &band);
+        core.space.count_trim();
+        close_parts(core, &record.abandoned_in);
+        record.op.part_done();
+    }
+    for (index, block) in blocks.iter().enumerate() {
+        let (shard, depth) = (index / d as usize, index % d as usize);
+        let entry = MapEntry {
+            band: band.id,
+            row: reservation.row + 1 + depth as u32,
+            column: columns[shard],
+            start: reservation.shape.start,
+            w: reservation.shape.w,
+            skipped: reservation.shape.skipped,
+            sequence: block.sequence,
+            crc: block.crc,
         };
-        let stream = self.stream(flight.purpose);
-        stream.in_flight.set(stream.in_flight.get() - 1);
-        if !writes.0.is_empty() {
-            self.drain(Rc::clone(&flight.band), writes);
-        }
-        if self.is_over() {
-            flight.fail();
-        } else if complete {
-            self.complete(flight);
-        } else {
-            self.abandon(flight);
-        }
-        self.changed.notify();
-        self.pump.notify();
+        make_visible(core, block, entry, &band);
     }
+    // Acknowledge only after all blocks are in the map: wake-ups and frees use locked instructions, and each of those
+    // waits for the stores before it.
+    for block in blocks {
+        if let Target::Host(op) = &block.target {
+            op.part_done();
+        }
+    }
+    band.writer.borrow_mut().complete(reservation.row + 1 + d);
+    close_stripe(core, number, &band);
+}
 
-    async fn next_event(
-        &self,
-        writes: &mut ShardWrites,
-        mut stall: impl Future<Output = ()> + Unpin,
-    ) -> Event {
-        let mut changed = self.changed.changed();
-        poll_fn(|context| {
-            if let Poll::Ready(answer) = writes.poll_next(context) {
-                return Poll::Ready(Event::Answer(answer));
+/// Puts the stripe's parts back at the front of the queue. Its number stays open until all of them are written again.
+fn abandon_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
+    core.counters.abandoned.add(1);
+    let is_root = |block: &BlockWork| matches!(block.target, Target::Root(_));
+    let (roots, blocks): (Vec<_>, Vec<_>) = stripe.blocks.into_iter().partition(is_root);
+    for root in roots {
+        // Nothing refers to a root before it is published, so the checkpoint writes another one.
+        root.target.fail(BlockError::Unknown);
+    }
+    let parts = blocks.len() + stripe.zeroes.len();
+    if parts == 0 {
+        close_stripe(core, stripe.number, &stripe.band);
+        return;
+    }
+    let abandoned = Rc::new(Abandoned {
+        number: stripe.number,
+        band: stripe.band,
+        remaining: Cell::new(parts),
+    });
+    let blocks = blocks.into_iter().map(Work::Block);
+    let zeroes = stripe.zeroes.into_iter().map(Work::Zeroes);
+    let stream = core.write.stream(stripe.purpose);
+    let again: Vec<Work> = blocks
+        .chain(zeroes)
+        .map(|mut work| {
+            match &mut work {
+                Work::Block(block) => block.abandoned_in.push(Rc::clone(&abandoned)),
+                Work::Zeroes(record) => record.abandoned_in.push(Rc::clone(&abandoned)),
             }
-            if changed.poll_unpin(context).is_ready() {
-                return Poll::Ready(Event::Changed);
-            }
-            stall.poll_unpin(context).map(|()| Event::Stalled)
+            work
         })
-        .await
+        .collect();
+    let mut queue = stream.queue.borrow_mut();
+    for work in again.into_iter().rev() {
+        queue.push_front(work);
     }
+}
 
-    /// Keeps waiting for writes that nobody needs any more: the band is not freed before they are answered.
-    fn drain(&self, band: Rc<BandState>, mut writes: ShardWrites) {
-        let changed = Rc::clone(&self.changed);
-        self.spawn(async move {
-            while !writes.0.is_empty() {
-                let (column, chunk, result) = poll_fn(|context| writes.poll_next(context)).await;
-                band.sent.end(column, chunk, &result);
+/// Makes a durable block visible. The caller acknowledges host writes.
+fn make_visible(core: &Rc<Core>, block: &BlockWork, entry: MapEntry, band: &BandState) {
+    match &block.target {
+        Target::Host(_) => {
+            core.compaction.copies().supersede(block.lba.0, 1, block.sequence);
+            core.map().insert_lazily(block.lba, entry);
+        }
+        Target::Page(..) => block.target.page_done(entry, band),
+        Target::Copy(live) => {
+            let LiveBlock { copy, expected, seen } = &**live;
+            if crate::map::is_map_lba(block.lba) {
+                core.map().relocate_page(block.lba, expected, entry, *seen);
+            } else if !copy.is_superseded() {
+                core.map().relocate(block.lba, expected, entry, *seen);
             }
-            changed.notify();
-        });
+            core.compaction.copies().complete(copy);
+        }
+        Target::Root(_) => {}
     }
+    close_parts(core, &block.abandoned_in);
+}
 
-    fn complete(self: &Rc<Self>, flight: Flight) {
-        self.completed_at.set(self.seams.env.now());
-        let columns: List<u8> = flight.place.shape.columns(flight.band.geometry).collect();
-        let first = flight.blocks.first();
-        if let Some(Target::Root(reply)) = first.map(|block| block.target.clone()) {
-            reply.give(Ok(RootPointer {
-                band: flight.band.id,
-                row: flight.place.row,
-                start: flight.place.shape.start,
-                w: flight.place.shape.w,
-                d: flight.d as u16,
-                stripe: flight.number,
-            }));
-        }
-        let Flight {
-            blocks,
-            zeroes,
-            place,
-            band,
-            d,
-            number,
-            ..
-        } = flight;
-        for record in zeroes {
-            self.copies
-                .supersede(record.range.start.0, record.range.count, record.sequence);
-            self.map().zero_range(record.range, record.sequence);
-            self.checkpoints.zeroed(record.range.count, &band, self);
-            self.checkpoints
-                .zeroes_pending
-                .borrow_mut()
-                .remove(&record.sequence);
-            self.space.trim();
-            self.close_parts(&record.was_in);
-            record.op.part_done();
-        }
-        for (index, block) in blocks.iter().enumerate() {
-            let (shard, depth) = (index / d as usize, index % d as usize);
-            let entry = MapEntry {
-                band: band.id,
-                row: place.row + 1 + depth as u32,
-                column: columns[shard],
-                start: place.shape.start,
-                w: place.shape.w,
-                skipped: place.shape.skipped,
-                sequence: block.sequence,
-                crc: block.crc,
-            };
-            self.block_written(block, entry, &band);
-        }
-        // After all of them are entered: whoever is woken, and whatever is given back, takes locked instructions, and
-        // each of those waits for the stores before it.
-        for block in blocks {
-            if let Target::Host(op) = &block.target {
-                op.part_done();
-            }
-        }
-        band.writer.borrow_mut().complete(place.row + 1 + d);
-        self.close_stripe(number, &band);
+/// Discards a copy that a newer durable version has superseded.
+pub(super) fn discard_copy(core: &Rc<Core>, block: BlockWork) {
+    if let Target::Copy(live) = &block.target {
+        core.compaction.copies().complete(&live.copy);
     }
+    close_parts(core, &block.abandoned_in);
+}
 
-    /// The blocks go first in the queue again, with what they owe to this stripe's number.
-    fn abandon(self: &Rc<Self>, flight: Flight) {
-        self.counters.abandoned.add(1);
-        let is_root = |block: &BlockWork| matches!(block.target, Target::Root(_));
-        let (roots, blocks): (Vec<_>, Vec<_>) = flight.blocks.into_iter().partition(is_root);
-        for root in roots {
-            // Nothing refers to a root before it is published; the checkpoint writes another one.
-            root.target.fail(BlockError::Unknown);
-        }
-        let parts = blocks.len() + flight.zeroes.len();
-        if parts == 0 {
-            self.close_stripe(flight.number, &flight.band);
-            return;
-        }
-        let abandoned = Rc::new(Abandoned {
-            number: flight.number,
-            band: flight.band,
-            remaining: Cell::new(parts),
-        });
-        let blocks = blocks.into_iter().map(Work::Block);
-        let zeroes = flight.zeroes.into_iter().map(Work::Zeroes);
-        let stream = self.stream(flight.purpose);
-        let again: Vec<Work> = blocks
-            .chain(zeroes)
-            .map(|mut work| {
-                match &mut work {
-                    Work::Block(block) => block.was_in.push(Rc::clone(&abandoned)),
-                    Work::Zeroes(record) => record.was_in.push(Rc::clone(&abandoned)),
-                }
-                work
-            })
-            .collect();
-        let mut queue = stream.queue.borrow_mut();
-        for work in again.into_iter().rev() {
-            queue.push_front(work);
+fn close_parts(core: &Core, abandoned_in: &[Rc<Abandoned>]) {
+    for abandoned in abandoned_in {
+        let remaining = abandoned.remaining.get() - 1;
+        abandoned.remaining.set(remaining);
+        if remaining == 0 {
+            close_stripe(core, abandoned.number, &abandoned.band);
         }
     }
+}
 
-    /// Makes a durable block visible. A host is answered by the caller.
-    fn block_written(self: &Rc<Self>, block: &BlockWork, entry: MapEntry, band: &BandState) {
-        match &block.target {
-            Target::Host(_) => {
-                self.copies.supersede(block.lba.0, 1, block.sequence);
-                self.map().insert_lazily(block.lba, entry);
-            }
-            Target::Page(..) => block.target.page_done(entry, band),
-            Target::Copy(live) => {
-                let Live { copy, expected, seen } = &**live;
-                if crate::map::is_map_lba(block.lba) {
-                    self.map().relocate_page(block.lba, expected, entry, *seen);
-                } else if !copy.is_dead() {
-                    self.map().relocate(block.lba, expected, entry, *seen);
-                }
-                self.copies.unregister(copy);
-                copy.group.borrow().part_done();
-            }
-            Target::Root(_) => {}
-        }
-        self.close_parts(&block.was_in);
-    }
-
-    /// A copy that is not wanted any more: a newer version is durable.
-    pub(crate) fn block_dropped(self: &Rc<Self>, block: BlockWork) {
-        if let Target::Copy(live) = &block.target {
-            self.copies.unregister(&live.copy);
-            live.copy.group.borrow().part_done();
-        }
-        self.close_parts(&block.was_in);
-    }
-
-    fn close_parts(&self, was_in: &[Rc<Abandoned>]) {
-        for abandoned in was_in {
-            let remaining = abandoned.remaining.get() - 1;
-            abandoned.remaining.set(remaining);
-            if remaining == 0 {
-                self.close_stripe(abandoned.number, &abandoned.band);
-            }
-        }
-    }
-
-    fn close_stripe(&self, number: StripeNumber, band: &BandState) {
-        self.numbers.borrow_mut().close(number);
-        band.writer.borrow_mut().close(number);
-    }
+fn close_stripe(core: &Core, number: StripeNumber, band: &BandState) {
+    core.write.numbers.borrow_mut().close(number);
+    band.writer.borrow_mut().close(number);
 }
 
 /// The write of one shard.
@@ -428,7 +433,7 @@ struct ShardWrite {
     io: Io<()>,
 }
 
-/// The writes of a stripe that have no answer yet. They are few: to ask each is cheaper than to learn which one woke us.
+/// The outstanding writes of a stripe. They are few, so polling each is cheaper than tracking which one woke the task.
 struct ShardWrites(List<ShardWrite>);
 
 impl ShardWrites {
@@ -436,8 +441,8 @@ impl ShardWrites {
         self.0.iter().map(|write| write.chunk.drive)
     }
 
-    /// The next answer. Pending for ever where there are no writes.
-    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Answer> {
+    /// Polls for the next completion. Stays pending forever if there are no writes.
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<ShardCompletion> {
         for (index, write) in self.0.iter_mut().enumerate() {
             if let Poll::Ready(result) = write.io.poll_unpin(context) {
                 let write = self.0.remove(index);
@@ -448,18 +453,18 @@ impl ShardWrites {
     }
 }
 
-/// What a flight waits for.
+/// An event that a stripe in flight reacts to.
 enum Event {
-    /// A column has answered.
-    Answer(Answer),
-    /// Something about the engine or a drive.
+    /// A shard write has completed.
+    Completion(ShardCompletion),
+    /// The state of the engine or of a drive has changed.
     Changed,
-    /// Some columns have taken too long.
+    /// The stall timeout has expired.
     Stalled,
 }
 
 /// Writes whole rows of a chunk, durably.
-pub(super) fn write_rows(device: &Device, chunk: ChunkAddress, row: u32, data: &[Bytes]) -> Io<()> {
+pub(crate) fn write_rows(device: &Device, chunk: ChunkAddress, row: u32, data: &[Bytes]) -> Io<()> {
     let info = device.info();
     let durability = if info.volatile_write_cache {
         Durability::Durable
@@ -470,7 +475,7 @@ pub(super) fn write_rows(device: &Device, chunk: ChunkAddress, row: u32, data: &
     device.write(start, data, durability)
 }
 
-impl Flight {
+impl InFlightStripe {
     fn fail(&self) {
         for block in &self.blocks {
             block.target.fail(BlockError::NotReady);

@@ -1,0 +1,90 @@
+//! Compaction: turns dead blocks into free bands.
+//!
+//! [`policy`] chooses the bands to empty. [`relocation`] moves their live blocks, which [`live_read`] reads and
+//! [`copies`] guards against concurrent overwrites.
+
+mod copies;
+mod live_read;
+mod policy;
+mod relocation;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use weft_proto::id::BandId;
+
+use crate::seams::Timestamp;
+use crate::sync::Notify;
+
+use copies::Copies;
+
+pub(super) use copies::LiveBlock;
+pub(super) use policy::compaction_loop;
+pub(super) use relocation::repair;
+#[cfg(test)]
+pub(super) use relocation::{relocate_band, relocate_bands};
+
+/// State of compaction and repair.
+pub(crate) struct CompactionState {
+    /// Wakes the compaction loop.
+    wakeup: Rc<Notify>,
+    /// The compaction loop is working.
+    busy: Cell<bool>,
+    /// The whole map is not merged again before this time, unless a search for space needs it.
+    next_whole_merge: Cell<Timestamp>,
+    /// The bands that compaction has tried to empty. The compaction loop removes those that were freed.
+    bands: RefCell<BTreeMap<BandId, Progress>>,
+    copies: Copies,
+}
+
+/// The outcome of attempts to empty one band.
+#[derive(Clone, Copy)]
+struct Progress {
+    /// No live block is left in the band.
+    is_emptied: bool,
+    /// Background compaction skips the band until this time.
+    retry_at: Timestamp,
+}
+
+impl Progress {
+    const NONE: Self = Self {
+        is_emptied: false,
+        retry_at: Timestamp(0),
+    };
+}
+
+impl CompactionState {
+    pub(crate) fn new() -> Self {
+        Self {
+            wakeup: Rc::default(),
+            busy: Cell::new(false),
+            next_whole_merge: Cell::new(Timestamp(0)),
+            bands: RefCell::default(),
+            copies: Copies::default(),
+        }
+    }
+
+    /// Makes the compaction loop check for work, for example because a band was sealed or space is short.
+    pub(crate) fn wake(&self) {
+        self.wakeup.notify();
+    }
+
+    /// Whether no band is being emptied and no block relocated.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.busy.get() && self.copies.is_empty()
+    }
+
+    /// Returns the registry of blocks being relocated, which the write path must keep up to date.
+    pub(crate) fn copies(&self) -> &Copies {
+        &self.copies
+    }
+
+    fn progress(&self, band: BandId) -> Progress {
+        self.bands.borrow().get(&band).copied().unwrap_or(Progress::NONE)
+    }
+
+    fn update_progress(&self, band: BandId, update: impl FnOnce(&mut Progress)) {
+        update(self.bands.borrow_mut().entry(band).or_insert(Progress::NONE));
+    }
+}

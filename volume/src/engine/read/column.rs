@@ -1,0 +1,99 @@
+//! Reads rows of one column of a band from its drive, with a timeout and without verifying them.
+
+use std::rc::Rc;
+
+use weft_block::{BlockError, Device};
+use weft_buffer::{Bytes, BytesMut};
+use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
+
+use crate::band::BandState;
+use crate::engine::health;
+use crate::engine::shared::Core;
+use crate::sync::with_stall_timeout;
+
+/// The result of reading one column.
+pub(super) enum Column {
+    /// The contents of the rows.
+    Read(Bytes),
+    /// The drive reported a medium error.
+    Lost,
+    /// The drive is out of service, failed or timed out.
+    Unreachable,
+}
+
+/// Reads rows of one column and classifies the result.
+pub(super) async fn read_column(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    column: u8,
+    row: u32,
+    count: u32,
+) -> Column {
+    match read_rows(core, band, column, row, count).await {
+        Some(Ok(bytes)) => Column::Read(bytes),
+        Some(Err(BlockError::Unrecovered { .. })) => Column::Lost,
+        Some(Err(_)) | None => Column::Unreachable,
+    }
+}
+
+/// Reads rows of one column. Returns `None` if the drive is out of service or times out.
+pub(crate) async fn read_rows(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    column: u8,
+    row: u32,
+    count: u32,
+) -> Option<Result<Bytes, BlockError>> {
+    let chunk = band.chunk(column)?;
+    let (device, range) = locate_rows(core, band, column, row, count)?;
+    let _pin = Rc::clone(&band.pin);
+    // A rebuild may have moved the chunk to a drive with a smaller maximum transfer size.
+    let rows_max = (device.info().transfer_bytes_max / BLOCK_BYTES as u32).max(1);
+    if count > rows_max {
+        let mut bytes = BytesMut::with_capacity(count as usize * BLOCK_BYTES);
+        for first in (0..count).step_by(rows_max as usize) {
+            let part = read_rows(core, band, column, row + first, rows_max.min(count - first));
+            match Box::pin(part).await? {
+                Ok(part) => bytes.extend_from_slice(&part),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        return Some(Ok(bytes.freeze()));
+    }
+    core.counters.drive_reads.add(1);
+    match with_stall_timeout(&*core.deps.env, core.settings.read_stall, device.read(range)).await {
+        Some(Ok(bytes)) if bytes.len() == count as usize * BLOCK_BYTES => Some(Ok(bytes)),
+        Some(Ok(_)) => None,
+        Some(Err(error)) => {
+            if !core.is_stopped() {
+                health::handle_drive_error(core, chunk.drive, &error);
+            }
+            Some(Err(error))
+        }
+        None => {
+            health::mark_suspect(core, chunk.drive);
+            None
+        }
+    }
+}
+
+/// Returns the device and LBA range of rows of a column, or `None` if its drive is out of service.
+pub(super) fn locate_rows(
+    core: &Core,
+    band: &BandState,
+    column: u8,
+    row: u32,
+    count: u32,
+) -> Option<(Device, LbaRange)> {
+    let chunk = band.chunk(column)?;
+    if core.health.is_suspect(chunk.drive) || row.checked_add(count)? > band.rows {
+        return None;
+    }
+    let device = core.deps.drives.device(chunk.drive)?;
+    let block_bytes = u64::from(device.info().block_bytes);
+    let range = LbaRange {
+        start: Lba(chunk.row_byte_offset(row) / block_bytes),
+        count: u64::from(count) * BLOCK_BYTES as u64 / block_bytes,
+    };
+    Some((device, range))
+}

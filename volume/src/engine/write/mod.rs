@@ -1,0 +1,184 @@
+//! The write path, from a queued block to a durable stripe.
+//!
+//! [`host`] queues host commands, and [`root`] writes a checkpoint's root. [`append`] forms stripes from the queues of
+//! two [`stream`]s, at a time that [`group_commit`] chooses and in a band that [`band_prefetch`] provides. [`encoding`]
+//! computes their shards, and [`in_flight`] writes them and enters their blocks into the map.
+
+mod append;
+mod band_prefetch;
+mod encoding;
+mod group_commit;
+mod host;
+mod in_flight;
+mod root;
+mod stream;
+mod work;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use weft_proto::band::BandPurpose;
+use weft_proto::id::{Sequence, StripeNumber};
+
+use crate::band::BandState;
+use crate::engine::shared::Core;
+use crate::seams::Timestamp;
+use crate::settings::Settings;
+use crate::stripes::StripeNumbers;
+use crate::sync::Notify;
+
+use band_prefetch::{next_band, request_band};
+use group_commit::GroupCommit;
+use stream::Stream;
+
+pub(super) use append::{append_loop, enqueue};
+pub(super) use band_prefetch::return_unused_bands;
+pub(super) use host::{Part, submit};
+pub(super) use in_flight::write_rows;
+pub(super) use root::{wait_closed, write_root};
+pub(super) use work::{BlockWork, Op, PageAppend, Target, Work, ZeroWork};
+
+/// State of the write path.
+pub(crate) struct WriteState {
+    host: Stream,
+    internal: Stream,
+    group_commit: GroupCommit,
+    /// Full bands that stay unsealed to carry the lease, while neither stream has another band that takes stripes.
+    retired: RefCell<Vec<Rc<BandState>>>,
+    numbers: RefCell<StripeNumbers>,
+    /// The counter of the last sequence assigned.
+    sequence_counter: Cell<u64>,
+    /// When the last stripe completed. Every write being acknowledged was durable by then.
+    completed_at: Cell<Timestamp>,
+    /// Wakes the append loop.
+    wakeup: Rc<Notify>,
+}
+
+impl WriteState {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        Self {
+            host: Stream::new(BandPurpose::User, settings.stripes_in_flight_max),
+            internal: Stream::new(BandPurpose::Internal, settings.internal_stripes_in_flight_max),
+            group_commit: GroupCommit::default(),
+            retired: RefCell::default(),
+            numbers: RefCell::default(),
+            sequence_counter: Cell::new(0),
+            completed_at: Cell::new(Timestamp(0)),
+            wakeup: Rc::default(),
+        }
+    }
+
+    fn stream(&self, purpose: BandPurpose) -> &Stream {
+        match purpose {
+            BandPurpose::User => &self.host,
+            BandPurpose::Internal => &self.internal,
+        }
+    }
+
+    /// Makes the append loop check whether it can form a stripe.
+    pub(crate) fn wake(&self) {
+        self.wakeup.notify();
+    }
+
+    /// Fails all queued work, for an engine that stops.
+    pub(crate) fn fail_queued(&self) {
+        self.host.fail_all();
+        self.internal.fail_all();
+    }
+
+    /// Tells group commit that a host has sent a read where it might have sent a write.
+    pub(crate) fn note_host_read(&self) {
+        self.group_commit.replaced();
+    }
+
+    /// Whether no work is queued or in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.host.is_idle() && self.internal.is_idle()
+    }
+
+    /// Whether stripes are waiting for offline drives.
+    pub(crate) fn lacks_columns(&self) -> bool {
+        self.host.recheck_scheduled.get() || self.internal.recheck_scheduled.get()
+    }
+
+    /// Returns the last stripe number assigned.
+    pub(crate) fn last_stripe(&self) -> StripeNumber {
+        self.numbers.borrow().last()
+    }
+
+    /// Returns the highest number up to which all stripes are closed.
+    pub(crate) fn closed_through(&self) -> StripeNumber {
+        self.numbers.borrow().closed_through()
+    }
+
+    /// Returns the last stripe that re-appended parts of an abandoned one.
+    pub(crate) fn last_reappending_stripe(&self) -> StripeNumber {
+        self.numbers.borrow().reappended()
+    }
+
+    /// Returns the number of bands granted to the host stream.
+    pub(crate) fn host_bands_granted(&self) -> u32 {
+        self.host.granted.get()
+    }
+
+    /// Returns when the host stream last opened a band.
+    pub(crate) fn host_band_opened_at(&self) -> Timestamp {
+        self.host.opened_at.get()
+    }
+
+    /// Whether host writes are waiting for space.
+    pub(crate) fn is_host_waiting_for_space(&self) -> bool {
+        self.host.starved_since.get().is_some()
+    }
+
+    pub(crate) fn queued_host_parts(&self) -> usize {
+        self.host.queue.borrow().len()
+    }
+
+    pub(crate) fn stripes_in_flight(&self) -> usize {
+        self.host.in_flight.get() + self.internal.in_flight.get()
+    }
+
+    /// Returns the bands that are not sealed, without visiting the band table: it may hold tens of thousands.
+    pub(crate) fn unsealed_bands(&self) -> impl Iterator<Item = Rc<BandState>> {
+        let streams = [&self.host, &self.internal];
+        let open = streams
+            .into_iter()
+            .filter_map(|stream| stream.current.borrow().clone());
+        let ready = streams
+            .into_iter()
+            .flat_map(|stream| stream.ready.borrow().clone());
+        open.chain(ready).chain(self.retired.borrow().clone())
+    }
+}
+
+/// Requests a band for a stream in the background, ahead of its first write.
+pub(crate) fn prefetch_band(core: &Rc<Core>, purpose: BandPurpose) {
+    request_band(core, core.write.stream(purpose));
+}
+
+/// Opens or requests a band for the internal stream, as if it had a stripe to write.
+pub(crate) fn open_internal_band(core: &Rc<Core>) {
+    next_band(core, &core.write.internal);
+}
+
+/// Assigns the next sequence. Sequences never repeat: the epoch belongs to this engine, and the counter only grows.
+pub(crate) fn next_sequence(core: &Core) -> Sequence {
+    let counter = core.write.sequence_counter.get() + 1;
+    core.write.sequence_counter.set(counter);
+    Sequence {
+        epoch: core.epoch,
+        counter,
+    }
+}
+
+/// Returns the last sequence assigned.
+pub(crate) fn last_sequence(core: &Core) -> Sequence {
+    Sequence {
+        epoch: core.epoch,
+        counter: core.write.sequence_counter.get(),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod test_hooks;
