@@ -1,10 +1,9 @@
-//! An engine that nobody should wait for: it has been without its lease for a while, so it answers nobody, and may
-//! never again.
+//! Releases the commands that wait for an engine which has lost its lease. Such an engine completes no command, and may
+//! never do so again.
 //!
-//! Whoever waits for it is told that the outcome is unknown, and tries another path. That is as safe as a host that gives
-//! the path up by itself. If another server takes over, what is still under way takes effect before that server answers,
-//! or never. If this engine gets its lease back, it goes on in the order of arrival, so the old write comes before the
-//! repeated one.
+//! The commands end with an unknown outcome, and the host tries another path. That is as safe as a host that abandons
+//! the path by itself. If another node takes over, a write in flight takes effect before that node serves, or never. If
+//! this engine regains its lease, it continues in order of arrival, so the old write precedes the host's retry.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -17,11 +16,11 @@ use weft_block::BlockError;
 use weft_proto::id::{Epoch, VolumeId};
 use weft_volume::seams::Timestamp;
 
-/// How long an engine may be without its lease before hosts are told to look elsewhere. A guess: a check that was late
-/// should not do it, and a successor needs about as long.
-const PATIENCE: Duration = Duration::from_millis(1500);
+/// How long an engine may be without its lease before hosts are sent to other paths. A guess: one late lease check
+/// should not trigger it, and a takeover needs about as long.
+const LEASE_LOSS_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// What a look at the leases brought.
+/// A change found by polling the leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     /// The engine of this epoch has been without its lease for too long.
@@ -40,7 +39,7 @@ struct Without {
 }
 
 impl Patience {
-    /// Takes in which engines there are and whether they have their lease. Who is not there any more is forgotten.
+    /// Records which engines have their lease, and returns the changes. Engines that are not listed are forgotten.
     pub(crate) fn look(
         &mut self,
         now: Timestamp,
@@ -60,7 +59,7 @@ impl Patience {
                 since: now,
                 silenced: false,
             });
-            if !known.silenced && now >= known.since.after(PATIENCE) {
+            if !known.silenced && now >= known.since.after(LEASE_LOSS_TIMEOUT) {
                 known.silenced = true;
                 changes.push(Change::Silenced(volume, epoch));
             }
@@ -75,48 +74,62 @@ impl Patience {
     }
 }
 
-/// See the module.
+/// The released name of [`LeaseLost`].
+pub type Silenced = LeaseLost;
+
+/// A signal that an engine has lost its lease, which ends the commands that wait for the engine.
 #[derive(Default)]
-pub struct Silenced {
+pub struct LeaseLost {
     holds: Cell<bool>,
     begun: Notify,
 }
 
-impl Silenced {
-    /// Nobody should wait from now on.
+impl LeaseLost {
+    /// Raises the signal: commands stop waiting for the engine.
     pub fn begin(&self) {
         self.holds.set(true);
         self.begun.notify_waiters();
     }
 
-    /// The engine may be waited for.
+    /// Clears the signal: commands wait for the engine again.
     pub fn end(&self) {
         self.holds.set(false);
     }
 
-    /// Whether nobody should wait.
+    /// Whether the signal is raised.
     #[must_use]
     pub fn holds(&self) -> bool {
         self.holds.get()
     }
 
-    /// What the engine answers.
+    /// Waits for the completion of a command, unless the signal is raised first.
     ///
     /// # Errors
-    /// Its own; [`BlockError::Unknown`] if it was silenced first.
-    pub async fn or_answer<T>(
+    /// The command's error, or [`BlockError::Unknown`] if the signal was raised first.
+    pub async fn guard<T>(
         &self,
-        answer: impl Future<Output = Result<T, BlockError>>,
+        completion: impl Future<Output = Result<T, BlockError>>,
     ) -> Result<T, BlockError> {
-        let silenced = async {
+        let lost = async {
             if !self.holds.get() {
                 self.begun.notified().await;
             }
         };
-        match select(pin!(answer), pin!(silenced)).await {
-            Either::Left((answer, _)) => answer,
+        match select(pin!(completion), pin!(lost)).await {
+            Either::Left((result, _)) => result,
             Either::Right(_) => Err(BlockError::Unknown),
         }
+    }
+
+    /// The released name of [`Self::guard`].
+    ///
+    /// # Errors
+    /// The same as [`Self::guard`].
+    pub async fn or_answer<T>(
+        &self,
+        completion: impl Future<Output = Result<T, BlockError>>,
+    ) -> Result<T, BlockError> {
+        self.guard(completion).await
     }
 }
 
@@ -128,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engine_is_silenced_once_and_speaks_again_with_its_lease() {
+    fn loss_and_return_of_a_lease_are_each_reported_once() {
         let mut patience = Patience::default();
         let at = |ms: u64| Timestamp(ms * 1_000_000);
         let (first, second) = ((VolumeId(1), Epoch(4)), (VolumeId(2), Epoch(9)));
@@ -143,12 +156,12 @@ mod tests {
         assert_eq!(
             look(3400, &[(first, true), (second, false)]),
             [],
-            "late, and told"
+            "one lease returned in time, the other loss is reported already"
         );
         assert_eq!(
             look(3500, &[(first, false), (second, false)]),
             [],
-            "anew from here"
+            "the timeout starts again"
         );
         assert_eq!(
             look(4000, &[(first, false), (second, true)]),
@@ -161,23 +174,23 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_told_that_the_outcome_is_unknown() {
-        let silence = Silenced::default();
-        let mut waiting = Box::pin(silence.or_answer(pending::<Result<(), _>>()));
-        let mut not_yet_polled = Box::pin(silence.or_answer(pending::<Result<(), _>>()));
+    fn waiting_commands_end_with_an_unknown_outcome() {
+        let lease_lost = LeaseLost::default();
+        let mut waiting = Box::pin(lease_lost.guard(pending::<Result<(), _>>()));
+        let mut not_yet_polled = Box::pin(lease_lost.guard(pending::<Result<(), _>>()));
         assert_eq!(waiting.as_mut().now_or_never(), None);
-        silence.begin();
+        lease_lost.begin();
         assert_eq!(waiting.as_mut().now_or_never(), Some(Err(BlockError::Unknown)));
         assert_eq!(
             not_yet_polled.as_mut().now_or_never(),
             Some(Err(BlockError::Unknown))
         );
         assert_eq!(
-            silence.or_answer(ready(Ok(1))).now_or_never(),
+            lease_lost.guard(ready(Ok(1))).now_or_never(),
             Some(Ok(1)),
-            "an answer is an answer"
+            "a completion wins over the signal"
         );
-        silence.end();
-        assert_eq!(silence.or_answer(pending::<Result<(), _>>()).now_or_never(), None);
+        lease_lost.end();
+        assert_eq!(lease_lost.guard(pending::<Result<(), _>>()).now_or_never(), None);
     }
 }
