@@ -71,6 +71,8 @@ pub enum Bug {
     ReplacedChunkIsFree,
     /// The chunk of an attempt that was given up is free although its writes are under way.
     GivenUpChunkIsFree,
+    /// Routing treats a command of unknown outcome as one that was never submitted.
+    UnknownAsNotReady,
 }
 
 impl Bug {
@@ -108,6 +110,7 @@ impl Bug {
         Self::RebuildUnproven,
         Self::ReplacedChunkIsFree,
         Self::GivenUpChunkIsFree,
+        Self::UnknownAsNotReady,
     ];
 }
 
