@@ -14,7 +14,7 @@ use weft_incarnation::local_drive::{self, LocalReach};
 use weft_incarnation::ownership::{Ownership, Parts};
 use weft_incarnation::published::{Published, Subscriber};
 use weft_incarnation::reach::ReservationKey;
-use weft_incarnation::silenced::Silenced;
+use weft_incarnation::silenced::LeaseLost;
 use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId, VolumeId};
 use weft_proto::nvme::reservation::PersistChange;
 use weft_state::leader::HEARTBEAT;
@@ -29,6 +29,7 @@ use super::drive::{LocalDrive, RemoteDrive, is_present};
 use super::ownership::Watching;
 use super::process::Process;
 use super::reach::{OtherDrive, OwnDrive};
+use super::route::Routes;
 use super::steps::Step;
 
 /// Between looks at the health of the server's own drive.
@@ -50,6 +51,10 @@ pub(super) struct Agent {
     served: RefCell<Option<Rc<LocalDrive>>>,
     /// Those that serve hosts.
     pub(super) engines: RefCell<BTreeMap<VolumeId, Serving>>,
+    /// Changes with the map, the engines and their leases, and wakes the commands that wait for a route.
+    pub(super) routes_changed: Rc<Published<()>>,
+    /// The routes of each host that sends every command once, through one node.
+    pub(super) single_path_routes: RefCell<BTreeMap<NodeId, Rc<Routes>>>,
     /// Of lasting connections.
     pub(super) ends: Ends,
     /// Takeovers that scan and replay now.
@@ -61,7 +66,7 @@ pub(super) struct Agent {
 pub(super) struct Serving {
     pub(super) owner: Owner,
     pub(super) engine: Engine,
-    pub(super) silence: Rc<Silenced>,
+    pub(super) lease_lost: Rc<LeaseLost>,
 }
 
 /// A takeover that scans and replays, until dropped.
@@ -100,6 +105,8 @@ impl Agent {
             incarnation: Cell::new(None),
             served: RefCell::default(),
             engines: RefCell::default(),
+            routes_changed: Published::new(()),
+            single_path_routes: RefCell::default(),
             ends: Ends::default(),
             recovering: Cell::new(0),
         });
@@ -217,6 +224,7 @@ impl Agent {
                 // An answer may be older than what another one has brought meanwhile.
                 Some(map) if map.version > known => {
                     self.map.replace(map);
+                    self.routes_changed.replace(());
                 }
                 Some(_) => {}
                 None => self.process.sleep(Duration::from_millis(50)).await,

@@ -9,6 +9,7 @@ use weft_block::DeviceInfo;
 use weft_incarnation::bounds::Bounds;
 use weft_proto::band::ChunkSize;
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, HostId, IncarnationId, NodeId, PoolId, VolumeId};
+use weft_proto::units::BLOCK_BYTES;
 use weft_state::command::{NewDrive, NewNode, NewPool, NewVolume};
 use weft_state::map::{
     Cluster as ClusterIdentity, DomainLevel, DriveClass, DriveHome, Phase, Presentation,
@@ -164,8 +165,8 @@ impl Cluster {
         Command::CreateVolume(NewVolume {
             name: format!("volume-{number}"),
             pool: PoolId(1),
-            size_bytes: self.plan.total_blocks() * 4096,
-            block_bytes: 4096,
+            size_bytes: self.plan.total_blocks() * BLOCK_BYTES as u64,
+            block_bytes: BLOCK_BYTES as u32,
             geometry: None,
             uuid: [number as u8; 16],
             subnqn: format!("nqn.2026-01.org.example:volume-{number}")

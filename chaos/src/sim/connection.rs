@@ -15,6 +15,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{Either, LocalBoxFuture, select};
 use weft_block::BlockError;
 use weft_buffer::Bytes;
+use weft_incarnation::forwarding;
 use weft_incarnation::published::Published;
 use weft_proto::id::{IncarnationId, NodeId};
 use weft_volume::seams::Timestamp;
@@ -22,13 +23,13 @@ use weft_volume::testing::answer::{Answer, Giver, answer};
 
 use super::association::Kind;
 use super::cluster::Cluster;
-use super::front::{HostCommand, What};
+use super::command::{HostCommand, Operation};
 use super::host::FIRST_HOST;
 use super::network::Message;
 use super::process::Process;
 
-/// How long a connection may take to be made.
-const CONNECT: Duration = Duration::from_secs(1);
+/// How long a host waits for a connection to be established.
+const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the other side says to a command.
 pub(super) type Answered = Result<Bytes, BlockError>;
@@ -88,7 +89,10 @@ impl Socket {
 
     /// Whether a write or TRIM lies there, of a host itself.
     fn holds_write_of_host(&self) -> bool {
-        let changes = |request: &Request| matches!(request, Request::Command(command) if !matches!(command.what, What::Read));
+        let changes = |request: &Request| match request {
+            Request::Command(command) => !matches!(command.operation, Operation::Read),
+            Request::KeepAlive | Request::End => false,
+        };
         let arrived = self.arrived.borrow();
         self.sender.0 >= FIRST_HOST && arrived.values().any(|(request, _)| changes(request))
     }
@@ -183,7 +187,11 @@ impl Connection {
     ) -> Option<Rc<Self>> {
         let lost = Published::new(false);
         let (sender, view) = (process.node, Rc::clone(&lost));
-        let accepted = cluster.call(process, to, CONNECT, move |agent| {
+        let timeout = match kind {
+            Kind::Host => HOST_CONNECT_TIMEOUT,
+            Kind::Forwarder => forwarding::CONNECT_TIMEOUT,
+        };
+        let accepted = cluster.call(process, to, timeout, move |agent| {
             let socket = Socket::new(sender, view);
             async move { (agent.accept(&socket, kind, kato), socket) }.boxed_local()
         });
@@ -266,6 +274,10 @@ impl Connection {
             self.process.sleep_until(kept_alive.after(self.kato / 2)).await;
             if self.is_lost() {
                 return;
+            }
+            // Only this task still holds the connection. The initiator closes an association with its last handle.
+            if Rc::strong_count(&self) == 1 {
+                return self.give_up();
             }
             if self.answered.get() > kept_alive {
                 continue;

@@ -7,7 +7,6 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use weft_block::BlockError;
 use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::id::{NodeId, VolumeId};
@@ -15,13 +14,13 @@ use weft_proto::units::{Lba, LbaRange};
 use weft_volume::testing::rng::Rng;
 
 use super::cluster::Cluster;
-use super::front::{HostCommand, What};
+use super::command::{HostCommand, Operation};
 use super::process::Process;
 use super::steps::Step;
 use crate::history::{Action, BLOCK_BYTES, Block, Outcome, Record, Value, observe, stamp_into};
 
 /// After this a host holds a command to be lost.
-pub(super) const COMMAND_LIMIT: Duration = Duration::from_secs(2);
+const COMMAND_LIMIT: Duration = Duration::from_secs(2);
 
 /// Node numbers from here on are hosts.
 pub(super) const FIRST_HOST: u32 = 1000;
@@ -116,10 +115,11 @@ impl Host {
     }
 
     async fn send(&self, node: NodeId, command: HostCommand) -> Result<Bytes, BlockError> {
+        let host = self.process.node;
         let called = self
             .cluster
             .call(&self.process, node, COMMAND_LIMIT, move |agent| {
-                agent.serve_host(command).boxed_local()
+                agent.submit_single_path(host, command)
             });
         called.await.unwrap_or(Err(BlockError::Unknown))
     }
@@ -163,8 +163,9 @@ impl Host {
             client: self.client,
             version,
         };
-        let what = What::Write(bytes.freeze());
-        self.change(volume, range, what, Action::Write, value, send).await
+        let operation = Operation::Write(bytes.freeze());
+        self.change(volume, range, operation, Action::Write, value, send)
+            .await
     }
 
     async fn zeroes(&self, volume: u16, node: NodeId, range: LbaRange, action: Action) {
@@ -181,18 +182,19 @@ impl Host {
         send: impl AsyncFnOnce(HostCommand) -> Result<Bytes, BlockError>,
     ) {
         let _under = self.cluster.steps.enter(Step::Trim);
-        let what = match action {
-            Action::Deallocate => What::Deallocate,
-            _ => What::Zeroes,
+        let operation = match action {
+            Action::Deallocate => Operation::Deallocate,
+            _ => Operation::Zeroes,
         };
-        self.change(volume, range, what, action, Value::Zero, send).await;
+        self.change(volume, range, operation, action, Value::Zero, send)
+            .await;
     }
 
     async fn change(
         &self,
         volume: u16,
         range: LbaRange,
-        what: What,
+        operation: Operation,
         action: Action,
         value: Value,
         send: impl AsyncFnOnce(HostCommand) -> Result<Bytes, BlockError>,
@@ -211,7 +213,7 @@ impl Host {
         let command = HostCommand {
             volume: volume_id(volume),
             range,
-            what,
+            operation,
         };
         let outcome = match send(command).await {
             Ok(_) => Outcome::Ok,
@@ -249,7 +251,7 @@ impl Host {
         let command = HostCommand {
             volume: volume_id(volume),
             range,
-            what: What::Read,
+            operation: Operation::Read,
         };
         let bytes = match send(command).await {
             Ok(bytes) => bytes,

@@ -5,6 +5,7 @@
 //! - the engine (`weft-volume`): every write, read, checkpoint, compaction and recovery;
 //! - what an incarnation does with drives and volumes (`weft-incarnation`): registrations, the lease, fences, takeover,
 //!   planned moves, deletion, grants of bands;
+//! - where a host's command goes, how long it may wait and when it is retried (`weft_incarnation::forwarding`);
 //! - the cluster's state machine, its invariants, and the leader's decisions (`weft-state`);
 //! - placement (`weft-placement`);
 //! - the reservations of a drive, with the drain of Preempt and Abort, and what a target makes of the silence of a host
@@ -14,7 +15,7 @@
 //! # What stands in
 //!
 //! - Raft: [`raft`] keeps its promises without its messages;
-//! - the agent around these: [`agent`], [`client`], [`reach`], [`front`] and [`association`] do in the same order and
+//! - the agent around these: [`agent`], [`client`], [`reach`], [`association`] and [`route`] do in the same order and
 //!   with the same times what `node/src/agent` does over tokio, gRPC and NVMe/TCP: an agent's start, its session, the
 //!   way of a host's command;
 //! - drives, wires, clocks and hosts: [`drive`], [`network`], [`connection`], [`process`], [`host`], [`multipath`], on
@@ -33,9 +34,9 @@ mod agent;
 mod association;
 mod client;
 mod cluster;
+mod command;
 mod connection;
 mod drive;
-mod front;
 mod host;
 mod multipath;
 mod nemesis;
@@ -45,6 +46,7 @@ mod plan;
 mod process;
 mod raft;
 mod reach;
+mod route;
 mod steps;
 mod watch;
 

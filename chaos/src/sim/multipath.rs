@@ -12,20 +12,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use weft_block::BlockError;
+use weft_incarnation::forwarding::COMMAND_QUIESCE;
 use weft_proto::id::NodeId;
 use weft_proto::units::{Lba, LbaRange};
 use weft_volume::testing::rng::Rng;
 
 use super::association::Kind;
+use super::command::{HostCommand, Operation};
 use super::connection::{Answered, Connection};
-use super::front::{HostCommand, What};
 use super::host::Host;
 use super::plan::LANE_BLOCKS;
 use super::steps::Step;
 use crate::history::Action;
 
-/// What agents report, `COMMAND_QUIESCE` of `node/src/agent/route.rs`.
-pub(super) const COMMAND_QUIESCE: Duration = Duration::from_secs(1);
 /// Between two attempts of a command that was refused as not begun.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 
@@ -119,7 +118,7 @@ impl Multipath {
             match path.send(command.clone()).await {
                 Some(Err(BlockError::NotReady)) => process.sleep(REFUSED_PAUSE).await,
                 None | Some(Err(BlockError::Unknown)) => {
-                    if !matches!(command.what, What::Read) {
+                    if !matches!(command.operation, Operation::Read) {
                         process.sleep(COMMAND_QUIESCE).await;
                     }
                 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use weft_block::BlockError;
 use weft_proto::id::{NodeId, VolumeId};
+use weft_proto::units::BLOCK_BYTES;
 use weft_state::{Command, Reply};
 use weft_volume::testing::drive::{Astray, Health};
 use weft_volume::testing::rng::Rng;
@@ -23,6 +24,7 @@ use super::cluster::Cluster;
 use super::host::{FIRST_HOST, Host};
 use super::process::Process;
 use super::steps::{Fault, Step};
+use super::watch::BLOCKS_PER_MIB;
 
 /// How long a node counts as hurt after its fault is over: it may have been declared dead, and comes back.
 const RECOVERY: Duration = Duration::from_secs(4);
@@ -433,10 +435,10 @@ impl Nemesis {
     fn flip_bits(&self) -> Option<NodeId> {
         let node = self.damaged()?;
         let medium = Rc::clone(&self.cluster.local_drive(node).medium);
-        let blocks = u64::from(medium.spec().size_mib) * 256;
-        for block in (256..blocks).filter(|block| medium.holds(*block)) {
+        let blocks = u64::from(medium.spec().size_mib) * BLOCKS_PER_MIB;
+        for block in (BLOCKS_PER_MIB..blocks).filter(|block| medium.holds(*block)) {
             if self.rng.borrow_mut().chance(1, 8) {
-                let bit = self.between(0, 8 * 4096 - 1) as usize;
+                let bit = self.between(0, 8 * BLOCK_BYTES as u64 - 1) as usize;
                 medium.flip_bit(block, bit);
             }
         }

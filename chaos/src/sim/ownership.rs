@@ -5,7 +5,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use weft_incarnation::ownership::{self, Observer, StepGuard};
-use weft_incarnation::silenced::Silenced;
+use weft_incarnation::silenced::LeaseLost;
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, VolumeId};
 use weft_state::map::Owner;
 use weft_volume::engine::Engine;
@@ -31,9 +31,10 @@ impl Observer for Watching {
         let serving = Serving {
             owner,
             engine: engine.clone(),
-            silence: Rc::default(),
+            lease_lost: Rc::default(),
         };
         agent.engines.borrow_mut().insert(volume, serving);
+        agent.routes_changed.replace(());
         agent
             .process
             .spawn(Rc::clone(&agent).watch_compaction(volume, owner, engine.clone()));
@@ -45,22 +46,25 @@ impl Observer for Watching {
     fn stopped(&self, volume: VolumeId) {
         if let Some(agent) = self.0.upgrade() {
             agent.engines.borrow_mut().remove(&volume);
+            agent.routes_changed.replace(());
         }
     }
 
     fn silenced(&self, volume: VolumeId) {
-        if let Some((agent, silence)) = self.silence(volume) {
+        if let Some((agent, lease_lost)) = self.lease_lost(volume) {
             let world = agent.cluster.world();
             world.note(|| format!("{} is silenced as the owner of {volume}", agent.node));
-            silence.begin();
+            lease_lost.begin();
+            agent.routes_changed.replace(());
         }
     }
 
     fn speaks_again(&self, volume: VolumeId) {
-        if let Some((agent, silence)) = self.silence(volume) {
+        if let Some((agent, lease_lost)) = self.lease_lost(volume) {
             let world = agent.cluster.world();
             world.note(|| format!("{} speaks again for {volume}", agent.node));
-            silence.end();
+            lease_lost.end();
+            agent.routes_changed.replace(());
         }
     }
 
@@ -94,10 +98,10 @@ impl Observer for Watching {
 }
 
 impl Watching {
-    fn silence(&self, volume: VolumeId) -> Option<(Rc<Agent>, Rc<Silenced>)> {
+    fn lease_lost(&self, volume: VolumeId) -> Option<(Rc<Agent>, Rc<LeaseLost>)> {
         let agent = self.0.upgrade()?;
-        let silence = Rc::clone(&agent.engines.borrow().get(&volume)?.silence);
-        Some((agent, silence))
+        let lease_lost = Rc::clone(&agent.engines.borrow().get(&volume)?.lease_lost);
+        Some((agent, lease_lost))
     }
 }
 

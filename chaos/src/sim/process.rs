@@ -2,13 +2,22 @@
 
 use std::future::Future;
 use std::rc::{Rc, Weak};
-use std::time::Duration;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, select};
 use weft_proto::id::{IncarnationId, NodeId};
 use weft_volume::seams::{Env, Timestamp};
 use weft_volume::testing::World;
 use weft_volume::testing::world::SimEnv;
+
+/// The [`Instant`] of simulated time zero. Only differences matter, so its value does not affect a run.
+static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+/// Converts a time derived from [`Process::instant`] back to simulated time.
+pub(super) fn timestamp(instant: Instant) -> Timestamp {
+    Timestamp(instant.duration_since(*ORIGIN).as_nanos() as u64)
+}
 
 /// A process. It ends with [`World::kill`], and a new one takes its place. The world numbers processes by itself: the
 /// number is not that of the incarnation which metadata assigns to an agent.
@@ -39,6 +48,11 @@ impl Process {
     /// By its own clock, which may drift.
     pub(super) fn now(&self) -> Timestamp {
         self.env.now()
+    }
+
+    /// Reads the process's clock for product code that counts in [`Instant`]s.
+    pub(super) fn instant(&self) -> Instant {
+        *ORIGIN + Duration::from_nanos(self.now().0)
     }
 
     pub(super) async fn sleep(&self, duration: Duration) {

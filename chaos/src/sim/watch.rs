@@ -21,17 +21,17 @@ use foldhash::fast::FixedState;
 use weft_buffer::Bytes;
 use weft_proto::band::Band;
 use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, IncarnationId, StripeNumber, VolumeId};
-use weft_proto::units::LbaRange;
+use weft_proto::units::{BLOCK_BYTES, LbaRange, MIB};
 use weft_state::ClusterState;
 use weft_state::map::Owner;
 use weft_volume::error::VolumeError;
 use weft_volume::format::header::{HeaderKey, StripeHeader};
 use weft_volume::testing::world::Landed;
 
-use crate::history::{BLOCK_BYTES, Block, Outcome, Record, Value, named, observe};
+use crate::history::{Block, Outcome, Record, Value, named, observe};
 
 /// 4 KiB blocks in a MiB.
-const BLOCKS_PER_MIB: u64 = 256;
+pub(super) const BLOCKS_PER_MIB: u64 = MIB / BLOCK_BYTES as u64;
 /// Violations kept: the first ones tell most.
 const KEPT: usize = 20;
 

@@ -10,12 +10,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use weft_incarnation::forwarding::COMMAND_QUIESCE;
 use weft_volume::seams::Timestamp;
 use weft_volume::testing::rng::Rng;
 
 use super::Nemesis;
 use crate::sim::agent::Agent;
-use crate::sim::multipath::COMMAND_QUIESCE;
 use crate::sim::steps::Fault;
 
 /// Until when a workload goes on after the plan's length, see `super::super::run`.

@@ -1,0 +1,71 @@
+//! A host's command, and its execution by an engine.
+
+use std::rc::Rc;
+
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+use weft_block::{BlockDevice as _, BlockError, Durability};
+use weft_buffer::Bytes;
+use weft_proto::id::VolumeId;
+use weft_proto::units::LbaRange;
+
+use super::agent::{Agent, Serving};
+
+/// A host's command.
+#[derive(Clone, Debug)]
+pub(super) struct HostCommand {
+    pub(super) volume: VolumeId,
+    pub(super) range: LbaRange,
+    pub(super) operation: Operation,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Operation {
+    Read,
+    Write(Bytes),
+    Zeroes,
+    Deallocate,
+}
+
+/// A submitted command. It completes with the data of a read, and with no bytes otherwise.
+pub(super) type InFlight = LocalBoxFuture<'static, Result<Bytes, BlockError>>;
+
+impl Agent {
+    /// Submits a command to a local engine. This call fixes its position in the engine's order of commands.
+    pub(super) fn execute(&self, serving: Serving, command: &HostCommand) -> InFlight {
+        let Serving {
+            owner,
+            engine,
+            lease_lost,
+        } = serving;
+        let (volume, range) = (command.volume, command.range);
+        let (cluster, process) = (Rc::clone(&self.cluster), self.process.id);
+        let mut written = None;
+        let io = match &command.operation {
+            Operation::Read => {
+                let read = engine.read(range);
+                let reading = async move {
+                    let bytes = lease_lost.guard(read).await?;
+                    cluster.watch.answered(volume, owner, process);
+                    Ok(bytes)
+                };
+                return reading.boxed_local();
+            }
+            Operation::Write(bytes) => {
+                written = Some(bytes.clone());
+                engine.write(range.start, std::slice::from_ref(bytes), Durability::Durable)
+            }
+            Operation::Zeroes => engine.write_zeroes(range, false, Durability::Durable),
+            Operation::Deallocate => engine.deallocate(vec![range]),
+        };
+        let writing = async move {
+            lease_lost.guard(io).await?;
+            if let Some(bytes) = written {
+                cluster.watch.acknowledged(volume, range, &bytes);
+            }
+            cluster.watch.answered(volume, owner, process);
+            Ok(Bytes::new())
+        };
+        writing.boxed_local()
+    }
+}
