@@ -1,5 +1,5 @@
 //! The forwarding rule: whether a host's command goes to the local engine, goes to the volume's owner, waits, or is
-//! refused. It prevents ghost writes (`docs/design/ghost-writes.md`).
+//! refused. It prevents ghost writes (`docs/design/multipath.md`).
 //!
 //! A host that abandons a path retries its commands on another one. If the first copy of a write reached the owner
 //! after that, it would overwrite newer data. A forwarder therefore holds no command for long:

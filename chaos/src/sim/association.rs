@@ -2,7 +2,7 @@
 //!
 //! It stands in for `target/src/connection.rs` and uses the product's keep-alive timer. A host that abandoned a
 //! connection has retried its commands on another path, so commands that are still in the socket must not take effect.
-//! `docs/design/ghost-writes.md` has the rules.
+//! `docs/design/multipath.md` has the rules.
 
 use std::pin::pin;
 use std::rc::Rc;

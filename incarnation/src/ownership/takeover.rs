@@ -139,6 +139,7 @@ impl Ownership {
                     | VolumeError::RootUnreadable { .. }
                     | VolumeError::UnknownBand { .. }
                     | VolumeError::BlockLost { .. }
+                    | VolumeError::UnknownStripeVersion { .. }
                     | VolumeError::Map(_)),
                 ) if !attempt.has_written() => {
                     tracing::error!(

@@ -6,7 +6,7 @@
 //!
 //! An owner that has lost its lease completes no command. Commands that wait for its engine end with an unknown
 //! outcome, so that hosts fail over without waiting for their own timeout, which is half a minute in Linux.
-//! `docs/design/silenced-owner.md` says why that is safe.
+//! `docs/design/fencing.md` says why that is safe.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;

@@ -13,7 +13,7 @@
 //!
 //! This module does not choose a column, retry, wait for drives, or delay a checkpoint that frees the band meanwhile.
 //!
-//! It holds the headers of one window of rows and a few stripes in memory. `docs/design/rebuild-step.md` shows why no
+//! It holds the headers of one window of rows and a few stripes in memory. `docs/design/rebuild.md` shows why no
 //! chunk is reused while a rebuild may still write to it.
 
 mod shard;

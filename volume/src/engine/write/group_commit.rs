@@ -3,7 +3,7 @@
 //! A host with many outstanding writes sends a new one for each completion, and these arrive in bursts. A stripe for
 //! the first burst alone would cost w + m commands and headers, as a full one does. So the append loop keeps polling
 //! while more commands are expected and keep arriving, and stops once empty polls have taken a small fraction of a
-//! stripe's time. A QD1 write never waits. `docs/design/group-commit.md` has the reasons.
+//! stripe's time. A QD1 write never waits. `docs/design/engine.md` has the reasons.
 
 use std::cell::Cell;
 use std::time::Duration;
