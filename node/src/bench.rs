@@ -11,7 +11,7 @@ use weft_bench::{MapOptions, Node, Stage};
 use weft_client::VolumeSpec;
 use weft_state::Command;
 
-use crate::agent::env::TokioEnv;
+use crate::agent::data::env::TokioEnv;
 use crate::args::{BenchArgs, BenchMapArgs, BenchStage};
 use crate::config::{EngineConfig, FabricConfig};
 use crate::local_cluster::{Agents, Options};

@@ -1,8 +1,7 @@
 //! The agent of one server. It starts, waits for `weft init` or `weft join`, and then serves until it is shut down, or
 //! until it is fenced and restarts as a new incarnation.
 //!
-//! [`control`] is the control plane, [`data`] the data plane, and [`drives`] the drive handling of both. [`route`]
-//! sends a host's command to the volume's owner.
+//! [`control`] is the control plane, [`data`] the data plane, and [`drives`] the drive handling of both.
 //!
 //! ```text
 //!  control runtime                                                data thread
@@ -13,9 +12,8 @@
 //! ```
 
 mod control;
-mod data;
+pub(crate) mod data;
 mod drives;
-pub(crate) mod route;
 mod state_file;
 
 use std::io::Write as _;
@@ -24,8 +22,6 @@ use std::path::{Path, PathBuf};
 
 use crate::config::Config;
 use control::ExitReason;
-
-pub(crate) use data::env;
 
 /// Runs the agent until it is shut down. Returns the exit code.
 pub(crate) fn main(config: &Path, exit_with_stdin: bool) -> u8 {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use metrics::gauge;
 use weft_block::{Device, DeviceInfo};
+use weft_incarnation::forwarding;
 use weft_incarnation::ownership::Observer;
 use weft_incarnation::published::Published;
 use weft_initiator::HostIdentity;
@@ -30,7 +31,7 @@ use weft_volume::engine::TRANSFER_BYTES_MAX;
 use weft_volume::seams::Env;
 use weft_volume::sub_block::{self, SUB_BLOCK_BYTES, SubBlock};
 
-use crate::agent::route::{Served, Slot};
+use crate::agent::data::route::{Served, Slot};
 use crate::metrics::{OPENING_VOLUMES, SILENCED_VOLUMES};
 use crate::view;
 
@@ -304,20 +305,18 @@ impl Presenter {
             self.registry.namespace_resized(subnqn, NSID)?;
             self.registry.namespace_resized(&owner_subnqn, NSID)?;
         }
-        let (served, state) = match (self.engines.borrow().get(&id), volume.phase) {
-            (Some(engine), _) => engine.path(),
-            (None, Phase::Serving { owner }) if owner.node != self.node => {
-                let address = map
-                    .nodes
-                    .get(&owner.node)
-                    .and_then(|node| node.nvme_address.parse().ok());
+        let (served, state) = match self.engines.borrow().get(&id) {
+            Some(engine) => engine.path(),
+            // During a takeover there is no owner to forward to. The path will serve again shortly, so it is not
+            // reported as inaccessible.
+            None => {
+                let owner = forwarding::remote_owner(volume.phase, self.node);
+                let address = owner.and_then(|owner| map.nodes.get(&owner)?.nvme_address.parse().ok());
                 (
                     address.map_or(Served::Nowhere, Served::By),
                     AnaState::NON_OPTIMIZED,
                 )
             }
-            // A takeover is in progress. The path will serve again shortly, so it is not reported as inaccessible.
-            (None, _) => (Served::Nowhere, AnaState::NON_OPTIMIZED),
         };
         presented.slot.set_served(served);
         self.registry.set_ana_state(subnqn, NSID, state)

@@ -29,8 +29,6 @@ use weft_target::status::of_block_error;
 
 use crate::metrics::HOST_ERRORS;
 
-pub(crate) use weft_incarnation::forwarding::COMMAND_QUIESCE;
-
 /// Where a volume is served: by a local engine, or by the owner at an NVMe/TCP address.
 pub(crate) type Served = forwarding::Served<Device, SocketAddr>;
 
