@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
-use weft_block::Device;
 use weft_block::memory::MemoryDrive;
+use weft_block::{BlockDevice as _, Device, Durability, Io};
 use weft_incarnation::bounds::Bounds;
 use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
 use weft_incarnation::metadata::{Answer, Metadata, MetadataError};
@@ -18,6 +18,7 @@ use weft_incarnation::published::Published;
 use weft_incarnation::reach::{FenceError, Reach, ReservationKey, ReservationReport};
 use weft_proto::band::{Band, EpochGrant, Geometry, Replacement};
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, NodeId, PoolId, VolumeId};
+use weft_proto::units::{BLOCK_BYTES, Lba};
 use weft_state::command::{NewDrive, NewNode, NewPool, NewVolume, ReplacementRequest};
 use weft_state::map::{
     Cluster, ClusterMap, DomainLevel, DriveClass, DriveHome, DriveState, Owner, Presentation, Registration,
@@ -29,12 +30,15 @@ use weft_volume::engine::Engine;
 use weft_volume::seams::Env;
 use weft_volume::settings::Settings;
 use weft_volume::testing::World;
+use weft_volume::testing::drive::{DriveSpec, Health};
 
 const VOLUME: VolumeId = VolumeId(1);
 const NODES: u32 = 3;
 const KEY: ReservationKey = ReservationKey(1);
 const HOST: HostId = HostId([1; 16]);
 const DRIVE_MIB: u32 = 64;
+/// Limit on the logs of all volumes of the node together. It is far below the limit of one volume.
+const NODE_LOG_BYTES: u64 = 128 << 10;
 
 /// The metadata service: the real state, which commits at once, and whose answers to hand-overs may be lost.
 #[derive(Clone)]
@@ -155,11 +159,11 @@ impl Reach for Willing {
 
 /// What hosts are told.
 #[derive(Default)]
-struct Shown(RefCell<BTreeMap<VolumeId, Epoch>>);
+struct Shown(RefCell<BTreeMap<VolumeId, (Epoch, Engine)>>);
 
 impl Observer for Shown {
-    fn serves(&self, volume: VolumeId, owner: Owner, _engine: &Engine) {
-        self.0.borrow_mut().insert(volume, owner.epoch);
+    fn serves(&self, volume: VolumeId, owner: Owner, engine: &Engine) {
+        self.0.borrow_mut().insert(volume, (owner.epoch, engine.clone()));
     }
 
     fn stopped(&self, volume: VolumeId) {
@@ -212,20 +216,28 @@ fn cluster(service: &Service) {
             drives: (1..=NODES).map(DriveId).collect(),
         });
     }
+    add_pool_with_volume(service, VOLUME, DriveClass::Tlc);
+}
+
+/// Creates a pool of 1+1 on the drives of `class`, and a volume in it. Both have the number of `volume`.
+fn add_pool_with_volume(service: &Service, volume: VolumeId, class: DriveClass) {
+    let number = volume.0 as u8;
     service.must(Command::CreatePool(NewPool {
-        name: "pool".into(),
+        name: format!("pool-{number}"),
         geometry: Geometry::new(1, 1).expect("a supported geometry"),
         domain: DomainLevel::Node,
-        classes: BTreeSet::from([DriveClass::Tlc]),
+        classes: BTreeSet::from([class]),
     }));
     service.must(Command::CreateVolume(NewVolume {
-        name: "v".into(),
-        pool: PoolId(1),
+        name: format!("v{number}"),
+        pool: PoolId(number.into()),
         size_bytes: 1 << 20,
         block_bytes: 4096,
         geometry: None,
-        uuid: [1; 16],
-        subnqn: "nqn.2026-01.org.example:v".parse().expect("a valid NQN"),
+        uuid: [number; 16],
+        subnqn: format!("nqn.2026-01.org.example:v{number}")
+            .parse()
+            .expect("a valid NQN"),
         allowed_hosts: BTreeSet::new(),
         presentation: Presentation::All,
         preferred: None,
@@ -234,11 +246,15 @@ fn cluster(service: &Service) {
 
 /// The first node takes the volume over.
 fn take_over(service: &Service) {
-    let epoch = service.state.borrow().map.volumes[&VOLUME].epoch;
+    take_over_volume(service, VOLUME);
+}
+
+fn take_over_volume(service: &Service, volume: VolumeId) {
+    let epoch = service.state.borrow().map.volumes[&volume].epoch;
     service.must(Command::BeginTakeover {
         node: NodeId(1),
         incarnation: IncarnationId(1),
-        volumes: vec![(VOLUME, epoch)],
+        volumes: vec![(volume, epoch)],
     });
 }
 
@@ -283,7 +299,7 @@ impl Scene {
             map: Rc::clone(&service.map),
             settings: Settings::default(),
             bounds: Bounds {
-                log_bytes: 1 << 30,
+                log_bytes: NODE_LOG_BYTES,
                 cache_bytes: 1 << 20,
             },
         });
@@ -313,7 +329,11 @@ impl Scene {
     }
 
     fn served(&self) -> Option<Epoch> {
-        self.shown.0.borrow().get(&VOLUME).copied()
+        self.shown.0.borrow().get(&VOLUME).map(|(epoch, _)| *epoch)
+    }
+
+    fn engine(&self, volume: VolumeId) -> Engine {
+        self.shown.0.borrow()[&volume].1.clone()
     }
 }
 
@@ -538,4 +558,89 @@ fn the_dead_make_room_on_a_third_partys_drive() {
     scene.pass();
     scene.pass();
     assert_eq!(registered(), [1, 4]);
+}
+
+#[test]
+fn a_volume_that_waits_for_its_drives_does_not_delay_the_checkpoints_of_others() {
+    const WAITING: VolumeId = VolumeId(2);
+    let scene = Scene::new();
+    let (world, service) = (&scene.world, &scene.service);
+    let incarnation = world.incarnation();
+    // The second volume has drives of its own, which are simulated so that they can stall.
+    for node in 1..=NODES {
+        let id = DriveId(NODES + node);
+        service.must(Command::AddDrive(NewDrive {
+            home: DriveHome::Node(NodeId(node)),
+            class: DriveClass::Qlc,
+            ..new_drive(id.0)
+        }));
+        let drive = world.add_drive(id, DriveSpec::new(DRIVE_MIB, node));
+        let (device, cut) = (drive.handle(incarnation), Rc::default());
+        scene.fabric.add(id, Rc::new(Willing { device, cut }));
+    }
+    for node in 1..=NODES {
+        service.must(Command::RecordRegistrations {
+            incarnation: IncarnationId(node.into()),
+            drives: (NODES + 1..=2 * NODES).map(DriveId).collect(),
+        });
+    }
+    add_pool_with_volume(service, WAITING, DriveClass::Qlc);
+    take_over_volume(service, VOLUME);
+    take_over_volume(service, WAITING);
+    scene.follow();
+    let (healthy, waiting) = (scene.engine(VOLUME), scene.engine(WAITING));
+    let write = |engine: &Engine, bytes: u64| -> Io<()> {
+        let blocks = vec![vec![1; BLOCK_BYTES].into(); bytes as usize / BLOCK_BYTES];
+        engine.write(Lba(0), &blocks, Durability::Durable)
+    };
+
+    // A checkpoint resets the log when it starts. Stripes that are sent after that make this volume's log the longest,
+    // and no further checkpoint can shorten it while the first one waits.
+    for drive in world.all_drives() {
+        drive.set_health(Health::Stalled);
+    }
+    let checkpoint = {
+        let waiting = waiting.clone();
+        world.start(incarnation, async move { waiting.checkpoint().await })
+    };
+    world
+        .run_for(Duration::from_millis(1))
+        .expect("the world goes on");
+    let stalled_write = world.start(incarnation, write(&waiting, 4 * NODE_LOG_BYTES));
+    world.start(incarnation, Rc::clone(&scene.ownership).keep_within_bounds());
+    scene.pass();
+
+    for round in 0..3 {
+        let written = world.block_on(incarnation, write(&healthy, NODE_LOG_BYTES));
+        assert_eq!(written.expect("the world goes on"), Ok(()));
+        let (before, longest) = (healthy.log_bytes(), waiting.log_bytes());
+        assert!(
+            NODE_LOG_BYTES < before && before < longest,
+            "logs of {before} and {longest} bytes"
+        );
+        let checkpoints = healthy.stats().checkpoints;
+        scene.pass();
+        let after = healthy.log_bytes();
+        assert!(
+            healthy.stats().checkpoints > checkpoints && after <= NODE_LOG_BYTES,
+            "round {round}: the healthy volume got no checkpoint, and has {after} bytes of log"
+        );
+    }
+    assert!(
+        !checkpoint.is_done() && !stalled_write.is_done(),
+        "the other volume waited throughout"
+    );
+
+    // Once its drives are back, the limit applies to that volume again.
+    for drive in world.all_drives() {
+        drive.set_health(Health::Serving);
+    }
+    world
+        .run_until(|| stalled_write.is_done())
+        .expect("the world goes on");
+    scene.pass();
+    let written = world.block_on(incarnation, write(&waiting, NODE_LOG_BYTES));
+    assert_eq!(written.expect("the world goes on"), Ok(()));
+    scene.pass();
+    assert!(waiting.log_bytes() <= NODE_LOG_BYTES);
 }
