@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use weft_node::config::Config;
 use weft_node::local_cluster::Agents;
 
-use crate::common::{agents, cluster, expect_no_fencing, online, serves};
+use crate::common::{agents, cluster, expect_no_fencing, online, serves, volume_with};
 
 /// Adds the drive at `path` to the server of the agent at `control`.
 fn add_command<'a>(control: &'a str, path: &'a Path) -> [&'a str; 6] {
@@ -187,9 +187,33 @@ fn a_drive_that_is_not_there_at_the_start_comes_into_service_later() {
             serves(agents, "n3") && agents.metric(2, "weft_block_drive_gone", "drive1") == Some(1.0)
         })
         .unwrap();
+    let listed = |agents: &Agents| {
+        let drives = agents.weft_json(&["drive", "list"]).unwrap_or_default();
+        let mut drives = drives.as_array().into_iter().flatten();
+        drives
+            .find(|drive| drive["name"] == "n3-drive1")
+            .cloned()
+            .unwrap_or_default()
+    };
+    // "offline" is the state in the cluster map. A drive of a node that is down is listed as "unreachable".
+    agents
+        .wait_until("the drive is marked offline", |agents| {
+            listed(agents)["state"] == "offline"
+        })
+        .unwrap();
+
     fs::rename(&aside, &path).unwrap();
     agents.wait_for_drives(3).unwrap();
     assert_eq!(agents.metric(2, "weft_block_drive_gone", "drive1"), Some(0.0));
+    // A band of 2+1 needs all three drives.
+    volume_with(&agents, "v", "16MiB", "2+1");
+    agents
+        .wait_until("the drive holds chunks of a band", |agents| {
+            listed(agents)["allocated_bytes"]
+                .as_u64()
+                .is_some_and(|bytes| bytes > 0)
+        })
+        .unwrap();
 }
 
 #[test]
