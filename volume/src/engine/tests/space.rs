@@ -6,8 +6,8 @@ use super::*;
 use crate::band::{BandState, Phase};
 use crate::engine::Stats;
 use crate::engine::write::{BlockWork, Op, Target, Work, ZeroWork};
-use crate::engine::{health, write};
-use crate::map::Mapping;
+use crate::engine::{health, page_store, write};
+use crate::map::{MAP_LBA_START, MapBlock, Mapping};
 
 const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
 
@@ -577,4 +577,57 @@ fn a_quiet_volume_gives_back_what_was_trimmed_and_then_rests() {
     fixture.check(0, 64);
     fixture.fail_over();
     fixture.check(0, 64);
+}
+
+/// The map counts the blocks of an append only once it has the locations of all. Until then a band that the first of
+/// them have filled has no reference.
+#[test]
+fn a_band_is_not_freed_while_map_blocks_are_being_written_to_it() {
+    let fixture = Fixture::with(6, 64, GEOMETRY, 64 * MIB, tight());
+    let core = Rc::clone(&fixture.engine.0);
+    let store = page_store::for_engine(&core);
+    let lba = |index: u64| Lba(MAP_LBA_START.0 + index);
+    // More than two bands hold.
+    let blocks = (0..2_500).map(|index| MapBlock {
+        lba: lba(index),
+        data: block(index + 1),
+    });
+    let append = store.append(blocks.collect());
+
+    // A band that is opened from here on holds nothing but blocks of this append.
+    let first = core.write.current_band(BandPurpose::Internal).map(|band| band.id);
+    let filled = || {
+        let bands = core.bands.borrow();
+        let filled = bands
+            .values()
+            .find(|band| band.is_closed() && Some(band.id) != first);
+        filled.map(|band| band.id)
+    };
+    fixture.world.run_until(|| filled().is_some()).unwrap();
+    let band = filled().unwrap();
+    assert!(
+        !core.write.is_idle(),
+        "the rest of the append is still being written"
+    );
+    assert!(!core.map().refers_to(band));
+    fixture.checkpoint();
+    assert!(
+        core.band(band).is_some(),
+        "the band was freed before the map knew of its blocks"
+    );
+
+    let locations = fixture.run(append).expect("written");
+    let in_band: Vec<_> = (0..)
+        .zip(locations)
+        .filter(|(_, location)| location.band == band)
+        .collect();
+    assert!(!in_band.is_empty());
+    for (index, location) in in_band {
+        let data = fixture.run(store.read(lba(index), location)).expect("read");
+        assert!(data == block(index + 1), "map block {index}");
+    }
+
+    // The map never took these locations, so the append alone kept the band.
+    fixture.checkpoint();
+    assert!(core.band(band).is_none(), "the band is freed after the append");
 }
