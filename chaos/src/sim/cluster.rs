@@ -15,7 +15,7 @@ use weft_state::map::{
     Cluster as ClusterIdentity, DomainLevel, DriveClass, DriveHome, Phase, Presentation,
     Settings as ClusterSettings,
 };
-use weft_state::{Command, Reply};
+use weft_state::{Command, Level, Reply};
 use weft_volume::map::MapSettings;
 use weft_volume::settings::{GarbageMax, Settings};
 use weft_volume::testing::World;
@@ -114,6 +114,11 @@ impl Cluster {
             fencing_key: 0xfe,
             settings: ClusterSettings::default(),
         }));
+        // As in a new cluster of the product.
+        self.must(Command::RaiseLevel {
+            level: Level::MAX,
+            supported_by: BTreeSet::new(),
+        });
         self.raft.set_window_rows(plan.window_rows);
         for node in 1..=plan.nodes {
             self.must(self.new_node(NodeId(node)));
@@ -144,7 +149,7 @@ impl Cluster {
             control_address: format!("node-{}:1", node.0),
             nvme_address: format!("node-{}:2", node.0),
             data_dir: 0,
-            max_level: weft_state::Level::MAX,
+            max_level: Level::MAX,
         })
     }
 
