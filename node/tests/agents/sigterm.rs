@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use weft_node::local_cluster::Agents;
 
@@ -52,11 +53,15 @@ fn sigterm_moves_volumes_and_leadership_without_a_failover_or_an_io_error() {
         scope.spawn(|| {
             on_host(async {
                 let device: weft_block::Device = std::rc::Rc::new(connect_by(addresses, &subnqn).await);
+                let mut longest = Duration::ZERO;
                 for round in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+                    let start = Instant::now();
                     write_chunk(&device, round % 16, round).await.unwrap();
                     expect_chunk(&device, round % 16, round).await;
-                    tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+                    longest = longest.max(start.elapsed());
+                    tokio::time::sleep(Duration::from_millis(10)).await;
                 }
+                println!("longest write and read: {longest:?}");
             });
         });
         // An overloaded machine can cause an election or a failover of its own, so one clean stop in five is enough.
