@@ -111,6 +111,14 @@ fn commands() -> Vec<Command> {
             registrants_max: 16,
         }));
     }
+    commands.push(Command::RaiseLevel {
+        level: weft_state::Level::MAX,
+        supported_by: (1..=3).map(IncarnationId).collect(),
+    });
+    commands.push(Command::SetConstant {
+        constant: weft_state::constants::Constant::GrantsRemembered,
+        value: 16,
+    });
     let drives: BTreeSet<DriveId> = (1..=3).map(DriveId).collect();
     for index in 1..=3 {
         commands.push(Command::RecordRegistrations {
