@@ -387,6 +387,20 @@ impl Fabric {
             .unwrap_or(Err(FenceError::Unreachable))
     }
 
+    /// Whether it is proven that no write can land any more that this incarnation sent to `drive`, and that completed
+    /// with an unknown outcome before this call. `false` means "not proven yet", and the caller may ask again. Returns
+    /// within [`FENCE_TIMEOUT`].
+    ///
+    /// Valid only from the cluster level on at which every agent's target ends a host's former associations
+    /// (`docs/design/fencing.md`, "Writes in doubt").
+    pub async fn unknown_writes_ended(&self, drive: DriveId) -> bool {
+        let Some(entry) = self.entry(drive) else {
+            return false;
+        };
+        let ended = within(&*self.env, FENCE_TIMEOUT, entry.reach.unknown_writes_ended()).await;
+        ended == Some(true) && self.is_current(drive, &entry)
+    }
+
     /// Fences `victim` on `drive`. Done when nothing of it is left in execution there.
     ///
     /// # Errors

@@ -32,6 +32,13 @@ pub trait Reach {
     fn restore_reservation(&self) -> LocalBoxFuture<'static, Result<(), FenceError>> {
         async { Ok(()) }.boxed_local()
     }
+
+    /// Whether it is proven that no write can land any more that was sent through this transport and completed with an
+    /// unknown outcome before this call. The passing of time is never a proof. It says nothing about writes that are
+    /// still outstanding.
+    fn unknown_writes_ended(&self) -> LocalBoxFuture<'static, bool> {
+        async { false }.boxed_local()
+    }
 }
 
 /// A reservation key: one per incarnation, drawn at random, never 0.

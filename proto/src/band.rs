@@ -28,15 +28,21 @@ pub enum BandPurpose {
 pub struct Geometry {
     /// Data shards of a full stripe, 1 …= [`DATA_SHARDS_MAX`].
     pub k: u8,
-    /// Parity shards of every stripe, 1 …= [`PARITY_SHARDS_MAX`].
+    /// Parity shards of every stripe, 0 …= [`PARITY_SHARDS_MAX`]. With 0 there is no redundancy.
     pub m: u8,
 }
 
 impl Geometry {
-    /// `None` outside of the supported range.
+    /// A geometry with at least one parity shard. `None` outside of the supported range.
     #[must_use]
     pub fn new(k: u8, m: u8) -> Option<Self> {
-        ((1..=DATA_SHARDS_MAX).contains(&k) && (1..=PARITY_SHARDS_MAX).contains(&m)).then_some(Self { k, m })
+        Self::with_optional_parity(k, m).filter(|_| m > 0)
+    }
+
+    /// Like [`Self::new`], but also accepts k+0: striping without redundancy (RAID 0).
+    #[must_use]
+    pub fn with_optional_parity(k: u8, m: u8) -> Option<Self> {
+        ((1..=DATA_SHARDS_MAX).contains(&k) && m <= PARITY_SHARDS_MAX).then_some(Self { k, m })
     }
 
     /// Columns of a band: k + m.
@@ -309,6 +315,15 @@ mod tests {
         assert_eq!(Geometry::new(4, 2).map(Geometry::n), Some(6));
         for (k, m) in [(0, 2), (17, 2), (4, 0), (4, 5)] {
             assert_eq!(Geometry::new(k, m), None);
+        }
+    }
+
+    #[test]
+    fn a_geometry_without_parity_has_a_constructor_of_its_own() {
+        assert_eq!(Geometry::with_optional_parity(4, 0).map(Geometry::n), Some(4));
+        assert_eq!(Geometry::with_optional_parity(4, 2), Geometry::new(4, 2));
+        for (k, m) in [(0, 0), (17, 0), (4, 5)] {
+            assert_eq!(Geometry::with_optional_parity(k, m), None);
         }
     }
 }
