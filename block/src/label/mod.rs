@@ -10,13 +10,15 @@
 //! only when that one is durable, so at every moment one of them is whole.
 //!
 //! [`read`] changes nothing and tells how the copies are; [`repair`] makes them equal again; [`format()`] gives a
-//! drive its first label and refuses one that is in use; [`update`] changes a label that is there.
+//! drive its first label and refuses one that is in use; [`update`] changes a label that is there; [`erase()`]
+//! zeroes the whole drive.
 //!
 //! A label holds the cluster's authentication key: whoever reads the drive can forge stripe headers. It keeps a
 //! guest's data from being taken for a header, and is no defence against whoever holds the drive.
 //!
 //! Format: `docs/format/label.md`.
 
+mod erase;
 mod layout;
 
 use weft_buffer::{AlignedBuf, Bytes};
@@ -25,6 +27,7 @@ use weft_proto::id::{ClusterId, DriveId, DriveUuid, NodeId};
 use weft_proto::units::{Lba, LbaRange, MIB};
 
 use crate::{BlockError, Device, Durability};
+pub use erase::erase;
 use layout::{COPY_BYTES, HEADER_BYTES, Invalid};
 
 /// The smallest drive: one 64 MiB slab of chunks and a label at each end.

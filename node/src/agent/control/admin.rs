@@ -6,7 +6,8 @@ use tonic::{Request, Response, Status};
 use weft_proto::grpc::admin::admin_server::Admin;
 use weft_proto::grpc::admin::{
     AddDriveReply, AddDriveRequest, AttachGuestReply, AttachGuestRequest, DetachGuestReply,
-    DetachGuestRequest, InitReply, InitRequest, InspectReply, InspectRequest, JoinReply, JoinRequest,
+    DetachGuestRequest, EraseDriveReply, EraseDriveRequest, InitReply, InitRequest, InspectReply,
+    InspectRequest, JoinReply, JoinRequest,
 };
 
 use super::inspector::Inspector;
@@ -16,6 +17,7 @@ pub(crate) enum AdminRequest {
     Init(InitRequest, ReplySender<InitReply>),
     Join(JoinRequest, ReplySender<JoinReply>),
     AddDrive(AddDriveRequest, ReplySender<AddDriveReply>),
+    EraseDrive(EraseDriveRequest, ReplySender<EraseDriveReply>),
     AttachGuest(AttachGuestRequest, ReplySender<AttachGuestReply>),
     DetachGuest(DetachGuestRequest, ReplySender<DetachGuestReply>),
 }
@@ -83,6 +85,14 @@ impl Admin for AdminService {
 
     async fn add_drive(&self, request: Request<AddDriveRequest>) -> Result<Response<AddDriveReply>, Status> {
         self.submit(|reply| AdminRequest::AddDrive(request.into_inner(), reply))
+            .await
+    }
+
+    async fn erase_drive(
+        &self,
+        request: Request<EraseDriveRequest>,
+    ) -> Result<Response<EraseDriveReply>, Status> {
+        self.submit(|reply| AdminRequest::EraseDrive(request.into_inner(), reply))
             .await
     }
 

@@ -28,6 +28,7 @@ use weft_state::map::member as member_number;
 
 use super::data::thread::DataThread;
 use super::data::{DataPlane, DataThreadState, persisted_guests};
+use super::drives::erasing::Erasures;
 use crate::config::Config;
 use crate::signals::{SIGTERM, Signals};
 use admin::{AdminError, AdminRequest, AdminService};
@@ -120,6 +121,7 @@ pub(super) struct ControlPlane {
     /// Dropping this sender stops the running gRPC server.
     server: Option<tokio::sync::oneshot::Sender<()>>,
     pub(super) membership: Option<Membership>,
+    pub(super) erasures: Erasures,
     /// Reports the end of the incarnation: `Ok` if it was fenced, or the error that keeps it from serving.
     ended: mpsc::Sender<anyhow::Result<()>>,
 }
@@ -163,6 +165,7 @@ impl ControlPlane {
             inspector,
             server: None,
             membership: None,
+            erasures: Erasures::default(),
             ended,
         };
         control_plane.open_drives().await?;
@@ -263,6 +266,9 @@ impl ControlPlane {
             }
             AdminRequest::AddDrive(request, reply) => {
                 let _ = reply.send(self.add_drive(request).await.map_err(admin_error));
+            }
+            AdminRequest::EraseDrive(request, reply) => {
+                let _ = reply.send(self.erase_drive(request).await.map_err(admin_error));
             }
             AdminRequest::AttachGuest(request, reply) => {
                 let _ = reply.send(self.attach_guest(request).await.map_err(admin_error));

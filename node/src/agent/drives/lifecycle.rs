@@ -22,10 +22,15 @@ use weft_state::map::{ClusterMap, Drive, DriveHome, DriveState};
 use weft_target::reservation::ReservedNamespace;
 
 use super::local::LocalDrive;
+use super::locations::Locations;
 use super::persisted_drives;
 use super::remote_transport::{ExternalDrive, RemoteTransport};
 use crate::agent::data::DataPlane;
 use crate::view;
+
+/// First and longest pause before a fence that failed, or was not committed, is tried again.
+const FENCE_RETRY_MIN: Duration = Duration::from_millis(100);
+const FENCE_RETRY_MAX: Duration = Duration::from_secs(5);
 
 /// A local drive that is in service.
 pub(crate) struct ActiveDrive {
@@ -57,11 +62,46 @@ impl DataPlane {
             drive.home == DriveHome::Node(self.node)
                 && drive.state == DriveState::Online
                 && !self.local.borrow().contains_key(&drive.id)
+                // This map may not show yet that a replaced drive has been marked failed.
+                && !self.missing.borrow().contains(&drive.id)
         });
         for drive in absent {
             tracing::error!(drive = drive.name, "local drive is missing; marking it offline");
             self.missing.borrow_mut().insert(drive.id);
             self.set_drive_state(drive.id, DriveState::Offline).await;
+        }
+    }
+
+    /// Marks failed the drive that `successor`, a blank device or a new drive, has replaced at its path. The old drive is
+    /// then rebuilt without the wait for its return. It goes online again if its label turns up.
+    async fn report_replaced_by(&self, successor: &LocalDrive) {
+        let locations = Locations::load(&self.data_dir).await;
+        let map = self.map.borrow().clone();
+        for drive in locations.expected_at(&map, self.node, &successor.path) {
+            let is_this = |open: &Rc<LocalDrive>| open.uuid() == Some(drive.uuid);
+            if self.open_drives.borrow().iter().any(is_this) {
+                continue;
+            }
+            tracing::error!(
+                drive = drive.name,
+                path = %successor.path.display(),
+                "drive was replaced by another device at its path; marking it failed"
+            );
+            self.missing.borrow_mut().insert(drive.id);
+            let failed = FailedDrive {
+                path: successor.path.clone(),
+                name: successor.name.clone(),
+            };
+            self.report_failed(drive.id, failed).await;
+        }
+    }
+
+    async fn report_failed(&self, drive: DriveId, failed: FailedDrive) {
+        self.failed.borrow_mut().insert(drive, failed);
+        self.set_drive_state(drive, DriveState::Failed).await;
+        // The drive may have been added again before the failure was committed.
+        if self.local.borrow().contains_key(&drive) {
+            self.set_drive_state(drive, DriveState::Online).await;
         }
     }
 
@@ -88,6 +128,8 @@ impl DataPlane {
         if let Some((id, _)) = known {
             let (path, name) = (drive.path.clone(), drive.name.clone());
             self.failed.borrow_mut().insert(id, FailedDrive { path, name });
+        } else if drive.is_blank().await {
+            self.report_replaced_by(&drive).await;
         }
     }
 
@@ -154,6 +196,11 @@ impl DataPlane {
         local_drive::enforce(&namespace, &self.cluster, PersistChange::Set)
             .await
             .context("establish the reservation")?;
+        // The label gets its ID afterwards, so a crash in between repeats this step.
+        if local.former_id() != Some(known.id) {
+            self.report_replaced_by(&local).await;
+        }
+        Locations::record(&self.data_dir, &local.path, uuid).await;
         local.persist_id(known.id, self.node).await?;
         let identity = self.fabric.identity();
         let transport = Rc::new(LocalReach {
@@ -166,7 +213,10 @@ impl DataPlane {
         };
         self.local.borrow_mut().insert(known.id, in_service);
         self.fabric.add(known.id, transport);
-        self.fence_local(known.id, &map).await;
+        let map = self.map.borrow().clone();
+        if !self.fence_local(known.id, &map).await {
+            tokio::task::spawn_local(self.clone().fence_with_retry(known.id, map));
+        }
         self.presenter.add_drive(known.id, uuid, namespace)?;
         // This agent's map may not show the drive as failed or offline yet.
         let had_failed = self.failed.borrow_mut().remove(&known.id).is_some();
@@ -189,19 +239,32 @@ impl DataPlane {
             .keys()
             .filter(|drive| map.fences_due(**drive).next().is_some())
         {
-            let (this, map, drive) = (self.clone(), map.clone(), *drive);
-            tokio::task::spawn_local(async move { this.fence_local(drive, &map).await });
+            tokio::task::spawn_local(self.clone().fence_with_retry(*drive, map.clone()));
         }
     }
 
-    /// Fences dead incarnations on a local drive and commits that to the metadata, which frees their chunks.
-    async fn fence_local(&self, drive: DriveId, map: &ClusterMap) {
+    /// Repeats [`Self::fence_local`] until it succeeds or the map changes, which starts another such task.
+    async fn fence_with_retry(self: Rc<Self>, drive: DriveId, map: Arc<ClusterMap>) {
+        let mut pause = FENCE_RETRY_MIN;
+        while !self.fence_local(drive, &map).await {
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(FENCE_RETRY_MAX);
+            if !Arc::ptr_eq(&self.map.borrow(), &map) {
+                return;
+            }
+        }
+    }
+
+    /// Fences dead incarnations on a local drive and commits that to the metadata, which frees their chunks. Returns
+    /// whether nothing is left to do.
+    async fn fence_local(&self, drive: DriveId, map: &ClusterMap) -> bool {
         let known = self
             .local
             .borrow()
             .get(&drive)
             .map(|local| local.namespace.clone());
-        let Some(namespace) = known else { return };
+        let Some(namespace) = known else { return true };
+        let mut is_done = true;
         let mut commands = Vec::new();
         for dead in map.fences_due(drive) {
             match local_drive::fence_dead(&namespace, &self.cluster, ReservationKey(dead.key)).await {
@@ -210,11 +273,12 @@ impl DataPlane {
                     drives: BTreeSet::from([drive]),
                 }),
                 Err(error) => {
+                    is_done = false;
                     tracing::error!(
                         %drive,
                         dead = %dead.id,
                         %error,
-                        "cannot fence a dead incarnation on the drive; its chunks stay allocated"
+                        "cannot fence a dead incarnation on the drive; its chunks stay allocated until a retry succeeds"
                     )
                 }
             }
@@ -225,9 +289,11 @@ impl DataPlane {
             tracing::warn!(
                 %drive,
                 %error,
-                "cannot commit the drive's fences; will retry on the next map change"
+                "cannot commit the drive's fences; will retry"
             );
+            return false;
         }
+        is_done
     }
 
     async fn set_drive_state(&self, drive: DriveId, state: DriveState) {
@@ -270,12 +336,7 @@ impl DataPlane {
                 "drive failed and is out of service; replace it"
             );
             self.release(drive);
-            self.failed.borrow_mut().insert(drive, failed);
-            self.set_drive_state(drive, DriveState::Failed).await;
-            // The drive may have been added again before the failure was committed.
-            if self.local.borrow().contains_key(&drive) {
-                self.set_drive_state(drive, DriveState::Online).await;
-            }
+            self.report_failed(drive, failed).await;
         }
     }
 

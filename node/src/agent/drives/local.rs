@@ -86,6 +86,12 @@ impl LocalDrive {
         }
     }
 
+    /// Whether the device is readable and has neither a label nor other data at its start.
+    pub(crate) async fn is_blank(&self) -> bool {
+        let has_no_label = matches!(*self.label.borrow(), Err(LabelError::Absent));
+        has_no_label && label::expect_empty(&self.device()).await.is_ok()
+    }
+
     /// Size in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.device().info().bytes()

@@ -4,12 +4,16 @@
 //! - [`lifecycle`]: the data plane puts them into service, fences dead incarnations and handles failure and removal;
 //! - [`local`]: an open drive of this server and its label;
 //! - [`persisted_drives`]: the local drives that were added with `weft drive add`;
+//! - [`locations`]: the path at which each local drive was last in service;
+//! - [`erasing`]: zeroes a removed drive;
 //! - [`remote_transport`]: access to a drive over NVMe/TCP;
 //! - [`external`]: the fencing test that an external namespace must pass.
 
+pub(super) mod erasing;
 mod external;
 pub(super) mod lifecycle;
 pub(super) mod local;
+mod locations;
 mod persisted_drives;
 mod provisioning;
 pub(super) mod remote_transport;
