@@ -11,7 +11,7 @@ use weft_proto::id::{BandId, Epoch, IncarnationId, VolumeId};
 use super::command::{BandProposal, Refusal, Reply};
 use super::layout::{BandRecord, Quarantined, VolumeLayout};
 use super::map::Pool;
-use super::{ClusterState, invalid};
+use super::{ClusterState, Level, invalid};
 
 /// Which of a volume's bands an answer lists, in the order of their numbers: large volumes have hundreds of thousands,
 /// more than one message can hold.
@@ -140,6 +140,7 @@ impl ClusterState {
                     settled: false,
                     unsettled: BTreeSet::new(),
                     replaced: BTreeMap::new(),
+                    aborted: BTreeSet::new(),
                 },
             );
         }
@@ -339,10 +340,18 @@ impl ClusterState {
     pub(super) fn quarantine(&mut self, chunk: ChunkAddress, size: ChunkSize, writer: IncarnationId) {
         if self.map.is_fenced(writer, chunk.drive) || planted(Bug::NoQuarantine) {
             self.release(chunk, size);
-        } else if let Some(chunks) = self.chunks_mut(chunk.drive) {
-            chunks
-                .quarantine
-                .insert(chunk.offset_mib, Quarantined { size, writer });
+            return;
+        }
+        let mut ticket = 0;
+        if self.map.level >= Level::HEALING {
+            ticket = self.next.quarantine;
+            self.next.quarantine += 1;
+            // The next identifiers are stored with the map.
+            self.touched.map = true;
+        }
+        if let Some(chunks) = self.chunks_mut(chunk.drive) {
+            let entry = Quarantined { size, writer, ticket };
+            chunks.quarantine.insert(chunk.offset_mib, entry);
         }
     }
 

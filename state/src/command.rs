@@ -15,10 +15,12 @@ use weft_proto::id::{
 use weft_proto::nqn::Nqn;
 
 use super::constants::Constant;
+use super::healing::HealCommand;
 use super::level::Level;
 use super::map::{
-    Cluster, DomainLevel, DriveClass, DriveHome, DriveState, NODES_MAX, Presentation, Settings,
+    Cluster, DomainLevel, DriveClass, DriveHome, DriveState, NODES_MAX, Origin, Presentation, Settings,
 };
+use super::scrub::ScrubProgress;
 
 /// Everything that changes the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -243,6 +245,63 @@ pub enum Command {
         constant: Constant,
         /// Its new value.
         value: u64,
+    },
+    /// Changes what self-healing acts on. Level 2, as are all that follow.
+    Heal(HealCommand),
+    /// Changes the number of voters that the leader aims at.
+    SetVoters {
+        /// 1, 3 or 5.
+        voters: u8,
+    },
+    /// Changes a pool's default geometry. Its volumes keep theirs.
+    SetPoolGeometry {
+        /// The pool.
+        pool: PoolId,
+        /// For volumes that are created from now on.
+        geometry: Geometry,
+    },
+    /// Deletes a pool that has no volumes.
+    DeletePool {
+        /// The pool.
+        pool: PoolId,
+    },
+    /// Changes a volume's geometry from its next epoch on. The owner starts that epoch, and re-encodes the data.
+    SetGeometry {
+        /// The volume.
+        volume: VolumeId,
+        /// The new geometry.
+        geometry: Geometry,
+    },
+    /// Pins a volume to a node, or lets the leader choose its owner again.
+    SetPin {
+        /// The volume.
+        volume: VolumeId,
+        /// The node that owns the volume whenever it can.
+        node: Option<NodeId>,
+    },
+    /// Starts a scrub pass.
+    StartScrub {
+        /// The volume.
+        volume: VolumeId,
+        /// The number of the pass, one above [`ScrubState::passes`](crate::scrub::ScrubState::passes).
+        pass: u64,
+        /// The proposer's clock, in seconds since 1970.
+        at: u64,
+        /// An operator's pass replaces a periodic one, and is not spread over the period.
+        by: Origin,
+    },
+    /// Records how far the owner is with a scrub pass.
+    RecordScrub {
+        /// The volume.
+        volume: VolumeId,
+        /// The owner's epoch.
+        epoch: Epoch,
+        /// The number of the pass.
+        pass: u64,
+        /// The totals of the pass so far.
+        progress: ScrubProgress,
+        /// Every band has been verified.
+        finished: bool,
     },
 }
 
@@ -631,6 +690,40 @@ pub enum Refusal {
         level: Level,
         /// The nodes that hold it back.
         nodes: Vec<NodeId>,
+    },
+    /// A drain would leave a volume too few failure domains.
+    #[error(
+        "volume {volume} needs {needed} failure domains for {geometry}, and {available} would remain; add a node or drive first, or narrow the volume with `weft volume set --ec`"
+    )]
+    NoSpareDomain {
+        /// The volume's name.
+        volume: String,
+        /// Its geometry, or that of a band that has not been re-encoded yet.
+        geometry: Geometry,
+        /// Failure domains in service without the drives to drain.
+        available: u32,
+        /// k + m.
+        needed: u32,
+    },
+    /// The data would not fit after a drain or a change of geometry.
+    #[error(
+        "pool {pool} would need {needed_mib} MiB of drive space and have {available_mib} MiB; add drives or delete data first"
+    )]
+    WouldNotFit {
+        /// The pool's name.
+        pool: String,
+        /// Raw capacity for the data and the internal reserve.
+        needed_mib: u64,
+        /// Raw capacity that bands could use.
+        available_mib: u64,
+    },
+    /// A pool that has volumes cannot be deleted.
+    #[error("pool {pool} still has {volumes} volumes; delete them first")]
+    PoolInUse {
+        /// The pool's name.
+        pool: String,
+        /// Its volumes, including those that are being deleted.
+        volumes: u32,
     },
 }
 

@@ -6,7 +6,7 @@ use weft_proto::id::{DriveId, IncarnationId};
 
 use super::command::{NewDrive, Refusal, Reply};
 use super::layout::DriveChunks;
-use super::map::{Drive, DriveHome, DriveState, Registration};
+use super::map::{Drive, DriveCondition, DriveHome, DriveState, Registration};
 use super::space::DriveSpace;
 use super::{ClusterState, check_name, invalid};
 
@@ -68,6 +68,10 @@ impl ClusterState {
                 state: DriveState::Online,
                 registrants_max,
                 registrations: BTreeMap::new(),
+                condition: DriveCondition::Normal,
+                out: None,
+                draining: None,
+                errors: 0,
             },
         );
         self.chunks.insert(
@@ -188,9 +192,11 @@ impl ClusterState {
     }
 
     /// What keeps a drive from being taken out: data. What is in quarantine holds none, and a server's drive that failed may
-    /// never say that its dead writers are fenced. Should it come back, its agent forgets them. Another's target does not.
+    /// never say that its dead writers are fenced. Should it come back, its agent forgets them. An external target does not,
+    /// so its quarantine counts until the drive is out.
     pub(super) fn used_mib(&self, id: DriveId) -> u64 {
-        let is_foreign = |drive: &Drive| matches!(drive.home, DriveHome::ThirdParty { .. });
+        let is_foreign =
+            |drive: &Drive| matches!(drive.home, DriveHome::ThirdParty { .. }) && drive.out.is_none();
         let is_foreign = self.map.drives.get(&id).is_some_and(is_foreign);
         self.chunks.get(&id).map_or(0, |chunks| {
             let waiting = if is_foreign { 0 } else { chunks.quarantined_mib() };

@@ -477,7 +477,8 @@ pub fn identifiers_are_never_reused(before: &ClusterState, after: &ClusterState)
         && new.volume >= old.volume
         && new.layer >= old.layer
         && new.band >= old.band
-        && new.incarnation >= old.incarnation;
+        && new.incarnation >= old.incarnation
+        && new.quarantine >= old.quarantine;
     if grew {
         Vec::new()
     } else {

@@ -2,7 +2,7 @@
 //!
 //! Only the voters hold it. A chunk is free, held by exactly one band, granted to one attempt of a rebuild, or in
 //! quarantine: freed while a write of its former writer may still be under way, and kept from reuse until that
-//! incarnation is fenced on the drive (`docs/design/overview.md`, invariant 3).
+//! incarnation is fenced on the drive or has proved that its writes have ended (`docs/design/overview.md`, invariant 3).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,6 +57,10 @@ pub struct BandRecord {
     /// Columns that a rebuild has replaced.
     #[serde(default)]
     pub replaced: BTreeMap<u8, Replaced>,
+    /// Requests of the attempts at the band's present version that another grant has aborted. They are not granted
+    /// again: a late copy of the grant and a late copy of its installation would install an empty chunk.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub aborted: BTreeSet<u64>,
 }
 
 /// The last installation of a column's chunk. Every write ever sent to it had completed by then: an attempt that cannot
@@ -101,6 +105,9 @@ pub struct Quarantined {
     pub size: ChunkSize,
     /// Whose write may still be under way.
     pub writer: IncarnationId,
+    /// Names this stay in quarantine, so that a late release cannot end a later one. 0 below level 2.
+    #[serde(default)]
+    pub ticket: u64,
 }
 
 impl DriveChunks {

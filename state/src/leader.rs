@@ -11,6 +11,8 @@
 //!
 //! `docs/design/metadata.md`, "The leader's duties".
 
+pub mod drives;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -22,8 +22,10 @@ impl Level {
     pub const INITIAL: Self = Self(0);
     /// Agents state their highest level, constants can be changed, and Raft's files and messages have envelope 2.
     pub const VERSIONED: Self = Self(1);
+    /// The cluster heals itself: drives go out and drain, quarantine is released, volumes are scrubbed and re-encoded.
+    pub const HEALING: Self = Self(2);
     /// The highest level that this release supports.
-    pub const MAX: Self = Self::VERSIONED;
+    pub const MAX: Self = Self::HEALING;
 }
 
 impl fmt::Display for Level {
@@ -71,6 +73,14 @@ impl Command {
             // Only the leader proposes it, once every member is known to decode it.
             | Self::RaiseLevel { .. } => Level::INITIAL,
             Self::SetConstant { .. } => Level::VERSIONED,
+            Self::Heal(_)
+            | Self::SetVoters { .. }
+            | Self::SetPoolGeometry { .. }
+            | Self::DeletePool { .. }
+            | Self::SetGeometry { .. }
+            | Self::SetPin { .. }
+            | Self::StartScrub { .. }
+            | Self::RecordScrub { .. } => Level::HEALING,
             Self::Batch(commands) => commands.iter().map(Self::level).max().unwrap_or_default(),
         }
     }

@@ -8,6 +8,8 @@
 //! - [`command`]: what can happen, what is answered and why it is refused;
 //! - `nodes`, `drives`, `volumes`, `ownership`, `bands`, `rebuild`: how each command is applied;
 //! - [`level`], [`constants`]: what keeps `apply` the same across releases;
+//! - [`healing`], [`scrub`]: the state of self-healing; [`redundancy`]: how many failures a volume can still take;
+//! - [`report`]: what agents tell the leader outside the log;
 //! - [`reserve`]: the space that host writes never get;
 //! - [`invariants`]: what is true after every command, each as one function;
 //! - [`propose`]: which drives a band should take; [`leader`]: who is dead, and who should own what.
@@ -19,19 +21,24 @@
 
 pub mod command;
 pub mod constants;
+pub mod healing;
 pub mod invariants;
 pub mod layout;
 pub mod leader;
 pub mod level;
 pub mod map;
 pub mod propose;
+pub mod redundancy;
+pub mod report;
 pub mod reserve;
+pub mod scrub;
 pub mod space;
 
 mod bands;
 mod drives;
 mod nodes;
 mod ownership;
+mod pools;
 mod rebuild;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -85,6 +92,8 @@ pub struct NextIds {
     pub band: u64,
     /// Of an incarnation.
     pub incarnation: u64,
+    /// Of a stay in quarantine. Counts from level 2 on.
+    pub quarantine: u64,
 }
 
 impl Default for NextIds {
@@ -97,6 +106,7 @@ impl Default for NextIds {
             layer: 1,
             band: 1,
             incarnation: 1,
+            quarantine: 1,
         }
     }
 }
@@ -230,6 +240,20 @@ impl ClusterState {
             } => self.handover(volume, epoch, last_stripe, &unsettled, to),
             Command::RaiseLevel { level, supported_by } => self.raise_level(level, &supported_by),
             Command::SetConstant { constant, value } => self.set_constant(constant, value),
+            Command::Heal(command) => self.heal(command),
+            Command::SetVoters { voters } => self.set_voters(voters),
+            Command::SetPoolGeometry { pool, geometry } => self.set_pool_geometry(pool, geometry),
+            Command::DeletePool { pool } => self.delete_pool(pool),
+            Command::SetGeometry { volume, geometry } => self.set_geometry(volume, geometry),
+            Command::SetPin { volume, node } => self.set_pin(volume, node),
+            Command::StartScrub { volume, pass, at, by } => self.start_scrub(volume, pass, at, by),
+            Command::RecordScrub {
+                volume,
+                epoch,
+                pass,
+                progress,
+                finished,
+            } => self.record_scrub(volume, epoch, pass, progress, finished),
             Command::Batch(_) => Err(Refusal::NestedBatch),
         }
     }
@@ -285,6 +309,15 @@ impl ClusterState {
     fn chunks_mut(&mut self, drive: DriveId) -> Option<&mut DriveChunks> {
         self.touched.drives.insert(drive);
         self.chunks.get_mut(&drive)
+    }
+
+    /// Returns the reply to a command that has `changed` the map, or has found it as it should be.
+    fn reply_to_change(&mut self, changed: bool) -> Reply {
+        if !changed {
+            return Reply::Unchanged;
+        }
+        self.map_changed();
+        Reply::Applied
     }
 
     /// Every change of the map ends here, so that its version counts changes.

@@ -15,7 +15,9 @@ use weft_proto::id::{
 use weft_proto::nqn::Nqn;
 
 use crate::constants::Constants;
+use crate::healing::Policy;
 use crate::level::Level;
+use crate::scrub::ScrubState;
 
 pub use weft_placement::{Domain, DomainLevel, DriveClass, Home};
 
@@ -42,6 +44,9 @@ pub struct ClusterMap {
     /// The numbers that `apply` computes with.
     #[serde(default)]
     pub constants: Constants,
+    /// When and how fast the cluster heals.
+    #[serde(default)]
+    pub policy: Policy,
 }
 
 impl Default for ClusterMap {
@@ -56,6 +61,7 @@ impl Default for ClusterMap {
             volumes: BTreeMap::new(),
             level: Level::INITIAL,
             constants: Constants::INITIAL,
+            policy: Policy::default(),
         }
     }
 }
@@ -135,6 +141,12 @@ pub struct Node {
     /// As in [`NewNode`](crate::command::NewNode).
     #[serde(default)]
     pub data_dir: u32,
+    /// Its drives are being emptied, and it is given no volumes.
+    #[serde(default)]
+    pub draining: bool,
+    /// Until this time, in seconds since 1970, its absence starts no rebuild. The leader clears it afterwards.
+    #[serde(default)]
+    pub maintenance_until: Option<u64>,
 }
 
 impl Node {
@@ -229,9 +241,52 @@ pub struct Drive {
     pub registrants_max: u32,
     /// Registrations on record. Those of incarnations that are gone are forgotten.
     pub registrations: BTreeMap<IncarnationId, Registration>,
+    /// How it works for the agents that use it, as the leader concludes from their reports.
+    #[serde(default)]
+    pub condition: DriveCondition,
+    /// The cluster no longer waits for it, and rebuilds its chunks elsewhere.
+    #[serde(default)]
+    pub out: Option<Origin>,
+    /// Its chunks are being moved elsewhere.
+    #[serde(default)]
+    pub draining: Option<Origin>,
+    /// Medium errors and checksum mismatches found on it.
+    #[serde(default)]
+    pub errors: u64,
+}
+
+/// How a drive works for the agents that use it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DriveCondition {
+    /// No fault is reported.
+    #[default]
+    Normal,
+    /// Far slower than its peers. New bands avoid it.
+    Slow,
+    /// Most agents cannot connect to it, or its I/O fails or hangs. It is out of service.
+    Unreachable,
+}
+
+/// Who made a decision. The leader never undoes an operator's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Origin {
+    /// The leader, by the cluster's [`Policy`].
+    Automatic,
+    /// An operator.
+    Operator,
 }
 
 impl Drive {
+    /// Whether its chunks are to go to other drives.
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        self.out.is_some()
+            || self.draining.is_some()
+            || matches!(self.state, DriveState::Failed | DriveState::Removed)
+    }
+
     /// Size of the chunk area.
     #[must_use]
     pub fn capacity_mib(&self) -> u64 {
@@ -340,6 +395,18 @@ pub struct Volume {
     pub preferred: Option<NodeId>,
     /// An operator's wish, until the owner has handed over to it.
     pub move_to: Option<NodeId>,
+    /// The node that an operator has tied it to. The leader moves it nowhere else, and back there after a failure.
+    #[serde(default)]
+    pub pinned: Option<NodeId>,
+    /// The geometry that it gets with its next epoch.
+    #[serde(default)]
+    pub next_geometry: Option<Geometry>,
+    /// The first epoch of its present geometry, if that was ever changed. Older bands are re-encoded.
+    #[serde(default)]
+    pub geometry_since: Option<Epoch>,
+    /// When it was verified, and the pass in progress.
+    #[serde(default)]
+    pub scrub: ScrubState,
 }
 
 /// Which nodes present a volume.
@@ -429,10 +496,11 @@ impl ClusterMap {
             .is_some_and(|drive| drive.registrations.get(&incarnation) == Some(&Registration::Fenced))
     }
 
-    /// Whether bands may be granted on `drive` now: online, and its home is up.
+    /// Whether `drive` serves I/O now: it is online and reachable, and its home is up.
     #[must_use]
     pub fn in_service(&self, drive: &Drive) -> bool {
         drive.state == DriveState::Online
+            && drive.condition != DriveCondition::Unreachable
             && match &drive.home {
                 DriveHome::Node(node) => self
                     .nodes
@@ -442,11 +510,38 @@ impl ClusterMap {
             }
     }
 
-    /// Whether a band of `pool` may have a chunk on `drive` that `writer` writes.
+    /// Whether a band of `pool` may have a chunk on `drive` that `writer` writes. Placement avoids drives that are
+    /// leaving, but using one is safe.
     pub(crate) fn takes_chunks(&self, drive: &Drive, pool: &Pool, writer: IncarnationId) -> bool {
         self.in_service(drive)
             && pool.classes.contains(&drive.class)
             && drive.registrations.get(&writer) == Some(&Registration::Registered)
+    }
+
+    /// The drives of `pool` that are in service and are not leaving.
+    pub fn staying_drives<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Drive> + Clone {
+        let drives = self.drives.values();
+        drives.filter(|drive| {
+            self.in_service(drive) && !drive.is_leaving() && pool.classes.contains(&drive.class)
+        })
+    }
+
+    /// Counts the failure domains of `drives` in `pool`.
+    pub fn count_domains<'a>(&self, pool: &Pool, drives: impl Iterator<Item = &'a Drive>) -> usize {
+        let domains: BTreeSet<Domain> = drives.map(|drive| self.domain(drive, pool.domain)).collect();
+        domains.len()
+    }
+
+    /// Whether new bands of `pool` have to use drives that are leaving, because a volume could not write otherwise.
+    #[must_use]
+    pub fn needs_leaving_drives(&self, pool: &Pool) -> bool {
+        let is_candidate = |drive: &Drive| drive.is_leaving() && self.in_service(drive);
+        if !self.drives.values().any(is_candidate) {
+            return false;
+        }
+        let domains = self.count_domains(pool, self.staying_drives(pool));
+        let mut volumes = self.volumes.values().filter(|volume| volume.pool == pool.id);
+        volumes.any(|volume| domains <= usize::from(volume.geometry.m))
     }
 
     /// Node or box of `drive`: what fails together with it at least.

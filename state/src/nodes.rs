@@ -40,6 +40,14 @@ impl ClusterState {
         Ok(Reply::Applied)
     }
 
+    pub(super) fn set_voters(&mut self, voters: u8) -> Result<Reply, Refusal> {
+        let cluster = self.map.cluster.as_ref().ok_or(Refusal::NotInitialised)?;
+        self.set_settings(Settings {
+            voters,
+            ..cluster.settings.clone()
+        })
+    }
+
     pub(super) fn add_node(&mut self, new: NewNode) -> Result<Reply, Refusal> {
         self.check_agent_level(new.max_level)?;
         check_node(&new)?;
@@ -83,6 +91,8 @@ impl ClusterState {
                 state: NodeState::Down,
                 incarnation: None,
                 data_dir,
+                draining: false,
+                maintenance_until: None,
             },
         );
         self.map_changed();
@@ -161,6 +171,7 @@ impl ClusterState {
         for volume in self.map.volumes.values_mut() {
             volume.preferred = volume.preferred.filter(|node| *node != id);
             volume.move_to = volume.move_to.filter(|node| *node != id);
+            volume.pinned = volume.pinned.filter(|node| *node != id);
             if let Presentation::Nodes(nodes) = &mut volume.presentation {
                 nodes.remove(&id);
             }

@@ -123,6 +123,10 @@ impl ClusterState {
         }
         volume.move_to = volume.move_to.filter(|wish| *wish != node);
         let epoch = volume.epoch;
+        if let Some(geometry) = volume.next_geometry.take() {
+            volume.geometry = geometry;
+            volume.geometry_since = Some(epoch);
+        }
         volume.phase = Phase::Recovering {
             owner: Owner {
                 epoch,

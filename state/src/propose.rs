@@ -11,7 +11,7 @@ use weft_proto::band::{BandPurpose, ChunkSize};
 use weft_proto::id::{Epoch, IncarnationId, VolumeId};
 
 use crate::command::BandProposal;
-use crate::map::{Drive, Owner, Pool, Registration, Volume};
+use crate::map::{ClusterMap, Drive, DriveCondition, Owner, Pool, Registration, Volume};
 use crate::{ClusterState, Command, Refusal};
 
 /// What an owner asks for.
@@ -61,7 +61,9 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         registered_only: true,
         seed: request.request,
     };
-    let placed = placement::propose(&topology, &wanted);
+    let (wanted, placed) = place_avoiding(&state.map, pool, wanted, |wanted| {
+        placement::propose(&topology, wanted)
+    });
     if request.patient && width(&placed) < volume.geometry.k {
         let anywhere = placement::propose(
             &topology,
@@ -103,6 +105,35 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         return Err(space.no_space());
     }
     Ok(grant(request, proposals))
+}
+
+/// Runs `place` without the drives that are leaving or slow, and again with the slow ones if it is refused. Returns the
+/// request of the last attempt, and its result.
+fn place_avoiding<T>(
+    map: &ClusterMap,
+    pool: &Pool,
+    mut wanted: placement::Request,
+    place: impl Fn(&placement::Request) -> Result<T, placement::Refusal>,
+) -> (placement::Request, Result<T, placement::Refusal>) {
+    let ids = |holds: fn(&Drive) -> bool| {
+        map.drives
+            .values()
+            .filter(move |drive| holds(drive))
+            .map(|drive| drive.id)
+    };
+    if !map.needs_leaving_drives(pool) {
+        wanted.excluded.extend(ids(Drive::is_leaving));
+    }
+    let mut fast = wanted.clone();
+    fast.excluded
+        .extend(ids(|drive| drive.condition == DriveCondition::Slow));
+    match place(&fast) {
+        Err(_) if fast.excluded != wanted.excluded => {
+            let placed = place(&wanted);
+            (wanted, placed)
+        }
+        placed => (fast, placed),
+    }
 }
 
 fn grant(request: &BandRequest, proposals: Vec<BandProposal>) -> Command {

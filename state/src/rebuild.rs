@@ -19,10 +19,10 @@ use weft_proto::band::{ChunkAddress, Replacement};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, VolumeId};
 
-use super::ClusterState;
 use super::command::{Refusal, ReplacementRequest, Reply};
 use super::layout::{BandRecord, GrantedReplacement, Replaced};
 use super::map::{Owner, Phase};
+use super::{ClusterState, Level};
 
 impl ClusterState {
     pub(super) fn grant_replacement(
@@ -47,6 +47,9 @@ impl ClusterState {
         if usize::from(column) >= record.band.columns.len() {
             return Err(Refusal::NoSuchColumn { band, column });
         }
+        if record.aborted.contains(&request) {
+            return Err(Refusal::NoSuchReplacement { band, column });
+        }
         self.check_replacement(id, record, column, drive, owner.incarnation)?;
         let pool = &self.map.pools[&self.volume(id)?.pool];
         let space = self.pool_space(pool);
@@ -60,7 +63,17 @@ impl ClusterState {
             .map(|offset_mib| ChunkAddress { drive, offset_mib })
             .ok_or(Refusal::ProposalConflict { drive })?;
         // Each attempt takes a fresh chunk, and an earlier one for this column may still be writing to its own.
-        self.give_up_replacements(id, |other| other.band == band && other.column == column);
+        let is_earlier = |other: &Replacement| other.band == band && other.column == column;
+        if self.map.level >= Level::HEALING {
+            let layout = self.layout_mut(id);
+            let granted = layout.replacements.iter().map(|granted| granted.replacement);
+            if let Some(record) = layout.bands.get_mut(&band) {
+                record
+                    .aborted
+                    .extend(granted.filter(is_earlier).map(|earlier| earlier.request));
+            }
+        }
+        self.give_up_replacements(id, is_earlier);
         let replacement = Replacement {
             request,
             band,
@@ -123,6 +136,7 @@ impl ClusterState {
         };
         record.band.columns[usize::from(column)] = replacement.chunk;
         record.band.version += 1;
+        record.aborted.clear();
         record.replaced.insert(
             column,
             Replaced {

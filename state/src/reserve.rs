@@ -158,8 +158,10 @@ impl ClusterState {
         // Capacity and what is free of it.
         let mut by_domain: BTreeMap<Domain, (u64, u64)> = BTreeMap::new();
         let mut quarantined_mib = 0;
+        let uses_leaving = self.map.needs_leaving_drives(pool);
         for drive in self.map.drives.values() {
-            if !self.map.in_service(drive) || !pool.classes.contains(&drive.class) {
+            let is_usable = self.map.in_service(drive) && (uses_leaving || !drive.is_leaving());
+            if !is_usable || !pool.classes.contains(&drive.class) {
                 continue;
             }
             let Some(chunks) = self.chunks.get(&drive.id) else {

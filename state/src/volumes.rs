@@ -1,56 +1,20 @@
-//! Pools and volumes as an operator changes them.
+//! Volumes as an operator changes them.
 
 use std::collections::BTreeSet;
 
 use weft_proto::band::{ChunkAddress, ChunkSize, Geometry};
-use weft_proto::id::{Epoch, LayerId, NodeId, PoolId, VolumeId};
+use weft_proto::id::{Epoch, LayerId, NodeId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_proto::units::BLOCK_BYTES;
 
-use super::command::{NewPool, NewVolume, Refusal, Reply};
+use super::command::{NewVolume, Refusal, Reply};
 use super::layout::VolumeLayout;
-use super::map::{Domain, DriveState, Phase, Pool, Presentation, Volume};
-use super::{ClusterState, check_name, invalid};
+use super::map::{Domain, Phase, Presentation, Volume};
+use super::pools::check_pool_geometry;
+use super::scrub::ScrubState;
+use super::{ClusterState, Level, check_name, invalid};
 
 impl ClusterState {
-    pub(super) fn create_pool(&mut self, new: NewPool) -> Result<Reply, Refusal> {
-        check_name("name", &new.name)?;
-        check_geometry(new.geometry)?;
-        if new.classes.is_empty() {
-            return Err(invalid("classes", "at least one"));
-        }
-        if let Some(known) = self.map.pool_named(&new.name) {
-            let same =
-                known.geometry == new.geometry && known.domain == new.domain && known.classes == new.classes;
-            return if same {
-                Ok(Reply::Pool(known.id))
-            } else {
-                Err(Refusal::NameTaken(new.name))
-            };
-        }
-        let id = PoolId(self.next.pool);
-        self.next.pool += 1;
-        let NewPool {
-            name,
-            geometry,
-            domain,
-            classes,
-        } = new;
-        self.map.pools.insert(
-            id,
-            Pool {
-                id,
-                name,
-                geometry,
-                domain,
-                classes,
-                tight: false,
-            },
-        );
-        self.map_changed();
-        Ok(Reply::Pool(id))
-    }
-
     pub(super) fn create_volume(&mut self, new: NewVolume) -> Result<Reply, Refusal> {
         if let Some(known) = self.map.volume_named(&new.name) {
             return if known.uuid == new.uuid {
@@ -69,7 +33,7 @@ impl ClusterState {
             .get(&new.pool)
             .ok_or(Refusal::NoSuchPool(new.pool))?;
         let geometry = new.geometry.unwrap_or(pool.geometry);
-        check_geometry(geometry)?;
+        self.check_geometry(geometry)?;
         self.check_size(new.size_bytes, geometry)?;
         if self
             .map
@@ -88,10 +52,7 @@ impl ClusterState {
             .map
             .drives
             .values()
-            .filter(|drive| {
-                matches!(drive.state, DriveState::Online | DriveState::Offline)
-                    && pool.classes.contains(&drive.class)
-            })
+            .filter(|drive| !drive.is_leaving() && pool.classes.contains(&drive.class))
             .map(|drive| self.map.domain(drive, pool.domain))
             .collect();
         if domains.len() < usize::from(geometry.n()) {
@@ -131,6 +92,10 @@ impl ClusterState {
                 phase: Phase::Unowned,
                 preferred,
                 move_to: None,
+                pinned: None,
+                next_geometry: None,
+                geometry_since: None,
+                scrub: ScrubState::default(),
             },
         );
         self.layouts.insert(id, VolumeLayout::default());
@@ -140,8 +105,10 @@ impl ClusterState {
     }
 
     pub(super) fn resize_volume(&mut self, id: VolumeId, size_bytes: u64) -> Result<Reply, Refusal> {
-        let geometry = self.volume_mut(id)?.geometry;
-        self.check_size(size_bytes, geometry)?;
+        let volume = self.volume(id)?;
+        for geometry in [volume.geometry].into_iter().chain(volume.next_geometry) {
+            self.check_size(size_bytes, geometry)?;
+        }
         let volume = self.volume_mut(id)?;
         if size_bytes < volume.size_bytes {
             return Err(Refusal::WouldShrink {
@@ -249,6 +216,38 @@ impl ClusterState {
         Ok(Reply::Applied)
     }
 
+    pub(super) fn set_pin(&mut self, id: VolumeId, node: Option<NodeId>) -> Result<Reply, Refusal> {
+        if let Some(node) = node {
+            self.check_node_known(node)?;
+        }
+        let changed = std::mem::replace(&mut self.volume_mut(id)?.pinned, node) != node;
+        Ok(self.reply_to_change(changed))
+    }
+
+    pub(super) fn set_geometry(&mut self, id: VolumeId, geometry: Geometry) -> Result<Reply, Refusal> {
+        self.check_geometry(geometry)?;
+        let volume = self.volume(id)?;
+        let next = (geometry != volume.geometry).then_some(geometry);
+        if volume.next_geometry == next {
+            return Ok(Reply::Unchanged);
+        }
+        if next.is_some() {
+            self.check_size(volume.size_bytes, geometry)?;
+            self.check_reencoding_fits(volume, geometry)?;
+        }
+        self.volume_mut(id)?.next_geometry = next;
+        Ok(self.reply_to_change(true))
+    }
+
+    /// Volumes may do without parity from level 2 on.
+    fn check_geometry(&self, geometry: Geometry) -> Result<(), Refusal> {
+        let is_valid = Geometry::with_optional_parity(geometry.k, geometry.m).is_some();
+        if is_valid && self.map.level >= Level::HEALING {
+            return Ok(());
+        }
+        check_pool_geometry(geometry)
+    }
+
     /// A deletion that is asked for again has been done.
     fn absent_volume(&self, id: VolumeId) -> Result<Reply, Refusal> {
         if id.0 != 0 && id.0 < self.next.volume {
@@ -325,13 +324,5 @@ pub(super) fn too_few_domains(available: usize, geometry: Geometry) -> Refusal {
         available,
         needed: u32::from(geometry.n()),
         fits: Geometry::new(k, geometry.m),
-    }
-}
-
-/// A geometry that came over the wire has not been through its constructor.
-fn check_geometry(geometry: Geometry) -> Result<(), Refusal> {
-    match Geometry::new(geometry.k, geometry.m) {
-        Some(_) => Ok(()),
-        None => Err(invalid("geometry", "1 to 16 data and 1 to 4 parity shards")),
     }
 }

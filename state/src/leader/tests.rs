@@ -29,6 +29,8 @@ fn map(nodes: u32) -> ClusterMap {
                 control_address: format!("127.0.0.1:{index}"),
                 nvme_address: "127.0.0.1:1".into(),
                 data_dir: 0,
+                draining: false,
+                maintenance_until: None,
                 state: NodeState::Up,
                 incarnation: Some(incarnation),
             },
@@ -74,6 +76,10 @@ fn volume(map: &mut ClusterMap, id: u64, owner: Option<u32>) -> VolumeId {
             }),
             preferred: None,
             move_to: None,
+            pinned: None,
+            next_geometry: None,
+            geometry_since: None,
+            scrub: Default::default(),
         },
     );
     volume

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use weft_placement::{self as placement, Policy};
 use weft_proto::id::DriveId;
 
-use super::{asking, topology};
+use super::{asking, place_avoiding, topology};
 use crate::command::ReplacementRequest;
+use crate::healing::emptiest_target;
+use crate::map::Drive;
 use crate::{ClusterState, Command, Refusal};
 
-/// The command that grants a chunk where placement would put the column now: on another drive, apart from the band's
-/// other columns.
+/// The command that grants a chunk where placement would put the column now: apart from the band's other
+/// columns, and on another drive if there is one.
 ///
 /// # Errors
 /// [`Refusal`] where none can be granted.
@@ -44,6 +46,22 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
         .map(|chunk| chunk.drive)
         .filter(|drive| *drive != lost)
         .collect();
+    let topology = topology(state, owner.incarnation);
+    let source = state
+        .map
+        .drives
+        .get(&lost)
+        .filter(|drive| state.map.in_service(drive));
+    // A move goes to the emptiest drive. A rebuild is spread over all drives, so that none of them limits its rate.
+    if source.is_some() {
+        let mut fills = state.fills();
+        fills.retain(|drive, _| state.chunks[drive].space.available(band.chunk_size) > 0);
+        if let Some(drive) =
+            emptiest_target(&state.map, &fills, pool, band, request.column, owner.incarnation)
+        {
+            return Ok(grant(request, drive));
+        }
+    }
     let wanted = placement::Request {
         geometry: band.geometry,
         k_min: 1,
@@ -53,12 +71,15 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
             level: pool.domain,
             classes: pool.classes.clone(),
         },
-        excluded: BTreeSet::from([lost]),
+        // Without another drive, a damaged column is rewritten on its own.
+        excluded: BTreeSet::from_iter(source.is_none_or(Drive::is_leaving).then_some(lost)),
         registered_only: true,
         seed: request.request,
     };
     let space = state.pool_space(pool);
-    placement::propose_replacement(&topology(state, owner.incarnation), &wanted, &others)
+    let place = |wanted: &placement::Request| placement::propose_replacement(&topology, wanted, &others);
+    let (_, placed) = place_avoiding(&state.map, pool, wanted, place);
+    placed
         .map(|drive| grant(request, drive))
         .map_err(|refusal| match refusal {
             placement::Refusal::NoSpace { .. } => space.no_space(),

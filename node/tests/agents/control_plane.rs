@@ -1,0 +1,1 @@
+//! Voters, owners and events, on real agents.

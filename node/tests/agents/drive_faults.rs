@@ -1,0 +1,1 @@
+//! Damaged and slow drives, on real agents.

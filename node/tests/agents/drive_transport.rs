@@ -1,0 +1,1 @@
+//! The connections to drives, replaced and erased drives, on real agents.

@@ -1,0 +1,1 @@
+//! Rebuild, drain and rebalancing, on real agents.

@@ -1,0 +1,1 @@
+//! Health, capacity and metrics, on real agents.

@@ -1,0 +1,205 @@
+//! The state that self-healing acts on: which drives leave, which nodes are in maintenance, and the policy.
+//!
+//! Nothing here moves data. The leader and operators mark drives, and each volume's owner moves its own chunks
+//! (`docs/design/healing.md`).
+
+mod fit;
+mod policy;
+mod quarantine;
+mod target;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{DriveId, IncarnationId, NodeId};
+
+use crate::map::{Drive, DriveCondition, DriveHome, DriveState, Origin};
+use crate::{ClusterState, Refusal, Reply};
+
+pub use policy::{Policy, PolicySetting};
+pub use quarantine::{QUARANTINE_LISTED_MAX, QuarantinedChunk};
+pub use target::{DriveFill, Fills, emptiest_target};
+
+/// A change of the state that self-healing acts on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HealCommand {
+    /// Marks drives out, so that their chunks are rebuilt now, or in again.
+    SetOut {
+        /// The drives.
+        drives: BTreeSet<DriveId>,
+        /// Out, or in.
+        out: bool,
+        /// Who decides.
+        by: Origin,
+    },
+    /// Starts or cancels the drain of drives. It does not start without a spare failure domain and room. Cancelling
+    /// an automatic drain also resets the drive's error count.
+    SetDraining {
+        /// The drives.
+        drives: BTreeSet<DriveId>,
+        /// Start, or cancel.
+        draining: bool,
+        /// Who decides.
+        by: Origin,
+    },
+    /// Starts or cancels an operator's drain of a node: all its drives, and the volumes that it owns.
+    SetNodeDraining {
+        /// The node.
+        node: NodeId,
+        /// Start, or cancel.
+        draining: bool,
+    },
+    /// Starts, extends or ends a node's maintenance.
+    SetMaintenance {
+        /// The node.
+        node: NodeId,
+        /// The end, in seconds since 1970. `None` ends it now.
+        until: Option<u64>,
+    },
+    /// Ends a node's maintenance, unless it has been extended since the leader saw it expire.
+    ExpireMaintenance {
+        /// The node.
+        node: NodeId,
+        /// The leader's clock, in seconds since 1970.
+        now: u64,
+    },
+    /// Records how a drive works for the agents that use it.
+    SetCondition {
+        /// The drive.
+        drive: DriveId,
+        /// The leader's conclusion.
+        condition: DriveCondition,
+    },
+    /// Raises a drive's error count. It carries the total, so that repeating it changes nothing.
+    RecordDriveErrors {
+        /// The drive.
+        drive: DriveId,
+        /// The count in the proposer's map, plus the errors that it has found since.
+        total: u64,
+    },
+    /// Changes one setting of the policy.
+    SetPolicy {
+        /// The setting.
+        setting: PolicySetting,
+        /// Its new value. Switches take 0 and 1.
+        value: u64,
+    },
+    /// Frees chunks in quarantine. Their live writer has proved that no write of its own can reach them any more.
+    ReleaseQuarantine {
+        /// The writer.
+        incarnation: IncarnationId,
+        /// The chunks, as [`ClusterState::quarantined`] listed them before the proof.
+        chunks: Vec<QuarantinedChunk>,
+    },
+}
+
+impl ClusterState {
+    pub(super) fn heal(&mut self, command: HealCommand) -> Result<Reply, Refusal> {
+        let changed = match command {
+            HealCommand::SetOut { drives, out, by } => {
+                self.update_drives(&drives, |drive| decide(&mut drive.out, out, by))?
+            }
+            HealCommand::SetDraining { drives, draining, by } => self.set_draining(&drives, draining, by)?,
+            HealCommand::SetNodeDraining { node, draining } => self.set_node_draining(node, draining)?,
+            HealCommand::SetMaintenance { node, until } => {
+                let node = self.map.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode(node))?;
+                std::mem::replace(&mut node.maintenance_until, until) != until
+            }
+            HealCommand::ExpireMaintenance { node, now } => {
+                let node = self.map.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode(node))?;
+                node.maintenance_until.take_if(|until| *until <= now).is_some()
+            }
+            HealCommand::SetCondition { drive, condition } => {
+                self.update_drives(&BTreeSet::from([drive]), |drive| drive.condition = condition)?
+            }
+            HealCommand::RecordDriveErrors { drive, total } => self
+                .update_drives(&BTreeSet::from([drive]), |drive| {
+                    drive.errors = drive.errors.max(total)
+                })?,
+            HealCommand::SetPolicy { setting, value } => self.map.policy.set(setting, value)?,
+            HealCommand::ReleaseQuarantine { incarnation, chunks } => {
+                return self.release_quarantined(incarnation, &chunks);
+            }
+        };
+        Ok(self.reply_to_change(changed))
+    }
+
+    fn set_draining(
+        &mut self,
+        drives: &BTreeSet<DriveId>,
+        draining: bool,
+        by: Origin,
+    ) -> Result<bool, Refusal> {
+        self.check_drives_exist(drives)?;
+        if draining
+            && drives
+                .iter()
+                .any(|drive| self.map.drives[drive].draining.is_none())
+        {
+            self.check_drain(drives)?;
+        }
+        self.update_drives(drives, |drive| {
+            if !draining && drive.draining == Some(Origin::Automatic) {
+                // The leader would start the drain again at once.
+                drive.errors = 0;
+            }
+            decide(&mut drive.draining, draining, by);
+        })
+    }
+
+    fn set_node_draining(&mut self, id: NodeId, draining: bool) -> Result<bool, Refusal> {
+        if !self.map.nodes.contains_key(&id) {
+            return Err(Refusal::NoSuchNode(id));
+        }
+        let is_of_node =
+            |drive: &&Drive| drive.home == DriveHome::Node(id) && drive.state != DriveState::Removed;
+        let drives = self
+            .map
+            .drives
+            .values()
+            .filter(is_of_node)
+            .map(|drive| drive.id)
+            .collect();
+        let changed = self.set_draining(&drives, draining, Origin::Operator)?;
+        let node = self.map.nodes.get_mut(&id).ok_or(Refusal::NoSuchNode(id))?;
+        Ok((std::mem::replace(&mut node.draining, draining) != draining) | changed)
+    }
+
+    fn check_drives_exist(&self, drives: &BTreeSet<DriveId>) -> Result<(), Refusal> {
+        drives.iter().try_for_each(|id| match self.map.drives.get(id) {
+            None => Err(Refusal::NoSuchDrive(*id)),
+            Some(drive) if drive.state == DriveState::Removed => Err(Refusal::DriveIsRemoved(*id)),
+            Some(_) => Ok(()),
+        })
+    }
+
+    /// Updates all of `drives` or none, and returns whether one has changed.
+    fn update_drives(
+        &mut self,
+        drives: &BTreeSet<DriveId>,
+        update: impl Fn(&mut Drive),
+    ) -> Result<bool, Refusal> {
+        self.check_drives_exist(drives)?;
+        let mut changed = false;
+        for drive in self
+            .map
+            .drives
+            .values_mut()
+            .filter(|drive| drives.contains(&drive.id))
+        {
+            let before = drive.clone();
+            update(drive);
+            changed |= *drive != before;
+        }
+        Ok(changed)
+    }
+}
+
+/// Sets or clears a mark, unless the leader would override an operator.
+fn decide(mark: &mut Option<Origin>, set: bool, by: Origin) {
+    if *mark <= Some(by) {
+        *mark = set.then_some(by);
+    }
+}

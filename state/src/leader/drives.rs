@@ -1,0 +1,236 @@
+//! The leader's decisions about drives and scrubs. Pure: the time and the agents' reports come in with each call.
+//!
+//! - A drive's condition follows the majority of the agents that report on it.
+//! - An absent drive is marked out after a delay that depends on the redundancy left, and in again when it returns.
+//! - A drive beyond its error budget is drained, once the pool can do without it.
+//! - A volume gets a scrub pass in time to finish within the period.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use weft_proto::id::DriveId;
+
+use crate::healing::HealCommand;
+use crate::map::{ClusterMap, Drive, DriveCondition, DriveHome, DriveState, NodeState, Origin, Phase};
+use crate::report::{DriveObservations, Reports};
+use crate::{ClusterState, Command, Level};
+
+/// Interval at which the leader calls [`DrivePolicy::decide`].
+pub const DECISION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A drive is marked unreachable once the reports have said so for this long. Engines exclude a drive for a second
+/// after a single stall, which must not take it out of service.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
+
+/// The timers of one leadership. A new leader starts them again, which can only delay a rebuild.
+#[derive(Debug, Default)]
+pub struct DrivePolicy {
+    /// Since when the reports have called each drive unreachable.
+    reported_since: BTreeMap<DriveId, Duration>,
+    /// Since when each drive that is not out has been out of service.
+    absent_since: BTreeMap<DriveId, Duration>,
+}
+
+impl DrivePolicy {
+    /// Returns the commands to propose. `now` is monotonic, and `unix_now` counts seconds since 1970. A command that
+    /// does not take effect is returned again by the next call.
+    #[must_use]
+    pub fn decide(
+        &mut self,
+        now: Duration,
+        unix_now: u64,
+        state: &ClusterState,
+        reports: &Reports,
+    ) -> Vec<Command> {
+        let map = &state.map;
+        if map.level < Level::HEALING {
+            return Vec::new();
+        }
+        let mut commands = self.update_conditions(now, map, reports);
+        commands.extend(self.mark_out_or_in(now, map, reports));
+        commands.extend(drain_worn_drive(state));
+        for node in map.nodes.values() {
+            if node.maintenance_until.is_some_and(|until| until <= unix_now) {
+                let (node, now) = (node.id, unix_now);
+                commands.push(HealCommand::ExpireMaintenance { node, now });
+            }
+        }
+        let commands = commands.into_iter().map(Command::Heal);
+        commands.chain(start_scrubs(unix_now, map)).collect()
+    }
+
+    fn update_conditions(&mut self, now: Duration, map: &ClusterMap, reports: &Reports) -> Vec<HealCommand> {
+        let observers = reports.values().map(|report| &report.drives);
+        let observers: Vec<_> = observers.filter(|observed| !is_cut_off(map, observed)).collect();
+        let nodes_up = map
+            .nodes
+            .values()
+            .filter(|node| node.state == NodeState::Up)
+            .count();
+        // A new leader has not heard from enough agents yet.
+        if 2 * reports.len() <= nodes_up || observers.is_empty() {
+            return Vec::new();
+        }
+        let before = std::mem::take(&mut self.reported_since);
+        let mut commands = Vec::new();
+        for drive in map
+            .drives
+            .values()
+            .filter(|drive| drive.state != DriveState::Removed)
+        {
+            // The map already says why a drive that is not expected to work is out of service.
+            let condition = match is_expected_to_work(map, drive) {
+                true => vote(drive.id, &observers),
+                false => DriveCondition::Normal,
+            };
+            if condition == DriveCondition::Unreachable {
+                let since = before.get(&drive.id).copied().unwrap_or(now);
+                self.reported_since.insert(drive.id, since);
+                if now.saturating_sub(since) < UNREACHABLE_AFTER {
+                    continue;
+                }
+            }
+            if condition != drive.condition {
+                let drive = drive.id;
+                commands.push(HealCommand::SetCondition { drive, condition });
+            }
+        }
+        commands
+    }
+
+    fn mark_out_or_in(&mut self, now: Duration, map: &ClusterMap, reports: &Reports) -> Vec<HealCommand> {
+        let volumes = reports.values().flat_map(|report| report.volumes.values());
+        let critical: BTreeSet<&DriveId> = volumes
+            .flat_map(|volume| &volume.redundancy.critical_drives)
+            .collect();
+        let before = std::mem::take(&mut self.absent_since);
+        let (mut overdue, mut returned) = (BTreeSet::new(), BTreeSet::new());
+        for drive in map.drives.values() {
+            if map.in_service(drive) {
+                returned.extend((drive.out == Some(Origin::Automatic)).then_some(drive.id));
+                continue;
+            }
+            if drive.out.is_some() || matches!(drive.state, DriveState::Failed | DriveState::Removed) {
+                continue;
+            }
+            let since = before.get(&drive.id).copied().unwrap_or(now);
+            self.absent_since.insert(drive.id, since);
+            let mut delay = map.policy.rebuild_delay_seconds;
+            if critical.contains(&drive.id) {
+                delay = delay.min(map.policy.critical_rebuild_delay_seconds);
+            }
+            if now.saturating_sub(since).as_secs() >= delay && !is_in_maintenance(map, drive) {
+                overdue.insert(drive.id);
+            }
+        }
+        let changes = [(overdue, true), (returned, false)].into_iter();
+        let by = Origin::Automatic;
+        changes
+            .filter(|(drives, _)| !drives.is_empty())
+            .map(|(drives, out)| HealCommand::SetOut { drives, out, by })
+            .collect()
+    }
+}
+
+fn is_expected_to_work(map: &ClusterMap, drive: &Drive) -> bool {
+    let is_home_up = match &drive.home {
+        DriveHome::Node(node) => map
+            .nodes
+            .get(node)
+            .is_some_and(|node| node.state == NodeState::Up),
+        DriveHome::ThirdParty { .. } => true,
+    };
+    drive.state == DriveState::Online && is_home_up
+}
+
+fn is_in_maintenance(map: &ClusterMap, drive: &Drive) -> bool {
+    let DriveHome::Node(node) = &drive.home else {
+        return false;
+    };
+    map.nodes
+        .get(node)
+        .is_some_and(|node| node.maintenance_until.is_some())
+}
+
+/// Whether an agent finds fault with most servers, which says more about the agent than about their drives. External
+/// targets do not count, since one of them may hold all drives.
+fn is_cut_off(map: &ClusterMap, observed: &DriveObservations) -> bool {
+    let mut homes = BTreeMap::new();
+    for drive in map
+        .drives
+        .values()
+        .filter(|drive| is_expected_to_work(map, drive))
+    {
+        if let DriveHome::Node(node) = drive.home {
+            let is_bad = observed.unreachable.contains(&drive.id) || observed.failing.contains(&drive.id);
+            *homes.entry(node).or_insert(true) &= is_bad;
+        }
+    }
+    homes.len() > 1 && 2 * homes.values().filter(|is_bad| **is_bad).count() > homes.len()
+}
+
+/// All agents connect to every drive, so all vote on that. Only those that send it I/O know how it handles I/O.
+fn vote(drive: DriveId, observers: &[&DriveObservations]) -> DriveCondition {
+    let count = |holds: &dyn Fn(&DriveObservations) -> bool| {
+        observers.iter().filter(|observed| holds(observed)).count()
+    };
+    let unreachable = count(&|observed| observed.unreachable.contains(&drive));
+    let failing = count(&|observed| observed.failing.contains(&drive));
+    let slow = count(&|observed| observed.slow.contains(&drive));
+    let users = count(&|observed| {
+        [&observed.used, &observed.failing, &observed.slow]
+            .iter()
+            .any(|drives| drives.contains(&drive))
+    });
+    // The drive's own agent reaches it without the network, so a tie counts.
+    if unreachable > 0 && 2 * unreachable >= observers.len() || 2 * failing > users {
+        DriveCondition::Unreachable
+    // Users with little I/O notice no slowness, so two witnesses are enough.
+    } else if slow > 0 && (slow > 1 || users <= 3) {
+        DriveCondition::Slow
+    } else {
+        DriveCondition::Normal
+    }
+}
+
+/// Drains one drive at a time, since errors on many drives at once have another cause.
+fn drain_worn_drive(state: &ClusterState) -> Option<HealCommand> {
+    let map = &state.map;
+    let budget = map.policy.drive_error_budget;
+    let is_being_drained =
+        |drive: &Drive| drive.draining == Some(Origin::Automatic) && state.used_mib(drive.id) > 0;
+    if budget == 0 || map.drives.values().any(is_being_drained) {
+        return None;
+    }
+    let worn = map
+        .drives
+        .values()
+        .filter(|drive| drive.errors > budget && !drive.is_leaving());
+    let drives = worn
+        .map(|drive| BTreeSet::from([drive.id]))
+        .find(|drives| state.check_drain(drives).is_ok())?;
+    Some(HealCommand::SetDraining {
+        drives,
+        draining: true,
+        by: Origin::Automatic,
+    })
+}
+
+/// A periodic pass takes up to half a period. Starting one every half period keeps the start of the last finished pass
+/// within one period.
+fn start_scrubs(unix_now: u64, map: &ClusterMap) -> impl Iterator<Item = Command> {
+    let period = map.policy.scrub_period_seconds;
+    map.volumes.values().filter_map(move |volume| {
+        let scrub = &volume.scrub;
+        let is_due = scrub
+            .last
+            .is_none_or(|last| unix_now.abs_diff(last.started_at) >= period / 2);
+        let is_idle = scrub.running.is_none() && matches!(volume.phase, Phase::Serving { .. });
+        (period > 0 && is_due && is_idle).then_some(Command::StartScrub {
+            volume: volume.id,
+            pass: scrub.passes + 1,
+            at: unix_now,
+            by: Origin::Automatic,
+        })
+    })
+}

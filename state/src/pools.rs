@@ -1,0 +1,86 @@
+//! Pools as an operator creates, changes and deletes them.
+
+use weft_proto::band::Geometry;
+use weft_proto::id::PoolId;
+
+use super::command::{NewPool, Refusal, Reply};
+use super::map::Pool;
+use super::{ClusterState, check_name, invalid};
+
+impl ClusterState {
+    pub(super) fn create_pool(&mut self, new: NewPool) -> Result<Reply, Refusal> {
+        check_name("name", &new.name)?;
+        check_pool_geometry(new.geometry)?;
+        if new.classes.is_empty() {
+            return Err(invalid("classes", "at least one"));
+        }
+        if let Some(known) = self.map.pool_named(&new.name) {
+            let same =
+                known.geometry == new.geometry && known.domain == new.domain && known.classes == new.classes;
+            return if same {
+                Ok(Reply::Pool(known.id))
+            } else {
+                Err(Refusal::NameTaken(new.name))
+            };
+        }
+        let id = PoolId(self.next.pool);
+        self.next.pool += 1;
+        let NewPool {
+            name,
+            geometry,
+            domain,
+            classes,
+        } = new;
+        self.map.pools.insert(
+            id,
+            Pool {
+                id,
+                name,
+                geometry,
+                domain,
+                classes,
+                tight: false,
+            },
+        );
+        self.map_changed();
+        Ok(Reply::Pool(id))
+    }
+
+    pub(super) fn set_pool_geometry(&mut self, id: PoolId, geometry: Geometry) -> Result<Reply, Refusal> {
+        check_pool_geometry(geometry)?;
+        let pool = self.map.pools.get_mut(&id).ok_or(Refusal::NoSuchPool(id))?;
+        let changed = std::mem::replace(&mut pool.geometry, geometry) != geometry;
+        Ok(self.reply_to_change(changed))
+    }
+
+    pub(super) fn delete_pool(&mut self, id: PoolId) -> Result<Reply, Refusal> {
+        let Some(pool) = self.map.pools.get(&id) else {
+            let was_deleted = id.0 != 0 && id.0 < self.next.pool;
+            return was_deleted
+                .then_some(Reply::Unchanged)
+                .ok_or(Refusal::NoSuchPool(id));
+        };
+        let volumes = self
+            .map
+            .volumes
+            .values()
+            .filter(|volume| volume.pool == id)
+            .count();
+        if volumes > 0 {
+            return Err(Refusal::PoolInUse {
+                pool: pool.name.clone(),
+                volumes: u32::try_from(volumes).unwrap_or(u32::MAX),
+            });
+        }
+        self.map.pools.remove(&id);
+        Ok(self.reply_to_change(true))
+    }
+}
+
+/// A geometry that came over the wire has not been through its constructor. A pool's default always has parity.
+pub(super) fn check_pool_geometry(geometry: Geometry) -> Result<(), Refusal> {
+    match Geometry::new(geometry.k, geometry.m) {
+        Some(_) => Ok(()),
+        None => Err(invalid("geometry", "1 to 16 data and 1 to 4 parity shards")),
+    }
+}

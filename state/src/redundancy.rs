@@ -1,0 +1,140 @@
+//! How many more failures a volume's data can take. A volume is as safe as its weakest band.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::band::{Band, Geometry};
+use weft_proto::id::DriveId;
+
+use crate::ClusterMap;
+use crate::map::{DriveState, Origin};
+
+/// The health of a band or a volume, from best to worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum VolumeHealth {
+    /// No column is missing.
+    #[default]
+    Healthy,
+    /// Columns are missing, and at least one more may fail.
+    Degraded,
+    /// Columns are missing, and no more may fail.
+    Critical,
+    /// Too many columns are missing to read all data. Enough of them may return.
+    Unavailable,
+    /// Too many columns are on drives that have failed, or that an operator has given up.
+    Lost,
+}
+
+impl VolumeHealth {
+    /// Returns the name in JSON, metrics and tables.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Degraded => "degraded",
+            Self::Critical => "critical",
+            Self::Unavailable => "unavailable",
+            Self::Lost => "lost",
+        }
+    }
+}
+
+impl std::fmt::Display for VolumeHealth {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.label())
+    }
+}
+
+/// The drives that cannot be read. Build it once, and assess many bands with it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MissingDrives {
+    /// All of them.
+    pub missing: BTreeSet<DriveId>,
+    /// Those that are not expected back.
+    pub gone: BTreeSet<DriveId>,
+}
+
+/// The redundancy of a set of bands.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Redundancy {
+    /// The health of the weakest band.
+    pub health: VolumeHealth,
+    /// Further failure domains that may fail without making any data unreadable.
+    pub failures_to_spare: u8,
+    /// Size of the missing chunks.
+    pub missing_bytes: u64,
+    /// The drives of the missing chunks.
+    pub missing_drives: BTreeSet<DriveId>,
+    /// Those of them in bands that had at least two failures to spare and have none left.
+    pub critical_drives: BTreeSet<DriveId>,
+}
+
+impl MissingDrives {
+    /// Returns the drives that `map` has out of service.
+    #[must_use]
+    pub fn of(map: &ClusterMap) -> Self {
+        let mut found = Self::default();
+        for drive in map.drives.values().filter(|drive| !map.in_service(drive)) {
+            found.missing.insert(drive.id);
+            if matches!(drive.state, DriveState::Failed | DriveState::Removed)
+                || drive.out == Some(Origin::Operator)
+            {
+                found.gone.insert(drive.id);
+            }
+        }
+        found
+    }
+
+    /// Counts the missing columns of `band`.
+    #[must_use]
+    pub fn count(&self, band: &Band) -> u8 {
+        columns_on(band, &self.missing).count() as u8
+    }
+
+    /// Returns the health of one band.
+    #[must_use]
+    pub fn health(&self, band: &Band) -> VolumeHealth {
+        let (missing, m) = (self.count(band), band.geometry.m);
+        if missing == 0 {
+            VolumeHealth::Healthy
+        } else if missing < m {
+            VolumeHealth::Degraded
+        } else if missing == m {
+            VolumeHealth::Critical
+        } else if columns_on(band, &self.gone).count() <= usize::from(m) {
+            VolumeHealth::Unavailable
+        } else {
+            VolumeHealth::Lost
+        }
+    }
+
+    /// Assesses `bands`, which belong to a volume of `geometry`.
+    #[must_use]
+    pub fn assess<'a>(&self, geometry: Geometry, bands: impl IntoIterator<Item = &'a Band>) -> Redundancy {
+        let mut found = Redundancy {
+            failures_to_spare: geometry.m,
+            ..Redundancy::default()
+        };
+        for band in bands {
+            let (missing, m) = (self.count(band), band.geometry.m);
+            found.failures_to_spare = found.failures_to_spare.min(m.saturating_sub(missing));
+            if missing == 0 {
+                continue;
+            }
+            found.health = found.health.max(self.health(band));
+            found.missing_bytes += u64::from(missing) * band.chunk_size.bytes();
+            found.missing_drives.extend(columns_on(band, &self.missing));
+            if m >= 2 && missing >= m {
+                found.critical_drives.extend(columns_on(band, &self.missing));
+            }
+        }
+        found
+    }
+}
+
+fn columns_on<'a>(band: &'a Band, drives: &'a BTreeSet<DriveId>) -> impl Iterator<Item = DriveId> + 'a {
+    let columns = band.columns.iter().map(|chunk| chunk.drive);
+    columns.filter(|drive| drives.contains(drive))
+}

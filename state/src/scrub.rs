@@ -1,0 +1,101 @@
+//! The scrub state of a volume. The leader or an operator starts a pass, and the owner records its progress.
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{BandId, Epoch, VolumeId};
+
+use crate::map::Origin;
+use crate::{ClusterState, Refusal, Reply};
+
+/// The scrub passes of one volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ScrubState {
+    /// Passes started so far, which is the number of the latest.
+    pub passes: u64,
+    /// The pass in progress.
+    pub running: Option<ScrubPass>,
+    /// The last pass that finished. All data that is older than its start has been verified.
+    pub last: Option<ScrubPass>,
+}
+
+/// One pass over all bands of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubPass {
+    /// Counts the volume's passes, from 1.
+    pub number: u64,
+    /// When it started, in seconds since 1970.
+    pub started_at: u64,
+    /// Who started it.
+    pub by: Origin,
+    /// It covers the bands below this one. Later ones did not exist at its start.
+    pub end: BandId,
+    /// How far it is, and what it has found.
+    pub progress: ScrubProgress,
+}
+
+/// The totals of a pass.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ScrubProgress {
+    /// All bands up to this one have been verified.
+    pub cursor: Option<BandId>,
+    /// Drive space of the bands that have been verified.
+    pub verified_bytes: u64,
+    /// Drive space of the bands that are left.
+    pub remaining_bytes: u64,
+    /// Damaged shards that were repaired.
+    pub repaired: u64,
+    /// Damaged shards that could not be repaired.
+    pub unrepaired: u64,
+}
+
+impl ClusterState {
+    pub(super) fn start_scrub(
+        &mut self,
+        id: VolumeId,
+        pass: u64,
+        at: u64,
+        by: Origin,
+    ) -> Result<Reply, Refusal> {
+        let end = BandId(self.next.band);
+        let scrub = &mut self.volume_mut(id)?.scrub;
+        // Another number is a repetition, or has lost a race. Either way a pass has started since the proposer looked.
+        let starts =
+            Some(pass) == scrub.passes.checked_add(1) && scrub.running.is_none_or(|running| running.by < by);
+        if starts {
+            scrub.passes = pass;
+            scrub.running = Some(ScrubPass {
+                number: pass,
+                started_at: at,
+                by,
+                end,
+                progress: ScrubProgress::default(),
+            });
+        }
+        Ok(self.reply_to_change(starts))
+    }
+
+    pub(super) fn record_scrub(
+        &mut self,
+        id: VolumeId,
+        epoch: Epoch,
+        pass: u64,
+        progress: ScrubProgress,
+        finished: bool,
+    ) -> Result<Reply, Refusal> {
+        self.owner_at(id, epoch)?;
+        let scrub = &mut self.volume_mut(id)?.scrub;
+        let before = *scrub;
+        if let Some(running) = &mut scrub.running
+            && running.number == pass
+            && running.progress.cursor <= progress.cursor
+        {
+            running.progress = progress;
+            if finished {
+                scrub.last = scrub.running.take();
+            }
+        }
+        let changed = *scrub != before;
+        Ok(self.reply_to_change(changed))
+    }
+}
