@@ -10,6 +10,7 @@
 //! Connections and background work belong to the runtime on which the client was made (an agent's control runtime);
 //! requests may come from any other, a data core's included.
 
+mod report;
 mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,7 @@ use weft_proto::grpc::metadata as grpc;
 use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
 use weft_proto::id::{ClusterId, IncarnationId, MapVersion, VolumeId};
 use weft_state::command::ReplacementRequest;
+use weft_state::healing::QuarantinedChunk;
 use weft_state::propose::BandRequest;
 use weft_state::{BandPage, ClusterMap, Command, Level, Refusal, Reply};
 
@@ -127,6 +129,8 @@ struct Peers {
     /// Those of the nodes, by the latest map that was seen, and its version.
     nodes: BTreeSet<String>,
     version: Option<MapVersion>,
+    /// The highest level that was seen. It never falls.
+    level: Level,
     /// For which requests are, once that is known.
     cluster: Option<ClusterId>,
     /// Who is held to lead.
@@ -178,11 +182,16 @@ impl MetadataClient {
     /// # Errors
     /// [`ClientError::Refused`] if the state rejects it; [`ClientError::Unavailable`] if the outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Reply, ClientError> {
-        // An older leader could not even decode the command, and so not say why it fails.
-        if command.level() > Level::INITIAL {
-            self.map().await?.require_level(command.level())?;
-        }
+        self.require_level(command.level()).await?;
         self.send(Proposed::Command(Box::new(command))).await
+    }
+
+    /// An older leader could not even decode a request of a higher level, and so not say why it fails.
+    async fn require_level(&self, needed: Level) -> Result<(), ClientError> {
+        if needed > self.lock().level {
+            self.map().await?.require_level(needed)?;
+        }
+        Ok(())
     }
 
     /// Raises the cluster to the highest level that the leader supports. There is no way back to older releases then.
@@ -294,6 +303,18 @@ impl MetadataClient {
         }
     }
 
+    /// Lists the chunks in quarantine that `writer` could release, as of now.
+    ///
+    /// # Errors
+    /// [`ClientError::Unavailable`] without a leader; [`Refusal::NeedsLevel`] below level 2.
+    pub async fn quarantined(&self, writer: IncarnationId) -> Result<Vec<QuarantinedChunk>, ClientError> {
+        self.require_level(Level::HEALING).await?;
+        match self.query(Query::Quarantined(writer)).await? {
+            Answer::Quarantined(chunks) => Ok(chunks),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
     /// The map as it changes; version 0 until the first has come. Ends when the receiver and its clones are dropped.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {
@@ -349,6 +370,7 @@ impl MetadataClient {
             return;
         }
         peers.version = Some(map.version);
+        peers.level = peers.level.max(map.level);
         peers.cluster = peers.cluster.or(map.cluster.as_ref().map(|cluster| cluster.id));
         let nodes = map
             .nodes

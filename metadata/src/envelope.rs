@@ -51,6 +51,8 @@ impl Kind {
     pub(crate) const MAP: Self = Self(5);
     /// A message between members of the Raft group.
     pub(crate) const RAFT: Self = Self(6);
+    /// An agent's report to the leader.
+    pub(crate) const REPORT: Self = Self(7);
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]

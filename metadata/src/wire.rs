@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{Band, EpochGrant};
-use weft_proto::id::{DriveId, NodeId, PoolId, VolumeId};
+use weft_proto::id::{DriveId, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_state::command::ReplacementRequest;
+use weft_state::healing::QuarantinedChunk;
 use weft_state::propose::BandRequest;
 use weft_state::reserve::PoolSpace;
 use weft_state::{BandPage, ClusterMap, ClusterState, Command};
@@ -34,6 +35,8 @@ pub(crate) enum Query {
     Bands(VolumeId, BandPage),
     /// How the service and the space are.
     Status,
+    /// The chunks in quarantine that this incarnation could release.
+    Quarantined(IncarnationId),
 }
 
 /// What a query answers, in the same order.
@@ -47,6 +50,8 @@ pub(crate) enum Answer {
     Bands(Option<Vec<Band>>),
     /// To [`Query::Status`].
     Status(Box<Status>),
+    /// To [`Query::Quarantined`].
+    Quarantined(Vec<QuarantinedChunk>),
 }
 
 /// The Raft group and the space, for people and for metrics.

@@ -9,7 +9,7 @@
 //! - `nodes`, `drives`, `volumes`, `ownership`, `bands`, `rebuild`: how each command is applied;
 //! - [`level`], [`constants`]: what keeps `apply` the same across releases;
 //! - [`healing`], [`scrub`]: the state of self-healing; [`redundancy`]: how many failures a volume can still take;
-//! - [`report`]: what agents tell the leader outside the log;
+//! - [`report`]: what agents tell the leader outside the log; [`health`], [`capacity`]: what operators are told;
 //! - [`reserve`]: the space that host writes never get;
 //! - [`invariants`]: what is true after every command, each as one function;
 //! - [`propose`]: which drives a band should take; [`leader`]: who is dead, and who should own what.
@@ -19,9 +19,11 @@
 //!
 //! The reasons are in `docs/design/metadata.md`; what must always hold is in `docs/design/overview.md`.
 
+pub mod capacity;
 pub mod command;
 pub mod constants;
 pub mod healing;
+pub mod health;
 pub mod invariants;
 pub mod layout;
 pub mod leader;

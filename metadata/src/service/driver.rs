@@ -14,6 +14,7 @@ use weft_state::leader::{Decisions, LeaderCore};
 use weft_state::map::node_of;
 use weft_state::{Command, Reply};
 
+use super::reports::ReportStore;
 use super::rounds::Rounds;
 use super::{RaftGroup, has_stopped};
 use crate::metrics;
@@ -70,6 +71,7 @@ pub(super) struct Driver {
     pub(super) shared: Arc<Shared>,
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) rounds: Rounds,
+    pub(super) reports: Arc<ReportStore>,
     /// As in [`super::Timing`].
     pub(super) voter_patience: Duration,
 }

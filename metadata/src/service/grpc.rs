@@ -19,6 +19,7 @@ use weft_state::propose;
 use weft_state::{ClusterState, Command, Level, Refusal, Reply};
 
 use super::driver::Event;
+use super::reports::{REPORT_BYTES_MAX, ReportStore};
 use super::rounds::Rounds;
 use super::{RaftGroup, has_stopped};
 use crate::belonging::is_of_a_stranger;
@@ -39,6 +40,7 @@ pub struct ClientService {
     pub(super) shared: Arc<Shared>,
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) rounds: Rounds,
+    pub(super) reports: Arc<ReportStore>,
     pub(super) guide: Arc<OnceLock<MetadataClient>>,
     /// The highest level that each incarnation has reported in a session with this member.
     pub(super) reported_levels: Arc<Mutex<BTreeMap<IncarnationId, Level>>>,
@@ -192,6 +194,7 @@ impl ClientService {
             Query::Map => Answer::Map(Box::new(state.map.clone())),
             Query::EpochGrant(volume, page) => Answer::EpochGrant(state.epoch_grant(volume, page)),
             Query::Bands(volume, page) => Answer::Bands(state.bands(volume, page)),
+            Query::Quarantined(writer) => Answer::Quarantined(state.quarantined(writer)),
             Query::Status => {
                 let metrics = self.raft.metrics().borrow_watched().clone();
                 let membership = metrics.membership_config.membership();
@@ -286,6 +289,27 @@ impl grpc::metadata_server::Metadata for ClientService {
             Err(redirected) => grpc::query_reply::Result::Redirect(self.redirect(redirected, hearsay)),
         };
         Ok(Response::new(grpc::QueryReply { result: Some(result) }))
+    }
+
+    async fn report(
+        &self,
+        request: Request<grpc::ReportRequest>,
+    ) -> Result<Response<grpc::ReportReply>, GrpcStatus> {
+        let report = request.into_inner().report;
+        if report.len() > REPORT_BYTES_MAX {
+            return Err(GrpcStatus::invalid_argument(format!(
+                "a report of {} bytes; the leader accepts at most {REPORT_BYTES_MAX}",
+                report.len()
+            )));
+        }
+        let redirect = self.elsewhere();
+        if redirect.is_none() {
+            let report = envelope::open(Kind::REPORT, &report)
+                .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
+            let map = Arc::clone(&self.shared.watch_map().borrow());
+            self.reports.insert(tokio::time::Instant::now(), &map, report);
+        }
+        Ok(Response::new(grpc::ReportReply { redirect }))
     }
 
     type WatchStream = ReceiverStream<Result<grpc::WatchReply, GrpcStatus>>;

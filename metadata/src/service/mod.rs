@@ -4,7 +4,8 @@
 //! until the leader asks it to join. The first agent [`MetadataService::bootstrap`]s the group.
 //!
 //! - [`grpc`]: what clients call; [`network`]: what members call;
-//! - [`driver`]: the leader's duties; [`membership`]: who votes.
+//! - [`driver`]: the leader's duties; [`membership`]: who votes;
+//! - [`reports`]: what agents tell the leader; [`policies`]: what it decides from that.
 //!
 //! Its listener is the agent's: [`MetadataService::add_to`] puts the services beside others. Mutual TLS will come with
 //! the listener, there and in [`crate::client`]'s one place that connects.
@@ -15,6 +16,8 @@ mod driver;
 mod grpc;
 mod membership;
 mod network;
+mod policies;
+mod reports;
 mod rounds;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -151,6 +154,7 @@ pub struct MetadataService {
     own: Own,
     events: mpsc::UnboundedSender<driver::Event>,
     rounds: rounds::Rounds,
+    reports: Arc<reports::ReportStore>,
     guide: Arc<OnceLock<MetadataClient>>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -200,15 +204,18 @@ impl MetadataService {
         crate::metrics::no_deaths_yet();
         let (events, received) = mpsc::unbounded_channel();
         let rounds = rounds::Rounds::from_now();
+        let reports = Arc::<reports::ReportStore>::default();
         let driver = driver::Driver {
             raft: raft.clone(),
             shared: Arc::clone(&shared),
             events: events.clone(),
             rounds,
+            reports: Arc::clone(&reports),
             voter_patience: timing.voter_patience,
         };
         let tasks = vec![
             tokio::spawn(driver.clone().run(received)),
+            tokio::spawn(driver.clone().run_policies()),
             tokio::spawn(driver.run_membership()),
         ];
         Ok(Self {
@@ -217,6 +224,7 @@ impl MetadataService {
             own,
             events,
             rounds,
+            reports,
             guide: Arc::default(),
             tasks,
         })
@@ -279,6 +287,7 @@ impl MetadataService {
             shared: Arc::clone(&self.shared),
             events: self.events.clone(),
             rounds: self.rounds,
+            reports: Arc::clone(&self.reports),
             guide: Arc::clone(&self.guide),
             reported_levels: Arc::default(),
         })

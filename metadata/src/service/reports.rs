@@ -1,0 +1,57 @@
+//! The agents' reports, which the leader keeps in memory: one for each node, from its live incarnation.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::time::Instant;
+use weft_proto::id::NodeId;
+use weft_state::ClusterMap;
+use weft_state::report::{AgentReport, REPORT_LIFETIME, Reports};
+
+/// Largest encoded report. A volume takes some 400 bytes, so this is enough for 10,000 volumes on one node.
+pub(super) const REPORT_BYTES_MAX: usize = 4 << 20;
+
+/// The latest report of each node, and when it arrived.
+#[derive(Debug, Default)]
+pub(super) struct ReportStore(Mutex<BTreeMap<NodeId, (Instant, AgentReport)>>);
+
+impl ReportStore {
+    /// Keeps `report` if a live incarnation has sent it.
+    pub(super) fn insert(&self, now: Instant, map: &ClusterMap, report: AgentReport) {
+        let sender = map.incarnations.get(&report.incarnation);
+        if let Some(sender) = sender.filter(|sender| map.is_live(sender.id)) {
+            self.lock().insert(sender.node, (now, report));
+        }
+    }
+
+    /// Returns the fresh reports of live incarnations, and discards all others. A report on a volume counts only for
+    /// the volume's current owner and epoch.
+    pub(super) fn current(&self, now: Instant, map: &ClusterMap) -> Reports {
+        let mut reports = self.lock();
+        reports.retain(|_, (at, report)| {
+            now.saturating_duration_since(*at) <= REPORT_LIFETIME && map.is_live(report.incarnation)
+        });
+        for (_, report) in reports.values_mut() {
+            report.volumes.retain(|id, reported| {
+                let owner = map.volumes.get(id).and_then(|volume| volume.phase.owner());
+                owner.is_some_and(|owner| {
+                    owner.incarnation == report.incarnation
+                        && reported.epoch.is_none_or(|epoch| epoch == owner.epoch)
+                })
+            });
+        }
+        let reports = reports.iter();
+        reports
+            .map(|(node, (_, report))| (*node, report.clone()))
+            .collect()
+    }
+
+    /// Discards all reports.
+    pub(super) fn clear(&self) {
+        self.lock().clear();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, AgentReport)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,1 @@
+//! The capacity of pools, as operators see it.
