@@ -242,7 +242,7 @@ fn band_of(row: [u64; BAND_FIELDS]) -> Result<RootBand, FormatError> {
         m,
         state,
     ] = row;
-    let geometry = Geometry::new(narrow(k, "k, m")?, narrow(m, "k, m")?);
+    let geometry = Geometry::with_optional_parity(narrow(k, "k, m")?, narrow(m, "k, m")?);
     Ok(RootBand {
         band: Band {
             id: BandId(id),
@@ -411,7 +411,7 @@ pub(crate) fn decode_body(head: &Head, body: &[u8]) -> Result<Root, FormatError>
         size_bytes: header.size_bytes.get(),
         layer: head.identity.layer,
         layers,
-        geometry: Geometry::new(header.k, header.m).ok_or(FormatError::Field("k, m"))?,
+        geometry: Geometry::with_optional_parity(header.k, header.m).ok_or(FormatError::Field("k, m"))?,
         epoch: Epoch(header.epoch.get()),
         root_version: header.root_version.get(),
         counter_next: header.counter_next.get(),

@@ -265,8 +265,9 @@ async fn replay(
     // re-appended tell which: an abandoned stripe is closed by the stripe that took its blocks, which lies above
     // `closed_through` while any earlier stripe is open.
     let above = Versions::of(above);
-    for (number, found) in stripes.iter().filter(|(_, found)| !found.is_decodable()) {
-        for record in &found.header.blocks {
+    // Latest first: of two stripes with the same block, the earlier one was abandoned.
+    for (number, found) in stripes.iter().rev().filter(|(_, found)| !found.is_decodable()) {
+        for (index, record) in found.header.blocks.iter().enumerate() {
             if record.lba >= HOST_LBA_END {
                 continue;
             }
@@ -275,7 +276,12 @@ async fn replay(
                 Mapping::Zero(sequence) => sequence >= record.sequence,
                 Mapping::Unwritten => false,
             };
-            if !known && !above.supersede(record.lba, record.sequence) {
+            if known || above.supersede(record.lba, record.sequence) {
+                continue;
+            }
+            // Without parity a single damaged block makes its stripe undecodable, and must not cost the whole volume.
+            // Each block's own checksum decides whether it can be read.
+            let Some(entry) = found.entry(index).filter(|_| found.header.geometry.m == 0) else {
                 return Err(VolumeError::Undecodable {
                     epoch,
                     band: found.header.band,
@@ -283,7 +289,8 @@ async fn replay(
                     valid: found.valid.count(),
                     needed: found.header.shape.w,
                 });
-            }
+            };
+            map.insert(record.lba, entry);
         }
     }
     Ok(())

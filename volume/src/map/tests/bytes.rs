@@ -515,6 +515,7 @@ fn a_root_with_bands_that_no_writer_makes_is_refused() {
         load_root(&root, &changed, None)
     };
     assert_eq!(load_as(1, 1), Ok(()));
+    assert_eq!(load_as(2, 0), Ok(()));
     assert_eq!(load_as(1, 2), refused("columns"));
     assert_eq!(load_as(0, 2), refused("k, m"));
 }
