@@ -1,1 +1,184 @@
-//! The health of a cluster, assessed from its state and the agents' reports.
+//! The health of a cluster: whether its data is safe, and what an operator should do (`docs/operating/health.md`).
+//!
+//! The leader computes it on request from the state and the agents' reports. Nothing acts on it.
+
+mod check;
+mod drives;
+mod nodes;
+mod pools;
+#[cfg(test)]
+mod tests;
+mod volumes;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{NodeId, PoolId, VolumeId};
+
+use crate::capacity::PoolCapacity;
+use crate::redundancy::VolumeHealth;
+use crate::report::{AgentReport, HealingProgress, IoRates, Reports};
+use crate::{ClusterMap, ClusterState};
+
+use check::Findings;
+pub use check::{Check, Code, SUBJECTS_MAX, Severity};
+pub(crate) use volumes::owner_report;
+
+/// The verdict on a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HealthStatus {
+    /// Nothing needs attention.
+    Ok,
+    /// Hosts are served, and something needs attention.
+    Warning,
+    /// Hosts are affected, or data is damaged.
+    Error,
+}
+
+impl HealthStatus {
+    /// Returns the verdict that `checks` add up to.
+    #[must_use]
+    pub fn of(checks: &[Check]) -> Self {
+        match checks.iter().map(|check| check.severity).max() {
+            None | Some(Severity::Note) => Self::Ok,
+            Some(Severity::Warning) => Self::Warning,
+            Some(Severity::Error) => Self::Error,
+        }
+    }
+
+    /// Returns the name in JSON and tables.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Warning => "warning",
+            Self::Error => "error",
+        }
+    }
+}
+
+/// The health of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterHealth {
+    /// The verdict.
+    pub status: HealthStatus,
+    /// The findings, most severe first. There is at most one for each code and severity.
+    #[serde(default)]
+    pub checks: Vec<Check>,
+    /// Each volume that is not being deleted.
+    #[serde(default)]
+    pub volumes: BTreeMap<VolumeId, VolumeStatus>,
+    /// The data that is left to move, over all volumes.
+    #[serde(default)]
+    pub recovery: Recovery,
+    /// Host I/O, over all volumes.
+    #[serde(default)]
+    pub io: IoRates,
+    /// The capacity of each pool.
+    #[serde(default)]
+    pub pools: BTreeMap<PoolId, PoolCapacity>,
+}
+
+/// The health and the activity of one volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeStatus {
+    /// The health of its weakest band. A volume that is not served is at least unavailable.
+    pub health: VolumeHealth,
+    /// Further failure domains that may fail without making any of its data unreadable.
+    pub failures_to_spare: u8,
+    /// Data that hosts have stored. `None` without a report of its owner, and `io` and `recovery` are incomplete then.
+    pub stored_bytes: Option<u64>,
+    /// Host I/O.
+    pub io: IoRates,
+    /// The data that is left to move.
+    pub recovery: Recovery,
+}
+
+/// The progress of rebuilds, drains, re-encoding and rebalancing, in bytes of chunks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Recovery {
+    /// What is left by kind, what the present owners have moved, and what blocks them.
+    pub progress: HealingProgress,
+    /// The rate over the last few seconds.
+    pub bytes_per_second: u64,
+    /// Missing chunks that are not rebuilt yet, because their drives may still return.
+    pub waiting_bytes: u64,
+}
+
+impl Recovery {
+    fn total(parts: impl Iterator<Item = Self>) -> Self {
+        let mut total = Self::default();
+        for part in parts {
+            total.progress.rebuild_bytes += part.progress.rebuild_bytes;
+            total.progress.drain_bytes += part.progress.drain_bytes;
+            total.progress.reencode_bytes += part.progress.reencode_bytes;
+            total.progress.rebalance_bytes += part.progress.rebalance_bytes;
+            total.progress.done_bytes += part.progress.done_bytes;
+            total.progress.blocked = total.progress.blocked.max(part.progress.blocked);
+            total.bytes_per_second += part.bytes_per_second;
+            total.waiting_bytes += part.waiting_bytes;
+        }
+        total
+    }
+}
+
+/// The Raft group, as its leader sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RaftView {
+    /// The nodes that vote, by the committed membership.
+    pub voters: BTreeSet<NodeId>,
+    /// Committed log entries that each follower has not stored yet. Followers that are up to date may be left out.
+    pub entries_behind: BTreeMap<NodeId, u64>,
+}
+
+/// Assesses the cluster at its leader. `unix_now` counts seconds since 1970.
+///
+/// It reads a volume's band directory only while a drive with chunks is missing and the owner's report does not cover
+/// that yet.
+#[must_use]
+pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now: u64) -> ClusterHealth {
+    let map = &state.map;
+    let mut found = Findings::default();
+    let volumes = volumes::assess_all(state, reports, unix_now, &mut found);
+    drives::check(map, reports, |drive| Some(state.used_mib(drive)), &mut found);
+    nodes::check_nodes(map, unix_now, &mut found);
+    nodes::check_agents(map, reports, &mut found);
+    nodes::check_releases(map, reports, &mut found);
+    nodes::check_voters(map, reports, raft, &mut found);
+    let pools = pools::assess_all(state, reports, &mut found);
+    ClusterHealth::new(found, volumes, pools)
+}
+
+/// Assesses what the agent of `node` knows without a leader: the volumes that it serves, its own resources, and the
+/// nodes and drives as its last map had them.
+#[must_use]
+pub fn assess_agent(map: &ClusterMap, node: NodeId, report: &AgentReport, unix_now: u64) -> ClusterHealth {
+    let reports = Reports::from([(node, report.clone())]);
+    let mut found = Findings::default();
+    let volumes = volumes::assess_reported(map, &reports, unix_now, &mut found);
+    drives::check(map, &reports, |_| None, &mut found);
+    nodes::check_nodes(map, unix_now, &mut found);
+    nodes::check_agents(map, &reports, &mut found);
+    ClusterHealth::new(found, volumes, BTreeMap::new())
+}
+
+impl ClusterHealth {
+    fn new(
+        found: Findings,
+        volumes: BTreeMap<VolumeId, VolumeStatus>,
+        pools: BTreeMap<PoolId, PoolCapacity>,
+    ) -> Self {
+        let checks = found.into_checks();
+        Self {
+            status: HealthStatus::of(&checks),
+            checks,
+            recovery: Recovery::total(volumes.values().map(|volume| volume.recovery)),
+            io: IoRates::total(volumes.values().map(|volume| volume.io)),
+            volumes,
+            pools,
+        }
+    }
+}

@@ -9,12 +9,16 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
 
+use crate::Level;
 use crate::redundancy::Redundancy;
 
 /// Longest interval between two reports of an agent.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The leader discards a report after this time.
 pub const REPORT_LIFETIME: Duration = Duration::from_secs(5);
+
+/// A volume that has not been served for this long counts as unavailable. A failover takes one or two seconds.
+pub const FAILOVER_MAX: Duration = Duration::from_secs(5);
 
 /// The current report of each node's live incarnation.
 pub type Reports = BTreeMap<NodeId, AgentReport>;
@@ -30,6 +34,38 @@ pub struct AgentReport {
     /// The volumes that it serves.
     #[serde(default)]
     pub volumes: BTreeMap<VolumeId, VolumeReport>,
+    /// The agent itself.
+    #[serde(default)]
+    pub agent: AgentStatus,
+    /// The drives that its map had out of service when it assessed its volumes.
+    #[serde(default)]
+    pub missing_drives: BTreeSet<DriveId>,
+    /// Volumes of any owner that it has seen unserved for longer than [`FAILOVER_MAX`].
+    #[serde(default)]
+    pub unserved: BTreeSet<VolumeId>,
+    /// Whether hosts of its volumes have been busy in the last second.
+    #[serde(default)]
+    pub hosts_active: bool,
+    /// Whether it is handing its volumes over before it exits.
+    #[serde(default)]
+    pub stopping: bool,
+    /// Volumes of any owner to which a host is connected on this node. Forwarding agents do not count.
+    #[serde(default)]
+    pub connected_volumes: BTreeSet<VolumeId>,
+}
+
+/// The release and the resources of one agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AgentStatus {
+    /// Its version and commit.
+    pub version: String,
+    /// The highest level that its release supports.
+    pub max_level: Level,
+    /// Free space in its data directory, if the file system tells.
+    pub data_dir_free_bytes: Option<u64>,
+    /// Why its Raft member has stopped, if it has.
+    pub raft_error: Option<String>,
 }
 
 impl AgentReport {
@@ -40,6 +76,12 @@ impl AgentReport {
             incarnation,
             drives: DriveObservations::default(),
             volumes: BTreeMap::new(),
+            agent: AgentStatus::default(),
+            missing_drives: BTreeSet::new(),
+            unserved: BTreeSet::new(),
+            hosts_active: false,
+            stopping: false,
+            connected_volumes: BTreeSet::new(),
         }
     }
 }
@@ -72,6 +114,54 @@ pub struct VolumeReport {
     pub healing: HealingProgress,
     /// Host commands of this epoch, by the node through which they came.
     pub commands_by_node: BTreeMap<NodeId, u64>,
+    /// Host I/O over the last few seconds.
+    pub io: IoRates,
+    /// Growth of [`HealingProgress::done_bytes`] over the last few seconds.
+    pub healing_bytes_per_second: u64,
+    /// Host data, without parity. Overwritten and trimmed blocks count until the page map has merged them.
+    pub stored_bytes: u64,
+    /// Drive space of its bands, with parity and garbage.
+    pub allocated_bytes: u64,
+    /// Whether it has refused a write with Capacity Exceeded in the last few seconds.
+    pub out_of_space: bool,
+}
+
+/// Host I/O, measured at the volumes' owners.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct IoRates {
+    /// Read commands.
+    pub reads_per_second: u64,
+    /// Write commands.
+    pub writes_per_second: u64,
+    /// Bytes read.
+    pub read_bytes_per_second: u64,
+    /// Bytes written.
+    pub write_bytes_per_second: u64,
+    /// Mean latency of the reads; 0 without reads.
+    pub read_latency_micros: u64,
+    /// Mean latency of the writes; 0 without writes.
+    pub write_latency_micros: u64,
+}
+
+impl IoRates {
+    /// Adds up rates, and weights each latency by its number of commands.
+    #[must_use]
+    pub fn total(parts: impl IntoIterator<Item = Self>) -> Self {
+        let mut total = Self::default();
+        let (mut read_micros, mut write_micros) = (0, 0);
+        for part in parts {
+            total.reads_per_second += part.reads_per_second;
+            total.writes_per_second += part.writes_per_second;
+            total.read_bytes_per_second += part.read_bytes_per_second;
+            total.write_bytes_per_second += part.write_bytes_per_second;
+            read_micros += part.read_latency_micros * part.reads_per_second;
+            write_micros += part.write_latency_micros * part.writes_per_second;
+        }
+        total.read_latency_micros = read_micros / total.reads_per_second.max(1);
+        total.write_latency_micros = write_micros / total.writes_per_second.max(1);
+        total
+    }
 }
 
 /// The data that a volume's owner has to move, in bytes of chunks.

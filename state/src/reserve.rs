@@ -152,10 +152,8 @@ impl ClusterState {
         }
     }
 
-    /// The pool's space now.
-    #[must_use]
-    pub fn pool_space(&self, pool: &Pool) -> PoolSpace {
-        // Capacity and what is free of it.
+    /// Returns the capacity and the free space of each failure domain that takes new bands, and the space in quarantine.
+    pub(crate) fn domain_space(&self, pool: &Pool) -> (BTreeMap<Domain, (u64, u64)>, u64) {
         let mut by_domain: BTreeMap<Domain, (u64, u64)> = BTreeMap::new();
         let mut quarantined_mib = 0;
         let uses_leaving = self.map.needs_leaving_drives(pool);
@@ -172,6 +170,13 @@ impl ClusterState {
             domain.1 += chunks.space.free_mib();
             quarantined_mib += chunks.quarantined_mib();
         }
+        (by_domain, quarantined_mib)
+    }
+
+    /// The pool's space now.
+    #[must_use]
+    pub fn pool_space(&self, pool: &Pool) -> PoolSpace {
+        let (by_domain, quarantined_mib) = self.domain_space(pool);
         let capacities = || by_domain.values().map(|domain| domain.0);
         let free = || by_domain.values().map(|domain| domain.1);
         let volumes = || self.map.volumes.values().filter(|volume| volume.pool == pool.id);

@@ -1,0 +1,194 @@
+//! The checks that health consists of, and their grouping.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// Most names in [`Check::subjects`].
+pub const SUBJECTS_MAX: usize = 100;
+/// Most names in a message.
+const NAMED_MAX: usize = 5;
+
+/// How much a check matters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Worth knowing. The cluster is still ok.
+    Note,
+    /// Hosts are served, and something needs attention.
+    Warning,
+    /// Hosts are affected, or data is damaged.
+    Error,
+}
+
+impl Severity {
+    /// Returns the name in JSON, metrics and tables.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Note => "note",
+            Self::Warning => "warning",
+            Self::Error => "error",
+        }
+    }
+}
+
+/// One finding, about one or more volumes, drives, nodes or pools.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Check {
+    /// A [`Code::label`], or a code of a later release.
+    pub code: String,
+    /// How much it matters.
+    pub severity: Severity,
+    /// What was found, with the first few names.
+    pub message: String,
+    /// What to do. Its commands name the first subject.
+    pub action: String,
+    /// Names of the affected objects, at most [`SUBJECTS_MAX`].
+    #[serde(default)]
+    pub subjects: Vec<String>,
+    /// Number of affected objects.
+    #[serde(default)]
+    pub count: usize,
+}
+
+impl Check {
+    /// Returns the check for a cluster whose leader cannot be found.
+    #[must_use]
+    pub fn no_leader() -> Self {
+        Self {
+            code: Code::NoLeader.label().to_owned(),
+            severity: Severity::Error,
+            message: Code::NoLeader.summary().to_owned(),
+            action: "start the agents of the voters that are down, or repair the network between them"
+                .to_owned(),
+            subjects: Vec::new(),
+            count: 1,
+        }
+    }
+}
+
+macro_rules! codes {
+    ($($name:ident = $label:literal, $summary:literal;)*) => {
+        /// The checks of this release, in the order in which those of one severity are listed.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Code {
+            $(#[doc = $summary] $name,)*
+        }
+
+        impl Code {
+            /// All of them.
+            pub const ALL: &[Self] = &[$(Self::$name),*];
+
+            /// Returns the stable name in JSON and metrics.
+            #[must_use]
+            pub fn label(self) -> &'static str {
+                match self {
+                    $(Self::$name => $label,)*
+                }
+            }
+
+            /// Returns the start of the check's message.
+            fn summary(self) -> &'static str {
+                match self {
+                    $(Self::$name => $summary,)*
+                }
+            }
+        }
+    };
+}
+
+codes! {
+    NoLeader = "no_leader", "the cluster has no leader, so volumes can neither fail over nor get more space";
+    VolumeLost = "volume_lost", "volumes with lost data";
+    VolumeUnavailable = "volume_unavailable", "unavailable volumes";
+    DataDamaged = "data_damaged", "volumes with damage that could not be repaired";
+    VolumeCritical = "volume_critical", "critical volumes, with no failure to spare";
+    VolumeDegraded = "volume_degraded", "degraded volumes";
+    HealingBlocked = "healing_blocked", "volumes whose data cannot move";
+    NodeDown = "node_down", "nodes that are down";
+    DriveFailed = "drive_failed", "failed drives";
+    DriveAbsent = "drive_absent", "drives that their node cannot find";
+    DriveUnreachable = "drive_unreachable", "unreachable drives";
+    DrivePathDown = "drive_path_down", "drives that some nodes cannot reach";
+    DriveSlow = "drive_slow", "slow drives";
+    DriveErrors = "drive_errors", "drives beyond their error budget";
+    DriveOut = "drive_out", "working drives that are marked out";
+    DriveDraining = "drive_draining", "drives that are being drained";
+    DriveDrained = "drive_drained", "drained drives, ready for removal";
+    NodeMaintenance = "node_maintenance", "nodes in maintenance, whose absence starts no rebuild";
+    AgentNotReporting = "agent_not_reporting", "nodes that send no health reports";
+    RaftStopped = "raft_stopped", "nodes that cannot persist the cluster's metadata";
+    VoterDown = "voter_down", "voters that are down";
+    VoterLagging = "voter_lagging", "voters that lag behind the leader";
+    NoVoterToSpare = "no_voter_to_spare", "the cluster loses its leader if one more of these voters fails";
+    TooFewVoters = "too_few_voters", "the cluster has fewer voters than configured";
+    DataDirFull = "data_dir_full", "nodes whose data directory is full";
+    DataDirNearlyFull = "data_dir_nearly_full", "nodes whose data directory is nearly full";
+    PoolFull = "pool_full", "full pools, in which writes fail with Capacity Exceeded";
+    PoolNearlyFull = "pool_nearly_full", "nearly full pools";
+    PoolOvercommitted = "pool_overcommitted", "pools that are smaller than their volumes";
+    PoolGeometry = "pool_geometry", "pools whose default erasure code does not fit";
+    QuarantineLarge = "quarantine_large", "pools with much space in quarantine";
+    ScrubOverdue = "scrub_overdue", "volumes whose scrub is overdue";
+    MixedVersions = "mixed_versions", "the agents run different versions";
+    UpgradeUnfinished = "upgrade_unfinished", "the upgrade is not finished";
+}
+
+/// Collects findings, and groups them by code and severity.
+#[derive(Default)]
+pub(super) struct Findings(BTreeMap<(Reverse<Severity>, Code), Check>);
+
+impl Findings {
+    /// Adds a finding about the object called `subject`. `detail` may be empty.
+    pub(super) fn add(&mut self, code: Code, severity: Severity, subject: &str, detail: &str, action: &str) {
+        let check = self.0.entry((Reverse(severity), code)).or_insert_with(|| Check {
+            code: code.label().to_owned(),
+            severity,
+            message: code.summary().to_owned(),
+            action: action.to_owned(),
+            subjects: Vec::new(),
+            count: 0,
+        });
+        if check.count < NAMED_MAX {
+            check.message += if check.count == 0 { ": " } else { ", " };
+            check.message += subject;
+            if !detail.is_empty() {
+                check.message += &format!(" ({detail})");
+            }
+        }
+        if check.count < SUBJECTS_MAX {
+            check.subjects.push(subject.to_owned());
+        }
+        check.count += 1;
+    }
+
+    pub(super) fn into_checks(self) -> Vec<Check> {
+        let mut checks: Vec<Check> = self.0.into_values().collect();
+        for check in checks.iter_mut().filter(|check| check.count > NAMED_MAX) {
+            check.message += &format!(" and {} more", check.count - NAMED_MAX);
+        }
+        checks
+    }
+}
+
+/// Lists the first few of `names`.
+pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    let mut names = names.into_iter();
+    let listed = names.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    match names.count() {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
+}
+
+/// Formats a duration in its largest unit of which it has two.
+pub(super) fn format_seconds(seconds: u64) -> String {
+    let units = [(86_400, "days"), (3600, "h"), (60, "min")];
+    let (size, unit) = units
+        .into_iter()
+        .find(|(size, _)| seconds >= 2 * size)
+        .unwrap_or((1, "s"));
+    format!("{} {unit}", seconds / size)
+}

@@ -1,0 +1,183 @@
+//! The checks of nodes, their agents and the Raft group.
+
+use std::collections::BTreeMap;
+
+use weft_proto::units::{MIB, format_bytes};
+
+use super::RaftView;
+use super::check::{Code, Findings, Severity, format_seconds, list};
+use crate::map::{Node, NodeState};
+use crate::report::{AgentStatus, Reports};
+use crate::{ClusterMap, Level};
+
+/// A data directory with less free space is full: the next snapshot or log segment may not fit. Guessed.
+const DATA_DIR_FULL_BYTES: u64 = 32 * MIB;
+/// A data directory with less free space is nearly full. Guessed.
+const DATA_DIR_LOW_BYTES: u64 = 512 * MIB;
+/// A voter that lacks more committed entries lags. A healthy one lacks a batch or two. Guessed.
+pub(super) const ENTRIES_BEHIND_MAX: u64 = 100;
+
+fn status<'a>(node: &Node, reports: &'a Reports) -> Option<&'a AgentStatus> {
+    reports.get(&node.id).map(|report| &report.agent)
+}
+
+pub(super) fn check_nodes(map: &ClusterMap, unix_now: u64, found: &mut Findings) {
+    for node in map.nodes.values() {
+        let name = &node.name;
+        if node.state == NodeState::Down {
+            let action = format!(
+                "start the agent on {name}; if the node is gone for good, run `weft node out {name}`, and \
+                 `weft node remove {name}` after the rebuild"
+            );
+            found.add(Code::NodeDown, Severity::Warning, name, "", &action);
+        }
+        if let Some(until) = node.maintenance_until {
+            let detail = format!("{} left", format_seconds(until.saturating_sub(unix_now)));
+            let action = format!("when the work is done, run `weft node maintenance {name} --end`");
+            found.add(Code::NodeMaintenance, Severity::Warning, name, &detail, &action);
+        }
+    }
+}
+
+pub(super) fn check_agents(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
+    for node in map.nodes.values() {
+        let (name, Some(agent)) = (&node.name, status(node, reports)) else {
+            continue;
+        };
+        if let Some(error) = &agent.raft_error {
+            let action = format!(
+                "free space in the data directory of {name} or repair its disk, then restart its agent"
+            );
+            found.add(Code::RaftStopped, Severity::Warning, name, error, &action);
+        }
+        if let Some(free) = agent
+            .data_dir_free_bytes
+            .filter(|free| *free < DATA_DIR_LOW_BYTES)
+        {
+            let (code, severity) = match free < DATA_DIR_FULL_BYTES {
+                true => (Code::DataDirFull, Severity::Error),
+                false => (Code::DataDirNearlyFull, Severity::Warning),
+            };
+            let action =
+                format!("free space on the file system of {name}'s `data_dir`; delete nothing inside it");
+            found.add(
+                code,
+                severity,
+                name,
+                &format!("{} free", format_bytes(free)),
+                &action,
+            );
+        }
+    }
+}
+
+pub(super) fn check_releases(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
+    let mut by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for node in map.nodes.values().filter(|node| node.state == NodeState::Up) {
+        let name = &node.name;
+        match status(node, reports) {
+            Some(agent) => by_version.entry(&agent.version).or_default().push(name),
+            None => {
+                let action = format!(
+                    "wait a few seconds after a start or an election; otherwise upgrade the agent on {name}, or read its log"
+                );
+                found.add(Code::AgentNotReporting, Severity::Warning, name, "", &action);
+            }
+        }
+    }
+    if by_version.len() > 1 {
+        for (version, nodes) in by_version {
+            let action = "install one release on all nodes, one node at a time";
+            found.add(
+                Code::MixedVersions,
+                Severity::Warning,
+                version,
+                &list(nodes),
+                action,
+            );
+        }
+    }
+    let levels = map
+        .nodes
+        .values()
+        .map(|node| status(node, reports).map(|agent| agent.max_level));
+    let can_rise = levels
+        .min()
+        .flatten()
+        .is_some_and(|supported| supported > map.level);
+    let heals = map.level >= Level::HEALING;
+    if can_rise || !heals {
+        let detail = if heals {
+            ""
+        } else {
+            "automatic healing needs level 2"
+        };
+        let action = match can_rise {
+            true => "run `weft upgrade finish`; agents cannot be rolled back afterwards",
+            false => "start the new release on every node, then run `weft upgrade finish`",
+        };
+        let subject = format!("level {}", map.level);
+        found.add(
+            Code::UpgradeUnfinished,
+            Severity::Warning,
+            &subject,
+            detail,
+            action,
+        );
+    }
+}
+
+pub(super) fn check_voters(map: &ClusterMap, reports: &Reports, raft: &RaftView, found: &mut Findings) {
+    let mut working = Vec::new();
+    for node in raft.voters.iter().filter_map(|voter| map.nodes.get(voter)) {
+        let name = &node.name;
+        let behind = raft.entries_behind.get(&node.id).copied().unwrap_or(0);
+        if node.state == NodeState::Down {
+            let action =
+                format!("start the agent on {name}; another node takes over its vote if one is available");
+            found.add(Code::VoterDown, Severity::Warning, name, "", &action);
+        } else if behind > ENTRIES_BEHIND_MAX {
+            let action = format!("check the disk of {name}'s data directory, and its network");
+            found.add(
+                Code::VoterLagging,
+                Severity::Warning,
+                name,
+                &format!("{behind} entries"),
+                &action,
+            );
+        } else if status(node, reports).is_none_or(|agent| agent.raft_error.is_none()) {
+            working.push(name);
+        }
+    }
+    let voters = raft.voters.len();
+    if working.len() < voters && working.len() <= voters / 2 + 1 {
+        for name in working {
+            let action = "bring the other voters back before you stop any of these";
+            found.add(Code::NoVoterToSpare, Severity::Warning, name, "", action);
+        }
+    }
+    let configured = map
+        .cluster
+        .as_ref()
+        .map_or(0, |cluster| usize::from(cluster.settings.voters));
+    if voters < configured {
+        // A small cluster cannot have more.
+        let (severity, action) = match map.nodes.len() < configured {
+            true => (
+                Severity::Note,
+                "add nodes, or lower the number with `weft cluster set --voters`",
+            ),
+            false => (
+                Severity::Warning,
+                "start the agents that are down; the leader then adds voters",
+            ),
+        };
+        found.add(
+            Code::TooFewVoters,
+            severity,
+            &format!("{voters} of {configured}"),
+            "",
+            action,
+        );
+    }
+}

@@ -1,0 +1,318 @@
+//! The health of volumes: redundancy, healing and scrubs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_proto::id::{DriveId, VolumeId};
+
+use super::check::{Code, Findings, Severity, format_seconds, list};
+use super::{Recovery, VolumeStatus};
+use crate::map::{DomainLevel, Drive, DriveHome, NodeState, Phase, Volume};
+use crate::redundancy::{MissingDrives, Redundancy, VolumeHealth};
+use crate::report::{AgentReport, Blocked, Reports, VolumeReport};
+use crate::{ClusterMap, ClusterState, Level};
+
+/// Returns the report of the agent that serves `volume`, and its part about the present epoch.
+pub(crate) fn owner_report<'a>(
+    volume: &Volume,
+    reports: &'a Reports,
+) -> Option<(&'a AgentReport, &'a VolumeReport)> {
+    let Phase::Serving { owner } = volume.phase else {
+        return None;
+    };
+    let agent = reports.get(&owner.node)?;
+    let report = agent.volumes.get(&volume.id)?;
+    (agent.incarnation == owner.incarnation && report.epoch == Some(owner.epoch)).then_some((agent, report))
+}
+
+/// Assesses every volume. The band directory stands in for reports that are absent or older than a drive's loss.
+pub(super) fn assess_all(
+    state: &ClusterState,
+    reports: &Reports,
+    unix_now: u64,
+    found: &mut Findings,
+) -> BTreeMap<VolumeId, VolumeStatus> {
+    let map = &state.map;
+    let mut missing = MissingDrives::of(map);
+    // Removed drives stay in the map for ever, and rebuilt ones may stay for long.
+    let has_bands = |drive: &DriveId| {
+        let chunks = state.chunks.get(drive);
+        chunks.is_some_and(|chunks| chunks.space.allocated_mib() > chunks.quarantined_mib())
+    };
+    missing.missing.retain(has_bands);
+    let from_directory = |volume: &Volume| {
+        // Bands of an earlier geometry may have less parity.
+        let must_scan = !missing.missing.is_empty() || volume.geometry_since.is_some();
+        let layout = state.layouts.get(&volume.id).filter(|_| must_scan);
+        let records = layout.into_iter().flat_map(|layout| layout.bands.values());
+        missing.assess(volume.geometry, records.map(|record| &record.band))
+    };
+    let unserved: BTreeSet<_> = reports.values().flat_map(|report| &report.unserved).collect();
+    let mut statuses = BTreeMap::new();
+    for volume in map.volumes.values() {
+        if matches!(volume.phase, Phase::Deleting { .. }) {
+            continue;
+        }
+        let reported = owner_report(volume, reports);
+        let redundancy = match reported {
+            Some((agent, report)) if missing.missing.is_subset(&agent.missing_drives) => {
+                report.redundancy.clone()
+            }
+            Some((_, report)) => worse(report.redundancy.clone(), from_directory(volume)),
+            None => from_directory(volume),
+        };
+        let assessed = Assessed {
+            map,
+            volume,
+            report: reported.map(|(_, report)| report),
+            redundancy,
+            is_unserved: reported.is_none() && unserved.contains(&volume.id),
+        };
+        statuses.insert(volume.id, assessed.check(unix_now, found));
+    }
+    statuses
+}
+
+/// Assesses the volumes that `reports` say something about.
+pub(super) fn assess_reported(
+    map: &ClusterMap,
+    reports: &Reports,
+    unix_now: u64,
+    found: &mut Findings,
+) -> BTreeMap<VolumeId, VolumeStatus> {
+    let mut statuses = BTreeMap::new();
+    for volume in map.volumes.values() {
+        let report = owner_report(volume, reports).map(|(_, report)| report);
+        let is_unserved =
+            report.is_none() && reports.values().any(|agent| agent.unserved.contains(&volume.id));
+        if report.is_some() || is_unserved {
+            let assessed = Assessed {
+                map,
+                volume,
+                report,
+                redundancy: report.map(|report| report.redundancy.clone()).unwrap_or_default(),
+                is_unserved,
+            };
+            statuses.insert(volume.id, assessed.check(unix_now, found));
+        }
+    }
+    statuses
+}
+
+fn worse(mut one: Redundancy, other: Redundancy) -> Redundancy {
+    one.health = one.health.max(other.health);
+    one.failures_to_spare = one.failures_to_spare.min(other.failures_to_spare);
+    one.missing_bytes = one.missing_bytes.max(other.missing_bytes);
+    one.missing_drives.extend(other.missing_drives);
+    one
+}
+
+/// All that is known about one volume.
+struct Assessed<'a> {
+    map: &'a ClusterMap,
+    volume: &'a Volume,
+    report: Option<&'a VolumeReport>,
+    redundancy: Redundancy,
+    /// It has not been served for longer than a failover takes.
+    is_unserved: bool,
+}
+
+impl Assessed<'_> {
+    fn check(&self, unix_now: u64, found: &mut Findings) -> VolumeStatus {
+        let status = self.status();
+        self.check_redundancy(&status, found);
+        self.check_healing(found);
+        self.check_scrub(unix_now, found);
+        status
+    }
+
+    fn status(&self) -> VolumeStatus {
+        let mut status = VolumeStatus {
+            health: self.redundancy.health,
+            failures_to_spare: self.redundancy.failures_to_spare,
+            ..VolumeStatus::default()
+        };
+        if self.is_unserved || self.report.is_some_and(|report| !report.leased) {
+            status.health = status.health.max(VolumeHealth::Unavailable);
+            status.failures_to_spare = 0;
+        }
+        if let Some(report) = self.report {
+            status.stored_bytes = Some(report.stored_bytes);
+            status.io = report.io;
+            status.recovery = Recovery {
+                progress: report.healing,
+                bytes_per_second: report.healing_bytes_per_second,
+                waiting_bytes: 0,
+            };
+        }
+        let rebuild_bytes = &mut status.recovery.progress.rebuild_bytes;
+        if self.awaited_drive().is_some() {
+            status.recovery.waiting_bytes = self.redundancy.missing_bytes.saturating_sub(*rebuild_bytes);
+        } else {
+            *rebuild_bytes = self.redundancy.missing_bytes.max(*rebuild_bytes);
+        }
+        status
+    }
+
+    fn missing_drives(&self) -> impl Iterator<Item = &Drive> {
+        let ids = self.redundancy.missing_drives.iter();
+        ids.filter_map(|drive| self.map.drives.get(drive))
+    }
+
+    /// Returns a missing drive that the cluster still waits for.
+    fn awaited_drive(&self) -> Option<&Drive> {
+        self.missing_drives().find(|drive| !drive.is_leaving())
+    }
+
+    fn check_redundancy(&self, status: &VolumeStatus, found: &mut Findings) {
+        if status.health == VolumeHealth::Healthy {
+            return;
+        }
+        let name = &self.volume.name;
+        let drives = list(self.missing_drives().map(|drive| drive.name.as_str()));
+        let mut detail = format!("missing {drives}");
+        let (code, severity, action) = match status.health {
+            VolumeHealth::Healthy | VolumeHealth::Degraded => {
+                detail += &format!("; {} to spare", status.failures_to_spare);
+                (Code::VolumeDegraded, Severity::Warning, self.way_to_redundancy())
+            }
+            VolumeHealth::Critical => {
+                let action = format!("stop no other node; {}", self.way_to_redundancy());
+                (Code::VolumeCritical, Severity::Warning, action)
+            }
+            VolumeHealth::Unavailable if self.redundancy.health == VolumeHealth::Unavailable => {
+                let action = format!("bring back {drives}; do not erase, replace or remove them");
+                (Code::VolumeUnavailable, Severity::Error, action)
+            }
+            VolumeHealth::Unavailable => {
+                let owner = self.volume.phase.owner();
+                let owner = owner.and_then(|owner| self.map.nodes.get(&owner.node));
+                detail = match (owner, self.is_unserved) {
+                    (None, _) => "no node can own it".to_owned(),
+                    (Some(node), _) if node.state == NodeState::Down => {
+                        format!("its owner {} is down", node.name)
+                    }
+                    (Some(node), true) => format!("its owner {} cannot open it", node.name),
+                    (Some(node), false) => format!("its owner {} reaches too few drives", node.name),
+                };
+                let action = format!(
+                    "bring back the nodes and drives that are down; `weft volume show {name}` says what it waits for"
+                );
+                (Code::VolumeUnavailable, Severity::Error, action)
+            }
+            VolumeHealth::Lost => {
+                let action = format!(
+                    "if one of {drives} still has its data, reconnect it, and undo `weft drive out` with `weft drive in`; \
+                     otherwise restore {name} from a backup into a new volume"
+                );
+                (Code::VolumeLost, Severity::Error, action)
+            }
+        };
+        found.add(code, severity, name, &detail, &action);
+    }
+
+    fn way_to_redundancy(&self) -> String {
+        if self.map.level < Level::HEALING {
+            return "bring the missing drives back; rebuilds start only after `weft upgrade finish`"
+                .to_owned();
+        }
+        let Some(drive) = self.awaited_drive() else {
+            return match self
+                .report
+                .and_then(|report| self.remedy(report.healing.blocked?))
+            {
+                Some((_, remedy)) => remedy,
+                None => "follow the rebuild with `weft rebuild watch`".to_owned(),
+            };
+        };
+        let node = match drive.home {
+            DriveHome::Node(node) => self.map.nodes.get(&node),
+            DriveHome::ThirdParty { .. } => None,
+        };
+        let (kind, name) = match node.filter(|node| node.state == NodeState::Down) {
+            Some(node) => ("node", &node.name),
+            None => ("drive", &drive.name),
+        };
+        format!("bring {kind} {name} back, or run `weft {kind} out {name}` to rebuild without waiting for it")
+    }
+
+    /// Returns the cause of a blocked move and its remedy, unless another check covers it.
+    fn remedy(&self, blocked: Blocked) -> Option<(String, String)> {
+        let pool = self.map.pools.get(&self.volume.pool)?;
+        let geometry = self.volume.geometry;
+        match blocked {
+            Blocked::NoSpareDomain => {
+                let usable = self.map.count_domains(pool, self.map.staying_drives(pool));
+                let unit = match pool.domain {
+                    DomainLevel::Drive => "a drive",
+                    DomainLevel::Node => "a node with drives",
+                    DomainLevel::Rack => "a rack with drives",
+                };
+                let cause = format!(
+                    "{geometry} needs {} failure domains, and {usable} are usable",
+                    geometry.n()
+                );
+                let remedy = format!(
+                    "bring back or replace the missing drives (`weft drive add`), or add {unit} to pool {}",
+                    pool.name
+                );
+                Some((cause, remedy))
+            }
+            Blocked::NoSpace => {
+                let remedy = format!(
+                    "add drives to pool {} (`weft drive add`), or delete or trim data",
+                    pool.name
+                );
+                Some(("the drives that could take it are full".to_owned(), remedy))
+            }
+            Blocked::TooManyMissing | Blocked::Damaged => None,
+        }
+    }
+
+    fn check_healing(&self, found: &mut Findings) {
+        if let Some((cause, remedy)) = self
+            .report
+            .and_then(|report| self.remedy(report.healing.blocked?))
+        {
+            found.add(
+                Code::HealingBlocked,
+                Severity::Warning,
+                &self.volume.name,
+                &cause,
+                &remedy,
+            );
+        }
+    }
+
+    fn check_scrub(&self, unix_now: u64, found: &mut Findings) {
+        let (name, scrub) = (&self.volume.name, &self.volume.scrub);
+        let passes = scrub.last.iter().chain(&scrub.running);
+        let unrepaired = passes.map(|pass| pass.progress.unrepaired).max().unwrap_or(0);
+        let blocks_healing = self
+            .report
+            .is_some_and(|report| report.healing.blocked == Some(Blocked::Damaged));
+        if unrepaired > 0 || blocks_healing {
+            let detail = match unrepaired {
+                0 => "found while moving data".to_owned(),
+                shards => format!("damaged shards: {shards}"),
+            };
+            let action = format!(
+                "bring back any missing drives, or restore the unreadable blocks from a backup; then run \
+                 `weft scrub start {name}`"
+            );
+            found.add(Code::DataDamaged, Severity::Error, name, &detail, &action);
+        }
+        let period = self.map.policy.scrub_period_seconds;
+        // The leader starts a volume's first pass as soon as it is served.
+        let Some(pass) = scrub.last.or(scrub.running) else {
+            return;
+        };
+        let age = unix_now.saturating_sub(pass.started_at);
+        // Passes are paced to end just within the period.
+        if period > 0 && age > period + period / 10 {
+            let detail = format!("not verified for {}", format_seconds(age));
+            let action =
+                format!("`weft scrub status` shows the progress; `weft scrub start {name}` runs a pass now");
+            found.add(Code::ScrubOverdue, Severity::Warning, name, &detail, &action);
+        }
+    }
+}
