@@ -29,6 +29,7 @@ mod space;
 mod stats;
 mod write;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use weft_proto::band::{Band, ChunkAddress, EpochGrant};
 use weft_proto::deliberate::{Bug, planted};
-use weft_proto::id::{BandId, Epoch, StripeNumber};
+use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber};
 
 use crate::error::VolumeError;
 use crate::seams::Seams;
@@ -199,6 +200,30 @@ impl Engine {
     #[must_use]
     pub fn sealed_bands(&self) -> Vec<Band> {
         self.0.sealed_bands()
+    }
+
+    /// Returns the drives that this engine has found far slower than their peers, and that have not recovered yet.
+    #[must_use]
+    pub fn slow_drives(&self) -> BTreeSet<DriveId> {
+        self.0.health.slow.found()
+    }
+
+    /// Tells the engine which drives the cluster map marks slow. Stripes skip them while 1 + m other columns remain. The
+    /// engine probes each drive that is new in the set, and lists it in [`Self::slow_drives`] while it is slow.
+    pub fn set_avoided_drives(&self, drives: BTreeSet<DriveId>) {
+        health::set_avoided(&self.0, drives);
+    }
+
+    /// Returns the incidents of damage since the last call, by drive: medium errors and wrong contents. Damage within
+    /// one MiB of a chunk is one incident, however often it is read.
+    pub fn take_drive_errors(&self) -> BTreeMap<DriveId, u64> {
+        self.0.health.damage.take_errors()
+    }
+
+    /// Returns the bands in which reads have met damage since the last call. A read repairs only its own blocks, so these
+    /// bands should be scrubbed soon.
+    pub fn take_damaged_bands(&self) -> BTreeSet<BandId> {
+        self.0.health.damage.take_bands()
     }
 
     /// Tells the engine whether the pool is low on space. If it is, the engine reclaims garbage without waiting until

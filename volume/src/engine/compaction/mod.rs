@@ -1,10 +1,11 @@
 //! Compaction: turns dead blocks into free bands.
 //!
 //! [`policy`] chooses the bands to empty. [`relocation`] moves their live blocks, which [`live_read`] reads and
-//! [`copies`] guards against concurrent overwrites.
+//! [`copies`] guards against concurrent overwrites. [`on_request`] relocates for healing and scrub.
 
 mod copies;
 mod live_read;
+mod on_request;
 mod policy;
 mod relocation;
 
@@ -20,8 +21,9 @@ use crate::sync::Notify;
 use copies::Copies;
 
 pub(super) use copies::LiveBlock;
+pub(super) use on_request::{empty_band, salvage};
 pub(super) use policy::compaction_loop;
-pub(super) use relocation::repair;
+pub(super) use relocation::{blocks_outside, repair};
 #[cfg(test)]
 pub(super) use relocation::{relocate_band, relocate_bands};
 
@@ -31,6 +33,8 @@ pub(crate) struct CompactionState {
     wakeup: Rc<Notify>,
     /// The compaction loop is working.
     busy: Cell<bool>,
+    /// Relocations on request that are running.
+    requests: Cell<usize>,
     /// The whole map is not merged again before this time, unless a search for space needs it.
     next_whole_merge: Cell<Timestamp>,
     /// The bands that compaction has tried to empty. The compaction loop removes those that were freed.
@@ -59,6 +63,7 @@ impl CompactionState {
         Self {
             wakeup: Rc::default(),
             busy: Cell::new(false),
+            requests: Cell::new(0),
             next_whole_merge: Cell::new(Timestamp(0)),
             bands: RefCell::default(),
             copies: Copies::default(),
@@ -72,7 +77,7 @@ impl CompactionState {
 
     /// Whether no band is being emptied and no block relocated.
     pub(crate) fn is_idle(&self) -> bool {
-        !self.busy.get() && self.copies.is_empty()
+        !self.busy.get() && self.requests.get() == 0 && self.copies.is_empty()
     }
 
     /// Returns the registry of blocks being relocated, which the write path must keep up to date.

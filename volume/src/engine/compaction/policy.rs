@@ -416,7 +416,7 @@ fn map_pass_is_cheaper(core: &Core, bands: &[Rc<BandState>]) -> bool {
 
 /// Relocates the live blocks of one band, and returns the share of a band gained. Returns `None` if the band cannot be
 /// emptied yet, because a merge in progress has blocks in it or a map block could not be moved.
-async fn compact(core: &Rc<Core>, band: &Rc<BandState>) -> Result<Option<f64>, VolumeError> {
+pub(super) async fn compact(core: &Rc<Core>, band: &Rc<BandState>) -> Result<Option<f64>, VolumeError> {
     let share = gain(band, live_estimate(core, band));
     if relocate_band(core, band).await? {
         return Ok(mark_emptied(core, band).then_some(share));

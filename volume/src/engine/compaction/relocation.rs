@@ -4,7 +4,11 @@
 //! map cannot refer to anything in it. Candidates come from the band's stripe headers, or from the map
 //! ([`crate::map::PageMap::residents`]), which covers many bands in one pass but is slow for a few bands of a large
 //! volume.
+//!
+//! Headers alone prove a band empty only if none can be missing. A shard that a drive never wrote looks like unused
+//! rows, so if the other headers of its stripe are offline or damaged, only the map knows its blocks.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
 
@@ -16,7 +20,6 @@ use weft_proto::units::Lba;
 use super::copies::{BlockCopy, LiveBlock};
 use super::live_read::read_live;
 use crate::band::BandState;
-use crate::engine::read::ScanOptions;
 use crate::engine::shared::{Core, State};
 use crate::engine::write::{BlockWork, Op, Target, Work};
 use crate::engine::{read, write};
@@ -37,16 +40,15 @@ enum Liveness {
     Pending,
 }
 
-/// Relocates the live blocks of a band, found through its stripe headers. Returns `false` if a map block in it may
-/// belong to a run that is still being written.
+/// Relocates the live blocks of a band, found through its stripe headers, and through the map if headers may be
+/// missing. Returns `false` if a map block in it may belong to a run that is still being written, or if the pass over
+/// the map gave no result.
 pub(crate) async fn relocate_band(core: &Rc<Core>, band: &Rc<BandState>) -> Result<bool, VolumeError> {
-    let options = ScanOptions {
-        damaged_is_lost: true,
-        ..ScanOptions::for_headers(0, band.rows)
-    };
-    let stripes = while_serving(core, read::scan_band(core, band, options)).await??;
+    let (stripes, doubtful) = while_serving(core, read::scan_all_headers(core, band)).await??;
     let mut candidates: Vec<(Lba, MapEntry)> = Vec::new();
+    let mut coverage = read::Coverage::new(band);
     for found in stripes.values() {
+        coverage.add(&found.header);
         for (index, record) in found.header.blocks.iter().enumerate() {
             if let Some(entry) = found.entry(index)
                 && (record.lba < HOST_LBA_END || is_map_lba(record.lba))
@@ -56,6 +58,12 @@ pub(crate) async fn relocate_band(core: &Rc<Core>, band: &Rc<BandState>) -> Resu
         }
     }
     drop(stripes);
+    if coverage.has_gap_on(doubtful) {
+        let Some(hidden) = blocks_outside(core, band, &coverage).await? else {
+            return Ok(false);
+        };
+        candidates.extend(hidden);
+    }
     // Adjacent LBAs share map blocks.
     candidates.sort_by_cached_key(|(lba, _)| *lba);
     let mut perhaps_live = Vec::new();
@@ -64,6 +72,23 @@ pub(crate) async fn relocate_band(core: &Rc<Core>, band: &Rc<BandState>) -> Resu
         perhaps_live.extend(core.map().perhaps_live(batch));
     }
     relocate_candidates(core, &perhaps_live).await
+}
+
+/// Returns the host blocks that the map has in `band` outside the stripes of `coverage`: all that are live, and few
+/// others. Reads the whole map. Returns `None` if the pass gave no result.
+pub(crate) async fn blocks_outside(
+    core: &Core,
+    band: &BandState,
+    coverage: &read::Coverage,
+) -> Result<Option<Vec<(Lba, MapEntry)>>, VolumeError> {
+    if core.band(band.id).is_none() || !core.map().refers_to(band.id) {
+        return Ok(Some(Vec::new()));
+    }
+    let mut blocks = while_serving(core, core.map().residents(&BTreeSet::from([band.id]))).await??;
+    if let Some(blocks) = &mut blocks {
+        blocks.retain(|(_, entry)| !coverage.contains_block(entry));
+    }
+    Ok(blocks)
 }
 
 /// Relocates the live blocks of `bands`, found in one pass over the map. Returns `false` if the pass gave no result.
@@ -92,6 +117,10 @@ async fn while_serving<T>(core: &Core, work: impl Future<Output = T>) -> Result<
 /// Tells the map that `band` holds no live host block any more. Returns `false` if it still holds a map block, whose
 /// relocation is refused when its index was rewritten meanwhile.
 pub(super) fn mark_emptied(core: &Core, band: &BandState) -> bool {
+    if core.band(band.id).is_none() {
+        // Another relocation emptied the band, and a checkpoint has freed it.
+        return true;
+    }
     core.map().evacuated(band.id);
     let is_empty = core.map().references(band.id) == 0;
     core.compaction
@@ -101,7 +130,10 @@ pub(super) fn mark_emptied(core: &Core, band: &BandState) -> bool {
 
 /// Relocates the candidates that the map refers to. Returns `false` if one may belong to a run that is still being
 /// written.
-async fn relocate_candidates(core: &Rc<Core>, candidates: &[(Lba, MapEntry)]) -> Result<bool, VolumeError> {
+pub(super) async fn relocate_candidates(
+    core: &Rc<Core>,
+    candidates: &[(Lba, MapEntry)],
+) -> Result<bool, VolumeError> {
     for batch in candidates.chunks(core.settings.compaction_blocks.max(1)) {
         if core.state() != State::Serving {
             return Err(VolumeError::Closed);

@@ -11,6 +11,9 @@ use crate::engine::health;
 use crate::engine::shared::Core;
 use crate::sync::with_stall_timeout;
 
+/// One read in this many is timed, to find slow drives. A prime, so that it does not fall in step with the columns.
+const READS_PER_SAMPLE: u64 = 7;
+
 /// The result of reading one column.
 pub(super) enum Column {
     /// The contents of the rows.
@@ -61,12 +64,23 @@ pub(crate) async fn read_rows(
         return Some(Ok(bytes.freeze()));
     }
     core.counters.drive_reads.add(1);
-    match with_stall_timeout(&*core.deps.env, core.settings.read_stall, device.read(range)).await {
+    let is_sampled = core.counters.drive_reads.get().is_multiple_of(READS_PER_SAMPLE);
+    let started = is_sampled.then(|| core.deps.env.recent());
+    let completion = with_stall_timeout(&*core.deps.env, core.settings.read_stall, device.read(range)).await;
+    if let (Some(started), Some(Ok(_))) = (started, &completion) {
+        health::sample_read(core, chunk.drive, started, core.deps.env.recent());
+    }
+    match completion {
         Some(Ok(bytes)) if bytes.len() == count as usize * BLOCK_BYTES => Some(Ok(bytes)),
         Some(Ok(_)) => None,
         Some(Err(error)) => {
             if !core.is_stopped() {
                 health::handle_drive_error(core, chunk.drive, &error);
+            }
+            // Callers read row by row after a medium error, which tells where it is.
+            let is_bad_row = count == 1 && matches!(error, BlockError::Unrecovered { .. });
+            if is_bad_row && core.health.damage.record(band.id, chunk, row) {
+                tracing::warn!(volume = %core.volume, drive = %chunk.drive, band = %band.id, column, row, "medium error; the block is reconstructed and rewritten if it is in use");
             }
             Some(Err(error))
         }

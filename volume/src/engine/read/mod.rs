@@ -1,11 +1,13 @@
 //! The read path.
 //!
 //! [`single_block`] and [`range`] read blocks through the page map, and [`scan`] finds stripes by their headers. All of
-//! them address drives through [`mod@column`]. This module completes host reads, and keeps the chunk addresses of the
-//! bands current.
+//! them address drives through [`mod@column`], and [`mod@reconstruct`] computes blocks from other columns. This module
+//! completes host reads, and keeps the chunk addresses of the bands current.
 
 mod column;
+mod coverage;
 mod range;
+mod reconstruct;
 mod scan;
 mod single_block;
 
@@ -24,8 +26,9 @@ use crate::error::VolumeError;
 use crate::seams::Timestamp;
 
 pub(super) use column::read_rows;
+pub(super) use coverage::Coverage;
 pub(super) use range::{read_entry, read_range, read_unmapped};
-pub(super) use scan::{ScanOptions, ScannedStripe, parse_header, scan_band};
+pub(super) use scan::{ScanOptions, ScannedStripe, parse_header, scan_all_headers, scan_band};
 pub(super) use single_block::BlockRead;
 
 /// State of the read path.

@@ -1,7 +1,8 @@
 //! Reads blocks: look up the page map, read one drive, verify the checksum.
 //!
-//! If a column is out of service, fails, stalls or returns wrong bytes, the block is reconstructed from the same row of
-//! the stripe's other columns and verified by its checksum. Before a mismatch counts as damage, the map is checked
+//! If a column is slow, is out of service, fails, stalls or returns wrong bytes, the block is reconstructed from the
+//! same row of the stripe's other columns and verified by its checksum. After a medium error or a mismatch it is also
+//! written again. Before a mismatch counts as damage, the map is checked
 //! again, since compaction may have moved the block. The directory is queried too, since a rebuild may have moved a
 //! chunk, but its reply is awaited only before a block is reported lost. So a read that the drives can serve does not
 //! depend on the metadata service.
@@ -10,17 +11,15 @@
 
 use std::rc::Rc;
 
-use futures_util::future::join_all;
 use weft_buffer::{AlignedBuf, Bytes, BytesMut, List, PooledFuture};
-use weft_erasure::Codec;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use super::column::{Column, read_column};
+use super::reconstruct::{reconstruct, reconstruct_rows};
 use super::{refresh_bands, refresh_bands_soon};
-use crate::band::BandState;
 use crate::engine::shared::{Core, State, ZERO_BLOCK};
-use crate::engine::{compaction, health, lease};
+use crate::engine::{compaction, lease};
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
 use crate::format::checksum::block_crc;
@@ -90,7 +89,16 @@ async fn read_extent(core: &Rc<Core>, extent: &Extent) -> Result<Bytes, VolumeEr
     let first = extent.entries[0];
     let count = extent.entries.len() as u32;
     let read = match core.band(first.band) {
-        Some(band) => read_column(core, &band, first.column, first.row, count).await,
+        Some(band) => {
+            let chunk = band.chunk(first.column);
+            if chunk.is_some_and(|chunk| core.health.slow.reads_slowly(chunk.drive))
+                && let Some(bytes) =
+                    Box::pin(reconstruct_rows(core, &band, extent.lba, &extent.entries)).await
+            {
+                return Ok(bytes);
+            }
+            read_column(core, &band, first.column, first.row, count).await
+        }
         None => Column::Unreachable,
     };
     let is_whole = |bytes: &Bytes| {
@@ -110,14 +118,24 @@ fn matches_checksum(core: &Core, lba: Lba, entry: MapEntry, block: &[u8]) -> boo
 
 /// Recovers the blocks of an extent that could not be read or that failed their checksum.
 async fn recover_extent(core: &Rc<Core>, extent: &Extent, mut read: Column) -> Result<Bytes, VolumeError> {
+    if let (Column::Unreachable, [first, _, ..]) = (&read, &extent.entries[..])
+        && let Some(band) = core.band(first.band)
+        && let Some(bytes) = reconstruct_rows(core, &band, extent.lba, &extent.entries).await
+    {
+        refresh_bands_soon(core);
+        return Ok(bytes);
+    }
     let mut recovered = BytesMut::with_capacity(extent.entries.len() * BLOCK_BYTES);
     for (lba, entry) in extent.blocks() {
         let block = match &mut read {
             Column::Read(bytes) => match bytes.split_to(BLOCK_BYTES) {
                 block if matches_checksum(core, lba, entry, &block) => block,
-                _ => handle_mismatch(core, lba, entry).await?,
+                _ => reread_block(core, lba, entry).await?,
             },
-            Column::Lost | Column::Unreachable => recover_block(core, lba, entry).await?,
+            // A drive may take long over a bad sector, so it is not read again once it is known.
+            Column::Lost if extent.entries.len() == 1 => recover_and_repair(core, lba, entry).await?,
+            Column::Lost => reread_block(core, lba, entry).await?,
+            Column::Unreachable => recover_block(core, lba, entry).await?,
         };
         recovered.extend_from_slice(&block);
     }
@@ -133,19 +151,36 @@ pub(crate) async fn read_entry(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Re
     read_extent(core, &extent).await
 }
 
-/// Handles a block whose contents do not match the checksum in the map.
-async fn handle_mismatch(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Bytes, VolumeError> {
-    confirm_ownership(core).await?;
-    if let Some(band) = core.band(entry.band)
-        && let Column::Read(bytes) = read_column(core, &band, entry.column, entry.row, 1).await
-        && block_crc(core.volume, lba, entry.sequence, &bytes) == entry.crc
-    {
-        return Ok(bytes);
+/// Reads a block of an extent that failed its checksum or had a medium error once more, on its own. Reconstructs and
+/// rewrites it if it is damaged.
+async fn reread_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Bytes, VolumeError> {
+    let Some(band) = core.band(entry.band) else {
+        return recover_block(core, lba, entry).await;
+    };
+    let chunk = band.chunk(entry.column);
+    match read_column(core, &band, entry.column, entry.row, 1).await {
+        Column::Read(bytes) if block_crc(core.volume, lba, entry.sequence, &bytes) == entry.crc => {
+            return Ok(bytes);
+        }
+        Column::Read(_) => {
+            confirm_ownership(core).await?;
+            // A chunk that a rebuild has replaced may hold another band's data by now.
+            let is_current = || chunk == band.chunk(entry.column) && !core.rebuild.is_installing(band.id);
+            if still_maps(core, lba, &entry).await?
+                && let Some(chunk) = chunk.filter(|_| is_current())
+            {
+                tracing::warn!(volume = %core.volume, drive = %chunk.drive, %lba, band = %entry.band, column = entry.column, row = entry.row, "checksum mismatch; reconstructing and rewriting the block");
+                core.counters.mismatches.add(1);
+                core.health.damage.record(band.id, chunk, entry.row);
+            }
+        }
+        Column::Lost => {}
+        Column::Unreachable => return recover_block(core, lba, entry).await,
     }
-    if still_maps(core, lba, &entry).await? {
-        tracing::warn!(volume = %core.volume, %lba, band = %entry.band, column = entry.column, row = entry.row, "checksum mismatch; reconstructing and rewriting the block");
-        core.counters.mismatches.add(1);
-    }
+    recover_and_repair(core, lba, entry).await
+}
+
+async fn recover_and_repair(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Bytes, VolumeError> {
     let bytes = recover_block(core, lba, entry).await?;
     compaction::repair(core, lba, entry, bytes.clone());
     Ok(bytes)
@@ -234,99 +269,6 @@ pub(crate) async fn read_unmapped(core: &Rc<Core>, lba: Lba, entry: &MapEntry) -
         return Ok(bytes);
     }
     reconstruct(core, &band, lba, entry).await
-}
-
-async fn reconstruct(
-    core: &Rc<Core>,
-    band: &Rc<BandState>,
-    lba: Lba,
-    entry: &MapEntry,
-) -> Result<Bytes, VolumeError> {
-    let geometry = band.geometry;
-    let shape = entry.shape();
-    if !shape.fits(geometry) {
-        return Err(VolumeError::BlockLost {
-            lba,
-            present: 0,
-            needed: entry.w,
-        });
-    }
-    let wanted = shape.shard_index(geometry, entry.column);
-    let order = health::read_order(core, band, shape, wanted);
-    let mut present: Vec<(u8, Bytes)> = Vec::new();
-    let mut unreachable = 0;
-    // Read w other columns first, then all the rest, including the block's own.
-    let (first, rest) = order.split_at(usize::from(entry.w).min(order.len()));
-    for batch in [first, rest] {
-        let reads = batch.iter().map(|(index, column)| async {
-            let read = read_column(core, band, *column, entry.row, 1).await;
-            (*index, read)
-        });
-        for (index, read) in join_all(reads).await {
-            match read {
-                Column::Read(bytes) => present.push((index, bytes)),
-                Column::Lost => {}
-                Column::Unreachable => unreachable += 1,
-            }
-        }
-        let Some(wanted) = wanted else { break };
-        if let Some(found) = decode_block(entry, lba, core, geometry.m, wanted, &present) {
-            return Ok(found);
-        }
-    }
-    if unreachable > 0 {
-        return Err(band.too_many_missing(unreachable));
-    }
-    Err(VolumeError::BlockLost {
-        lba,
-        present: present.len() as u8,
-        needed: entry.w,
-    })
-}
-
-/// Decodes from every choice of w readable shards until the checksum matches, since a source may be damaged too.
-fn decode_block(
-    entry: &MapEntry,
-    lba: Lba,
-    core: &Core,
-    m: u8,
-    wanted: u8,
-    present: &[(u8, Bytes)],
-) -> Option<Bytes> {
-    let codec = Codec::new(m)?;
-    let matches = |block: &[u8]| block_crc(core.volume, lba, entry.sequence, block) == entry.crc;
-    if let Some((_, block)) = present.iter().find(|(index, _)| *index == wanted)
-        && matches(block)
-    {
-        return Some(block.clone());
-    }
-    let others: Vec<(u8, &[u8])> = present
-        .iter()
-        .filter(|(index, _)| *index != wanted)
-        .map(|(index, block)| (*index, &block[..]))
-        .collect();
-    let w = usize::from(entry.w);
-    let mut output = AlignedBuf::zeroed(BLOCK_BYTES);
-    // There are at most 19 shards, of which at most 3 are left out, so the bit sets are small.
-    for choice in 0u32..1 << others.len() {
-        if choice.count_ones() as usize != w {
-            continue;
-        }
-        let shards: Vec<(u8, &[u8])> = others
-            .iter()
-            .enumerate()
-            .filter(|(index, _)| choice >> index & 1 == 1)
-            .map(|(_, shard)| *shard)
-            .collect();
-        if codec
-            .reconstruct(entry.w, &shards, &[wanted], &mut [&mut output])
-            .is_ok()
-            && matches(&output)
-        {
-            return Some(output.freeze());
-        }
-    }
-    None
 }
 
 /// Groups the result of a lookup into drive reads. Blocks without data are left out.

@@ -78,8 +78,8 @@ pub(crate) struct ScanOptions {
     pub(crate) window: Option<u32>,
     /// Whether to verify payload checksums.
     pub(crate) verify: bool,
-    /// Whether a damaged header counts as lost by the medium. A torn write can leave one too, so a caller that could
-    /// wait forever because of it turns this off.
+    /// Whether a damaged header counts as lost by the medium. A torn write can leave one too, so a caller that would
+    /// wait because of it turns this off.
     pub(crate) damaged_is_lost: bool,
 }
 
@@ -175,15 +175,50 @@ pub(crate) fn parse_header(
     }
 }
 
+/// The result of a scan.
+struct Scan {
+    stripes: BTreeMap<StripeNumber, ScannedStripe>,
+    cursors: Vec<Cursor>,
+}
+
 /// Returns every stripe of `band` that has a readable header, by number. Fails if unreachable columns may hide one.
-///
-/// A scan draws conclusions from absent headers. A chunk that a rebuild has replaced may be reused before a read of it
-/// completes, so a scan that overlaps an installation is repeated.
 pub(crate) async fn scan_band(
     core: &Rc<Core>,
     band: &Rc<BandState>,
     options: ScanOptions,
 ) -> Result<BTreeMap<StripeNumber, ScannedStripe>, VolumeError> {
+    let Scan { stripes, cursors } = scan_unchanged(core, band, options).await?;
+    match hiding_columns(&cursors, &stripes) {
+        unseen if unseen > band.geometry.m => Err(band.too_many_missing(unseen)),
+        _ => Ok(stripes),
+    }
+}
+
+/// Returns every stripe of `band` that has a readable header, and the columns that may hide the headers of others
+/// because they are unreachable or damaged. Fails if more than m columns are unreachable.
+pub(crate) async fn scan_all_headers(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+) -> Result<(BTreeMap<StripeNumber, ScannedStripe>, ColumnSet), VolumeError> {
+    let options = ScanOptions {
+        damaged_is_lost: true,
+        ..ScanOptions::for_headers(0, band.rows)
+    };
+    let Scan { stripes, cursors } = scan_unchanged(core, band, options).await?;
+    let doubtful = cursors
+        .iter()
+        .filter(|cursor| cursor.missing || !cursor.lost.is_empty())
+        .fold(ColumnSet::NONE, |columns, cursor| columns.with(cursor.column));
+    Ok((stripes, doubtful))
+}
+
+/// A scan draws conclusions from absent headers. A chunk that a rebuild has replaced may be reused before a read of it
+/// completes, so a scan that overlaps an installation is repeated.
+async fn scan_unchanged(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    options: ScanOptions,
+) -> Result<Scan, VolumeError> {
     loop {
         while core.rebuild.is_installing(band.id) {
             core.check_running()?;
@@ -201,7 +236,7 @@ async fn scan_once(
     core: &Rc<Core>,
     band: &Rc<BandState>,
     options: &ScanOptions,
-) -> Result<BTreeMap<StripeNumber, ScannedStripe>, VolumeError> {
+) -> Result<Scan, VolumeError> {
     let mut found: BTreeMap<StripeNumber, ScannedStripe> = BTreeMap::new();
     let mut cursors: Vec<Cursor> = (0..band.geometry.n())
         .map(|column| Cursor {
@@ -252,14 +287,13 @@ async fn scan_once(
             .min();
         at = reached.unwrap_or(end).max(end);
     }
-    let unseen = hiding_columns(&cursors, &found);
-    if unseen > band.geometry.m {
-        return Err(band.too_many_missing(unseen));
-    }
     for stripe in found.values_mut().filter(|stripe| !stripe.is_decodable()) {
         stripe.needs_drives = needs_offline_drives(core, band, stripe, &cursors);
     }
-    Ok(found)
+    Ok(Scan {
+        stripes: found,
+        cursors,
+    })
 }
 
 /// Whether offline drives could make a stripe decodable. Not if one of its columns was read and holds something else:

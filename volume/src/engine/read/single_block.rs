@@ -37,12 +37,15 @@ pub(crate) struct BlockRead {
 }
 
 impl BlockRead {
-    /// Submits the read. Returns `None` if the map entry is not cached or the drive is out of service; the caller then
-    /// uses [`read_range`].
+    /// Submits the read. Returns `None` if the map entry is not cached or the drive is slow or out of service; the
+    /// caller then uses [`read_range`].
     pub(crate) fn start(core: &Rc<Core>, lba: Lba, arrived: Timestamp) -> Option<Io<Bytes>> {
         let entry = core.map().lookup_cached(lba)?.entry()?;
         let band = core.band(entry.band)?;
         let drive = band.chunk(entry.column)?.drive;
+        if core.health.slow.reads_slowly(drive) {
+            return None;
+        }
         let (device, range) = locate_rows(core, &band, entry.column, entry.row, 1)?;
         core.counters.drive_reads.add(1);
         let io = device.read(range);
@@ -84,6 +87,7 @@ impl BlockRead {
         let verified = match completion {
             Some(Ok(bytes)) if self.is_intact(&bytes) => {
                 let now = core.deps.env.now();
+                health::sample_read(core, self.drive, self.arrived, now);
                 if core.is_serving() && lease::is_valid_at(core, now) {
                     count_read(core, range, self.arrived, now);
                     return Ok(bytes);

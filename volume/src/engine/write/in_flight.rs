@@ -5,9 +5,9 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use weft_block::{BlockError, Device, Durability, Io};
@@ -28,7 +28,7 @@ use crate::engine::{checkpoint, health};
 use crate::entry::{ColumnSet, MapEntry};
 use crate::format::header::{BlockRecord, StripeHeader, ZeroRecord};
 use crate::metrics::SentBytes;
-use crate::sync::{stall_timeout, yield_now};
+use crate::sync::{StallTimer, yield_now};
 
 /// From this many blocks on, a stripe's data shards are submitted before its parity is computed. Computing it then
 /// takes several microseconds, which is more than two extra event-loop iterations. Guessed.
@@ -198,7 +198,9 @@ async fn await_stripe_data_first(
 }
 
 async fn await_stripe(core: Rc<Core>, stripe: InFlightStripe, mut writes: ShardWrites) {
-    let mut stall = pin!(stall_timeout(&*core.deps.env, core.settings.stall));
+    let started = core.deps.env.now();
+    let mut stall = StallTimer::new(&*core.deps.env, started, core.settings.stall);
+    let mut latencies: Option<List<(DriveId, Duration)>> = core.health.slow.times_shards().then(List::new);
     let complete = loop {
         if writes.0.is_empty() || planted(Bug::AcknowledgeBeforeDurable) && writes.0.len() == 1 {
             break true;
@@ -206,12 +208,16 @@ async fn await_stripe(core: Rc<Core>, stripe: InFlightStripe, mut writes: ShardW
         if core.is_stopped() {
             break false;
         }
-        match next_event(&core, &mut writes, stall.as_mut()).await {
+        match next_event(&core, &mut writes, &mut stall).await {
             Event::Completion((column, chunk, result)) => {
                 let band = &stripe.band;
                 band.sent.complete(column, chunk, &result);
                 match result {
-                    Ok(()) => {}
+                    Ok(()) => {
+                        if let Some(latencies) = &mut latencies {
+                            latencies.push((chunk.drive, core.deps.env.now().since(started)));
+                        }
+                    }
                     Err(_) if planted(Bug::AcknowledgeDespiteError) => {}
                     Err(error) => {
                         let drive = chunk.drive;
@@ -248,6 +254,8 @@ async fn await_stripe(core: Rc<Core>, stripe: InFlightStripe, mut writes: ShardW
         stripe.fail();
     } else if complete {
         complete_stripe(&core, stripe);
+        let latency = core.write.completed_at.get().since(started);
+        health::sample_stripe(&core, latency, latencies.as_ref().map_or(&[], |list| &list[..]));
     } else {
         abandon_stripe(&core, stripe);
     }
@@ -255,11 +263,7 @@ async fn await_stripe(core: Rc<Core>, stripe: InFlightStripe, mut writes: ShardW
     core.write.wake();
 }
 
-async fn next_event(
-    core: &Core,
-    writes: &mut ShardWrites,
-    mut stall: impl Future<Output = ()> + Unpin,
-) -> Event {
+async fn next_event(core: &Core, writes: &mut ShardWrites, stall: &mut StallTimer) -> Event {
     let mut changed = core.changed.changed();
     poll_fn(|context| {
         if let Poll::Ready(completion) = writes.poll_next(context) {
@@ -268,7 +272,7 @@ async fn next_event(
         if changed.poll_unpin(context).is_ready() {
             return Poll::Ready(Event::Changed);
         }
-        stall.poll_unpin(context).map(|()| Event::Stalled)
+        stall.poll(&*core.deps.env, context).map(|()| Event::Stalled)
     })
     .await
 }

@@ -10,6 +10,12 @@
 //!
 //! Worn-out flash refuses writes and still reads, and so does a thin drive without backing space. Such a drive gets no
 //! stripes, but is still read.
+//!
+//! [`slow`] finds drives that respond but are far slower than their peers, and [`damage`] counts bad blocks by drive.
+
+mod damage;
+mod probe;
+mod slow;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +32,8 @@ use crate::band::BandState;
 use crate::entry::{ColumnSet, Shape};
 use crate::seams::Timestamp;
 use crate::sync::with_stall_timeout;
+
+pub(super) use slow::{sample_read, sample_stripe, set_avoided};
 
 /// The backoff of a drive is reset once it has not been suspect for this long. Guessed.
 const BACKOFF_RESET: Duration = Duration::from_secs(60);
@@ -49,6 +57,8 @@ pub(crate) struct Health {
     read_only: RefCell<BTreeSet<DriveId>>,
     /// For each former suspect, the delay before its first probe and the time when it returned to service.
     former: RefCell<BTreeMap<DriveId, (Duration, Timestamp)>>,
+    pub(crate) slow: slow::SlowDrives,
+    pub(crate) damage: damage::Damage,
 }
 
 impl Health {
@@ -79,22 +89,33 @@ impl Health {
 }
 
 /// Returns the (shard index, column) pairs of a stripe in the order in which to read them to reconstruct shard
-/// `wanted`. Columns in service come first, since each of the others costs a stall timeout, and the wanted shard comes
-/// last. Any w of them will do.
+/// `wanted`: fast columns, slow ones, those out of service, and the wanted shard last. Any w of them will do.
 pub(crate) fn read_order(core: &Core, band: &BandState, shape: Shape, wanted: Option<u8>) -> Vec<(u8, u8)> {
     let mut columns: Vec<(u8, u8)> = (0u8..).zip(shape.columns(band.geometry)).collect();
     columns.sort_by_key(|(index, column)| {
         let chunk = band.chunk(*column);
         let suspect = chunk.is_none_or(|chunk| core.health.is_suspect(chunk.drive));
-        (Some(*index) == wanted, suspect, *index)
+        let slow = chunk.is_some_and(|chunk| core.health.slow.reads_slowly(chunk.drive));
+        (Some(*index) == wanted, suspect, slow, *index)
     });
     columns
 }
 
+/// Whether the drive of `column` is reachable, in service and not slow.
+pub(crate) fn reads_fast(core: &Core, band: &BandState, column: u8) -> bool {
+    band.chunk(column).is_some_and(|chunk| {
+        !core.health.is_suspect(chunk.drive)
+            && !core.health.slow.reads_slowly(chunk.drive)
+            && core.deps.drives.device(chunk.drive).is_some()
+    })
+}
+
 /// Returns the columns of `band` that a stripe must skip now, and the largest transfer that the others take, in blocks.
+/// Slow drives are skipped too, if 1 + m columns remain without them.
 pub(crate) fn excluded_columns(core: &Core, band: &BandState) -> (ColumnSet, u32) {
     let band = band.band.borrow();
     let mut skipped = ColumnSet::NONE;
+    let mut slow = ColumnSet::NONE;
     let mut transfer = u32::MAX;
     for (column, chunk) in band.columns.iter().enumerate() {
         let device = if core.health.takes_writes(chunk.drive) && !lease::excludes_drive(core, chunk.drive) {
@@ -106,6 +127,13 @@ pub(crate) fn excluded_columns(core: &Core, band: &BandState) -> (ColumnSet, u32
             Some(device) => transfer = transfer.min(device.info().transfer_bytes_max),
             None => skipped = skipped.with(column as u8),
         }
+        if core.health.slow.is_avoided(chunk.drive) {
+            slow = slow.with(column as u8);
+        }
+    }
+    let with_slow = ColumnSet(skipped.0 | slow.0);
+    if band.geometry.n() - with_slow.count() > band.geometry.m {
+        skipped = with_slow;
     }
     (skipped, transfer / BLOCK_BYTES as u32)
 }

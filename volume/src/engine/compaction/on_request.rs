@@ -1,0 +1,75 @@
+//! Relocation that healing and scrub request, beside the compaction loop.
+//!
+//! Two copies of one block may be made at once. Both have the same sequence and contents, so either may win.
+
+use std::rc::Rc;
+
+use weft_block::reply::Oneshot;
+use weft_proto::units::Lba;
+
+use super::policy::compact;
+use super::relocation::relocate_candidates;
+use crate::band::BandState;
+use crate::engine::shared::Core;
+use crate::entry::MapEntry;
+use crate::error::VolumeError;
+
+/// Relocates all live blocks of a closed band, so that the next checkpoint frees it. Returns `false` if a merge of the
+/// map still has blocks in it; the caller may retry. The future may be dropped, and the relocation then goes on.
+///
+/// The copies may use the pool's reserve, so the caller publishes a checkpoint after a few bands.
+pub(crate) async fn empty_band(core: &Rc<Core>, band: &Rc<BandState>) -> Result<bool, VolumeError> {
+    core.check_serving()?;
+    if !band.is_closed() {
+        return Err(VolumeError::NotSealed { band: band.id });
+    }
+    let band = Rc::clone(band);
+    run_detached(core, |core| async move {
+        let is_done = || core.band(band.id).is_none() || core.compaction.progress(band.id).is_emptied;
+        if !is_done() {
+            compact(&core, &band).await?;
+        }
+        Ok(is_done())
+    })
+    .await
+}
+
+/// Relocates those of `candidates` that are live and can be read or reconstructed. Unlike compaction, it goes on after
+/// a block that cannot. The blocks may lie in a band that still takes appends.
+pub(crate) async fn salvage(core: &Rc<Core>, candidates: Vec<(Lba, MapEntry)>) -> Result<(), VolumeError> {
+    core.check_serving()?;
+    run_detached(core, |core| async move {
+        for batch in candidates.chunks(core.settings.compaction_blocks.max(1)) {
+            if relocate_candidates(&core, batch).await.is_ok() {
+                continue;
+            }
+            for block in batch.chunks(1) {
+                if let Err(error) = relocate_candidates(&core, block).await {
+                    core.check_serving()?;
+                    tracing::debug!(volume = %core.volume, lba = %block[0].0, %error, "block not relocated");
+                }
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Runs `work` as a task that quiescing waits for. A relocation that was cancelled would leave its copies registered.
+async fn run_detached<T: 'static, F: Future<Output = T> + 'static>(
+    core: &Rc<Core>,
+    work: impl FnOnce(Rc<Core>) -> F,
+) -> T {
+    let reply = Rc::new(Oneshot::default());
+    let (sender, work) = (Rc::clone(&reply), work(Rc::clone(core)));
+    core.compaction.requests.set(core.compaction.requests.get() + 1);
+    core.spawn_with(|core| async move {
+        let result = work.await;
+        core.compaction.requests.set(core.compaction.requests.get() - 1);
+        core.changed.notify();
+        // An idle volume needs a checkpoint to free the band.
+        core.compaction.wake();
+        sender.complete(result);
+    });
+    reply.wait().await
+}

@@ -1,0 +1,147 @@
+//! Computes blocks from the same rows of the other columns of their stripe, and verifies them by their checksums.
+
+use std::rc::Rc;
+
+use futures_util::future::join_all;
+use weft_buffer::{AlignedBuf, Bytes};
+use weft_erasure::Codec;
+use weft_proto::units::{BLOCK_BYTES, Lba};
+
+use super::column::{Column, read_column};
+use crate::band::BandState;
+use crate::engine::health;
+use crate::engine::shared::Core;
+use crate::entry::MapEntry;
+use crate::error::VolumeError;
+use crate::format::checksum::block_crc;
+
+/// Reconstructs blocks from `lba` on that lie on consecutive rows of one shard, with one read from each of w fast
+/// columns. Returns `None` if there are too few of those, or if anything goes wrong.
+pub(super) async fn reconstruct_rows(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    lba: Lba,
+    entries: &[MapEntry],
+) -> Option<Bytes> {
+    let first = entries
+        .first()
+        .filter(|first| first.shape().fits(band.geometry))?;
+    let wanted = first.shape().shard_index(band.geometry, first.column)?;
+    let mut sources = health::read_order(core, band, first.shape(), Some(wanted));
+    sources.retain(|(index, column)| *index != wanted && health::reads_fast(core, band, *column));
+    let reads = sources.get(..usize::from(first.w))?.iter();
+    let reads = reads.map(|(index, column)| async {
+        match read_column(core, band, *column, first.row, entries.len() as u32).await {
+            Column::Read(bytes) => Some((*index, bytes)),
+            Column::Lost | Column::Unreachable => None,
+        }
+    });
+    let present: Vec<(u8, Bytes)> = join_all(reads).await.into_iter().collect::<Option<_>>()?;
+    let shards: Vec<(u8, &[u8])> = present.iter().map(|(index, rows)| (*index, &rows[..])).collect();
+    let mut output = AlignedBuf::zeroed(entries.len() * BLOCK_BYTES);
+    Codec::new(band.geometry.m)?
+        .reconstruct(first.w, &shards, &[wanted], &mut [&mut output])
+        .ok()?;
+    let mut blocks = (lba.0..).zip(entries).zip(output.chunks_exact(BLOCK_BYTES));
+    if !blocks
+        .all(|((lba, entry), block)| block_crc(core.volume, Lba(lba), entry.sequence, block) == entry.crc)
+    {
+        return None;
+    }
+    core.counters.reconstructed.add(entries.len() as u64);
+    Some(output.freeze())
+}
+
+/// Reconstructs one block, from any columns that can be read.
+pub(super) async fn reconstruct(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    lba: Lba,
+    entry: &MapEntry,
+) -> Result<Bytes, VolumeError> {
+    let geometry = band.geometry;
+    let shape = entry.shape();
+    if !shape.fits(geometry) {
+        return Err(VolumeError::BlockLost {
+            lba,
+            present: 0,
+            needed: entry.w,
+        });
+    }
+    let wanted = shape.shard_index(geometry, entry.column);
+    let order = health::read_order(core, band, shape, wanted);
+    let mut present: Vec<(u8, Bytes)> = Vec::new();
+    let mut unreachable = 0;
+    // Read w other columns first, then all the rest, including the block's own.
+    let (first, rest) = order.split_at(usize::from(entry.w).min(order.len()));
+    for batch in [first, rest] {
+        let reads = batch.iter().map(|(index, column)| async {
+            let read = read_column(core, band, *column, entry.row, 1).await;
+            (*index, read)
+        });
+        for (index, read) in join_all(reads).await {
+            match read {
+                Column::Read(bytes) => present.push((index, bytes)),
+                Column::Lost => {}
+                Column::Unreachable => unreachable += 1,
+            }
+        }
+        let Some(wanted) = wanted else { break };
+        if let Some(found) = decode_block(entry, lba, core, geometry.m, wanted, &present) {
+            return Ok(found);
+        }
+    }
+    if unreachable > 0 {
+        return Err(band.too_many_missing(unreachable));
+    }
+    Err(VolumeError::BlockLost {
+        lba,
+        present: present.len() as u8,
+        needed: entry.w,
+    })
+}
+
+/// Decodes from every choice of w readable shards until the checksum matches, since a source may be damaged too.
+fn decode_block(
+    entry: &MapEntry,
+    lba: Lba,
+    core: &Core,
+    m: u8,
+    wanted: u8,
+    present: &[(u8, Bytes)],
+) -> Option<Bytes> {
+    let codec = Codec::new(m)?;
+    let matches = |block: &[u8]| block_crc(core.volume, lba, entry.sequence, block) == entry.crc;
+    if let Some((_, block)) = present.iter().find(|(index, _)| *index == wanted)
+        && matches(block)
+    {
+        return Some(block.clone());
+    }
+    let others: Vec<(u8, &[u8])> = present
+        .iter()
+        .filter(|(index, _)| *index != wanted)
+        .map(|(index, block)| (*index, &block[..]))
+        .collect();
+    let w = usize::from(entry.w);
+    let mut output = AlignedBuf::zeroed(BLOCK_BYTES);
+    // There are at most 19 shards, of which at most 3 are left out, so the bit sets are small.
+    for choice in 0u32..1 << others.len() {
+        if choice.count_ones() as usize != w {
+            continue;
+        }
+        let shards: Vec<(u8, &[u8])> = others
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| choice >> index & 1 == 1)
+            .map(|(_, shard)| *shard)
+            .collect();
+        if codec
+            .reconstruct(entry.w, &shards, &[wanted], &mut [&mut output])
+            .is_ok()
+            && matches(&output)
+        {
+            return Some(output.freeze());
+        }
+    }
+    None
+}
