@@ -13,7 +13,7 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use weft_proto::id::{NodeId, PoolId, VolumeId};
+use weft_proto::id::{DriveId, NodeId, PoolId, VolumeId};
 
 use crate::capacity::PoolCapacity;
 use crate::redundancy::VolumeHealth;
@@ -22,6 +22,7 @@ use crate::{ClusterMap, ClusterState};
 
 use check::Findings;
 pub use check::{Check, Code, SUBJECTS_MAX, Severity};
+use volumes::Volumes;
 pub(crate) use volumes::owner_report;
 
 /// The verdict on a cluster.
@@ -78,6 +79,9 @@ pub struct ClusterHealth {
     /// The capacity of each pool.
     #[serde(default)]
     pub pools: BTreeMap<PoolId, PoolCapacity>,
+    /// The drives whose absence lowers the redundancy of a volume.
+    #[serde(default)]
+    pub missing_drives: BTreeSet<DriveId>,
 }
 
 /// The health and the activity of one volume.
@@ -166,12 +170,12 @@ pub fn assess_agent(map: &ClusterMap, node: NodeId, report: &AgentReport, unix_n
 }
 
 impl ClusterHealth {
-    fn new(
-        found: Findings,
-        volumes: BTreeMap<VolumeId, VolumeStatus>,
-        pools: BTreeMap<PoolId, PoolCapacity>,
-    ) -> Self {
+    fn new(found: Findings, volumes: Volumes, pools: BTreeMap<PoolId, PoolCapacity>) -> Self {
         let checks = found.into_checks();
+        let Volumes {
+            volumes,
+            missing_drives,
+        } = volumes;
         Self {
             status: HealthStatus::of(&checks),
             checks,
@@ -179,6 +183,7 @@ impl ClusterHealth {
             io: IoRates::total(volumes.values().map(|volume| volume.io)),
             volumes,
             pools,
+            missing_drives,
         }
     }
 }

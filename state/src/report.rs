@@ -52,6 +52,25 @@ pub struct AgentReport {
     /// Volumes of any owner to which a host is connected on this node. Forwarding agents do not count.
     #[serde(default)]
     pub connected_volumes: BTreeSet<VolumeId>,
+    /// For volumes of any owner: the present epoch, and the commands that hosts have sent to this node in it.
+    #[serde(default)]
+    pub host_commands: BTreeMap<VolumeId, (Epoch, u64)>,
+}
+
+/// Fills each volume's [`VolumeReport::commands_by_node`] from the reports of all nodes. An owner cannot tell the nodes
+/// that forward to it apart, since they connect in the hosts' names.
+pub fn collect_host_commands(reports: &mut Reports) {
+    let mut counts: BTreeMap<(VolumeId, Epoch), BTreeMap<NodeId, u64>> = BTreeMap::new();
+    for (node, report) in &*reports {
+        for (volume, (epoch, count)) in &report.host_commands {
+            counts.entry((*volume, *epoch)).or_default().insert(*node, *count);
+        }
+    }
+    for (id, volume) in reports.values_mut().flat_map(|report| &mut report.volumes) {
+        if let Some(counts) = volume.epoch.and_then(|epoch| counts.remove(&(*id, epoch))) {
+            volume.commands_by_node = counts;
+        }
+    }
 }
 
 /// The release and the resources of one agent.
@@ -82,6 +101,7 @@ impl AgentReport {
             hosts_active: false,
             stopping: false,
             connected_volumes: BTreeSet::new(),
+            host_commands: BTreeMap::new(),
         }
     }
 }
@@ -118,7 +138,7 @@ pub struct VolumeReport {
     pub io: IoRates,
     /// Growth of [`HealingProgress::done_bytes`] over the last few seconds.
     pub healing_bytes_per_second: u64,
-    /// Host data, without parity. Overwritten and trimmed blocks count until the page map has merged them.
+    /// An estimate of the host data, without parity.
     pub stored_bytes: u64,
     /// Drive space of its bands, with parity and garbage.
     pub allocated_bytes: u64,

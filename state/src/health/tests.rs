@@ -1,1 +1,527 @@
-//! Tests of the checks.
+//! Tests of the checks, on a cluster that is built by commands and whose agents report truthfully.
+
+use weft_proto::band::{Band, BandPurpose, ChunkSize, Geometry};
+use weft_proto::id::{BandId, Epoch, IncarnationId};
+use weft_proto::units::MIB;
+
+use super::*;
+use crate::layout::Quarantined;
+use crate::map::{Drive, DriveCondition, DriveState, NodeState, Origin, Phase, Volume};
+use crate::redundancy::MissingDrives;
+use crate::report::{AgentStatus, Blocked, VolumeReport, collect_host_commands};
+use crate::scrub::{ScrubPass, ScrubProgress};
+use crate::tests::{Checked, geometry};
+use crate::{Command, Level, Reply};
+
+const NOW: u64 = 1_800_000_000;
+const DAY: u64 = 86_400;
+const OWNER: NodeId = NodeId(1);
+
+/// Nodes with one drive each, and the volume `v` of 1 GiB, which node 1 serves from the first drives.
+struct Cluster {
+    checked: Checked,
+    volume: VolumeId,
+    reports: Reports,
+    raft: RaftView,
+}
+
+impl Cluster {
+    fn new(nodes: u32, drive_mib: u32, geometry: Geometry) -> Self {
+        let mut checked = Checked::cluster(nodes, drive_mib, geometry);
+        checked.state.map.level = Level::MAX;
+        let volume = checked.volume("v");
+        checked.serve(volume, OWNER.0);
+        let mut cluster = Self {
+            checked,
+            volume,
+            reports: Reports::new(),
+            raft: RaftView {
+                voters: (1..=nodes.min(3)).map(NodeId).collect(),
+                ..RaftView::default()
+            },
+        };
+        cluster.report();
+        cluster
+    }
+
+    /// Six nodes, and 2+2 on the first four.
+    fn roomy() -> Self {
+        Self::new(6, 4096, geometry(2, 2))
+    }
+
+    fn bands(&self) -> Vec<&Band> {
+        let records = self.checked.state.layouts[&self.volume].bands.values();
+        records.map(|record| &record.band).collect()
+    }
+
+    /// Every node that is up reports what the state says now.
+    fn report(&mut self) {
+        let map = &self.checked.state.map;
+        let missing = MissingDrives::of(map);
+        let mut reports = Reports::new();
+        for node in map.nodes.values().filter(|node| node.state == NodeState::Up) {
+            let mut report = AgentReport::new(node.incarnation.unwrap());
+            report.agent = AgentStatus {
+                version: "1.0".into(),
+                max_level: Level::MAX,
+                data_dir_free_bytes: Some(10 << 30),
+                raft_error: None,
+            };
+            report.missing_drives = missing.missing.clone();
+            for volume in map.owned_by(report.incarnation) {
+                let reported = VolumeReport {
+                    epoch: Some(volume.epoch),
+                    leased: true,
+                    redundancy: missing.assess(volume.geometry, self.bands()),
+                    ..VolumeReport::default()
+                };
+                report.volumes.insert(volume.id, reported);
+            }
+            reports.insert(node.id, report);
+        }
+        self.reports = reports;
+    }
+
+    fn kill(&mut self, node: u64) {
+        let incarnation = IncarnationId(node);
+        self.checked.accept(Command::MarkDead { incarnation });
+        self.reports.remove(&NodeId(node as u32));
+    }
+
+    fn drive(&mut self, id: u32) -> &mut Drive {
+        self.checked.state.map.drives.get_mut(&DriveId(id)).unwrap()
+    }
+
+    fn volume(&mut self) -> &mut Volume {
+        self.checked.state.map.volumes.get_mut(&self.volume).unwrap()
+    }
+
+    fn agent(&mut self, node: u32) -> &mut AgentReport {
+        self.reports.get_mut(&NodeId(node)).unwrap()
+    }
+
+    fn reported(&mut self) -> &mut VolumeReport {
+        let volume = self.volume;
+        self.agent(OWNER.0).volumes.get_mut(&volume).unwrap()
+    }
+
+    fn health(&self) -> ClusterHealth {
+        assess(&self.checked.state, &self.reports, &self.raft, NOW)
+    }
+
+    fn redundancy(&self) -> (VolumeHealth, u8) {
+        let status = self.health().volumes[&self.volume];
+        (status.health, status.failures_to_spare)
+    }
+
+    fn codes(&self) -> Vec<String> {
+        self.health().checks.into_iter().map(|check| check.code).collect()
+    }
+
+    #[track_caller]
+    fn check(&self, code: Code) -> Check {
+        let mut checks = self.health().checks.into_iter();
+        let check = checks.find(|check| check.code == code.label());
+        check.unwrap_or_else(|| panic!("no {code:?} in {:?}", self.codes()))
+    }
+
+    fn capacity(&self) -> PoolCapacity {
+        self.health().pools[&PoolId(1)]
+    }
+
+    /// Grants bands for host writes until `percent` of the pool is used, or none is granted.
+    fn fill(&mut self, percent: u8) {
+        while self.capacity().used_percent < percent {
+            let reply = self
+                .checked
+                .grant(self.volume, BandPurpose::User, ChunkSize::Mib1);
+            if !matches!(reply, Reply::Bands(_)) {
+                return;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_fresh_cluster_is_ok_without_any_check() {
+    let cluster = Cluster::roomy();
+    assert_eq!(cluster.codes(), [""; 0]);
+    assert_eq!(cluster.health().status, HealthStatus::Ok);
+    assert_eq!(cluster.redundancy(), (VolumeHealth::Healthy, 2));
+}
+
+#[test]
+fn thin_volumes_a_wide_default_and_a_small_cluster_are_only_notes() {
+    let mut cluster = Cluster::new(2, 128, geometry(1, 1));
+    cluster.raft.voters = BTreeSet::from([OWNER]);
+    cluster
+        .checked
+        .state
+        .map
+        .pools
+        .get_mut(&PoolId(1))
+        .unwrap()
+        .geometry = geometry(4, 2);
+    assert_eq!(
+        cluster.codes(),
+        ["too_few_voters", "pool_overcommitted", "pool_geometry"]
+    );
+    assert_eq!(cluster.health().status, HealthStatus::Ok);
+    assert!(
+        cluster
+            .check(Code::PoolGeometry)
+            .action
+            .contains("`weft pool set pool --ec 1+1`")
+    );
+}
+
+#[test]
+fn a_node_that_is_down_earns_no_advice_of_a_narrower_code() {
+    let mut cluster = Cluster::new(3, 4096, geometry(2, 1));
+    cluster.kill(3);
+    assert_eq!(cluster.health().status, HealthStatus::Warning);
+    assert!(!format!("{:?}", cluster.health().checks).contains("--ec"));
+    assert!(
+        cluster
+            .check(Code::VolumeCritical)
+            .action
+            .contains("`weft node out node-3`")
+    );
+}
+
+#[test]
+fn each_loss_shows_before_the_owner_reports_it_and_afterwards() {
+    let mut cluster = Cluster::roomy();
+    for (node, code, expected) in [
+        (4, Code::VolumeDegraded, (VolumeHealth::Degraded, 1)),
+        (3, Code::VolumeCritical, (VolumeHealth::Critical, 0)),
+        (2, Code::VolumeUnavailable, (VolumeHealth::Unavailable, 0)),
+    ] {
+        cluster.kill(node);
+        assert_eq!(cluster.redundancy(), expected, "with a stale report");
+        cluster.report();
+        assert_eq!(cluster.redundancy(), expected);
+        assert!(cluster.check(code).message.contains(&format!("drive-{node}")));
+    }
+    for drive in 2..=4 {
+        cluster.drive(drive).state = DriveState::Failed;
+    }
+    cluster.report();
+    assert_eq!(cluster.health().checks[0].code, "volume_lost");
+    assert_eq!(cluster.health().status, HealthStatus::Error);
+    assert_eq!(cluster.health().missing_drives, (2..=4).map(DriveId).collect());
+}
+
+#[test]
+fn a_current_report_knows_better_which_bands_hold_live_data() {
+    let mut cluster = Cluster::roomy();
+    cluster.kill(4);
+    cluster.report();
+    cluster.reported().redundancy = MissingDrives::default().assess(geometry(2, 2), []);
+    assert_eq!(cluster.redundancy(), (VolumeHealth::Healthy, 2));
+    cluster.reported().epoch = Some(Epoch(0));
+    assert_eq!(cluster.redundancy(), (VolumeHealth::Degraded, 1));
+}
+
+#[test]
+fn a_leader_without_reports_is_not_ok_and_reads_the_directory() {
+    let mut cluster = Cluster::roomy();
+    cluster.reports.clear();
+    assert_eq!(cluster.codes(), ["agent_not_reporting"]);
+    assert_eq!(cluster.health().status, HealthStatus::Warning);
+    let check = cluster.check(Code::AgentNotReporting);
+    assert!(check.message.ends_with("node-5 and 1 more"), "{check:?}");
+    assert_eq!((check.count, check.subjects.len()), (6, 6));
+    cluster.kill(4);
+    assert_eq!(cluster.redundancy(), (VolumeHealth::Degraded, 1));
+    assert_eq!(cluster.health().volumes[&cluster.volume].stored_bytes, None);
+}
+
+#[test]
+fn a_volume_without_a_lease_or_an_owner_is_unavailable() {
+    let mut cluster = Cluster::roomy();
+    cluster.reported().leased = false;
+    assert_eq!(cluster.redundancy(), (VolumeHealth::Unavailable, 0));
+    cluster.kill(1);
+    assert_eq!(
+        cluster.redundancy().0,
+        VolumeHealth::Degraded,
+        "a normal failover"
+    );
+    let volume = cluster.volume;
+    cluster.agent(2).unserved.insert(volume);
+    assert_eq!(cluster.redundancy(), (VolumeHealth::Unavailable, 0));
+    assert!(
+        cluster
+            .check(Code::VolumeUnavailable)
+            .message
+            .contains("node-1 is down")
+    );
+    cluster.volume().phase = Phase::Deleting { owner: None };
+    assert!(cluster.health().volumes.is_empty());
+}
+
+#[test]
+fn a_volume_without_parity_is_healthy_with_nothing_to_spare() {
+    let mut cluster = Cluster::roomy();
+    let geometry = Geometry::with_optional_parity(4, 0).unwrap();
+    cluster.volume().geometry = geometry;
+    let layout = cluster.checked.state.layouts.get_mut(&cluster.volume).unwrap();
+    for record in layout.bands.values_mut() {
+        record.band.geometry = geometry;
+    }
+    cluster.report();
+    assert_eq!(cluster.redundancy(), (VolumeHealth::Healthy, 0));
+    assert_eq!(cluster.health().status, HealthStatus::Ok);
+    cluster.kill(4);
+    assert_eq!(cluster.redundancy(), (VolumeHealth::Unavailable, 0));
+}
+
+#[test]
+fn missing_chunks_wait_until_their_drive_is_out_and_a_blocked_rebuild_says_what_to_add() {
+    let mut cluster = Cluster::new(4, 4096, geometry(2, 2));
+    cluster.kill(4);
+    cluster.report();
+    let recovery = cluster.health().recovery;
+    assert_eq!(
+        (recovery.waiting_bytes, recovery.progress.rebuild_bytes),
+        (MIB, 0)
+    );
+    cluster.drive(4).out = Some(Origin::Automatic);
+    let recovery = cluster.health().recovery;
+    assert_eq!(
+        (recovery.waiting_bytes, recovery.progress.rebuild_bytes),
+        (0, MIB)
+    );
+    assert!(
+        cluster
+            .check(Code::VolumeDegraded)
+            .action
+            .contains("weft rebuild watch")
+    );
+    cluster.reported().healing.blocked = Some(Blocked::NoSpareDomain);
+    let check = cluster.check(Code::HealingBlocked);
+    assert!(
+        check
+            .message
+            .contains("2+2 needs 4 failure domains, and 3 are usable")
+    );
+    assert!(check.action.contains("add a node with drives"));
+    cluster.reported().healing.blocked = Some(Blocked::NoSpace);
+    assert!(cluster.check(Code::HealingBlocked).action.contains("add drives"));
+    cluster.reported().healing.blocked = Some(Blocked::Damaged);
+    assert_eq!(cluster.check(Code::DataDamaged).severity, Severity::Error);
+}
+
+fn pass(started_at: u64, unrepaired: u64) -> Option<ScrubPass> {
+    Some(ScrubPass {
+        number: 1,
+        started_at,
+        by: Origin::Automatic,
+        end: BandId(9),
+        progress: ScrubProgress {
+            unrepaired,
+            ..ScrubProgress::default()
+        },
+    })
+}
+
+#[test]
+fn each_fault_raises_its_check_and_no_other() {
+    use Severity::{Error, Note, Warning};
+    type Fault = fn(&mut Cluster);
+    // Drive 6 holds no chunk.
+    let faults: [(Code, Severity, &str, Fault); 20] = [
+        (Code::NodeDown, Warning, "node-6", |c| c.kill(6)),
+        (Code::DriveFailed, Warning, "drive-6", |c| {
+            c.drive(6).state = DriveState::Failed
+        }),
+        (Code::DriveAbsent, Warning, "drive-6", |c| {
+            c.drive(6).state = DriveState::Offline
+        }),
+        (Code::DriveUnreachable, Warning, "drive-6", |c| {
+            c.drive(6).condition = DriveCondition::Unreachable
+        }),
+        (Code::DrivePathDown, Warning, "drive-6", |c| {
+            c.agent(2).drives.unreachable = [DriveId(6)].into()
+        }),
+        (Code::DriveSlow, Warning, "drive-1", |c| {
+            c.drive(1).condition = DriveCondition::Slow
+        }),
+        (Code::DriveErrors, Warning, "drive-1", |c| c.drive(1).errors = 51),
+        (Code::DriveOut, Warning, "drive-6", |c| {
+            c.drive(6).out = Some(Origin::Operator)
+        }),
+        (Code::DriveDraining, Note, "drive-1", |c| {
+            c.drive(1).draining = Some(Origin::Operator)
+        }),
+        (Code::DriveDrained, Note, "drive-6", |c| {
+            c.drive(6).draining = Some(Origin::Operator)
+        }),
+        (Code::NodeMaintenance, Warning, "node-1", |c| {
+            c.checked
+                .state
+                .map
+                .nodes
+                .get_mut(&OWNER)
+                .unwrap()
+                .maintenance_until = Some(NOW + 600);
+        }),
+        (Code::RaftStopped, Warning, "node-6", |c| {
+            c.agent(6).agent.raft_error = Some("no space".into())
+        }),
+        (Code::TooFewVoters, Warning, "1 of 3", |c| {
+            c.raft.voters = [OWNER].into()
+        }),
+        (Code::DataDirFull, Error, "node-2", |c| {
+            c.agent(2).agent.data_dir_free_bytes = Some(0)
+        }),
+        (Code::DataDirNearlyFull, Warning, "node-2", |c| {
+            c.agent(2).agent.data_dir_free_bytes = Some(100 * MIB)
+        }),
+        (Code::QuarantineLarge, Warning, "pool", |c| {
+            let chunks = c.checked.state.chunks.get_mut(&DriveId(6)).unwrap();
+            let (size, writer) = (ChunkSize::Mib64, IncarnationId(1));
+            for ticket in 1..=20 {
+                let offset = chunks.space.allocate(size).unwrap();
+                chunks
+                    .quarantine
+                    .insert(offset, Quarantined { size, writer, ticket });
+            }
+        }),
+        (Code::ScrubOverdue, Warning, "v", |c| {
+            c.volume().scrub.last = pass(NOW - 8 * DAY, 0)
+        }),
+        (Code::DataDamaged, Error, "v", |c| {
+            c.volume().scrub.running = pass(NOW, 1)
+        }),
+        (Code::MixedVersions, Warning, "0.9", |c| {
+            c.agent(2).agent.version = "0.9".into()
+        }),
+        (Code::UpgradeUnfinished, Warning, "level 1", |c| {
+            c.checked.state.map.level = Level::VERSIONED
+        }),
+    ];
+    for (code, severity, subject, fault) in faults {
+        let mut cluster = Cluster::roomy();
+        fault(&mut cluster);
+        assert_eq!(cluster.codes(), [code.label()]);
+        let check = cluster.check(code);
+        assert_eq!((check.severity, check.subjects[0].as_str()), (severity, subject));
+        assert!(
+            check.message.contains(subject) && !check.action.is_empty(),
+            "{check:?}"
+        );
+    }
+}
+
+#[test]
+fn a_scrub_is_not_overdue_within_its_period_or_when_scrubs_are_off() {
+    let mut cluster = Cluster::roomy();
+    cluster.volume().scrub.last = pass(NOW - 7 * DAY, 0);
+    assert_eq!(cluster.codes(), [""; 0]);
+    cluster.volume().scrub.last = pass(NOW - 70 * DAY, 0);
+    cluster.checked.state.map.policy.scrub_period_seconds = 0;
+    assert_eq!(cluster.codes(), [""; 0]);
+}
+
+#[test]
+fn a_voter_that_is_down_lags_or_cannot_persist_is_none_to_spare() {
+    type Fault = fn(&mut Cluster);
+    let faults: [(Code, Fault); 3] = [
+        (Code::VoterDown, |c| c.kill(3)),
+        (Code::VoterLagging, |c| {
+            c.raft.entries_behind = [(NodeId(3), nodes::ENTRIES_BEHIND_MAX + 1)].into()
+        }),
+        (Code::RaftStopped, |c| {
+            c.agent(3).agent.raft_error = Some("no space".into())
+        }),
+    ];
+    for (code, fault) in faults {
+        let mut cluster = Cluster::roomy();
+        fault(&mut cluster);
+        assert_eq!(cluster.check(code).subjects, ["node-3"]);
+        assert_eq!(cluster.check(Code::NoVoterToSpare).subjects, ["node-1", "node-2"]);
+        cluster.raft.voters.extend([NodeId(4), NodeId(5)]);
+        assert!(!cluster.codes().contains(&"no_voter_to_spare".to_owned()));
+    }
+}
+
+#[test]
+fn a_filling_pool_is_overcommitted_then_nearly_full_then_full() {
+    let mut cluster = Cluster::new(3, 128, geometry(2, 1));
+    let empty = cluster.capacity();
+    // 384 MiB raw, less a tenth in reserve, a third for parity, and a tenth of the rest.
+    assert_eq!(empty.total_bytes / MIB, 203);
+    assert_eq!(cluster.check(Code::PoolOvercommitted).severity, Severity::Note);
+    cluster.fill(70);
+    assert_eq!(cluster.codes(), ["pool_overcommitted"]);
+    assert_eq!(cluster.health().status, HealthStatus::Warning);
+    cluster.fill(85);
+    assert_eq!(cluster.codes(), ["pool_nearly_full", "pool_overcommitted"]);
+    cluster.fill(100);
+    assert_eq!(cluster.codes(), ["pool_full", "pool_overcommitted"]);
+    assert_eq!(cluster.capacity().free_bytes, 0);
+
+    // The same bands, but mostly garbage.
+    cluster.reported().allocated_bytes = cluster.bands().len() as u64 * 3 * MIB;
+    cluster.reported().stored_bytes = 50 * MIB;
+    assert_eq!(cluster.health().status, HealthStatus::Ok);
+    let free = cluster.capacity().free_bytes;
+    assert!(
+        (100 * MIB..empty.total_bytes - 50 * MIB).contains(&free),
+        "{free}"
+    );
+}
+
+#[test]
+fn capacity_follows_the_volumes_code_and_the_narrow_bands_of_an_outage() {
+    let mut cluster = Cluster::new(3, 4096, geometry(2, 1));
+    let whole = cluster.capacity().free_bytes as f64;
+    cluster.volume().geometry = geometry(1, 2);
+    assert!((cluster.capacity().free_bytes as f64 / whole - 0.5).abs() < 0.02);
+    cluster.volume().geometry = geometry(2, 1);
+    cluster.kill(3);
+    assert!((cluster.capacity().free_bytes as f64 / whole - 0.5).abs() < 0.02);
+    cluster.kill(2);
+    let capacity = cluster.capacity();
+    assert_eq!((capacity.free_bytes, capacity.full), (0, false));
+}
+
+#[test]
+fn an_agent_alone_knows_its_own_volumes() {
+    let mut cluster = Cluster::roomy();
+    cluster.kill(4);
+    cluster.report();
+    let alone = |node| assess_agent(&cluster.checked.state.map, node, &cluster.reports[&node], NOW);
+    let codes = |node| {
+        alone(node)
+            .checks
+            .into_iter()
+            .map(|check| check.code)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(codes(OWNER), ["volume_degraded", "node_down"]);
+    assert_eq!(codes(NodeId(2)), ["node_down"]);
+    assert!(alone(NodeId(2)).volumes.is_empty());
+}
+
+#[test]
+fn latencies_are_weighted_by_commands() {
+    let reads = |reads_per_second, read_latency_micros| IoRates {
+        reads_per_second,
+        read_latency_micros,
+        ..IoRates::default()
+    };
+    assert_eq!(IoRates::total([reads(90, 100), reads(10, 1100)]), reads(100, 200));
+}
+
+#[test]
+fn host_commands_of_the_present_epoch_are_collected_by_node() {
+    let mut cluster = Cluster::roomy();
+    let (volume, epoch) = (cluster.volume, cluster.volume().epoch);
+    cluster.agent(2).host_commands.insert(volume, (epoch, 7));
+    cluster.agent(3).host_commands.insert(volume, (Epoch(0), 9));
+    collect_host_commands(&mut cluster.reports);
+    assert_eq!(cluster.reported().commands_by_node, [(NodeId(2), 7)].into());
+}

@@ -24,13 +24,31 @@ pub(crate) fn owner_report<'a>(
     (agent.incarnation == owner.incarnation && report.epoch == Some(owner.epoch)).then_some((agent, report))
 }
 
+/// The assessment of several volumes.
+#[derive(Default)]
+pub(super) struct Volumes {
+    pub(super) volumes: BTreeMap<VolumeId, VolumeStatus>,
+    pub(super) missing_drives: BTreeSet<DriveId>,
+}
+
+impl Volumes {
+    fn add(&mut self, assessed: Assessed<'_>, unix_now: u64, found: &mut Findings) {
+        let status = assessed.status();
+        assessed.check_redundancy(&status, found);
+        assessed.check_healing(found);
+        assessed.check_scrub(unix_now, found);
+        self.volumes.insert(assessed.volume.id, status);
+        self.missing_drives.extend(assessed.redundancy.missing_drives);
+    }
+}
+
 /// Assesses every volume. The band directory stands in for reports that are absent or older than a drive's loss.
 pub(super) fn assess_all(
     state: &ClusterState,
     reports: &Reports,
     unix_now: u64,
     found: &mut Findings,
-) -> BTreeMap<VolumeId, VolumeStatus> {
+) -> Volumes {
     let map = &state.map;
     let mut missing = MissingDrives::of(map);
     // Removed drives stay in the map for ever, and rebuilt ones may stay for long.
@@ -47,7 +65,7 @@ pub(super) fn assess_all(
         missing.assess(volume.geometry, records.map(|record| &record.band))
     };
     let unserved: BTreeSet<_> = reports.values().flat_map(|report| &report.unserved).collect();
-    let mut statuses = BTreeMap::new();
+    let mut all = Volumes::default();
     for volume in map.volumes.values() {
         if matches!(volume.phase, Phase::Deleting { .. }) {
             continue;
@@ -67,9 +85,9 @@ pub(super) fn assess_all(
             redundancy,
             is_unserved: reported.is_none() && unserved.contains(&volume.id),
         };
-        statuses.insert(volume.id, assessed.check(unix_now, found));
+        all.add(assessed, unix_now, found);
     }
-    statuses
+    all
 }
 
 /// Assesses the volumes that `reports` say something about.
@@ -78,8 +96,8 @@ pub(super) fn assess_reported(
     reports: &Reports,
     unix_now: u64,
     found: &mut Findings,
-) -> BTreeMap<VolumeId, VolumeStatus> {
-    let mut statuses = BTreeMap::new();
+) -> Volumes {
+    let mut all = Volumes::default();
     for volume in map.volumes.values() {
         let report = owner_report(volume, reports).map(|(_, report)| report);
         let is_unserved =
@@ -92,10 +110,10 @@ pub(super) fn assess_reported(
                 redundancy: report.map(|report| report.redundancy.clone()).unwrap_or_default(),
                 is_unserved,
             };
-            statuses.insert(volume.id, assessed.check(unix_now, found));
+            all.add(assessed, unix_now, found);
         }
     }
-    statuses
+    all
 }
 
 fn worse(mut one: Redundancy, other: Redundancy) -> Redundancy {
@@ -117,14 +135,6 @@ struct Assessed<'a> {
 }
 
 impl Assessed<'_> {
-    fn check(&self, unix_now: u64, found: &mut Findings) -> VolumeStatus {
-        let status = self.status();
-        self.check_redundancy(&status, found);
-        self.check_healing(found);
-        self.check_scrub(unix_now, found);
-        status
-    }
-
     fn status(&self) -> VolumeStatus {
         let mut status = VolumeStatus {
             health: self.redundancy.health,
