@@ -261,5 +261,6 @@ fn narrower(geometry: Geometry, domains: u32) -> Option<Geometry> {
     let domains = u8::try_from(domains).unwrap_or(u8::MAX);
     let m = geometry.m.min(domains.checked_sub(1)?);
     let k = geometry.k.min(domains - m);
-    Geometry::new(k, m)
+    // Never advise giving up redundancy altogether.
+    Geometry::with_optional_parity(k, m).filter(|_| m > 0 || geometry.m == 0)
 }

@@ -135,7 +135,7 @@ impl WriteTracker {
         self.outstanding.get() == 0
     }
 
-    fn is_column_drained(&self, column: u8) -> bool {
+    pub(crate) fn is_column_drained(&self, column: u8) -> bool {
         self.by_column[usize::from(column)].get() == 0
     }
 

@@ -27,3 +27,4 @@ pub mod sub_block;
 mod sync;
 #[cfg(all(feature = "testing", not(fuzzing)))]
 pub mod testing;
+pub mod usage;

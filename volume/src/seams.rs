@@ -150,6 +150,14 @@ pub trait Directory {
     ) -> LocalBoxFuture<'static, Result<(), DirectoryError>>;
 }
 
+/// Limits the load of a rebuild. A step is the copy of one shard, or the scan of some rows for headers.
+pub trait Pace {
+    /// Completes when another step may start, and returns that time.
+    fn start_step(&self) -> LocalBoxFuture<'_, Timestamp>;
+    /// Ends the step that began at `started` and has written `bytes`. Called once for each step.
+    fn end_step(&self, started: Timestamp, bytes: u64);
+}
+
 /// Why the metadata service did not do it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DirectoryError {

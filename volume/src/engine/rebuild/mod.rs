@@ -16,38 +16,34 @@
 //! It holds the headers of one window of rows and a few stripes in memory. `docs/design/rebuild.md` shows why no
 //! chunk is reused while a rebuild may still write to it.
 
+mod control;
+mod copy;
+mod fill;
+mod late_writes;
 mod shard;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use futures_util::StreamExt as _;
-use weft_block::BlockError;
 use weft_block::reply::Oneshot;
-use weft_buffer::Bytes;
 use weft_proto::band::Replacement;
-use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::BandId;
-use weft_proto::units::BLOCK_BYTES;
 
 use crate::band::BandState;
-use crate::engine::read::{ScanOptions, ScannedStripe};
+use crate::engine::read;
 use crate::engine::shared::{Core, State};
-use crate::engine::{health, read, write};
 use crate::error::VolumeError;
-use crate::seams::DirectoryError;
-use crate::sync::with_stall_timeout;
+use crate::seams::{DirectoryError, Pace};
 
-use shard::reconstruct_shard;
-
-/// Rows scanned at once, which bounds the number of headers in memory.
-const WINDOW_ROWS: u32 = 256;
+use fill::fill_chunk;
+use late_writes::{AttemptWrites, LateWrites};
 
 /// The rebuilds in progress.
 #[derive(Default)]
 pub(crate) struct RebuildState {
     steps: RefCell<BTreeMap<BandId, Step>>,
+    late_writes: LateWrites,
 }
 
 /// How far the rebuild of a band's column is.
@@ -84,6 +80,8 @@ pub struct Rebuilt {
 /// One rebuild attempt: its chunk, and the outcome of its writes so far.
 struct Attempt {
     replacement: Replacement,
+    writes: Rc<AttemptWrites>,
+    pace: Option<Rc<dyn Pace>>,
     done: Cell<Rebuilt>,
     /// Every write that was submitted has a known outcome.
     outcomes_known: Cell<bool>,
@@ -119,6 +117,15 @@ impl Drop for BandLock {
 
 /// Runs one attempt of [`super::Engine::rebuild`].
 pub(crate) async fn rebuild_column(core: &Rc<Core>, id: BandId, column: u8) -> Result<Rebuilt, VolumeError> {
+    rebuild_column_paced(core, id, column, None).await
+}
+
+async fn rebuild_column_paced(
+    core: &Rc<Core>,
+    id: BandId,
+    column: u8,
+    pace: Option<Rc<dyn Pace>>,
+) -> Result<Rebuilt, VolumeError> {
     core.check_serving()?;
     let band = core.band(id).ok_or(VolumeError::UnknownBand { band: id })?;
     if !band.is_closed() {
@@ -128,9 +135,13 @@ pub(crate) async fn rebuild_column(core: &Rc<Core>, id: BandId, column: u8) -> R
         return Err(VolumeError::NoSuchColumn { band: id, column });
     }
     let lock = BandLock::acquire(core, id).ok_or(VolumeError::RebuildUnderWay { band: id })?;
+    let writes = core.rebuild.late_writes.start_attempt();
     let replacement = request_replacement(core, &band, column).await?;
+    writes.chunk.set(Some(replacement.chunk));
     let attempt = Attempt {
         replacement,
+        writes,
+        pace,
         done: Cell::default(),
         outcomes_known: Cell::new(true),
         failed: RefCell::default(),
@@ -164,7 +175,7 @@ async fn finish_rebuild(
         Ok(()) => {
             let done = attempt.done.get();
             core.counters.rebuilt.add(done.bytes);
-            tracing::info!(volume = %core.volume, band = %id, column, ?done, "column rebuilt and installed");
+            tracing::debug!(volume = %core.volume, band = %id, column, ?done, "column rebuilt and installed");
             Ok(done)
         }
         Err(Failure::NotInstalled(error)) => {
@@ -198,120 +209,12 @@ async fn request_replacement(
     }
 }
 
-/// Writes every shard of the column into the attempt's chunk.
-async fn fill_chunk(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt) -> Result<(), VolumeError> {
-    let column = attempt.replacement.column;
-    for from in (0..band.rows).step_by(WINDOW_ROWS as usize) {
-        check_band_unchanged(core, band, Some(&attempt.replacement))?;
-        let options = ScanOptions::for_headers(from, from.saturating_add(WINDOW_ROWS));
-        let stripes = read::scan_band(core, band, options).await?;
-        let mut shards = futures_util::stream::iter(stripes.into_values())
-            .filter(|found| {
-                let shape = found.header.shape;
-                std::future::ready(shape.shard_index(band.geometry, column).is_some())
-            })
-            .map(|found| rebuild_shard(core, band, attempt, found))
-            .buffer_unordered(core.settings.internal_stripes_in_flight_max.max(1));
-        // Drain the stream even after an error: a dropped write has no known outcome.
-        while shards.next().await.is_some() {}
-        drop(shards);
-        if let Some(error) = attempt.failed.take()
-            && !planted(Bug::InstallDespiteError)
-        {
-            return Err(error);
-        }
-        // Yield to host I/O.
-        core.deps.env.give_way().await;
-    }
-    Ok(())
-}
-
-/// Rebuilds one stripe's shard, unless the attempt has failed. An error fails the attempt.
-async fn rebuild_shard(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt, found: ScannedStripe) {
-    if attempt.failed.borrow().is_some() {
-        return;
-    }
-    let result = async {
-        check_band_unchanged(core, band, Some(&attempt.replacement))?;
-        let row = found.header.row;
-        let Some(shard) = reconstruct_shard(core, band, attempt.replacement.column, &found).await? else {
-            let done = attempt.done.get();
-            attempt.done.set(Rebuilt {
-                holes: done.holes + 1,
-                ..done
-            });
-            return Ok(());
-        };
-        check_band_unchanged(core, band, Some(&attempt.replacement))?;
-        write_shard(core, attempt, row, shard).await
-    };
-    if let Err(error) = result.await {
-        attempt.failed.borrow_mut().get_or_insert(error);
-    }
-}
-
-/// Writes a shard to the attempt's chunk, and waits until it is durable.
-async fn write_shard(
-    core: &Rc<Core>,
-    attempt: &Attempt,
-    row: u32,
-    shard: Vec<Bytes>,
-) -> Result<(), VolumeError> {
-    let Replacement {
-        chunk, band, column, ..
-    } = attempt.replacement;
-    let failed = |error| VolumeError::ReplacementNotWritten {
-        band,
-        column,
-        drive: chunk.drive,
-        error,
-    };
-    let device = core
-        .deps
-        .drives
-        .device(chunk.drive)
-        .ok_or_else(|| failed(BlockError::NotReady))?;
-    let rows_max = (device.info().transfer_bytes_max as usize / BLOCK_BYTES).max(1);
-    let mut at = row;
-    for buffers in split_into_writes(shard, rows_max) {
-        let bytes: usize = buffers.iter().map(Bytes::len).sum();
-        let written = write::write_rows(&device, chunk, at, &buffers);
-        match with_stall_timeout(&*core.deps.env, core.settings.stall, written).await {
-            Some(Ok(())) => {}
-            Some(Err(error)) => {
-                if error == BlockError::Unknown {
-                    attempt.outcomes_known.set(false);
-                }
-                health::handle_drive_error(core, chunk.drive, &error);
-                return Err(failed(error));
-            }
-            None => {
-                // The write is still in flight, and its outcome will never be known.
-                attempt.outcomes_known.set(false);
-                health::mark_suspect(core, chunk.drive);
-                return Err(failed(BlockError::Unknown));
-            }
-        }
-        at += (bytes / BLOCK_BYTES) as u32;
-        let done = attempt.done.get();
-        attempt.done.set(Rebuilt {
-            bytes: done.bytes + bytes as u64,
-            ..done
-        });
-    }
-    let done = attempt.done.get();
-    attempt.done.set(Rebuilt {
-        shards: done.shards + 1,
-        ..done
-    });
-    Ok(())
-}
-
 /// Requests the installation. After the first request, only a refusal proves that it will not happen.
 async fn install(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt) -> Result<(), Failure> {
     let replacement = attempt.replacement;
     check_band_unchanged(core, band, Some(&replacement)).map_err(Failure::NotInstalled)?;
     let old = band.chunk(replacement.column);
+    core.rebuild.late_writes.replacing(band, replacement.column);
     core.rebuild.set_step(band.id, Step::Installing);
     loop {
         // The directory tracks in-doubt writes of earlier epochs.
@@ -401,21 +304,4 @@ enum Failure {
     NotInstalled(VolumeError),
     /// The installation was requested, and may have been or may yet be committed.
     InDoubt(VolumeError),
-}
-
-/// Splits a shard into writes of at most `rows_max` blocks.
-fn split_into_writes(shard: Vec<Bytes>, rows_max: usize) -> Vec<Vec<Bytes>> {
-    let bytes: usize = shard.iter().map(Bytes::len).sum();
-    if bytes <= rows_max * BLOCK_BYTES {
-        return vec![shard];
-    }
-    shard
-        .into_iter()
-        .flat_map(|part| {
-            let starts = (0..part.len()).step_by(rows_max * BLOCK_BYTES);
-            starts
-                .map(|start| vec![part.slice(start..part.len().min(start + rows_max * BLOCK_BYTES))])
-                .collect::<Vec<_>>()
-        })
-        .collect()
 }

@@ -45,14 +45,15 @@ pub(super) async fn reconstruct_shard(
     let Some(wanted) = shape.shard_index(band.geometry, column) else {
         return Ok(None);
     };
-    // The column's own shard is read last, in case the others do not suffice.
+    // The column's own shard comes last in this order. It is read first if its drive works, as in a drain.
     let columns = health::read_order(core, band, shape, Some(wanted));
-    let (first, rest) = columns.split_at(usize::from(shape.w).min(columns.len()));
+    let (others, own) = columns.split_at(columns.len() - usize::from(is_readable(core, band, column)));
+    let (first, rest) = others.split_at(usize::from(shape.w).min(others.len()));
     let mut present: Vec<(u8, Bytes)> = Vec::new();
     // A surviving header. The rebuilt one is made from it, so that all headers of a stripe have the same version.
     let mut surviving = None;
     let mut unreachable = 0;
-    for batch in [first, rest] {
+    for batch in [own, first, rest] {
         let reads = batch
             .iter()
             .map(|(index, column)| async { (*index, read_shard(core, band, *column, *index, header).await) });
@@ -96,6 +97,12 @@ pub(super) async fn reconstruct_shard(
         valid: present.len() as u8,
         needed: shape.w,
     })
+}
+
+/// Whether the drive of `column` is connected and not suspect.
+pub(super) fn is_readable(core: &Core, band: &BandState, column: u8) -> bool {
+    let drive = band.chunk(column).map(|chunk| chunk.drive);
+    drive.is_some_and(|drive| !core.health.is_suspect(drive) && core.deps.drives.device(drive).is_some())
 }
 
 /// Reads one column's shard of a stripe, and verifies it against its own header.

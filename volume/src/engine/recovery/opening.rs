@@ -61,6 +61,18 @@ impl Opening {
         self.engine.0.write.last_stripe() > StripeNumber(0)
     }
 
+    /// Returns [`Engine::may_write`], whether or not the engine has opened.
+    #[must_use]
+    pub fn may_write(&self, chunk: ChunkAddress) -> bool {
+        self.engine.may_write(chunk)
+    }
+
+    /// Returns [`Engine::has_stopped_writing`], whether or not the engine has opened.
+    #[must_use]
+    pub fn has_stopped_writing(&self) -> bool {
+        self.engine.has_stopped_writing()
+    }
+
     /// Does [`Engine::abort_and_drain`], whether or not the engine has opened. [`Self::open`] must no longer be polled.
     pub async fn abort_and_drain(&self, limit: Duration) -> Vec<ChunkAddress> {
         self.engine.abort_and_drain(limit).await

@@ -26,6 +26,9 @@ use crate::engine::shared::Core;
 use crate::entry::ColumnSet;
 use crate::format::header::{BLOCKS_MAX, StripeHeader};
 
+/// Blocks per shard beyond which a stripe without parity grows in width. A header then costs an eighth. Guessed.
+const SHARD_BLOCKS_WITHOUT_PARITY: usize = 8;
+
 /// The shape of a planned stripe, and the number of blocks that it carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Plan {
@@ -230,7 +233,12 @@ pub(super) fn plan_stripe(
     let healthy = band.geometry.n() - skipped.count();
     // A stripe wider than the number of blocks would only be padded.
     let w_max = band.geometry.k.min(healthy.checked_sub(m)?).min(blocks as u8);
-    let mut best: Option<((u64, u64), Plan)> = None;
+    // Without parity one deep shard would always be cheapest, but it uses one drive and has one header.
+    let w_wanted = match m {
+        0 => blocks.div_ceil(SHARD_BLOCKS_WITHOUT_PARITY).max(2) as u8,
+        _ => 1,
+    };
+    let mut best: Option<((u8, u64, u64), Plan)> = None;
     for w in 1..=w_max {
         let room = writer.room(w + m, skipped).unwrap_or(0).min(transfer);
         let d = room.saturating_sub(1).min((blocks as u32).div_ceil(u32::from(w)));
@@ -242,7 +250,7 @@ pub(super) fn plan_stripe(
         let abreast = healthy / (w + m);
         let per_block = |columns: u64| ((u64::from(d + 1) * columns) << 16) / carried as u64;
         let taken = per_block(u64::from(healthy)) / u64::from(abreast);
-        let cost = (taken, per_block(u64::from(w + m)));
+        let cost = (w_wanted.saturating_sub(w), taken, per_block(u64::from(w + m)));
         let plan = Plan {
             w,
             d,

@@ -235,11 +235,18 @@ pub(super) fn retire_band(core: &Core, stream: &Stream) {
     }
 }
 
-/// Seals the bands that [`retire_band`] left unsealed, now that another band takes appends.
-fn seal_retired_bands(core: &Core) {
+/// Seals the bands that [`retire_band`] left unsealed, if another band takes appends. Returns whether none is left.
+pub(super) fn seal_retired_bands(core: &Core) -> bool {
+    if core.write.retired.borrow().is_empty() {
+        return true;
+    }
+    if !has_open_band(core) {
+        return false;
+    }
     for full in core.write.retired.take() {
         seal_band(core, &full);
     }
+    true
 }
 
 /// Whether an open band has enough drives in service to carry the lease.
@@ -363,7 +370,7 @@ pub(crate) async fn return_unused_bands(core: &Rc<Core>) {
     return_bands(core, unused).await;
 }
 
-async fn return_bands(core: &Core, unused: Vec<BandId>) {
+pub(super) async fn return_bands(core: &Core, unused: Vec<BandId>) {
     if unused.is_empty() {
         return;
     }

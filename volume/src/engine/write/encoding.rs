@@ -79,7 +79,7 @@ impl Encoding {
             shards.extend(
                 columns.map(|(index, column)| self.shard(index, column, only.buffers.clone(), only.crc)),
             );
-        } else {
+        } else if m > 0 {
             let (parity, shard_bytes) = (self.encode(), self.d * BLOCK_BYTES);
             shards.extend(columns.map(|(index, column)| {
                 let payload = parity.slice((index - w) * shard_bytes..(index - w + 1) * shard_bytes);
@@ -97,7 +97,7 @@ impl Encoding {
 
     /// Returns the payloads of all parity shards, concatenated.
     fn encode(&self) -> Bytes {
-        let codec = Codec::new(self.geometry.m).expect("a Geometry has 1 to 4 parity shards");
+        let codec = Codec::new(self.geometry.m).expect("a stripe with parity has 1 to 4 parity shards");
         let shard_bytes = self.d * BLOCK_BYTES;
         // Not zeroed: encoding overwrites every byte of the pooled buffer.
         let mut parity = AlignedBuf::new(usize::from(self.geometry.m) * shard_bytes);

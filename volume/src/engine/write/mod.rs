@@ -12,13 +12,15 @@ mod host;
 mod in_flight;
 mod root;
 mod stream;
+mod vacate;
 mod work;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use weft_proto::band::BandPurpose;
-use weft_proto::id::{Sequence, StripeNumber};
+use weft_proto::id::{BandId, Sequence, StripeNumber};
 
 use crate::band::BandState;
 use crate::engine::shared::Core;
@@ -36,6 +38,7 @@ pub(super) use band_prefetch::return_unused_bands;
 pub(super) use host::{Part, submit};
 pub(super) use in_flight::write_rows;
 pub(super) use root::{wait_closed, write_root};
+pub(super) use vacate::vacate;
 pub(super) use work::{BlockWork, Op, PageAppend, Target, Work, ZeroWork};
 
 /// State of the write path.
@@ -45,6 +48,8 @@ pub(crate) struct WriteState {
     group_commit: GroupCommit,
     /// Full bands that stay unsealed to carry the lease, while neither stream has another band that takes stripes.
     retired: RefCell<Vec<Rc<BandState>>>,
+    /// Bands that [`vacate()`] is making the streams leave.
+    vacating: RefCell<BTreeSet<BandId>>,
     numbers: RefCell<StripeNumbers>,
     /// The counter of the last sequence assigned.
     sequence_counter: Cell<u64>,
@@ -61,6 +66,7 @@ impl WriteState {
             internal: Stream::new(BandPurpose::Internal, settings.internal_stripes_in_flight_max),
             group_commit: GroupCommit::default(),
             retired: RefCell::default(),
+            vacating: RefCell::default(),
             numbers: RefCell::default(),
             sequence_counter: Cell::new(0),
             completed_at: Cell::new(Timestamp(0)),

@@ -1,0 +1,101 @@
+//! The part of [`Engine`] that self-healing policies use.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+use weft_proto::band::ChunkAddress;
+use weft_proto::id::{BandId, DriveId};
+
+use super::{Rebuilt, late_writes, rebuild_column_paced};
+use crate::band::{BandState, Phase};
+use crate::engine::{Engine, compaction, write};
+use crate::error::VolumeError;
+use crate::seams::Pace;
+use crate::usage::BandUsage;
+
+impl Engine {
+    /// Returns all bands of the volume, in the order of their numbers.
+    #[must_use]
+    pub fn band_usage(&self) -> Vec<BandUsage> {
+        let (core, map) = (&self.0, self.0.map());
+        let root = core.checkpoint.published_root().map(|root| root.band);
+        let usage = |state: &Rc<BandState>| {
+            let sealed = state.is_closed();
+            let is_being_written = state.phase.get() != Phase::Granted && !sealed;
+            BandUsage {
+                band: Rc::clone(&state.band.borrow()),
+                sealed,
+                holds_data: is_being_written || root == Some(state.id) || map.refers_to(state.id),
+                live_blocks: map.live_estimate(state.id).min(state.capacity_blocks()),
+            }
+        };
+        core.bands.borrow().values().map(usage).collect()
+    }
+
+    /// Makes the write path leave `bands`, in the background: unused ones are returned, and open ones are sealed once
+    /// another band is open. It tries for some seconds, so call it again while one of them is not sealed.
+    pub fn seal_bands(&self, bands: &BTreeSet<BandId>) {
+        write::vacate(&self.0, bands);
+    }
+
+    /// Does [`Self::rebuild`], and starts each step only when `pace` allows.
+    ///
+    /// # Errors
+    /// As [`Self::rebuild`].
+    pub fn rebuild_paced(
+        &self,
+        band: BandId,
+        column: u8,
+        pace: Rc<dyn Pace>,
+    ) -> LocalBoxFuture<'_, Result<Rebuilt, VolumeError>> {
+        rebuild_column_paced(&self.0, band, column, Some(pace)).boxed_local()
+    }
+
+    /// Moves the live blocks of a sealed band into bands of the volume's present geometry. The next checkpoint frees
+    /// it. Returns `false` if it still holds a block of the page map, which a later attempt can move.
+    ///
+    /// # Errors
+    /// [`VolumeError::UnknownBand`], [`VolumeError::NotSealed`], or the error of a block that cannot be read.
+    pub fn evacuate(&self, band: BandId) -> LocalBoxFuture<'_, Result<bool, VolumeError>> {
+        async move {
+            self.0.check_serving()?;
+            let state = self.0.band(band).ok_or(VolumeError::UnknownBand { band })?;
+            if !state.is_closed() {
+                return Err(VolumeError::NotSealed { band });
+            }
+            compaction::empty_band(&self.0, &state).await
+        }
+        .boxed_local()
+    }
+
+    /// Returns those of `drives` that the engine does not use, because they failed or stalled a command.
+    #[must_use]
+    pub fn failing_drives(&self, drives: impl Iterator<Item = DriveId>) -> Vec<DriveId> {
+        let health = &self.0.health;
+        if health.excluded_count() == 0 {
+            return Vec::new();
+        }
+        drives.filter(|drive| health.is_suspect(*drive)).collect()
+    }
+
+    /// Returns the bytes that hosts have read and written. Cheaper than [`Self::stats`].
+    #[must_use]
+    pub fn host_bytes(&self) -> u64 {
+        self.0.counters.user_bytes.get() + self.0.counters.user_read_bytes.get()
+    }
+
+    /// Whether a write of this engine to `chunk` is outstanding, or may still be submitted under a grant that it has
+    /// requested. A write that has completed with an unknown outcome does not count.
+    #[must_use]
+    pub fn may_write(&self, chunk: ChunkAddress) -> bool {
+        late_writes::may_write(&self.0, chunk)
+    }
+
+    /// Whether the engine has stopped, and all its writes have completed.
+    #[must_use]
+    pub fn has_stopped_writing(&self) -> bool {
+        late_writes::have_ended(&self.0)
+    }
+}

@@ -1,0 +1,242 @@
+//! Fills the chunk of a rebuild attempt: finds the stripes, reconstructs the column's shards and writes them.
+
+use std::pin::pin;
+use std::rc::Rc;
+
+use futures_util::StreamExt as _;
+use futures_util::future::{Either, select};
+use weft_block::{BlockError, Device};
+use weft_buffer::Bytes;
+use weft_proto::band::Replacement;
+use weft_proto::deliberate::{Bug, planted};
+use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
+
+use super::shard::{is_readable, reconstruct_shard};
+use super::{Attempt, Rebuilt, check_band_unchanged};
+use crate::band::BandState;
+use crate::engine::read::{ScanOptions, ScannedStripe};
+use crate::engine::shared::Core;
+use crate::engine::{health, read, write};
+use crate::error::VolumeError;
+use crate::seams::{Pace, Timestamp};
+use crate::sync::{stall_timeout, with_stall_timeout};
+
+/// Rows scanned at once, which bounds the number of headers in memory.
+const WINDOW_ROWS: u32 = 256;
+
+/// A step that the attempt's [`Pace`] has admitted. It ends when dropped.
+pub(super) struct PacedStep<'a> {
+    admitted: Option<(&'a dyn Pace, Timestamp)>,
+    pub(super) bytes: u64,
+}
+
+impl<'a> PacedStep<'a> {
+    pub(super) async fn start(attempt: &'a Attempt) -> Self {
+        let admitted = match &attempt.pace {
+            Some(pace) => Some((&**pace, pace.start_step().await)),
+            None => None,
+        };
+        Self { admitted, bytes: 0 }
+    }
+}
+
+impl Drop for PacedStep<'_> {
+    fn drop(&mut self) {
+        if let Some((pace, started)) = self.admitted {
+            pace.end_step(started, self.bytes);
+        }
+    }
+}
+
+/// Writes every shard of the column into the attempt's chunk.
+pub(super) async fn fill_chunk(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    attempt: &Attempt,
+) -> Result<(), VolumeError> {
+    if band.geometry.m == 0 {
+        return super::copy::copy_column(core, band, attempt).await;
+    }
+    let column = attempt.replacement.column;
+    for from in (0..band.rows).step_by(WINDOW_ROWS as usize) {
+        let stripes = {
+            let _step = PacedStep::start(attempt).await;
+            check_band_unchanged(core, band, Some(&attempt.replacement))?;
+            let options = ScanOptions::for_headers(from, from.saturating_add(WINDOW_ROWS));
+            read::scan_band(core, band, options).await?
+        };
+        let mut shards = futures_util::stream::iter(stripes.into_values())
+            .filter(|found| {
+                let shape = found.header.shape;
+                std::future::ready(shape.shard_index(band.geometry, column).is_some())
+            })
+            .map(|found| rebuild_shard(core, band, attempt, found))
+            .buffer_unordered(core.settings.internal_stripes_in_flight_max.max(1));
+        // Drain the stream even after an error: a dropped write has no known outcome.
+        while shards.next().await.is_some() {}
+        drop(shards);
+        if let Some(error) = attempt.failed.take()
+            && !planted(Bug::InstallDespiteError)
+        {
+            return Err(error);
+        }
+        // Yield to host I/O.
+        core.deps.env.give_way().await;
+    }
+    Ok(())
+}
+
+/// Rebuilds one stripe's shard, unless the attempt has failed. An error fails the attempt.
+async fn rebuild_shard(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt, found: ScannedStripe) {
+    let has_failed = || attempt.failed.borrow().is_some();
+    if has_failed() {
+        return;
+    }
+    let mut step = PacedStep::start(attempt).await;
+    let column = attempt.replacement.column;
+    let result = async {
+        check_band_unchanged(core, band, Some(&attempt.replacement))?;
+        let Some(shard) = reconstruct_shard(core, band, column, &found).await? else {
+            attempt.done.update(|done| Rebuilt {
+                holes: done.holes + 1,
+                ..done
+            });
+            return Ok(());
+        };
+        check_band_unchanged(core, band, Some(&attempt.replacement))?;
+        if has_failed() {
+            return Ok(());
+        }
+        step.bytes = shard.iter().map(|part| part.len() as u64).sum();
+        // The installation frees the old chunk. If that is still readable, a silently lost write would cost redundancy.
+        let read_back = is_readable(core, band, column);
+        write_shard(core, attempt, found.header.row, shard, read_back).await
+    };
+    if let Err(error) = result.await {
+        attempt.failed.borrow_mut().get_or_insert(error);
+    }
+}
+
+/// Writes a shard to the attempt's chunk, and waits until it is durable.
+pub(super) async fn write_shard(
+    core: &Rc<Core>,
+    attempt: &Attempt,
+    row: u32,
+    shard: Vec<Bytes>,
+    read_back: bool,
+) -> Result<(), VolumeError> {
+    let Replacement {
+        chunk, band, column, ..
+    } = attempt.replacement;
+    let failed = |error| VolumeError::ReplacementNotWritten {
+        band,
+        column,
+        drive: chunk.drive,
+        error,
+    };
+    let device = core.deps.drives.device(chunk.drive);
+    let device = device.ok_or_else(|| failed(BlockError::NotReady))?;
+    let rows_max = (device.info().transfer_bytes_max as usize / BLOCK_BYTES).max(1);
+    let mut at = row;
+    for buffers in split_into_writes(shard, rows_max) {
+        let bytes: usize = buffers.iter().map(Bytes::len).sum();
+        write_tracked(core, attempt, &device, at, &buffers)
+            .await
+            .map_err(failed)?;
+        if read_back {
+            compare(core, attempt, &device, at, &buffers)
+                .await
+                .map_err(failed)?;
+        }
+        at += (bytes / BLOCK_BYTES) as u32;
+        attempt.done.update(|done| Rebuilt {
+            bytes: done.bytes + bytes as u64,
+            ..done
+        });
+    }
+    attempt.done.update(|done| Rebuilt {
+        shards: done.shards + 1,
+        ..done
+    });
+    Ok(())
+}
+
+/// Submits one write and waits for it. A write that stalls is awaited in the background, so that its chunk can leave
+/// quarantine once it has completed.
+async fn write_tracked(
+    core: &Rc<Core>,
+    attempt: &Attempt,
+    device: &Device,
+    row: u32,
+    buffers: &[Bytes],
+) -> Result<(), BlockError> {
+    let chunk = attempt.replacement.chunk;
+    let writes = Rc::clone(&attempt.writes);
+    writes.outstanding.update(|count| count + 1);
+    let written = write::write_rows(device, chunk, row, buffers);
+    match select(written, pin!(stall_timeout(&*core.deps.env, core.settings.stall))).await {
+        Either::Left((result, _)) => {
+            writes.outstanding.update(|count| count - 1);
+            if let Err(error) = &result {
+                if *error == BlockError::Unknown {
+                    attempt.outcomes_known.set(false);
+                }
+                health::handle_drive_error(core, chunk.drive, error);
+            }
+            result
+        }
+        Either::Right(((), written)) => {
+            attempt.outcomes_known.set(false);
+            health::mark_suspect(core, chunk.drive);
+            core.spawn(async move {
+                let _ = written.await;
+                writes.outstanding.update(|count| count - 1);
+            });
+            Err(BlockError::Unknown)
+        }
+    }
+}
+
+/// Reads rows of the attempt's chunk and compares them with what was written. A difference counts as a medium error.
+async fn compare(
+    core: &Rc<Core>,
+    attempt: &Attempt,
+    device: &Device,
+    row: u32,
+    written: &[Bytes],
+) -> Result<(), BlockError> {
+    let chunk = attempt.replacement.chunk;
+    let block_bytes = u64::from(device.info().block_bytes);
+    let bytes: usize = written.iter().map(Bytes::len).sum();
+    let range = LbaRange {
+        start: Lba(chunk.row_byte_offset(row) / block_bytes),
+        count: bytes as u64 / block_bytes,
+    };
+    let Some(read) = with_stall_timeout(&*core.deps.env, core.settings.read_stall, device.read(range)).await
+    else {
+        health::mark_suspect(core, chunk.drive);
+        return Err(BlockError::NotReady);
+    };
+    let mut read = read.inspect_err(|error| health::handle_drive_error(core, chunk.drive, error))?;
+    if read.len() == bytes && written.iter().all(|part| read.split_to(part.len()) == *part) {
+        return Ok(());
+    }
+    Err(BlockError::Unrecovered { start: range.start })
+}
+
+/// Splits a shard into writes of at most `rows_max` blocks.
+fn split_into_writes(shard: Vec<Bytes>, rows_max: usize) -> Vec<Vec<Bytes>> {
+    let bytes: usize = shard.iter().map(Bytes::len).sum();
+    if bytes <= rows_max * BLOCK_BYTES {
+        return vec![shard];
+    }
+    shard
+        .into_iter()
+        .flat_map(|part| {
+            let starts = (0..part.len()).step_by(rows_max * BLOCK_BYTES);
+            starts
+                .map(|start| vec![part.slice(start..part.len().min(start + rows_max * BLOCK_BYTES))])
+                .collect::<Vec<_>>()
+        })
+        .collect()
+}

@@ -1,0 +1,77 @@
+//! Makes the streams leave bands that are not sealed, so that those can be rebuilt or freed. An idle volume would never
+//! seal the band that holds its root.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use weft_proto::band::BandPurpose;
+use weft_proto::id::BandId;
+
+use super::band_prefetch::{open_ready_band, request_band, retire_band, return_bands, seal_retired_bands};
+use super::stream::Stream;
+use crate::band::BandState;
+use crate::engine::shared::Core;
+
+/// Attempts after which the caller has to ask again. Each may ask the metadata service for a band.
+const ATTEMPTS_MAX: u32 = 20;
+
+/// Starts to leave `bands` in the background.
+pub(crate) fn vacate(core: &Rc<Core>, bands: &BTreeSet<BandId>) {
+    let mut vacating = core.write.vacating.borrow_mut();
+    let is_running = !vacating.is_empty();
+    vacating.extend(bands);
+    if is_running || bands.is_empty() {
+        return;
+    }
+    core.spawn_with(|core| async move {
+        for attempt in 1..=ATTEMPTS_MAX {
+            if !core.is_serving() || try_to_vacate(&core) {
+                break;
+            }
+            core.sleep(core.settings.retry * attempt).await;
+        }
+        core.write.vacating.take();
+    });
+}
+
+/// Returns whether none of the bands is unsealed any more.
+fn try_to_vacate(core: &Rc<Core>) -> bool {
+    let bands = core.write.vacating.borrow().clone();
+    let is_listed = |band: &Rc<BandState>| bands.contains(&band.id);
+    for stream in [&core.write.internal, &core.write.host] {
+        return_ready_bands(core, stream, is_listed);
+        let is_open = stream.current.borrow().as_ref().is_some_and(is_listed);
+        // A retired band is sealed as soon as another band can carry the lease.
+        let needs_successor = stream.purpose == BandPurpose::Internal
+            && core.write.retired.borrow().iter().any(is_listed)
+            && !seal_retired_bands(core);
+        if (is_open || needs_successor) && !open_ready_band(core, stream, 0) {
+            request_band(core, stream);
+            // A full pool grants hosts nothing, and the internal band carries the lease alone.
+            if stream.no_space.get() && stream.purpose == BandPurpose::User {
+                retire_band(core, stream);
+            }
+        }
+    }
+    core.write.wake();
+    !core.write.unsealed_bands().any(|band| is_listed(&band))
+}
+
+fn return_ready_bands(core: &Rc<Core>, stream: &Stream, is_listed: impl Fn(&Rc<BandState>) -> bool) {
+    let unused: Vec<BandId> = stream
+        .ready
+        .borrow()
+        .iter()
+        .filter(|band| is_listed(band))
+        .map(|band| band.id)
+        .collect();
+    if unused.is_empty() {
+        return;
+    }
+    stream.ready.borrow_mut().retain(|band| !is_listed(band));
+    stream.returned.update(|count| count + unused.len() as u32);
+    core.spawn_with(|core| async move { return_bands(&core, unused).await });
+    if !core.space.is_low() && stream.ready.borrow().is_empty() {
+        request_band(core, stream);
+    }
+}
