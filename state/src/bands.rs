@@ -140,7 +140,7 @@ impl ClusterState {
                     settled: false,
                     unsettled: BTreeSet::new(),
                     replaced: BTreeMap::new(),
-                    aborted: BTreeSet::new(),
+                    aborted: Vec::new(),
                 },
             );
         }

@@ -57,10 +57,10 @@ pub struct BandRecord {
     /// Columns that a rebuild has replaced.
     #[serde(default)]
     pub replaced: BTreeMap<u8, Replaced>,
-    /// Requests of the attempts at the band's present version that another grant has aborted. They are not granted
-    /// again: a late copy of the grant and a late copy of its installation would install an empty chunk.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub aborted: BTreeSet<u64>,
+    /// Requests of the latest attempts at the band's present version that were aborted or returned, oldest first. They
+    /// are not granted again: late copies of the grant and of its installation could install an empty chunk.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aborted: Vec<u64>,
 }
 
 /// The last installation of a column's chunk. Every write ever sent to it had completed by then: an attempt that cannot

@@ -501,13 +501,19 @@ impl ClusterMap {
     pub fn in_service(&self, drive: &Drive) -> bool {
         drive.state == DriveState::Online
             && drive.condition != DriveCondition::Unreachable
-            && match &drive.home {
-                DriveHome::Node(node) => self
-                    .nodes
-                    .get(node)
-                    .is_some_and(|node| node.state == NodeState::Up),
-                DriveHome::ThirdParty { .. } => true,
-            }
+            && self.is_home_up(drive)
+    }
+
+    /// Whether the agent that serves `drive` is up. The map does not know that of an external target.
+    #[must_use]
+    pub fn is_home_up(&self, drive: &Drive) -> bool {
+        match &drive.home {
+            DriveHome::Node(node) => self
+                .nodes
+                .get(node)
+                .is_some_and(|node| node.state == NodeState::Up),
+            DriveHome::ThirdParty { .. } => true,
+        }
     }
 
     /// Whether a band of `pool` may have a chunk on `drive` that `writer` writes. Placement avoids drives that are

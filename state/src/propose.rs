@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use weft_placement::{self as placement, FreeChunks, Policy, Topology};
 use weft_proto::band::{BandPurpose, ChunkSize};
-use weft_proto::id::{Epoch, IncarnationId, VolumeId};
+use weft_proto::id::{DriveId, Epoch, IncarnationId, VolumeId};
 
 use crate::command::BandProposal;
 use crate::map::{ClusterMap, Drive, DriveCondition, Owner, Pool, Registration, Volume};
@@ -61,7 +61,7 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         registered_only: true,
         seed: request.request,
     };
-    let (wanted, placed) = place_avoiding(&state.map, pool, wanted, |wanted| {
+    let (wanted, placed) = place_avoiding(&state.map, pool, wanted, BTreeSet::new(), |wanted| {
         placement::propose(&topology, wanted)
     });
     if request.patient && width(&placed) < volume.geometry.k {
@@ -107,12 +107,13 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
     Ok(grant(request, proposals))
 }
 
-/// Runs `place` without the drives that are leaving or slow, and again with the slow ones if it is refused. Returns the
-/// request of the last attempt, and its result.
+/// Runs `place` without the drives that are leaving, slow or `avoided`. If that is refused, it runs again without only
+/// those that are leaving. Returns the request of the last attempt, and its result.
 fn place_avoiding<T>(
     map: &ClusterMap,
     pool: &Pool,
     mut wanted: placement::Request,
+    avoided: BTreeSet<DriveId>,
     place: impl Fn(&placement::Request) -> Result<T, placement::Refusal>,
 ) -> (placement::Request, Result<T, placement::Refusal>) {
     let ids = |holds: fn(&Drive) -> bool| {
@@ -125,6 +126,7 @@ fn place_avoiding<T>(
         wanted.excluded.extend(ids(Drive::is_leaving));
     }
     let mut fast = wanted.clone();
+    fast.excluded.extend(avoided);
     fast.excluded
         .extend(ids(|drive| drive.condition == DriveCondition::Slow));
     match place(&fast) {

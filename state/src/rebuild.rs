@@ -24,6 +24,10 @@ use super::layout::{BandRecord, GrantedReplacement, Replaced};
 use super::map::{Owner, Phase};
 use super::{ClusterState, Level};
 
+/// Aborted attempts that a band remembers. Owners back off after failures, so this many take half an hour and more, and
+/// no copy of a request is that late. A rule of level 2.
+const ABORTED_REMEMBERED: usize = 64;
+
 impl ClusterState {
     pub(super) fn grant_replacement(
         &mut self,
@@ -64,15 +68,7 @@ impl ClusterState {
             .ok_or(Refusal::ProposalConflict { drive })?;
         // Each attempt takes a fresh chunk, and an earlier one for this column may still be writing to its own.
         let is_earlier = |other: &Replacement| other.band == band && other.column == column;
-        if self.map.level >= Level::HEALING {
-            let layout = self.layout_mut(id);
-            let granted = layout.replacements.iter().map(|granted| granted.replacement);
-            if let Some(record) = layout.bands.get_mut(&band) {
-                record
-                    .aborted
-                    .extend(granted.filter(is_earlier).map(|earlier| earlier.request));
-            }
-        }
+        self.remember_aborted(id, is_earlier);
         self.give_up_replacements(id, is_earlier);
         let replacement = Replacement {
             request,
@@ -160,6 +156,7 @@ impl ClusterState {
         settled: bool,
     ) -> Result<Reply, Refusal> {
         let owner = self.owner_at(id, epoch)?;
+        self.remember_aborted(id, |other| other == replacement);
         let layout = self.layout_mut(id);
         let of_this = |granted: &GrantedReplacement| granted.replacement == *replacement;
         let Some(index) = layout.replacements.iter().position(of_this) else {
@@ -173,6 +170,23 @@ impl ClusterState {
             self.quarantine(replacement.chunk, granted.size, granted.writer);
         }
         Ok(Reply::Applied)
+    }
+
+    /// Notes the requests of the granted attempts that are about to end without an installation.
+    fn remember_aborted(&mut self, id: VolumeId, ends: impl Fn(&Replacement) -> bool) {
+        if self.map.level < Level::HEALING {
+            return;
+        }
+        let layout = self.layout_mut(id);
+        let granted = layout.replacements.iter().map(|granted| granted.replacement);
+        for ended in granted.filter(ends) {
+            if let Some(record) = layout.bands.get_mut(&ended.band) {
+                if record.aborted.len() >= ABORTED_REMEMBERED {
+                    record.aborted.remove(0);
+                }
+                record.aborted.push(ended.request);
+            }
+        }
     }
 
     /// Ends attempts to rebuild: a write of theirs may be under way, so their chunks wait for the fence of whoever got

@@ -133,14 +133,7 @@ impl DrivePolicy {
 }
 
 fn is_expected_to_work(map: &ClusterMap, drive: &Drive) -> bool {
-    let is_home_up = match &drive.home {
-        DriveHome::Node(node) => map
-            .nodes
-            .get(node)
-            .is_some_and(|node| node.state == NodeState::Up),
-        DriveHome::ThirdParty { .. } => true,
-    };
-    drive.state == DriveState::Online && is_home_up
+    drive.state == DriveState::Online && map.is_home_up(drive)
 }
 
 fn is_in_maintenance(map: &ClusterMap, drive: &Drive) -> bool {

@@ -8,8 +8,12 @@ use weft_proto::id::DriveId;
 use super::{asking, place_avoiding, topology};
 use crate::command::ReplacementRequest;
 use crate::healing::emptiest_target;
+use crate::layout::DriveChunks;
 use crate::map::Drive;
 use crate::{ClusterState, Command, Refusal};
+
+/// An owner gets no replacement on a drive of which it holds more than the capacity divided by this in quarantine.
+const QUARANTINE_DIVISOR: u64 = 16;
 
 /// The command that grants a chunk where placement would put the column now: apart from the band's other
 /// columns, and on another drive if there is one.
@@ -52,10 +56,33 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
         .drives
         .get(&lost)
         .filter(|drive| state.map.in_service(drive));
-    // A move goes to the emptiest drive. A rebuild is spread over all drives, so that none of them limits its rate.
-    if source.is_some() {
+    // A drive on which writes of this owner hang would cost another chunk with each attempt.
+    let quarantined_mib = |chunks: &DriveChunks| -> u64 {
+        let own = chunks
+            .quarantine
+            .values()
+            .filter(|entry| entry.writer == owner.incarnation);
+        own.map(|entry| u64::from(entry.size.mib())).sum()
+    };
+    let drives_where = |holds: &dyn Fn(&DriveChunks) -> bool| -> BTreeSet<DriveId> {
+        state
+            .chunks
+            .iter()
+            .filter(|(_, chunks)| holds(chunks))
+            .map(|(drive, _)| *drive)
+            .collect()
+    };
+    let avoided = drives_where(&|chunks| quarantined_mib(chunks) > 0);
+    let mut excluded =
+        drives_where(&|chunks| quarantined_mib(chunks) * QUARANTINE_DIVISOR > chunks.space.capacity_mib());
+    // Without another drive, a damaged column is rewritten on its own.
+    excluded.extend(source.is_none_or(Drive::is_leaving).then_some(lost));
+    // Rebalancing needs the emptiest drive. Rebuilds and drains are spread over all, so that none limits their rate.
+    if source.is_some_and(|drive| !drive.is_leaving()) {
         let mut fills = state.fills();
-        fills.retain(|drive, _| state.chunks[drive].space.available(band.chunk_size) > 0);
+        fills.retain(|drive, _| {
+            !avoided.contains(drive) && state.chunks[drive].space.available(band.chunk_size) > 0
+        });
         if let Some(drive) =
             emptiest_target(&state.map, &fills, pool, band, request.column, owner.incarnation)
         {
@@ -71,14 +98,13 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
             level: pool.domain,
             classes: pool.classes.clone(),
         },
-        // Without another drive, a damaged column is rewritten on its own.
-        excluded: BTreeSet::from_iter(source.is_none_or(Drive::is_leaving).then_some(lost)),
+        excluded,
         registered_only: true,
         seed: request.request,
     };
     let space = state.pool_space(pool);
     let place = |wanted: &placement::Request| placement::propose_replacement(&topology, wanted, &others);
-    let (_, placed) = place_avoiding(&state.map, pool, wanted, place);
+    let (_, placed) = place_avoiding(&state.map, pool, wanted, avoided, place);
     placed
         .map(|drive| grant(request, drive))
         .map_err(|refusal| match refusal {
