@@ -25,12 +25,15 @@
 //! It does not speak NVMe or gRPC: how a drive is reached is [`reach::Reach`], how the metadata service is asked
 //! [`metadata::Metadata`]. What becomes of volumes is told to an [`ownership::Observer`].
 //!
+//! [`healing`] rebuilds, drains and rebalances the bands of the volumes that it owns.
+//!
 //! [`forwarding`] decides where a host's command goes: to the local engine, to the owner, or back to the host.
 
 pub mod bounds;
 pub mod directory;
 pub mod fabric;
 pub mod forwarding;
+pub mod healing;
 pub mod local_drive;
 pub mod metadata;
 pub mod ownership;

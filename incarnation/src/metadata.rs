@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use weft_proto::band::{Band, EpochGrant, Replacement};
-use weft_proto::id::VolumeId;
+use weft_proto::id::{IncarnationId, VolumeId};
 use weft_state::command::ReplacementRequest;
+use weft_state::healing::{Fills, QuarantinedChunk};
 use weft_state::propose::BandRequest;
 use weft_state::{Command, Refusal, Reply};
 use weft_volume::seams::Env;
@@ -41,6 +42,30 @@ pub trait Metadata {
     fn epoch_grant(&self, volume: VolumeId) -> Answer<Option<EpochGrant>>;
     /// The volume's bands as they are now; `None` if there is no such volume.
     fn bands(&self, volume: VolumeId) -> Answer<Option<Vec<Band>>>;
+    /// Returns how full and how busy the cluster is. Without it nothing is rebalanced or released from quarantine.
+    fn load(&self) -> Answer<ClusterLoad> {
+        unsupported()
+    }
+    /// Returns the chunks in quarantine that wait for the writes of `incarnation`, by a linearizable read.
+    fn quarantined(&self, _incarnation: IncarnationId) -> Answer<Vec<QuarantinedChunk>> {
+        unsupported()
+    }
+}
+
+fn unsupported<T: 'static>() -> Answer<T> {
+    let error = MetadataError::Unanswered("this metadata service does not support the request".into());
+    Box::pin(std::future::ready(Err(error)))
+}
+
+/// How full and how busy the cluster is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterLoad {
+    /// How full each drive is.
+    pub fills: Fills,
+    /// Some chunk is in quarantine.
+    pub has_quarantine: bool,
+    /// The hosts of some volume are busy.
+    pub hosts_active: bool,
 }
 
 /// Asks until there is an answer.

@@ -32,6 +32,7 @@ use weft_volume::settings::Settings;
 use crate::bounds::Bounds;
 use crate::directory::RaftDirectory;
 use crate::fabric::Fabric;
+use crate::healing::Healer;
 use crate::metadata::{Metadata, insist};
 use crate::published::Published;
 use crate::time::sleep;
@@ -86,6 +87,8 @@ pub enum Step {
     HandOver,
     /// The volume is deleted.
     Delete,
+    /// A column of a band is rebuilt or moved, or a band is evacuated.
+    Rebuild,
 }
 
 /// What an [`Ownership`] is made of.
@@ -116,6 +119,7 @@ pub struct Ownership {
     /// Epochs that have a task.
     tasks: RefCell<BTreeMap<VolumeId, Owner>>,
     engines: RefCell<BTreeMap<VolumeId, Engine>>,
+    healer: Healer,
 }
 
 impl Ownership {
@@ -123,6 +127,7 @@ impl Ownership {
     #[must_use]
     pub fn new(parts: Parts) -> Rc<Self> {
         Rc::new(Self {
+            healer: Healer::new(Rc::clone(&parts.env)),
             parts,
             tasks: RefCell::default(),
             engines: RefCell::default(),
@@ -173,7 +178,25 @@ impl Ownership {
         serde_json::Value::Object(volumes.collect())
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    /// Returns the engines that serve now.
+    pub(crate) fn engines(&self) -> BTreeMap<VolumeId, Engine> {
+        self.engines.borrow().clone()
+    }
+
+    /// Returns the latest cluster map.
+    pub(crate) fn map(&self) -> Arc<ClusterMap> {
+        self.parts.map.borrow().clone()
+    }
+
+    pub(crate) fn parts(&self) -> &Parts {
+        &self.parts
+    }
+
+    pub(crate) fn healer(&self) -> &Healer {
+        &self.healer
+    }
+
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.parts.env.spawn(Box::pin(task));
     }
 
@@ -203,6 +226,7 @@ impl Ownership {
         tracing::info!(%volume, epoch = %owner.epoch, took_ms, "serving");
         self.engines.borrow_mut().insert(volume, engine.clone());
         observer.serves(volume, owner, &engine);
+        self.healer.wake();
         self.serve(volume, owner, &engine).await;
         self.stopped(volume, owner);
     }
@@ -272,6 +296,8 @@ impl Ownership {
                             return self.delete(volume, owner, engine).await;
                         }
                         (Phase::Serving { .. }, Some(to)) if to != *node => moving = Some(to),
+                        // A new geometry needs a new epoch, which the owner grants to itself.
+                        (Phase::Serving { .. }, _) if found.next_geometry.is_some() => moving = Some(*node),
                         _ => {}
                     }
                 }
@@ -346,7 +372,7 @@ impl Ownership {
             unsettled: quiesced.unsettled.clone(),
             to,
         };
-        let mut reply = self.insist(handover(to)).await;
+        let mut reply = self.propose(handover(to)).await;
         if let Err(refusal) = &reply {
             // The engine has ended, so somebody has to open the volume again: this node does.
             tracing::warn!(
@@ -354,7 +380,7 @@ impl Ownership {
                 "the metadata service refused the volume move; reopening the volume on this node"
             );
             self.withdraw_move(volume).await;
-            reply = self.insist(handover(self.parts.node)).await;
+            reply = self.propose(handover(self.parts.node)).await;
         }
         let took_ms = env.now().since(began).as_millis();
         tracing::info!(%volume, %to, took_ms, ?reply, "volume handover finished");
@@ -395,18 +421,19 @@ impl Ownership {
             epoch: owner.epoch,
             unsettled: Some(unsettled),
         };
-        if let Err(refusal) = self.insist(finish).await {
+        if let Err(refusal) = self.propose(finish).await {
             tracing::warn!(%volume, %refusal, "the metadata service refused to finish deleting the volume");
         }
     }
 
     async fn withdraw_move(&self, volume: VolumeId) {
-        if let Err(refusal) = self.insist(Command::RequestMove { volume, to: None }).await {
+        if let Err(refusal) = self.propose(Command::RequestMove { volume, to: None }).await {
             tracing::warn!(%volume, %refusal, "the metadata service refused to cancel the volume move");
         }
     }
 
-    async fn insist(&self, command: Command) -> Result<Reply, Refusal> {
+    /// Proposes a command until a leader replies.
+    pub(crate) async fn propose(&self, command: Command) -> Result<Reply, Refusal> {
         insist(&*self.parts.env, || self.parts.metadata.propose(command.clone())).await
     }
 

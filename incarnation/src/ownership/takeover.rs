@@ -116,6 +116,7 @@ impl Ownership {
                 grant.clone(),
             );
             *opening.borrow_mut() = Some(attempt.clone());
+            self.healer.track_writes(attempt.clone());
             let opened = {
                 let _step = takes_over.then(|| parts.observer.begins(Step::Recover));
                 attempt.open().await
@@ -249,7 +250,7 @@ impl Ownership {
                 .into_iter()
                 .map(|(incarnation, drives)| Command::RecordFenced { incarnation, drives })
                 .collect();
-            if let Err(refusal) = self.insist(Command::Batch(commands)).await {
+            if let Err(refusal) = self.propose(Command::Batch(commands)).await {
                 tracing::warn!(%refusal, "the metadata service refused to commit the fences");
                 return None;
             }

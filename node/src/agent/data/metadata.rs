@@ -1,11 +1,13 @@
 //! The incarnation's [`Metadata`] dependency, implemented over gRPC.
 
 use futures_util::FutureExt as _;
-use weft_incarnation::metadata::{Answer, Metadata, MetadataError};
+use weft_incarnation::metadata::{Answer, ClusterLoad, Metadata, MetadataError};
 use weft_metadata::client::{ClientError, MetadataClient};
+use weft_metadata::DriveUsage;
 use weft_proto::band::{Band, EpochGrant, Replacement};
-use weft_proto::id::VolumeId;
+use weft_proto::id::{IncarnationId, VolumeId};
 use weft_state::command::ReplacementRequest;
+use weft_state::healing::{DriveFill, QuarantinedChunk};
 use weft_state::propose::BandRequest;
 use weft_state::{Command, Reply};
 
@@ -48,5 +50,28 @@ impl Metadata for GrpcMetadata {
 
     fn bands(&self, volume: VolumeId) -> Answer<Option<Vec<Band>>> {
         self.call(|client| async move { client.bands(volume).await })
+    }
+
+    fn load(&self) -> Answer<ClusterLoad> {
+        self.call(|client| async move {
+            let status = client.status().await?;
+            let fill = |usage: &DriveUsage| DriveFill {
+                capacity_mib: usage.capacity_mib,
+                allocated_mib: usage.allocated_mib,
+            };
+            Ok(ClusterLoad {
+                fills: status
+                    .drives
+                    .iter()
+                    .map(|(drive, usage)| (*drive, fill(usage)))
+                    .collect(),
+                has_quarantine: status.drives.values().any(|usage| usage.quarantined_mib > 0),
+                hosts_active: status.hosts_active,
+            })
+        })
+    }
+
+    fn quarantined(&self, incarnation: IncarnationId) -> Answer<Vec<QuarantinedChunk>> {
+        self.call(|client| async move { client.quarantined(incarnation).await })
     }
 }

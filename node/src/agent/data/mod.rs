@@ -198,6 +198,7 @@ impl DataPlane {
         tokio::task::spawn_local(data_plane.fabric.clone().keep_registrations_on_record(metadata));
         tokio::task::spawn_local(data_plane.ownership.clone().keep_within_bounds());
         tokio::task::spawn_local(data_plane.ownership.clone().watch_leases());
+        tokio::task::spawn_local(data_plane.ownership.clone().heal());
         tokio::task::spawn_local(data_plane.ownership.clone().fence_on_third_parties());
         data_plane.guests.restore();
         Ok(data_plane)

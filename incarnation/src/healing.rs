@@ -1,0 +1,369 @@
+//! Self-healing of the volumes that this incarnation owns (`docs/design/healing.md`).
+//!
+//! ```text
+//!  map, bands ─► plan ──────► tasks ─► most urgent first ─► Engine::rebuild | evacuate ─► checkpoint
+//!  drive usage ─► rebalance ─┘                                  │ each step
+//!                                                             budget
+//! ```
+//!
+//! Nothing here is persisted. The work that is left follows from the map and the bands, so the next owner resumes it.
+//! No safety rests on the plan either, except in `quarantine`: a wrong task costs time and never data.
+
+pub(crate) mod budget;
+mod observe;
+mod plan;
+mod quarantine;
+mod rebalance;
+#[cfg(test)]
+mod tests;
+mod volume;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::select;
+use tokio::sync::Notify;
+use weft_proto::id::{DriveId, PoolId, VolumeId};
+use weft_state::map::{DriveCondition, NodeState};
+use weft_state::{ClusterMap, Level};
+use weft_volume::engine::{Engine, Opening};
+use weft_volume::seams::{Env, Timestamp};
+
+use crate::metadata::ClusterLoad;
+use crate::ownership::{Ownership, Step};
+use crate::time::sleep;
+use budget::{Budget, Limits};
+use observe::Observations;
+use plan::{Action, Task};
+use rebalance::{Balance, Trigger};
+use volume::VolumeHealer;
+
+/// Interval of the healer's steps while there is work, and otherwise. It also steps when the map changes or a task ends.
+const TICK_BUSY: Duration = Duration::from_millis(100);
+const TICK_IDLE: Duration = Duration::from_secs(1);
+
+/// Interval between two looks at the cluster's load while there is work or space is low, and otherwise.
+const LOAD_BUSY: Duration = Duration::from_secs(1);
+const LOAD_IDLE: Duration = Duration::from_secs(10);
+
+/// Bands that a node works on at once. Each waits for two commits of the metadata service, which the others hide.
+const TASKS_MAX: usize = 8;
+
+/// The healing of one incarnation.
+pub(crate) struct Healer {
+    budget: Rc<Budget>,
+    volumes: RefCell<BTreeMap<VolumeId, VolumeHealer>>,
+    observed: RefCell<Observations>,
+    /// Every engine of this incarnation that may still have a write outstanding.
+    writers: RefCell<Vec<Opening>>,
+    triggers: RefCell<BTreeMap<PoolId, Trigger>>,
+    /// When the cluster's load was last requested, and how many drives were registered with then.
+    load_requested: Cell<Option<(Timestamp, usize)>>,
+    is_loading: Cell<bool>,
+    /// A batch of moves was planned, so the load is needed again as soon as it is done.
+    is_rebalancing: Cell<bool>,
+    cluster_hosts_active: Cell<bool>,
+    wakeup: Notify,
+}
+
+impl Healer {
+    pub(crate) fn new(env: Rc<dyn Env>) -> Self {
+        Self {
+            budget: Rc::new(Budget::new(env)),
+            volumes: RefCell::default(),
+            observed: RefCell::default(),
+            writers: RefCell::default(),
+            triggers: RefCell::default(),
+            load_requested: Cell::new(None),
+            is_loading: Cell::new(false),
+            is_rebalancing: Cell::new(false),
+            cluster_hosts_active: Cell::new(false),
+            wakeup: Notify::new(),
+        }
+    }
+
+    /// Makes the healer take a step now.
+    pub(crate) fn wake(&self) {
+        self.wakeup.notify_one();
+    }
+
+    /// Notes an engine before it writes anything, so that none of its chunks leaves quarantine early.
+    pub(crate) fn track_writes(&self, engine: Opening) {
+        let mut writers = self.writers.borrow_mut();
+        writers.retain(|writer| !writer.has_stopped_writing());
+        writers.push(engine);
+    }
+
+    /// Returns the node's budget for background I/O.
+    #[allow(dead_code)]
+    pub(crate) fn budget(&self) -> &Rc<Budget> {
+        &self.budget
+    }
+
+    /// Whether chunks of `volume` are being rebuilt or moved.
+    #[allow(dead_code)]
+    pub(crate) fn is_working_on(&self, volume: VolumeId) -> bool {
+        self.volumes
+            .borrow()
+            .get(&volume)
+            .is_some_and(VolumeHealer::is_moving)
+    }
+
+    /// Updates the state of `volume`, unless the epoch of `engine` has ended.
+    fn with_volume(&self, volume: VolumeId, engine: &Engine, update: impl FnOnce(&mut VolumeHealer)) {
+        if let Some(state) = self.volumes.borrow_mut().get_mut(&volume)
+            && state.engine.epoch() == engine.epoch()
+        {
+            update(state);
+        }
+        self.wake();
+    }
+}
+
+impl Ownership {
+    /// Rebuilds, drains, re-encodes and rebalances the volumes of this incarnation, for as long as it lives.
+    pub async fn heal(self: Rc<Self>) {
+        let mut maps = self.parts().map.subscribe();
+        loop {
+            let map = maps.borrow_and_update().clone();
+            let has_work = self.heal_step(&map);
+            let tick = pin!(sleep(
+                &*self.parts().env,
+                if has_work { TICK_BUSY } else { TICK_IDLE }
+            ));
+            let (woken, changed) = (pin!(self.healer().wakeup.notified()), pin!(maps.changed()));
+            select(tick, select(woken, changed)).await;
+        }
+    }
+
+    /// Plans and starts what is due. Returns whether any work is left.
+    fn heal_step(self: &Rc<Self>, map: &ClusterMap) -> bool {
+        let (healer, now) = (self.healer(), self.parts().env.now());
+        healer
+            .writers
+            .borrow_mut()
+            .retain(|writer| !writer.has_stopped_writing());
+        let engines = self.engines();
+        let mut observed = healer.observed.borrow_mut();
+        observed.update(now, map, &*self.parts().fabric, engines.values());
+        let missing = observed.missing(map);
+        let slow = map
+            .drives
+            .values()
+            .filter(|drive| drive.condition == DriveCondition::Slow);
+
+        let mut volumes = healer.volumes.borrow_mut();
+        volumes.retain(|id, state| {
+            engines
+                .get(id)
+                .is_some_and(|engine| engine.epoch() == state.engine.epoch())
+        });
+        for (id, engine) in engines {
+            // A map from before the epoch may have another geometry.
+            let Some(volume) = map
+                .volumes
+                .get(&id)
+                .filter(|volume| volume.epoch == engine.epoch())
+            else {
+                continue;
+            };
+            engine.set_avoided_drives(slow.clone().map(|drive| drive.id).collect());
+            let state = volumes.entry(id).or_insert_with(|| VolumeHealer::new(engine));
+            let had_repairs = state.has_repairs();
+            state.survey_if_due(now, map, volume, &missing);
+            log_change(&volume.name, had_repairs, state);
+            if state.start_publishing(now) {
+                self.spawn(Rc::clone(self).publish(id, state.engine.clone()));
+            }
+        }
+
+        let is_urgent = |state: &VolumeHealer| {
+            state.progress.rebuild_bytes > 0 && state.redundancy.failures_to_spare == 0
+        };
+        healer.budget.set_limits(Limits {
+            policy: map.policy,
+            hosts_active: observed.hosts_active || healer.cluster_hosts_active.get(),
+            urgent: volumes.values().any(is_urgent),
+        });
+        for _ in volumes.values().map(VolumeHealer::tasks_running).sum()..TASKS_MAX {
+            let candidates = volumes
+                .iter_mut()
+                .filter_map(|(id, state)| Some((state.next_task(now)?, *id, state)));
+            let Some((task, id, state)) = candidates.min_by_key(|(task, ..)| *task) else {
+                break;
+            };
+            state.task_started(task);
+            self.spawn(Rc::clone(self).run_task(id, state.engine.clone(), task));
+        }
+
+        let has_work = volumes.values().any(VolumeHealer::has_work);
+        let is_moving = volumes.values().any(VolumeHealer::is_moving);
+        if self.is_load_due(now, map, has_work, is_moving) {
+            self.spawn(Rc::clone(self).look_at_load(is_moving));
+        }
+        has_work
+    }
+
+    async fn run_task(self: Rc<Self>, volume: VolumeId, engine: Engine, task: Task) {
+        let (parts, budget) = (self.parts(), &self.healer().budget);
+        let step = parts.observer.begins(Step::Rebuild);
+        let result = match task.action {
+            Action::Replace(column) => engine
+                .rebuild_paced(task.band, column, Rc::clone(budget) as _)
+                .await
+                .map(|_| true),
+            Action::Evacuate => budget.run(task.written_bytes, engine.evacuate(task.band)).await,
+        };
+        drop(step);
+        tracing::debug!(%volume, ?task, ?result, "healing task ended");
+        let now = parts.env.now();
+        self.healer()
+            .with_volume(volume, &engine, |state| state.task_ended(now, task, &result));
+    }
+
+    /// Publishes a root. It frees the evacuated bands, and records the new chunks on the drives themselves.
+    async fn publish(self: Rc<Self>, volume: VolumeId, engine: Engine) {
+        let result = engine.checkpoint().await;
+        if let Err(error) = &result {
+            tracing::debug!(%volume, %error, "checkpoint after moving chunks failed; retrying");
+            sleep(&*self.parts().env, TICK_IDLE).await;
+        }
+        let now = self.parts().env.now();
+        self.healer()
+            .with_volume(volume, &engine, |state| state.published(now, result.is_ok()));
+    }
+
+    /// Whether to ask for the cluster's load now. If so, [`Self::look_at_load`] has to follow.
+    fn is_load_due(&self, now: Timestamp, map: &ClusterMap, has_work: bool, is_moving: bool) -> bool {
+        let healer = self.healer();
+        let last = healer.load_requested.get();
+        // An incarnation that has never owned a volume has nothing to move or to release.
+        if healer.is_loading.get() || last.is_none() && healer.writers.borrow().is_empty() {
+            return false;
+        }
+        let incarnation = self.parts().fabric.identity().incarnation;
+        let registered = map
+            .drives
+            .values()
+            .filter(|drive| drive.registrations.contains_key(&incarnation))
+            .count();
+        let is_busy = has_work || map.pools.values().any(|pool| pool.tight);
+        let is_due = last.is_none_or(|(at, drives)| {
+            drives != registered
+                || healer.is_rebalancing.get() && !is_moving
+                || now.since(at) >= if is_busy { LOAD_BUSY } else { LOAD_IDLE }
+        });
+        if is_due {
+            healer.is_loading.set(true);
+            healer.load_requested.set(Some((now, registered)));
+        }
+        is_due
+    }
+
+    /// Releases quarantine and plans moves by the cluster's load. `was_moving` means that the drives' usage may not show
+    /// all moves of this node.
+    async fn look_at_load(self: Rc<Self>, was_moving: bool) {
+        let healer = self.healer();
+        let load = self.parts().metadata.load().await;
+        if !was_moving {
+            healer.is_rebalancing.set(false);
+        }
+        if let Ok(load) = load {
+            healer.cluster_hosts_active.set(load.hosts_active);
+            let map = self.map();
+            if map.level >= Level::HEALING {
+                let held = if load.has_quarantine {
+                    quarantine::release(&self).await
+                } else {
+                    Vec::new()
+                };
+                if !was_moving {
+                    self.plan_moves(&self.map(), &load, &held);
+                }
+            }
+        }
+        healer.is_loading.set(false);
+        healer.wake();
+    }
+
+    /// Plans a batch of moves in each pool that is unevenly full. The leader grants this incarnation no move to the
+    /// `avoided` drives.
+    fn plan_moves(&self, map: &ClusterMap, load: &ClusterLoad, avoided: &[DriveId]) {
+        let (healer, now) = (self.healer(), self.parts().env.now());
+        let incarnation = self.parts().fabric.identity().incarnation;
+        let nodes = map
+            .nodes
+            .values()
+            .filter(|node| node.state == NodeState::Up)
+            .count();
+        let (mut volumes, mut triggers) = (healer.volumes.borrow_mut(), healer.triggers.borrow_mut());
+        volumes.values_mut().for_each(VolumeHealer::stop_rebalancing);
+        triggers.retain(|pool, _| map.pools.contains_key(pool) && map.policy.rebalance_data);
+        if !map.policy.rebalance_data || volumes.values().any(VolumeHealer::is_moving) {
+            return;
+        }
+        for pool in map.pools.values() {
+            let trigger = triggers.entry(pool.id).or_default();
+            let Some(mut balance) =
+                Balance::of(map, pool, &load.fills).filter(|balance| trigger.update(now, balance))
+            else {
+                continue;
+            };
+            let share_to_move = balance.share_to_move();
+            avoided.iter().for_each(|drive| balance.exclude(*drive));
+            let (mut planned, mut batch) = (0, usize::MAX);
+            for (id, state) in volumes.iter_mut() {
+                let is_in_pool = map.volumes.get(id).is_some_and(|volume| volume.pool == pool.id);
+                if !is_in_pool || state.has_repairs() || !state.redundancy.missing_drives.is_empty() {
+                    continue;
+                }
+                let bands = state.engine.band_usage();
+                let is_batch_full = planned >= batch;
+                for usage in bands.iter().filter(|usage| usage.sealed && usage.holds_data) {
+                    if planned < batch
+                        && state.may_move(now, usage.band.id)
+                        && let Some(task) = balance.plan_move(map, pool, incarnation, usage)
+                    {
+                        batch = batch.min(balance.batch(usage.band.chunk_size.mib(), nodes));
+                        planned += 1;
+                        state.moves.push_back(task);
+                    }
+                }
+                if is_batch_full || !state.moves.is_empty() {
+                    let held = bands
+                        .iter()
+                        .map(|usage| usage.band.chunk_size.bytes() * u64::from(usage.band.geometry.n()));
+                    let estimate = (held.sum::<u64>() as f64 * share_to_move) as u64;
+                    state.progress.rebalance_bytes =
+                        estimate.max(state.moves.iter().map(|task| task.bytes).sum());
+                }
+            }
+            if planned == 0 {
+                trigger.finish();
+            } else {
+                healer.is_rebalancing.set(true);
+            }
+        }
+    }
+}
+
+/// Logs when a volume starts and stops having chunks to rebuild, drain or re-encode.
+fn log_change(volume: &str, had_repairs: bool, state: &VolumeHealer) {
+    let progress = &state.progress;
+    match (had_repairs, state.has_repairs()) {
+        (false, true) => tracing::info!(
+            volume,
+            rebuild_bytes = progress.rebuild_bytes,
+            drain_bytes = progress.drain_bytes,
+            reencode_bytes = progress.reencode_bytes,
+            "started to move the volume's chunks"
+        ),
+        (true, false) => {
+            tracing::info!(volume, health = %state.redundancy.health, "finished moving the volume's chunks")
+        }
+        _ => {}
+    }
+}

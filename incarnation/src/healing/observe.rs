@@ -1,0 +1,140 @@
+//! What this incarnation sees of the cluster's drives, and the report that it sends to the leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use weft_proto::id::DriveId;
+use weft_state::ClusterMap;
+use weft_state::map::DriveState;
+use weft_state::redundancy::MissingDrives;
+use weft_state::report::{AgentReport, DriveObservations, VolumeReport};
+use weft_volume::engine::Engine;
+use weft_volume::seams::{Lease, Timestamp};
+
+use crate::ownership::Ownership;
+
+/// A drive counts as unreachable when it has confirmed no registration for this long: several lease checks, and the
+/// time to connect again.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
+
+/// A drive counts as failing when an engine has excluded it for this long. One stall excludes it for a second.
+const FAILING_AFTER: Duration = Duration::from_secs(2);
+
+/// Hosts count as busy above this rate, in bytes per second. Below it a rebuild hardly delays them.
+const BUSY_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
+
+/// Interval over which the hosts' rate is measured.
+const RATE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The drives and hosts as this incarnation sees them.
+#[derive(Default)]
+pub(super) struct Observations {
+    /// Since when each drive has been expected to respond.
+    expected_since: BTreeMap<DriveId, Timestamp>,
+    excluded_since: BTreeMap<DriveId, Timestamp>,
+    unreachable: BTreeSet<DriveId>,
+    failing: BTreeSet<DriveId>,
+    /// The hosts' bytes over all engines, and when they were counted.
+    host_bytes: Option<(Timestamp, u64)>,
+    pub(super) hosts_active: bool,
+}
+
+impl Observations {
+    pub(super) fn update<'a>(
+        &mut self,
+        now: Timestamp,
+        map: &ClusterMap,
+        lease: &dyn Lease,
+        engines: impl Iterator<Item = &'a Engine> + Clone,
+    ) {
+        let drives = map
+            .drives
+            .values()
+            .filter(|drive| drive.state == DriveState::Online);
+        let drives = drives.filter(|drive| map.is_home_up(drive)).map(|drive| drive.id);
+        let since = |before: &BTreeMap<DriveId, Timestamp>, drive| {
+            (drive, before.get(&drive).copied().unwrap_or(now))
+        };
+        self.expected_since = drives
+            .clone()
+            .map(|drive| since(&self.expected_since, drive))
+            .collect();
+        let is_silent = |(drive, expected): &(&DriveId, &Timestamp)| {
+            let last = lease
+                .confirmed_at(**drive)
+                .map_or(**expected, |at| at.max(**expected));
+            now.since(last) >= UNREACHABLE_AFTER
+        };
+        self.unreachable = self
+            .expected_since
+            .iter()
+            .filter(is_silent)
+            .map(|(drive, _)| *drive)
+            .collect();
+
+        let excluded = engines
+            .clone()
+            .flat_map(|engine| engine.failing_drives(drives.clone()));
+        self.excluded_since = excluded.map(|drive| since(&self.excluded_since, drive)).collect();
+        let has_lasted = |(_, since): &(&DriveId, &Timestamp)| now.since(**since) >= FAILING_AFTER;
+        self.failing = self
+            .excluded_since
+            .iter()
+            .filter(has_lasted)
+            .map(|(drive, _)| *drive)
+            .collect();
+
+        let (counted_at, before) = self.host_bytes.unwrap_or((Timestamp(0), u64::MAX));
+        if self.host_bytes.is_none() || now.since(counted_at) >= RATE_INTERVAL {
+            let bytes: u64 = engines.map(Engine::host_bytes).sum();
+            let seconds = now.since(counted_at).as_secs_f64();
+            self.hosts_active = bytes.saturating_sub(before) as f64 > BUSY_BYTES_PER_SECOND * seconds;
+            self.host_bytes = Some((now, bytes));
+        }
+    }
+
+    /// Returns the drives that this incarnation cannot read, by the map or by its own experience.
+    pub(super) fn missing(&self, map: &ClusterMap) -> MissingDrives {
+        let mut missing = MissingDrives::of(map);
+        missing
+            .missing
+            .extend(self.unreachable.iter().chain(&self.failing));
+        missing
+    }
+}
+
+impl Ownership {
+    /// Returns what this incarnation has to tell the leader about drives, redundancy and healing. It is as recent as the
+    /// last step of [`Self::heal`], and visits no bands.
+    #[must_use]
+    pub fn report(&self) -> AgentReport {
+        let healer = self.healer();
+        let (observed, volumes) = (healer.observed.borrow(), healer.volumes.borrow());
+        let mut report = AgentReport::new(self.parts().fabric.identity().incarnation);
+        report.hosts_active = observed.hosts_active;
+        report.drives = DriveObservations {
+            used: volumes
+                .values()
+                .flat_map(|volume| &volume.used)
+                .copied()
+                .collect(),
+            unreachable: observed.unreachable.clone(),
+            failing: observed.failing.clone(),
+            slow: volumes
+                .values()
+                .flat_map(|volume| volume.engine.slow_drives())
+                .collect(),
+        };
+        for (id, volume) in volumes.iter().filter(|(_, volume)| volume.is_surveyed()) {
+            let volume = VolumeReport {
+                epoch: Some(volume.engine.epoch()),
+                leased: volume.engine.is_leased(),
+                redundancy: volume.redundancy.clone(),
+                healing: volume.progress,
+                ..VolumeReport::default()
+            };
+            report.volumes.insert(*id, volume);
+        }
+        report
+    }
+}

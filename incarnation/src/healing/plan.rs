@@ -1,0 +1,298 @@
+//! Decides what to do with each band of one volume. Pure: it sees the map and the bands, and returns tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_proto::band::Band;
+use weft_proto::deliberate::{Bug, planted};
+use weft_proto::id::{BandId, DriveId};
+use weft_state::ClusterMap;
+use weft_state::map::{Domain, Drive, DriveCondition, Pool, Volume};
+use weft_state::redundancy::MissingDrives;
+use weft_state::report::{Blocked, HealingProgress};
+use weft_volume::seams::Timestamp;
+use weft_volume::usage::BandUsage;
+
+/// Tasks in one plan. The volume is planned again when they are done.
+const TASKS_MAX: usize = 1024;
+
+/// A band of which less than one part in this many is live is evacuated and not rebuilt.
+const SPARSE_DIVISOR: u64 = 3;
+
+/// Why a band is worked on, most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Reason {
+    /// A column is on a drive that has failed or is out.
+    Rebuild,
+    /// A column is on a drive that is being drained.
+    Drain,
+    /// The band has another geometry than the volume.
+    Reencode,
+    /// A column is on a drive that is fuller than the others.
+    Rebalance,
+}
+
+/// What is done to a band.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Action {
+    /// Put this column on another drive.
+    Replace(u8),
+    /// Move its live blocks, so that a checkpoint frees it.
+    Evacuate,
+}
+
+/// One piece of work. Tasks sort by urgency.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Task {
+    /// Failures that the band can still take, if it misses a column, and otherwise `u8::MAX`.
+    pub(super) spare: u8,
+    pub(super) reason: Reason,
+    pub(super) band: BandId,
+    pub(super) action: Action,
+    /// Its part of [`HealingProgress`].
+    pub(super) bytes: u64,
+    /// About as much is written.
+    pub(super) written_bytes: u64,
+}
+
+/// What earlier tasks on a band have come to.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct History {
+    /// No task starts before this time.
+    pub(super) retry_at: Timestamp,
+    /// Failures in a row.
+    pub(super) failures: u32,
+    /// The last task was an evacuation. The band is still there, so a rebuild gets its turn.
+    pub(super) was_evacuated: bool,
+    /// Why the last task failed, if an operator can do something about it.
+    pub(super) blocked: Option<Blocked>,
+}
+
+/// The input of [`plan`].
+pub(super) struct Situation<'a> {
+    pub(super) now: Timestamp,
+    pub(super) map: &'a ClusterMap,
+    pub(super) pool: &'a Pool,
+    pub(super) volume: &'a Volume,
+    /// The drives that this owner cannot read.
+    pub(super) missing: &'a MissingDrives,
+    pub(super) history: &'a BTreeMap<BandId, History>,
+    /// Whether to re-encode the narrow bands that were granted while failure domains were missing.
+    pub(super) widens: bool,
+}
+
+/// What to do with a volume.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// The tasks that can start now, most urgent first, and at most one for each band.
+    pub(super) tasks: Vec<Task>,
+    /// Bands that the write path has to leave first.
+    pub(super) to_seal: BTreeSet<BandId>,
+    /// Bands that only wait for a checkpoint to free them.
+    pub(super) to_free: Vec<BandId>,
+    /// All that is left, including what cannot start now.
+    pub(super) progress: HealingProgress,
+}
+
+impl Reason {
+    /// Returns the counter of the bytes that are left for this reason.
+    pub(super) fn counter(self, progress: &mut HealingProgress) -> &mut u64 {
+        match self {
+            Self::Rebuild => &mut progress.rebuild_bytes,
+            Self::Drain => &mut progress.drain_bytes,
+            Self::Reencode => &mut progress.reencode_bytes,
+            Self::Rebalance => &mut progress.rebalance_bytes,
+        }
+    }
+}
+
+/// Returns the failure domains that new bands of `pool` use by preference.
+pub(super) fn preferred_domains(map: &ClusterMap, pool: &Pool) -> usize {
+    let drives = map.staying_drives(pool);
+    map.count_domains(
+        pool,
+        drives.filter(|drive| drive.condition == DriveCondition::Normal),
+    )
+}
+
+/// Plans the work on `bands`.
+pub(super) fn plan(situation: &Situation<'_>, bands: &[BandUsage]) -> Plan {
+    let Situation {
+        map, pool, volume, ..
+    } = *situation;
+    let leaving = map.drives.values().filter(|drive| drive.is_leaving());
+    let planner = Planner {
+        situation,
+        leaving: leaving
+            .map(|drive| (drive.id, reason_to_leave(map, drive)))
+            .collect(),
+        domains: map
+            .staying_drives(pool)
+            .map(|drive| map.domain(drive, pool.domain))
+            .collect(),
+        has_full_width: preferred_domains(map, pool) >= usize::from(volume.geometry.n()),
+    };
+    let mut plan = Plan::default();
+    for usage in bands {
+        planner.plan_band(usage, &mut plan);
+    }
+    plan.tasks.sort_unstable();
+    plan.tasks.truncate(TASKS_MAX);
+    plan
+}
+
+/// A drive that is drained while it does not work is rebuilt.
+fn reason_to_leave(map: &ClusterMap, drive: &Drive) -> Reason {
+    match drive.out.is_none() && map.in_service(drive) {
+        true => Reason::Drain,
+        false => Reason::Rebuild,
+    }
+}
+
+struct Planner<'a> {
+    situation: &'a Situation<'a>,
+    leaving: BTreeMap<DriveId, Reason>,
+    /// The failure domains that can take chunks.
+    domains: BTreeSet<Domain>,
+    /// New bands get the volume's whole width.
+    has_full_width: bool,
+}
+
+impl Planner<'_> {
+    fn plan_band(&self, usage: &BandUsage, plan: &mut Plan) {
+        let Situation { now, history, .. } = *self.situation;
+        let band = &*usage.band;
+        let columns = (0u8..).zip(&band.columns);
+        let mut leaving: Vec<(Reason, u8)> = columns
+            .filter_map(|(column, chunk)| Some((*self.leaving.get(&chunk.drive)?, column)))
+            .collect();
+        leaving.sort_unstable();
+        let is_stale = self.has_stale_geometry(band);
+        if leaving.is_empty() && !is_stale {
+            return;
+        }
+        let chunk_bytes = band.chunk_size.bytes();
+        for (reason, _) in &leaving {
+            *reason.counter(&mut plan.progress) += chunk_bytes;
+        }
+        if is_stale {
+            plan.progress.reencode_bytes += usage.capacity_bytes();
+        }
+        let history = history.get(&band.id);
+        let blocked = match self.choose(usage, &leaving, is_stale, history) {
+            Ok(_) if history.is_some_and(|history| now < history.retry_at) => {
+                history.and_then(|history| history.blocked)
+            }
+            Ok(Choice::Seal) => {
+                plan.to_seal
+                    .extend((!planted(Bug::OpenBandsStay)).then_some(band.id));
+                None
+            }
+            Ok(Choice::Free) => {
+                plan.to_free.push(band.id);
+                None
+            }
+            Ok(Choice::Run(action)) => {
+                plan.tasks.push(self.task(usage, &leaving, action));
+                history.and_then(|history| history.blocked)
+            }
+            Err(blocked) => Some(blocked),
+        };
+        plan.progress.blocked = plan.progress.blocked.max(blocked);
+    }
+
+    fn has_stale_geometry(&self, band: &Band) -> bool {
+        let Situation { volume, widens, .. } = *self.situation;
+        let is_older = volume.geometry_since.is_some_and(|since| band.epoch < since);
+        band.geometry != volume.geometry && (is_older || widens)
+    }
+
+    fn choose(
+        &self,
+        usage: &BandUsage,
+        leaving: &[(Reason, u8)],
+        is_stale: bool,
+        history: Option<&History>,
+    ) -> Result<Choice, Blocked> {
+        let Situation {
+            pool,
+            volume,
+            missing,
+            ..
+        } = *self.situation;
+        let band = &*usage.band;
+        let has_other_band = self.domains.len() > usize::from(volume.geometry.m);
+        if !usage.sealed {
+            return has_other_band
+                .then_some(Choice::Seal)
+                .ok_or(Blocked::NoSpareDomain);
+        }
+        let was_evacuated = history.is_some_and(|history| history.was_evacuated);
+        if !usage.holds_data && !was_evacuated {
+            return Ok(Choice::Free);
+        }
+        let is_sparse = usage.live_bytes() * SPARSE_DIVISOR < usage.capacity_bytes();
+        // Copies take the pool's internal reserve until a checkpoint has freed their source.
+        let grows = u32::from(volume.geometry.n()) * u32::from(band.geometry.k)
+            > u32::from(band.geometry.n()) * u32::from(volume.geometry.k);
+        let reencodes = is_stale && self.has_full_width && !(pool.tight && grows);
+        // A band with little live data may go into narrower bands, which gives its data full redundancy without a
+        // spare failure domain.
+        let evacuates = reencodes || is_sparse && has_other_band && !leaving.is_empty();
+        let replace = match leaving.first() {
+            None if self.has_full_width => Err(Blocked::NoSpace),
+            None => Err(Blocked::NoSpareDomain),
+            Some(_) if missing.count(band) > band.geometry.m => Err(Blocked::TooManyMissing),
+            Some((_, column)) if self.has_spare_domain(band, *column) => {
+                Ok(Choice::Run(Action::Replace(*column)))
+            }
+            Some(_) => Err(Blocked::NoSpareDomain),
+        };
+        // Only a rebuild restores redundancy without waiting for space or for a checkpoint.
+        let prefers_replace = was_evacuated || pool.tight;
+        match replace {
+            Ok(choice) if !evacuates || prefers_replace => Ok(choice),
+            Err(blocked) if !evacuates || blocked == Blocked::TooManyMissing && was_evacuated => Err(blocked),
+            _ => Ok(Choice::Run(Action::Evacuate)),
+        }
+    }
+
+    /// Whether a failure domain can take `column` and holds none of the band's other columns.
+    fn has_spare_domain(&self, band: &Band, column: u8) -> bool {
+        let Situation { map, pool, .. } = *self.situation;
+        let others = (0u8..).zip(&band.columns).filter(|(other, _)| *other != column);
+        let taken: BTreeSet<Domain> = others
+            .filter_map(|(_, chunk)| Some(map.domain(map.drives.get(&chunk.drive)?, pool.domain)))
+            .collect();
+        self.domains.iter().any(|domain| !taken.contains(domain))
+    }
+
+    fn task(&self, usage: &BandUsage, leaving: &[(Reason, u8)], action: Action) -> Task {
+        let band = &*usage.band;
+        let chunk_bytes = band.chunk_size.bytes();
+        let (reason, bytes) = match leaving.first() {
+            Some((reason, _)) => (*reason, chunk_bytes),
+            None => (Reason::Reencode, usage.capacity_bytes()),
+        };
+        Task {
+            spare: match self.situation.missing.count(band) {
+                missing if missing == 0 || leaving.is_empty() => u8::MAX,
+                missing => band.geometry.m.saturating_sub(missing),
+            },
+            reason,
+            band: band.id,
+            action,
+            bytes,
+            written_bytes: match action {
+                Action::Replace(_) => chunk_bytes,
+                Action::Evacuate => usage.live_bytes(),
+            },
+        }
+    }
+}
+
+/// The next thing to do with a band.
+enum Choice {
+    Seal,
+    Free,
+    Run(Action),
+}

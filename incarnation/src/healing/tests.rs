@@ -1,0 +1,1 @@
+//! Tests of the planner, the rebalancer and the budget.

@@ -1,0 +1,333 @@
+//! The state of healing for one epoch of one volume: its plan, the tasks in flight, and what they came to.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use weft_proto::id::{BandId, DriveId, MapVersion};
+use weft_state::ClusterMap;
+use weft_state::map::Volume;
+use weft_state::redundancy::{MissingDrives, Redundancy};
+use weft_state::report::{Blocked, HealingProgress};
+use weft_volume::engine::Engine;
+use weft_volume::error::VolumeError;
+use weft_volume::seams::{DirectoryError, Timestamp};
+
+use super::plan::{Action, History, Reason, Situation, Task, plan, preferred_domains};
+
+/// Interval between surveys of a volume that has work left or misses a drive, and of any other.
+const SURVEY_BUSY: Duration = Duration::from_millis(500);
+const SURVEY_IDLE: Duration = Duration::from_secs(5);
+
+/// Surveys are at least this far apart for each band. A survey takes about a hundredth of that.
+const SURVEY_GAP_PER_BAND: Duration = Duration::from_micros(20);
+
+/// Delay after a band's first failure. It doubles with each further one.
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// After this many failures in a row, on any bands, the whole volume backs off.
+const FAILURES_TOLERATED: u32 = 8;
+
+/// Time for a checkpoint to free a band that has no live data.
+const FREE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Bands that may be evacuated and not freed yet. The pool's internal reserve holds the copies of so many.
+const UNFREED_MAX: u32 = 2;
+
+/// While chunks are being replaced, a root that names their new places is published this often.
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Interval between two attempts to replace narrow open bands. A pool that is unevenly full grants narrow ones again.
+const WIDEN_RETRY: Duration = Duration::from_secs(60);
+
+pub(super) struct VolumeHealer {
+    pub(super) engine: Engine,
+    /// The redundancy at the last survey.
+    pub(super) redundancy: Redundancy,
+    pub(super) progress: HealingProgress,
+    /// The drives of the volume's bands at the last survey.
+    pub(super) used: BTreeSet<DriveId>,
+    /// Planned moves to other drives, which start when nothing else is to do.
+    pub(super) moves: VecDeque<Task>,
+    survey: Option<Survey>,
+    queue: VecDeque<Task>,
+    running: BTreeMap<BandId, Task>,
+    history: BTreeMap<BandId, History>,
+    /// Failures in a row, and the time before which no task starts.
+    failures: u32,
+    resume_at: Timestamp,
+    /// Since when the published root names a chunk that has been replaced, or a band that can be freed.
+    unpublished_since: Option<Timestamp>,
+    unfreed: u32,
+    is_publishing: bool,
+    /// From this time on narrow bands are widened. `None` while the pool lacks the failure domains for it.
+    widen_at: Option<Timestamp>,
+}
+
+/// The circumstances of the last survey.
+struct Survey {
+    at: Timestamp,
+    map: MapVersion,
+    missing: BTreeSet<DriveId>,
+    bands: u32,
+    /// A task has ended since.
+    is_outdated: bool,
+}
+
+impl VolumeHealer {
+    pub(super) fn new(engine: Engine) -> Self {
+        Self {
+            engine,
+            redundancy: Redundancy::default(),
+            progress: HealingProgress::default(),
+            used: BTreeSet::new(),
+            moves: VecDeque::new(),
+            survey: None,
+            queue: VecDeque::new(),
+            running: BTreeMap::new(),
+            history: BTreeMap::new(),
+            failures: 0,
+            resume_at: Timestamp(0),
+            unpublished_since: None,
+            unfreed: 0,
+            is_publishing: false,
+            widen_at: None,
+        }
+    }
+
+    pub(super) fn is_surveyed(&self) -> bool {
+        self.survey.is_some()
+    }
+
+    /// Whether chunks have to leave a drive or a geometry, or are being moved.
+    pub(super) fn has_work(&self) -> bool {
+        self.has_repairs() || self.is_moving()
+    }
+
+    /// Whether chunks have to leave a drive or a geometry.
+    pub(super) fn has_repairs(&self) -> bool {
+        self.progress.remaining_bytes() > self.progress.rebalance_bytes
+    }
+
+    /// Whether a task runs or a move is planned.
+    pub(super) fn is_moving(&self) -> bool {
+        !self.moves.is_empty() || !self.running.is_empty()
+    }
+
+    pub(super) fn tasks_running(&self) -> usize {
+        self.running.len()
+    }
+
+    /// Whether a move of `band` may be planned.
+    pub(super) fn may_move(&self, now: Timestamp, band: BandId) -> bool {
+        self.history
+            .get(&band)
+            .is_none_or(|history| now >= history.retry_at)
+    }
+
+    /// Looks at all bands and plans again, if something may have changed.
+    pub(super) fn survey_if_due(
+        &mut self,
+        now: Timestamp,
+        map: &ClusterMap,
+        volume: &Volume,
+        missing: &MissingDrives,
+    ) {
+        if let Some(last) = &self.survey {
+            let is_busy = self.has_repairs() || !self.redundancy.missing_drives.is_empty();
+            let is_due = last.map != map.version
+                || last.missing != missing.missing
+                || last.is_outdated && self.queue.is_empty()
+                || now.since(last.at) >= if is_busy { SURVEY_BUSY } else { SURVEY_IDLE };
+            if !is_due || now.since(last.at) < SURVEY_GAP_PER_BAND * last.bands.saturating_sub(256) {
+                return;
+            }
+        }
+        let Some(pool) = map.pools.get(&volume.pool) else {
+            return;
+        };
+        let bands = self.engine.band_usage();
+        self.survey = Some(Survey {
+            at: now,
+            map: map.version,
+            missing: missing.missing.clone(),
+            bands: bands.len() as u32,
+            is_outdated: false,
+        });
+        let with_data = bands.iter().filter(|usage| usage.holds_data);
+        self.redundancy = missing.assess(volume.geometry, with_data.map(|usage| &*usage.band));
+        self.used.clear();
+        self.used.extend(
+            bands
+                .iter()
+                .flat_map(|usage| &usage.band.columns)
+                .map(|chunk| chunk.drive),
+        );
+        self.history
+            .retain(|band, _| bands.binary_search_by_key(band, |usage| usage.band.id).is_ok());
+
+        let is_wide = !pool.tight && preferred_domains(map, pool) >= usize::from(volume.geometry.n());
+        let delay = Duration::from_secs(map.policy.rebuild_delay_seconds);
+        self.widen_at = is_wide.then(|| self.widen_at.unwrap_or(now.after(delay)));
+        let mut widens = self.widen_at.is_some_and(|at| now >= at);
+        let narrow_and_open = bands
+            .iter()
+            .filter(|usage| !usage.sealed && usage.band.geometry != volume.geometry);
+        let narrow_and_open: BTreeSet<BandId> = narrow_and_open.map(|usage| usage.band.id).collect();
+        if widens && !narrow_and_open.is_empty() {
+            // Copies would go into a narrow band again.
+            self.engine.seal_bands(&narrow_and_open);
+            self.widen_at = Some(now.after(delay.min(WIDEN_RETRY)));
+            widens = false;
+        }
+
+        let situation = Situation {
+            now,
+            map,
+            pool,
+            volume,
+            missing,
+            history: &self.history,
+            widens,
+        };
+        let plan = plan(&situation, &bands);
+        self.engine.seal_bands(&plan.to_seal);
+        for band in plan.to_free {
+            self.note_evacuated(now, band);
+        }
+        self.queue = plan.tasks.into();
+        self.progress = HealingProgress {
+            rebalance_bytes: self.progress.rebalance_bytes,
+            done_bytes: self.progress.done_bytes,
+            ..plan.progress
+        };
+        if self.has_repairs() || !self.redundancy.missing_drives.is_empty() {
+            self.stop_rebalancing();
+        }
+    }
+
+    /// Drops the moves that have not started.
+    pub(super) fn stop_rebalancing(&mut self) {
+        self.moves.clear();
+        self.progress.rebalance_bytes = 0;
+    }
+
+    /// Returns the most urgent task that can start now.
+    pub(super) fn next_task(&self, now: Timestamp) -> Option<Task> {
+        if now < self.resume_at {
+            return None;
+        }
+        let is_evacuating = self.running.values().any(|task| task.action == Action::Evacuate);
+        let may_evacuate = !is_evacuating && self.unfreed < UNFREED_MAX && !self.is_publishing;
+        let mut tasks = self.queue.iter().chain(&self.moves);
+        tasks
+            .find(|task| {
+                !self.running.contains_key(&task.band) && (may_evacuate || task.action != Action::Evacuate)
+            })
+            .copied()
+    }
+
+    pub(super) fn task_started(&mut self, task: Task) {
+        self.running.insert(task.band, task);
+    }
+
+    /// Notes the end of a task. `Ok(false)` means that an evacuation has to be repeated.
+    pub(super) fn task_ended(&mut self, now: Timestamp, task: Task, result: &Result<bool, VolumeError>) {
+        self.running.remove(&task.band);
+        self.queue.retain(|queued| queued.band != task.band);
+        self.moves.retain(|queued| queued.band != task.band);
+        if let Some(survey) = &mut self.survey {
+            survey.is_outdated = true;
+        }
+        match result {
+            Ok(true) => {
+                self.failures = 0;
+                self.history.remove(&task.band);
+                self.progress.done_bytes += task.bytes;
+                self.unpublished_since.get_or_insert(now);
+                if task.action == Action::Evacuate {
+                    self.unfreed += 1;
+                    self.note_evacuated(now, task.band);
+                } else if task.reason == Reason::Rebalance {
+                    self.progress.rebalance_bytes = self.progress.rebalance_bytes.saturating_sub(task.bytes);
+                }
+            }
+            Ok(false) => {
+                self.unpublished_since.get_or_insert(now);
+                self.note_failure(now, task, None);
+            }
+            Err(error) => self.note_failure(now, task, blocked_by(error)),
+        }
+    }
+
+    /// Gives a checkpoint the time to free `band`.
+    fn note_evacuated(&mut self, now: Timestamp, band: BandId) {
+        self.unpublished_since.get_or_insert(now);
+        let history = History {
+            retry_at: now.after(FREE_TIMEOUT),
+            failures: 0,
+            was_evacuated: true,
+            blocked: None,
+        };
+        self.history.insert(band, history);
+    }
+
+    fn note_failure(&mut self, now: Timestamp, task: Task, blocked: Option<Blocked>) {
+        let failures = self.history.get(&task.band).map_or(0, |history| history.failures);
+        let history = History {
+            retry_at: now.after(backoff(failures)),
+            failures: failures + 1,
+            was_evacuated: task.action == Action::Evacuate,
+            blocked,
+        };
+        self.history.insert(task.band, history);
+        // Damage concerns one band, and must not hold up the others.
+        if blocked != Some(Blocked::Damaged) {
+            self.failures += 1;
+            if let Some(excess) = self.failures.checked_sub(FAILURES_TOLERATED) {
+                self.resume_at = now.after(backoff(excess / 4).min(BACKOFF_MAX / 6));
+            }
+        }
+    }
+
+    /// Whether to publish a root now. If so, [`Self::published`] has to follow.
+    pub(super) fn start_publishing(&mut self, now: Timestamp) -> bool {
+        let Some(since) = self.unpublished_since.filter(|_| !self.is_publishing) else {
+            return false;
+        };
+        let is_batch_done = self.queue.is_empty() && !self.is_moving() && self.progress.rebalance_bytes == 0;
+        self.is_publishing =
+            is_batch_done || self.unfreed >= UNFREED_MAX || now.since(since) >= PUBLISH_INTERVAL;
+        if self.is_publishing {
+            (self.unpublished_since, self.unfreed) = (None, 0);
+        }
+        self.is_publishing
+    }
+
+    pub(super) fn published(&mut self, now: Timestamp, succeeded: bool) {
+        self.is_publishing = false;
+        if !succeeded {
+            self.unpublished_since.get_or_insert(now);
+        }
+        if let Some(survey) = &mut self.survey {
+            survey.is_outdated = true;
+        }
+    }
+}
+
+fn backoff(failures: u32) -> Duration {
+    (BACKOFF_MIN * (1 << failures.min(16))).min(BACKOFF_MAX)
+}
+
+/// Returns what an operator should know of a failed task, unless a retry will probably succeed.
+fn blocked_by(error: &VolumeError) -> Option<Blocked> {
+    match error {
+        VolumeError::Directory(DirectoryError::NoSpace) => Some(Blocked::NoSpace),
+        VolumeError::Directory(DirectoryError::TooFewDomains { .. }) => Some(Blocked::NoSpareDomain),
+        error if error.waits_for_drives() => Some(Blocked::TooManyMissing),
+        VolumeError::Undecodable { .. } | VolumeError::BlockLost { .. } | VolumeError::Map(_) => {
+            Some(Blocked::Damaged)
+        }
+        _ => None,
+    }
+}
