@@ -19,6 +19,7 @@ use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId, VolumeId};
 use weft_proto::nvme::reservation::PersistChange;
 use weft_state::leader::HEARTBEAT;
 use weft_state::map::{DriveHome, DriveState, Owner};
+use weft_state::report::{AgentReport, REPORT_INTERVAL};
 use weft_state::{ClusterMap, Command, Reply};
 use weft_volume::engine::Engine;
 
@@ -139,6 +140,11 @@ impl Agent {
         self.ownership.get().map(|ownership| ownership.inspect())
     }
 
+    /// What it would report to the leader now, once it may own volumes.
+    pub(super) fn report(&self) -> Option<AgentReport> {
+        self.ownership.get().map(|ownership| ownership.report())
+    }
+
     async fn live(self: Rc<Self>) {
         let registering = self.cluster.steps.enter(Step::Register);
         let start = Command::StartIncarnation {
@@ -195,6 +201,9 @@ impl Agent {
         });
         self.process.spawn(Rc::clone(&ownership).keep_within_bounds());
         self.process.spawn(Rc::clone(&ownership).watch_leases());
+        self.process.spawn(Rc::clone(&ownership).heal());
+        self.process
+            .spawn(Rc::clone(self).keep_reporting(Rc::clone(&ownership)));
         if self.ownership.set(ownership).is_err() {
             unreachable!("an agent has one incarnation");
         }
@@ -214,6 +223,13 @@ impl Agent {
                 // Another member is asked at once.
                 None => self.process.sleep(Duration::from_millis(20)).await,
             }
+        }
+    }
+
+    async fn keep_reporting(self: Rc<Self>, ownership: Rc<Ownership>) {
+        loop {
+            self.process.sleep(REPORT_INTERVAL).await;
+            self.client.report(ownership.report()).await;
         }
     }
 

@@ -9,11 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use weft_incarnation::metadata::{Answer, Metadata, MetadataError};
+use weft_incarnation::metadata::{Answer, ClusterLoad, Metadata, MetadataError};
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::id::{IncarnationId, MapVersion, NodeId, VolumeId};
 use weft_state::command::{Refusal, ReplacementRequest, Reply};
+use weft_state::healing::QuarantinedChunk;
 use weft_state::propose::BandRequest;
+use weft_state::report::AgentReport;
 use weft_state::{ClusterMap, Command};
 
 use super::cluster::Cluster;
@@ -44,6 +46,12 @@ impl Client {
             process: process.clone(),
             guess: Cell::new(cluster.raft.voters()[0]),
         })
+    }
+
+    /// Sends a report once. The next one replaces it anyway.
+    pub(super) async fn report(&self, report: AgentReport) {
+        self.try_once(Request::Report(Box::new(report)), SESSION_ATTEMPT)
+            .await;
     }
 
     /// Asks until a leader answers.
@@ -209,6 +217,28 @@ impl Metadata for Service {
         async move {
             match client.ask(Request::Bands(volume)).await {
                 Response::Bands(bands) => Ok(bands),
+                _ => Err(unexpected()),
+            }
+        }
+        .boxed_local()
+    }
+
+    fn load(&self) -> Answer<ClusterLoad> {
+        let client = Rc::clone(&self.0);
+        async move {
+            match client.ask(Request::Load).await {
+                Response::Load(load) => Ok(load),
+                _ => Err(unexpected()),
+            }
+        }
+        .boxed_local()
+    }
+
+    fn quarantined(&self, incarnation: IncarnationId) -> Answer<Vec<QuarantinedChunk>> {
+        let client = Rc::clone(&self.0);
+        async move {
+            match client.ask(Request::Quarantined(incarnation)).await {
+                Response::Quarantined(chunks) => Ok(chunks),
                 _ => Err(unexpected()),
             }
         }

@@ -11,6 +11,7 @@ use weft_proto::band::ChunkSize;
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, HostId, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 use weft_state::command::{NewDrive, NewNode, NewPool, NewVolume};
+use weft_state::healing::{HealCommand, PolicySetting};
 use weft_state::map::{
     Cluster as ClusterIdentity, DomainLevel, DriveClass, DriveHome, Phase, Presentation,
     Settings as ClusterSettings,
@@ -119,6 +120,13 @@ impl Cluster {
             level: Level::MAX,
             supported_by: BTreeSet::new(),
         });
+        for (setting, value) in [
+            (PolicySetting::RebuildDelaySeconds, plan.rebuild_delay_seconds),
+            (PolicySetting::CriticalRebuildDelaySeconds, 1),
+            (PolicySetting::ScrubPeriodSeconds, plan.scrub_period_seconds),
+        ] {
+            self.must(Command::Heal(HealCommand::SetPolicy { setting, value }));
+        }
         self.raft.set_window_rows(plan.window_rows);
         for node in 1..=plan.nodes {
             self.must(self.new_node(NodeId(node)));
@@ -136,7 +144,7 @@ impl Cluster {
         }
     }
 
-    fn must(&self, command: Command) {
+    pub(super) fn must(&self, command: Command) {
         let what = format!("{command:?}");
         let reply = self.raft.apply(self, command);
         assert!(!matches!(reply, Reply::Refused(_)), "{what}: {reply:?}");
@@ -298,8 +306,12 @@ impl Cluster {
     pub(super) fn inspect_engines(&self) -> String {
         let servers = self.servers.borrow();
         let shown = servers.iter().filter_map(|(node, server)| {
-            let volumes = server.agent.as_ref()?.inspect_volumes()?;
-            Some(format!("{node}: {volumes}"))
+            let agent = server.agent.as_ref()?;
+            Some(format!(
+                "{node}: {} {:?}",
+                agent.inspect_volumes()?,
+                agent.report()?
+            ))
         });
         shown.collect::<Vec<_>>().join("; ")
     }
@@ -311,6 +323,11 @@ impl Cluster {
 
     pub(super) fn is_dark(&self, node: NodeId) -> bool {
         self.servers.borrow().get(&node).is_some_and(|server| server.dark)
+    }
+
+    /// Whether a server is gone for good.
+    pub(super) fn is_lost(&self, node: NodeId) -> bool {
+        self.is_dark(node) && self.local_drive(node).medium.health() == Health::Dead
     }
 
     pub(super) fn local_drive(&self, node: NodeId) -> Rc<LocalDrive> {
@@ -371,6 +388,16 @@ impl Cluster {
 
     /// A server loses power: its agent, what the drive's cache held, and every word to anybody.
     pub(super) fn lose_power(self: &Rc<Self>, node: NodeId, restart_ms: (u64, u64)) {
+        self.power_off(node, Some(restart_ms));
+    }
+
+    /// A server loses power and never comes back. It must have an agent.
+    pub(super) fn lose_server(self: &Rc<Self>, node: NodeId) {
+        self.power_off(node, None);
+        self.local_drive(node).medium.set_health(Health::Dead);
+    }
+
+    fn power_off(self: &Rc<Self>, node: NodeId, restart_ms: Option<(u64, u64)>) {
         let Some(process) = self.agent(node).map(|agent| agent.process.id) else {
             return;
         };
@@ -379,7 +406,7 @@ impl Cluster {
         }
         self.take_agent(node, process);
         self.restart_drive(node, true);
-        self.restart_agent(node, Some(restart_ms));
+        self.restart_agent(node, restart_ms);
     }
 
     /// Nobody serves the drive of a server any more.

@@ -4,7 +4,7 @@
 //!
 //! - the engine (`weft-volume`): every write, read, checkpoint, compaction and recovery;
 //! - what an incarnation does with drives and volumes (`weft-incarnation`): registrations, the lease, fences, takeover,
-//!   planned moves, deletion, grants of bands;
+//!   planned moves, deletion, grants of bands, the planner of rebuilds, drains and rebalancing, scrubs;
 //! - where a host's command goes, how long it may wait and when it is retried (`weft_incarnation::forwarding`);
 //! - the cluster's state machine, its invariants, and the leader's decisions (`weft-state`);
 //! - placement (`weft-placement`);
@@ -21,7 +21,7 @@
 //! - drives, wires, clocks and hosts: [`drive`], [`network`], [`connection`], [`process`], [`host`], [`multipath`], on
 //!   [`weft_volume::testing`].
 //!
-//! What it does not do: a policy of rebuilds (an owner rebuilds some column now and then), snapshots and tiers, which
+//! What it does not do: snapshots and tiers, which
 //! the product does not have yet; third-party drives; NVMe and Raft as bytes; a time of day that jumps, which nobody
 //! reads ("Clocks" at the top of the crate).
 //!
@@ -29,6 +29,7 @@
 //!
 //! [`watch`] says what is checked all the time; [`run`] checks the rest at the end: that everything is served again
 //! once the faults are over, that every block can be read through several nodes, and that the history is linearizable.
+//! [`losses`] then takes drives away for good, and checks that every band becomes whole.
 
 mod agent;
 mod association;
@@ -38,6 +39,7 @@ mod command;
 mod connection;
 mod drive;
 mod host;
+mod losses;
 mod multipath;
 mod nemesis;
 mod network;
@@ -57,7 +59,6 @@ use std::time::Duration;
 
 use weft_proto::id::NodeId;
 use weft_volume::testing::World;
-use weft_volume::testing::drive::Health;
 use weft_volume::testing::rng::Rng;
 
 use cluster::Cluster;
@@ -132,8 +133,15 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
         }
         settle(&cluster, &hosts[0], &mut failures);
     }
-    if cluster.plan.damaged.is_none() && failures.is_empty() && lose_drives(&cluster) > 0 {
-        settle(&cluster, &hosts[0], &mut failures);
+    if cluster.plan.damaged.is_none() && failures.is_empty() {
+        match losses::lose_spare_domains(&cluster) {
+            Ok(has_lost) => {
+                if losses::lose_tolerated_drives(&cluster) > 0 || has_lost {
+                    settle(&cluster, &hosts[0], &mut failures);
+                }
+            }
+            Err(failure) => failures.push(failure),
+        }
     }
     let history = cluster.watch.take_history();
     failures.extend(cluster.watch.violations());
@@ -215,20 +223,6 @@ fn await_answers(cluster: &Rc<Cluster>, failures: &mut Vec<String>) {
     }
 }
 
-/// As many drives as the volumes tolerate are gone, if that leaves 1 + m, without which there is no lease. Whatever was
-/// written by then, by hosts or by the engines themselves, has to have all its shards. Answers how many.
-fn lose_drives(cluster: &Rc<Cluster>) -> u32 {
-    let m = u32::from(cluster.plan.geometry.m);
-    let lost = m.min(cluster.plan.nodes - m - 1);
-    let first = cluster.draw(0, u64::from(cluster.plan.nodes) - 1) as u32;
-    for number in first..first + lost {
-        let node = NodeId(number % cluster.plan.nodes + 1);
-        cluster.world().note(|| format!("the drive of {node} is gone"));
-        cluster.local_drive(node).medium.set_health(Health::Dead);
-    }
-    lost
-}
-
 /// After the faults: every volume takes a write, and every block of it is read through two nodes.
 fn settle(cluster: &Rc<Cluster>, host: &Rc<Host>, failures: &mut Vec<String>) {
     let world = cluster.world();
@@ -239,8 +233,10 @@ fn settle(cluster: &Rc<Cluster>, host: &Rc<Host>, failures: &mut Vec<String>) {
         let (this, cluster) = (Rc::clone(host), Rc::clone(cluster));
         let (done, failed) = (Rc::clone(&done), Rc::clone(&failed));
         host.spawn(async move {
-            let first = NodeId(cluster.draw(1, u64::from(cluster.plan.nodes)) as u32);
-            let second = NodeId(first.0 % cluster.plan.nodes + 1);
+            let mut nodes: Vec<NodeId> = (1..=cluster.plan.nodes).map(NodeId).collect();
+            nodes.retain(|node| !cluster.is_lost(*node));
+            let index = cluster.draw(0, nodes.len() as u64 - 1) as usize;
+            let (first, second) = (nodes[index], nodes[(index + 1) % nodes.len()]);
             let mut served = Rc::clone(&this).write_once(volume, first, HEALED).await;
             served &= Rc::clone(&this).read_all(volume, first, HEALED).await;
             served &= this.read_all(volume, second, HEALED).await;

@@ -5,6 +5,7 @@
 //! it is over.
 
 mod deposed;
+mod operator;
 mod stranded;
 
 use std::cell::RefCell;
@@ -98,6 +99,7 @@ impl Nemesis {
             self.request_move(&operator, &client, after);
         }
         self.schedule_deletions(&operator, &client);
+        self.schedule_interventions(&operator, &client);
         self.schedule_stranding();
         self.schedule_deposition(host);
         if plan.joins {

@@ -38,9 +38,11 @@ impl Observer for Watching {
         agent
             .process
             .spawn(Rc::clone(&agent).watch_compaction(volume, owner, engine.clone()));
-        agent
-            .process
-            .spawn(Rc::clone(&agent).rebuild_now_and_then(volume, owner, engine.clone()));
+        if let Some(most) = agent.cluster.plan.rebuild_ms {
+            agent
+                .process
+                .spawn(Rc::clone(&agent).rebuild_now_and_then(volume, owner, engine.clone(), most));
+        }
     }
 
     fn stopped(&self, volume: VolumeId) {
@@ -77,6 +79,7 @@ impl Observer for Watching {
             ownership::Step::Recover => (Step::Recover, Some(Box::new(Recovering::by(&agent)))),
             ownership::Step::LeaseWait => (Step::LeaseWait, None),
             ownership::Step::HandOver => (Step::Move, None),
+            ownership::Step::Rebuild => (Step::Rebuild, None),
             ownership::Step::Delete => (Step::Delete, None),
         };
         Box::new((agent.cluster.steps.enter(step), recovering))
@@ -106,10 +109,9 @@ impl Watching {
 }
 
 impl Agent {
-    /// In place of a policy: some column of a sealed band is rebuilt, one on a drive that is out of service if there is
-    /// any.
-    async fn rebuild_now_and_then(self: Rc<Self>, volume: VolumeId, owner: Owner, engine: Engine) {
-        let most = self.cluster.plan.rebuild_ms;
+    /// Beside the planner and without its backoff, some column of a sealed band is rebuilt, one on a drive that is out of
+    /// service if there is any. Safety must not depend on a sensible policy.
+    async fn rebuild_now_and_then(self: Rc<Self>, volume: VolumeId, owner: Owner, engine: Engine, most: u64) {
         loop {
             let pause = most / 2 + self.process.random() % most;
             self.process.sleep(Duration::from_millis(pause)).await;

@@ -45,8 +45,14 @@ pub(super) struct Plan {
     pub(super) lanes: u64,
     /// Keep Alive Timeout of such a host.
     pub(super) kato: Duration,
-    /// Pause of an owner between two columns that it rebuilds, in milliseconds.
-    pub(super) rebuild_ms: u64,
+    /// Pause of an owner between two columns that it rebuilds at random, in milliseconds, if it does.
+    pub(super) rebuild_ms: Option<u64>,
+    /// Seconds after which an absent drive is marked out.
+    pub(super) rebuild_delay_seconds: u64,
+    /// Seconds within which every volume is scrubbed. 0 turns scrubs off.
+    pub(super) scrub_period_seconds: u64,
+    /// Times that the operator drains a drive, marks one out or changes a geometry while the faults last.
+    pub(super) interventions: u64,
     /// Whether a write of such a host is left in the socket of a server that stands still.
     pub(super) strands: bool,
     /// Whether an owner is succeeded without learning of it, and asked for what its successor has overwritten.
@@ -60,7 +66,7 @@ pub(super) struct Plan {
 /// Blocks that one task of a host with several paths has for itself in each volume.
 pub(super) const LANE_BLOCKS: u64 = 4;
 
-const GEOMETRIES: [(u8, u8); 6] = [(2, 1), (1, 1), (2, 2), (1, 2), (3, 2), (4, 2)];
+pub(super) const GEOMETRIES: [(u8, u8); 6] = [(2, 1), (1, 1), (2, 2), (1, 2), (3, 2), (4, 2)];
 
 impl Plan {
     pub(super) fn draw(seed: u64) -> Self {
@@ -109,11 +115,14 @@ impl Plan {
             lanes: rng.between(1, 4),
             kato: Duration::from_millis([1_000, 2_000, 5_000][rng.index(3)]),
             strands: rng.chance(1, 2),
-            rebuild_ms: [50, 300, 1_500][rng.index(3)],
+            rebuild_ms: [Some(50), Some(300), Some(1_500), None][rng.index(4)],
             // A chunk of 1 MiB has 256 rows: the last is a window that never fills.
             window_rows: [64, 128, 256][rng.index(3)],
             caches_written: rng.chance(1, 3),
             deposes: rng.chance(1, 4),
+            rebuild_delay_seconds: [1, 3, 5][rng.index(3)],
+            scrub_period_seconds: [0, 0, 8, 30][rng.index(4)],
+            interventions: [0, 1, 3][rng.index(3)],
         }
     }
 

@@ -9,17 +9,23 @@
 //! openraft).
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use weft_incarnation::metadata::ClusterLoad;
 use weft_proto::band::{Band, EpochGrant};
 use weft_proto::id::{IncarnationId, MapVersion, NodeId, VolumeId};
 use weft_state::command::ReplacementRequest;
+use weft_state::healing::QuarantinedChunk;
 use weft_state::leader::LeaderCore;
+use weft_state::leader::drives::{DECISION_INTERVAL, DrivePolicy};
 use weft_state::propose::{BandRequest, propose_bands, propose_replacement};
+use weft_state::report::{AgentReport, REPORT_LIFETIME, Reports};
 use weft_state::{BandPage, ClusterMap, ClusterState, Command, Reply, invariants};
+use weft_volume::seams::Timestamp;
 use weft_volume::testing::answer::{Giver, answer};
 use weft_volume::testing::rng::Rng;
 
@@ -38,6 +44,9 @@ pub(super) enum Request {
     /// The map, as soon as it is newer than this, or after a while.
     Map(MapVersion),
     Heartbeat(IncarnationId),
+    Report(Box<AgentReport>),
+    Load,
+    Quarantined(IncarnationId),
 }
 
 /// What it answers.
@@ -48,6 +57,8 @@ pub(super) enum Response {
     Map(Arc<ClusterMap>),
     /// Whether the incarnation counts as live.
     Heard(bool),
+    Load(ClusterLoad),
+    Quarantined(Vec<QuarantinedChunk>),
     /// Ask this one, if any.
     NotLeader(Option<NodeId>),
     /// The outcome is unknown.
@@ -60,6 +71,8 @@ struct Leader {
     core: LeaderCore,
     /// A decision is on its way.
     deciding: bool,
+    /// The latest report of each incarnation, and when it came.
+    reports: BTreeMap<IncarnationId, (Timestamp, AgentReport)>,
 }
 
 /// See the module.
@@ -223,12 +236,47 @@ impl Cluster {
             term,
             core: LeaderCore::default(),
             deciding: false,
+            reports: BTreeMap::new(),
         });
-        let cluster = Rc::clone(self);
+        agent.process.spawn(Rc::clone(self).lead(term, Rc::clone(&agent)));
         agent
             .process
-            .clone()
-            .spawn(async move { cluster.lead(term, agent).await });
+            .spawn(Rc::clone(self).run_policies(term, Rc::clone(&agent)));
+    }
+
+    /// Returns the current reports of live incarnations.
+    fn reports(&self) -> Reports {
+        let (leader, state) = (self.raft.leader.borrow(), self.raft.state.borrow());
+        let Some(leader) = &*leader else {
+            return Reports::new();
+        };
+        let now = leader.agent.process.now();
+        let current = leader.reports.values().filter(|(at, report)| {
+            now.since(*at) <= REPORT_LIFETIME && state.map.is_live(report.incarnation)
+        });
+        current
+            .map(|(_, report)| (state.map.incarnations[&report.incarnation].node, report.clone()))
+            .collect()
+    }
+
+    /// The leader's decisions about drives and scrubs. The simulated clock stands in for the time of day.
+    async fn run_policies(self: Rc<Self>, term: u64, agent: Rc<Agent>) {
+        let mut drives = DrivePolicy::default();
+        loop {
+            agent.process.sleep(DECISION_INTERVAL).await;
+            if self.raft.term.get() != term {
+                return;
+            }
+            if !self.commands_majority(&agent) {
+                continue;
+            }
+            let now = Duration::from_nanos(agent.process.now().0);
+            let reports = self.reports();
+            let commands = drives.decide(now, now.as_secs(), &self.raft.state.borrow(), &reports);
+            if !commands.is_empty() {
+                self.commit(&agent, term, Command::Batch(commands)).await;
+            }
+        }
     }
 
     /// The duties of a leader.
@@ -384,6 +432,24 @@ impl Cluster {
                     return Response::Unknown;
                 }
                 Response::Map(Arc::clone(&self.raft.map.borrow()))
+            }
+            Request::Report(report) => {
+                let incarnation = report.incarnation;
+                self.with_core(term, |leader| {
+                    leader.reports.insert(incarnation, (agent.process.now(), *report));
+                });
+                Response::Heard(self.raft.state.borrow().map.is_live(incarnation))
+            }
+            Request::Load => {
+                let state = self.raft.state.borrow();
+                Response::Load(ClusterLoad {
+                    fills: state.fills(),
+                    has_quarantine: state.chunks.values().any(|chunks| !chunks.quarantine.is_empty()),
+                    hosts_active: self.reports().values().any(|report| report.hosts_active),
+                })
+            }
+            Request::Quarantined(writer) => {
+                Response::Quarantined(self.raft.state.borrow().quarantined(writer))
             }
             Request::Heartbeat(incarnation) => {
                 self.with_core(term, |leader| {

@@ -46,6 +46,8 @@ pub(super) struct Watch {
     fenced: RefCell<BTreeSet<(IncarnationId, DriveId)>>,
     answering: RefCell<BTreeMap<(VolumeId, Epoch), IncarnationId>>,
     granted: RefCell<BTreeMap<(VolumeId, Epoch), IncarnationId>>,
+    /// The parity shards that each epoch has to write.
+    parities: RefCell<BTreeMap<(VolumeId, Epoch), u8>>,
     /// Volumes whose deletion is over. What lands of them is in chunks of no band.
     deleted: RefCell<BTreeSet<VolumeId>>,
     stale: Cell<bool>,
@@ -163,6 +165,10 @@ impl Watch {
             let Some(owner) = volume.phase.owner() else {
                 continue;
             };
+            self.parities
+                .borrow_mut()
+                .entry((volume.id, owner.epoch))
+                .or_insert(volume.geometry.m);
             let mut granted = self.granted.borrow_mut();
             let first = *granted
                 .entry((volume.id, owner.epoch))
@@ -379,11 +385,7 @@ impl Watch {
             self.violation(format!("{} gets a shard whose header cannot be read", band.id));
             return;
         };
-        let wanted = state
-            .map
-            .volumes
-            .get(&band.volume)
-            .map(|volume| volume.geometry.m);
+        let wanted = self.parities.borrow().get(&(band.volume, band.epoch)).copied();
         if Some(header.geometry.m) != wanted {
             self.violation(format!(
                 "a stripe of {} has {} parities",
