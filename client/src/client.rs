@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use weft_metadata::Status;
 use weft_metadata::client::{ClientError, MetadataClient};
-use weft_state::{ClusterMap, Command, Reply};
+use weft_state::{ClusterMap, Command, Level, Reply};
 
 use crate::agent::{self, IN_NO_CLUSTER};
 use crate::{Error, Result, refusal, validate};
@@ -88,6 +88,28 @@ impl Client {
     /// Proposes a command and waits until it is applied.
     pub(crate) async fn propose(&self, command: Command) -> Result<Reply> {
         self.explain(self.metadata.propose(command).await).await
+    }
+
+    /// Proposes commands as one log entry, and returns whether any has changed the state. A refusal does not undo the
+    /// other commands.
+    pub(crate) async fn propose_all(&self, commands: Vec<Command>) -> Result<bool> {
+        if commands.is_empty() {
+            return Ok(false);
+        }
+        let Reply::Batch(replies) = self.propose(Command::Batch(commands)).await? else {
+            return self.explain(Err(ClientError::Unexpected)).await;
+        };
+        let mut changed = false;
+        for reply in replies {
+            changed |= self.explain(reply.accepted().map_err(Into::into)).await? != Reply::Unchanged;
+        }
+        Ok(changed)
+    }
+
+    /// Checks that the cluster has reached the level of self-healing.
+    pub(crate) fn require_healing(map: &ClusterMap) -> Result<()> {
+        map.require_level(Level::HEALING)
+            .map_err(|refusal| refusal::to_error(&refusal, map))
     }
 
     /// Polls the map until `condition` holds or the timeout passes. Returns whether it holds, and the last map.

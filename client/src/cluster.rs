@@ -6,7 +6,7 @@ use weft_proto::band::{BandPurpose, Geometry};
 use weft_proto::grpc::admin::{InitRequest, JoinRequest};
 use weft_proto::id::{ClusterId, NodeId};
 use weft_state::ClusterMap;
-use weft_state::map::Pool;
+use weft_state::map::{Cluster, Pool};
 use weft_state::reserve::PoolSpace;
 
 use crate::owners::Owners;
@@ -162,14 +162,14 @@ impl ClusterStatus {
             volumes: map.volumes.len(),
             volumes_waiting: waiting.map(|volume| volume.name.clone()).collect(),
             pools: pools
-                .map(|(id, space)| PoolStatus::new(map.pools.get(id), space))
+                .map(|(id, space)| PoolStatus::new(map, map.pools.get(id), space))
                 .collect(),
         }
     }
 }
 
 impl PoolStatus {
-    fn new(pool: Option<&Pool>, space: &PoolSpace) -> Self {
+    fn new(map: &ClusterMap, pool: Option<&Pool>, space: &PoolSpace) -> Self {
         Self {
             name: pool.map(|pool| pool.name.clone()),
             ec: space.geometry,
@@ -183,14 +183,19 @@ impl PoolStatus {
             reserved_bytes: space.reserve_mib() << 20,
             usable_bytes: space.usable_bytes(),
             too_few_domains: pool
-                .filter(|_| space.domains < u32::from(space.geometry.n()))
-                .map(|pool| refusal::too_few_domains(space.geometry, pool.domain, space.domains).to_string()),
+                .and_then(|pool| refusal::unusable_default(map, pool))
+                .map(|error| error.to_string()),
         }
     }
 }
 
+/// The identity and settings of the map's cluster.
+pub(crate) fn cluster_of(map: &ClusterMap) -> Result<&Cluster> {
+    let cluster = map.cluster.as_ref();
+    cluster.ok_or_else(|| Error::refused("the cluster has not been initialised").with_hint("run `weft init`"))
+}
+
 /// The ID of the map's cluster.
 pub(crate) fn cluster_id(map: &ClusterMap) -> Result<ClusterId> {
-    let id = map.cluster.as_ref().map(|cluster| cluster.id);
-    id.ok_or_else(|| Error::refused("the cluster has not been initialised").with_hint("run `weft init`"))
+    Ok(cluster_of(map)?.id)
 }

@@ -251,7 +251,7 @@ impl DriveDetails {
     }
 }
 
-fn drive_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Drive> {
+pub(crate) fn drive_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Drive> {
     map.drive_named(name)
         .ok_or_else(|| Error::not_found("drive", name, view::drives(map).map(|drive| &drive.name)))
 }

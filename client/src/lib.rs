@@ -20,20 +20,29 @@
 //! Fields marked `#[serde(skip)]` are available to Rust callers only.
 //!
 //! Each noun has a module with its types and an `impl Client` block: `cluster`, `node`, `drive`, `pool`, `volume`,
-//! `host`, `guest` and `upgrade`. They share `client` (calls to the metadata service) and `agent` (calls to one agent).
+//! `host`, `guest` and `upgrade`. So has each part of self-healing. Operations that start background work return at
+//! once; another operation reads its progress, for the caller to poll. All share `client` (calls to the metadata service) and `agent` (calls to one agent).
 
 mod agent;
 mod client;
 mod cluster;
+mod drain;
 mod drive;
+mod erase;
 mod error;
 mod guest;
 mod host;
+mod maintenance;
 mod node;
+mod out;
 mod owners;
 mod pool;
 pub mod qemu;
+mod quorum;
+mod reencode;
 mod refusal;
+mod scrub;
+mod settings;
 mod text;
 mod upgrade;
 pub mod validate;
@@ -43,15 +52,24 @@ mod volume;
 pub use agent::{AgentState, DriveConnection, IN_NO_CLUSTER, OwnedVolume};
 pub use client::Client;
 pub use cluster::{ClusterStatus, Membership, PoolStatus};
+pub use drain::{DrainProgress, Target};
 pub use drive::{AddedDrive, DriveDetails, DriveSource, DriveSpec, DriveStatus, DriveSummary};
+pub use erase::{Erasure, RemovedDrive};
 pub use error::{Error, ErrorKind, Result};
 pub use guest::{GuestAttachment, GuestSpec};
 pub use host::{Detachment, HostAccess, HostAttachment, connect_lines};
+pub use maintenance::{MAINTENANCE_MAX, Maintenance, StopVerdict};
 pub use node::{NodeDetails, NodeSummary, Removed};
-pub use pool::{CreatedPool, PoolSummary};
-pub use text::format_bytes;
+pub use out::Marked;
+pub use pool::{ChangedPool, CreatedPool, DeletedPool, PoolSummary};
+pub use reencode::{ChangedGeometry, ReencodeProgress};
+pub use scrub::{ScrubStatus, StartedScrub};
+pub use settings::{ClusterSettings, SettingsChange};
+pub use text::{format_bytes, format_count, format_duration, unix_now};
 pub use upgrade::{FinishedUpgrade, NodeVersion, UpgradeStatus};
-pub use volume::{DeletedVolume, MovedVolume, SizedVolume, VolumeDetails, VolumeSpec, VolumeState};
+pub use volume::{
+    DeletedVolume, MovedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeSpec, VolumeState,
+};
 
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,7 @@ use weft_state::map::{DriveHome, Node};
 use weft_state::{ClusterMap, Command};
 
 use crate::agent::{self, AgentState, DriveConnection, OwnedVolume};
-use crate::{Client, Error, ErrorKind, Result, view};
+use crate::{Client, Error, ErrorKind, Result, quorum, view};
 
 /// A node in a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -72,9 +72,11 @@ impl Client {
     /// Removes a node and its drives from the cluster.
     ///
     /// # Errors
-    /// `Refused` if the node owns a volume or one of its drives holds data.
+    /// `Refused` if the node owns a volume, one of its drives holds data, or the Raft group needs its vote.
     pub async fn remove_node(&self, name: &str) -> Result<Removed> {
-        let node = node_named(&self.map().await?, name)?.id;
+        let map = self.map().await?;
+        let node = node_named(&map, name)?.id;
+        quorum::check_removal(&map, &self.metadata_status().await?, node)?;
         self.propose(Command::RemoveNode { node }).await?;
         Ok(Removed {
             name: name.to_owned(),

@@ -6,7 +6,8 @@ use weft_state::command::NewPool;
 use weft_state::map::{DomainLevel, DriveClass, Pool};
 use weft_state::{ClusterMap, Command};
 
-use crate::{Client, Error, Result, validate};
+use crate::text::as_display;
+use crate::{Client, Error, Result, refusal, validate};
 
 /// A pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -29,6 +30,30 @@ pub struct CreatedPool {
     /// Whether it already existed with the same settings.
     #[serde(skip)]
     pub existed: bool,
+}
+
+/// A pool whose default erasure code was set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ChangedPool {
+    /// Its name.
+    pub pool: String,
+    /// Its default erasure code.
+    #[serde(serialize_with = "as_display")]
+    pub ec: Geometry,
+    /// Number of its volumes that keep another erasure code.
+    pub volumes_unchanged: usize,
+    /// As [`PoolStatus::too_few_domains`](crate::PoolStatus::too_few_domains).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub too_few_domains: Option<String>,
+}
+
+/// A pool that was deleted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DeletedPool {
+    /// Its name.
+    pub pool: String,
 }
 
 impl Client {
@@ -73,6 +98,41 @@ impl Client {
         Ok(CreatedPool {
             pool: name.to_owned(),
             existed,
+        })
+    }
+
+    /// Changes the erasure code that the pool's new volumes get by default.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed erasure code.
+    pub async fn set_pool_geometry(&self, name: &str, geometry: Geometry) -> Result<ChangedPool> {
+        validate::geometry(geometry)?;
+        let map = self.map().await?;
+        let mut pool = pool_named(&map, name)?.clone();
+        pool.geometry = geometry;
+        self.propose(Command::SetPoolGeometry {
+            pool: pool.id,
+            geometry,
+        })
+        .await?;
+        let volumes = map.volumes.values().filter(|volume| volume.pool == pool.id);
+        Ok(ChangedPool {
+            ec: geometry,
+            volumes_unchanged: volumes.filter(|volume| volume.geometry != geometry).count(),
+            too_few_domains: refusal::unusable_default(&map, &pool).map(|error| error.to_string()),
+            pool: pool.name,
+        })
+    }
+
+    /// Deletes a pool.
+    ///
+    /// # Errors
+    /// `Refused` if it has volumes.
+    pub async fn delete_pool(&self, name: &str) -> Result<DeletedPool> {
+        let pool = pool_named(&self.map().await?, name)?.id;
+        self.propose(Command::DeletePool { pool }).await?;
+        Ok(DeletedPool {
+            pool: name.to_owned(),
         })
     }
 }

@@ -3,9 +3,9 @@
 use weft_proto::band::Geometry;
 use weft_state::ClusterMap;
 use weft_state::command::Refusal;
-use weft_state::map::DomainLevel;
+use weft_state::map::{DomainLevel, Pool};
 
-use crate::{Error, format_bytes, view};
+use crate::{Error, format_bytes, format_count, view};
 
 /// Converts a refusal into an error, taking names from `map`.
 pub(crate) fn to_error(refusal: &Refusal, map: &ClusterMap) -> Error {
@@ -15,20 +15,34 @@ pub(crate) fn to_error(refusal: &Refusal, map: &ClusterMap) -> Error {
             node,
             drives,
             volumes,
+        } => {
+            let name = view::node_name(map, *node);
+            let is_up = map.nodes.get(node).is_some_and(view::node_is_up);
+            Error::refused(format!(
+                "node {name} still has {} with data and owns {}",
+                format_count(*drives, "drive"),
+                format_count(*volumes, "volume")
+            ))
+            .with_hint(how_to_empty("node", &name, is_up))
+        }
+        Refusal::DriveInUse { drive, used_mib } => {
+            let found = map.drives.get(drive);
+            let name = found.map_or_else(|| drive.to_string(), |drive| drive.name.clone());
+            let in_service = found.is_some_and(|drive| map.in_service(drive));
+            let size = format_bytes(*used_mib << 20);
+            Error::refused(format!("drive {name} holds {size} of volume data"))
+                .with_hint(how_to_empty("drive", &name, in_service))
+        }
+        Refusal::WouldNotFit {
+            pool,
+            needed_mib,
+            available_mib,
         } => Error::refused(format!(
-            "node {} still has {drives} drives with data and owns {volumes} volumes",
-            view::node_name(map, *node)
+            "pool {pool} would need {} of drive space and have {}",
+            format_bytes(*needed_mib << 20),
+            format_bytes(*available_mib << 20)
         ))
-        .with_hint(
-            "move its volumes with `weft volume move`; its drives must show nothing allocated in `weft drive list`",
-        ),
-        Refusal::DriveInUse { drive, used_mib } => Error::refused(format!(
-            "drive {} holds {} of volume data, and Weft cannot drain a drive yet",
-            map.drives
-                .get(drive)
-                .map_or_else(|| drive.to_string(), |drive| drive.name.clone()),
-            format_bytes(*used_mib << 20)
-        )),
+        .with_hint("add drives or delete data first"),
         Refusal::VolumeTooLarge {
             geometry,
             size_bytes,
@@ -50,25 +64,74 @@ pub(crate) fn to_error(refusal: &Refusal, map: &ClusterMap) -> Error {
     }
 }
 
-/// Explains that `geometry` needs more failure domains at `level` than the `domains` that have drives, and suggests an
-/// erasure code that fits. The text is also a value in the JSON of `weft status`.
+/// The hint for a node or drive that cannot be removed yet.
+fn how_to_empty(noun: &str, name: &str, works: bool) -> String {
+    if works {
+        format!("run `weft {noun} drain {name} --wait` first")
+    } else {
+        format!(
+            "if it will not return, run `weft {noun} out {name}` and wait for the rebuild with `weft rebuild watch`"
+        )
+    }
+}
+
+/// Explains that a volume's `geometry` needs more failure domains at `level` than the `domains` that have drives, and
+/// suggests an erasure code that fits.
 pub(crate) fn too_few_domains(geometry: Geometry, level: DomainLevel, domains: u32) -> Error {
+    let error = domain_shortage(geometry, level, domains);
+    match recommended_geometry(domains) {
+        Some(suggestion) => error.with_hint(format!("add some, or say --ec {suggestion}")),
+        None => error.with_hint("add some"),
+    }
+}
+
+/// Explains that re-encoding to `geometry` needs more failure domains than the `domains` that are in service and stay.
+pub(crate) fn too_few_domains_in_service(geometry: Geometry, level: DomainLevel, domains: u32) -> Error {
+    let shortage = domain_shortage(geometry, level, domains);
+    Error::refused(format!("{shortage} in service and not being drained"))
+        .with_hint("add some, bring back those that are down, or choose a narrower erasure code")
+}
+
+/// Explains why new volumes cannot have the default erasure code of `pool`, if that is so. Like the cluster, it counts
+/// drives that are only down. The text is also a value in the JSON of `weft status`.
+pub(crate) fn unusable_default(map: &ClusterMap, pool: &Pool) -> Option<Error> {
+    let drives = view::drives(map).filter(|drive| pool.classes.contains(&drive.class));
+    let staying = map.count_domains(pool, drives.clone().filter(|drive| !drive.is_leaving()));
+    if staying >= usize::from(pool.geometry.n()) {
+        return None;
+    }
+    let error = domain_shortage(pool.geometry, pool.domain, staying as u32);
+    // A narrower code is no remedy for a failure, so drives count until they have been removed.
+    let installed = map.count_domains(pool, drives);
+    let suggestion = recommended_geometry(staying as u32).filter(|_| installed == staying);
+    Some(match suggestion {
+        Some(suggestion) => error.with_hint(format!(
+            "add some, or run `weft pool set {} --ec {suggestion}`",
+            pool.name
+        )),
+        None => error.with_hint("add some"),
+    })
+}
+
+fn domain_shortage(geometry: Geometry, level: DomainLevel, domains: u32) -> Error {
     let unit = match level {
         DomainLevel::Drive => "drives",
         DomainLevel::Node => "servers with drives",
         DomainLevel::Rack => "racks with drives",
     };
-    let error = Error::refused(format!(
+    Error::refused(format!(
         "a {geometry} volume needs {} {unit}, and there are {domains}",
         geometry.n()
-    ));
-    // The erasure codes that `docs/operating/install.md` recommends for each cluster size.
-    let suggestion = match domains {
-        0 | 1 => return error.with_hint("add some"),
-        2 => "1+1",
-        3 | 4 => "2+1",
-        5 => "3+2",
-        _ => "4+2",
-    };
-    error.with_hint(format!("add some, or say --ec {suggestion}"))
+    ))
+}
+
+/// The erasure code that `docs/operating/install.md` recommends for a cluster size.
+fn recommended_geometry(domains: u32) -> Option<&'static str> {
+    match domains {
+        0 | 1 => None,
+        2 => Some("1+1"),
+        3 | 4 => Some("2+1"),
+        5 => Some("3+2"),
+        _ => Some("4+2"),
+    }
 }

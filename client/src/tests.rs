@@ -90,7 +90,7 @@ fn status_has_the_released_json() {
         "free_bytes": 4 << 20, "free_in_reach_bytes": 2 << 20, "quarantined_bytes": 1 << 20,
         "free_for_hosts_bytes": space.available_mib(BandPurpose::User) << 20,
         "reserved_bytes": space.reserve_mib() << 20, "usable_bytes": space.usable_bytes(),
-        "too_few_domains": "a 4+2 volume needs 6 servers with drives, and there are 3: add some, or say --ec 2+1",
+        "too_few_domains": "a 4+2 volume needs 6 servers with drives, and there are 1: add some",
     });
     assert_eq!(
         to_json(ClusterStatus::new(&map(), &status, &Owners::default())),
@@ -235,6 +235,7 @@ fn operations_are_send(
     drive: &DriveSpec,
     guest: &GuestSpec,
     volume: &VolumeSpec,
+    removed: &RemovedDrive,
 ) {
     fn send(_: impl Send) {}
     send(client.map());
@@ -260,6 +261,25 @@ fn operations_are_send(
     send(client.move_volume("", ""));
     send(client.resize_volume("", 0));
     send(client.delete_volume("", false));
+    send(client.unpin_volume(""));
+    send(client.set_volume_geometry("", Geometry { k: 1, m: 1 }, false));
+    send(client.reencode_progress(""));
+    send(client.set_pool_geometry("", Geometry { k: 1, m: 1 }));
+    send(client.delete_pool(""));
+    send(client.mark_out(Target::Drive("")));
+    send(client.mark_in(Target::Drive("")));
+    send(client.drain(Target::Node("")));
+    send(client.cancel_drain(Target::Node("")));
+    send(client.drain_progress(Target::Node("")));
+    send(client.remove_drive_to_erase("", None));
+    send(client.erase_drive(removed));
+    send(client.start_maintenance("", MAINTENANCE_MAX));
+    send(client.stop_maintenance(""));
+    send(client.ok_to_stop(&[]));
+    send(client.settings());
+    send(client.change_settings(&SettingsChange::default()));
+    send(client.start_scrub(&[]));
+    send(client.scrub_status(&[]));
     send(client.hosts());
     send(client.attach_host("", host));
     send(client.detach_host("", host));

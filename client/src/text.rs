@@ -1,6 +1,7 @@
 //! Formatting of values for messages and for serialized results.
 
 use std::fmt::Display;
+use std::time::{Duration, SystemTime};
 
 use serde::Serializer;
 
@@ -21,6 +22,40 @@ pub fn format_bytes(count: u64) -> String {
     }
 }
 
+/// Formats a duration in whole seconds with its two largest units, such as `1h 30m`.
+#[must_use]
+pub fn format_duration(duration: Duration) -> String {
+    const UNITS: [(&str, u64); 4] = [("d", 86_400), ("h", 3600), ("m", 60), ("s", 1)];
+    let mut seconds = duration.as_secs();
+    let mut parts = Vec::new();
+    for (unit, length) in UNITS {
+        if seconds >= length && parts.len() < 2 {
+            parts.push(format!("{}{unit}", seconds / length));
+            seconds %= length;
+        }
+    }
+    if parts.is_empty() {
+        return "0s".to_owned();
+    }
+    parts.join(" ")
+}
+
+/// Formats a count with a noun that takes an `s` in the plural, such as `1 drive` or `2 drives`.
+#[must_use]
+pub fn format_count(count: impl TryInto<u64>, noun: &str) -> String {
+    match count.try_into().unwrap_or(u64::MAX) {
+        1 => format!("1 {noun}"),
+        count => format!("{count} {noun}s"),
+    }
+}
+
+/// Returns this machine's clock in seconds since 1970, the unit of all times in the cluster's state.
+#[must_use]
+#[expect(clippy::disallowed_methods, reason = "for dates, never for intervals")]
+pub fn unix_now() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
 /// Serializes a field as its `Display` form.
 pub(crate) fn as_display<S: Serializer>(value: &impl Display, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(value)
@@ -35,5 +70,19 @@ mod tests {
         assert_eq!(format_bytes(0), "0 B");
         assert_eq!(format_bytes(1 << 30), "1 GiB");
         assert_eq!(format_bytes(1536), "1.5 KiB");
+    }
+
+    #[test]
+    fn durations_have_at_most_two_units() {
+        let cases = [
+            (0, "0s"),
+            (59, "59s"),
+            (600, "10m"),
+            (5401, "1h 30m"),
+            (366 * 86_400, "366d"),
+        ];
+        for (seconds, text) in cases {
+            assert_eq!(format_duration(Duration::from_secs(seconds)), text);
+        }
     }
 }

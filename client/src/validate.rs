@@ -79,6 +79,23 @@ pub fn geometry(geometry: Geometry) -> Result<()> {
     }
 }
 
+/// Checks a volume's erasure code. `K+0` is valid only with `no_redundancy`, by which the user accepts its risk.
+pub fn volume_geometry(geometry: Geometry, no_redundancy: bool) -> Result<()> {
+    let has_no_parity = geometry.m == 0 && Geometry::with_optional_parity(geometry.k, 0).is_some();
+    match (has_no_parity, no_redundancy) {
+        (true, true) => Ok(()),
+        (true, false) => Err(Error::invalid(format!(
+            "erasure code {geometry} has no parity, so the loss of any one of its drives destroys the volume, and \
+             every restart of a server interrupts it"
+        ))
+        .with_hint("add --no-redundancy if that is acceptable")),
+        (false, true) if geometry.m > 0 => Err(Error::invalid(format!(
+            "erasure code {geometry} has parity, which contradicts --no-redundancy"
+        ))),
+        (false, _) => self::geometry(geometry),
+    }
+}
+
 /// Returns a path as text. gRPC and JSON carry only UTF-8.
 pub fn path(path: &Path) -> Result<&str> {
     path.to_str()

@@ -9,7 +9,7 @@ use weft_proto::band::Geometry;
 use weft_proto::nqn::Nqn;
 use weft_state::command::{NewVolume, Refusal};
 use weft_state::map::{Phase, Presentation, Volume};
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Level};
 
 use crate::cluster::cluster_id;
 use crate::node::node_named;
@@ -30,6 +30,8 @@ pub struct VolumeSpec {
     pub pool: String,
     /// Its erasure code; `None` for the pool's default.
     pub geometry: Option<Geometry>,
+    /// Whether `geometry` may be `K+0`, which loses the volume with any one of its drives.
+    pub no_redundancy: bool,
     /// The logical block size that hosts see: 512 or 4096.
     pub block_bytes: u32,
     /// Hosts that are attached from the start.
@@ -45,6 +47,7 @@ impl VolumeSpec {
             size_bytes,
             pool: "default".to_owned(),
             geometry: None,
+            no_redundancy: false,
             block_bytes: 4096,
             allowed_hosts: BTreeSet::new(),
         }
@@ -58,7 +61,12 @@ impl VolumeSpec {
         validate::name("volume name", &self.name)?;
         validate::volume_size(self.size_bytes)?;
         validate::block_size(self.block_bytes)?;
-        self.geometry.map_or(Ok(()), validate::geometry)?;
+        if let Some(geometry) = self.geometry {
+            validate::volume_geometry(geometry, self.no_redundancy)?;
+            if geometry.m == 0 {
+                Client::require_healing(map)?;
+            }
+        }
         Ok(NewVolume {
             name: self.name.clone(),
             pool: pool_named(map, &self.pool)?.id,
@@ -142,6 +150,18 @@ pub struct MovedVolume {
     pub owner: String,
     /// Its name.
     pub volume: String,
+    /// Whether it is pinned to that node. A cluster below level 2 has no pins, and moves no volumes by itself.
+    pub pinned: bool,
+}
+
+/// A volume whose owner the cluster chooses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct UnpinnedVolume {
+    /// Its name.
+    pub volume: String,
+    /// The name of the node that it was pinned to.
+    pub unpinned_from: Option<String>,
 }
 
 /// A volume that was deleted.
@@ -195,18 +215,29 @@ impl Client {
         })
     }
 
-    /// Transfers ownership of a volume to the node named `to`, and waits until that node serves it. No data is copied.
+    /// Transfers ownership of a volume to the node named `to`, pins it there, and waits until that node serves it. No
+    /// data is copied.
     ///
     /// # Errors
-    /// `Refused` if the node is down, or if the move has not finished at the timeout.
+    /// `Refused` if the node is down or being drained, or if the move has not finished at the timeout.
     pub async fn move_volume(&self, name: &str, to: &str) -> Result<MovedVolume> {
         let map = self.map().await?;
         let (volume, node) = (volume_named(&map, name)?.id, node_named(&map, to)?.id);
-        self.propose(Command::RequestMove {
-            volume,
-            to: Some(node),
-        })
-        .await?;
+        // Checked here, since a refused move would not undo the pin.
+        if !view::node_is_up(&map.nodes[&node]) {
+            return Err(refusal::to_error(&Refusal::NodeIsDown(node), &map));
+        }
+        if map.nodes[&node].draining {
+            return Err(
+                Error::refused(format!("node {to} is being drained")).with_hint(format!(
+                    "choose another node, or run `weft node drain {to} --cancel`"
+                )),
+            );
+        }
+        let (pinned, target) = (map.level >= Level::HEALING, Some(node));
+        let mut commands = vec![Command::RequestMove { volume, to: target }];
+        commands.extend(pinned.then_some(Command::SetPin { volume, node: target }));
+        self.propose_all(commands).await?;
         let moved_or_deleted = |map: &ClusterMap| {
             map.volume_named(name)
                 .is_none_or(|volume| matches!(volume.phase, Phase::Serving { owner } if owner.node == node))
@@ -228,6 +259,24 @@ impl Client {
         Ok(MovedVolume {
             owner: to.to_owned(),
             volume: name.to_owned(),
+            pinned,
+        })
+    }
+
+    /// Lets the cluster choose the volume's owner again after [`Client::move_volume`].
+    pub async fn unpin_volume(&self, name: &str) -> Result<UnpinnedVolume> {
+        let map = self.map().await?;
+        let Volume { id, pinned, .. } = *volume_named(&map, name)?;
+        if pinned.is_some() {
+            self.propose(Command::SetPin {
+                volume: id,
+                node: None,
+            })
+            .await?;
+        }
+        Ok(UnpinnedVolume {
+            volume: name.to_owned(),
+            unpinned_from: pinned.map(|node| view::node_name(&map, node)),
         })
     }
 

@@ -1,15 +1,26 @@
 //! The command line's definitions. Their doc comments are the help texts, and the source of `docs/operating/cli.md`.
 
+mod cluster;
+mod drive;
+mod healing;
+mod node;
+mod pool;
+mod values;
+mod volume;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand};
-use weft_proto::band::{DriveClass, Geometry};
-use weft_proto::nqn::Nqn;
-use weft_state::map::DomainLevel;
 
 use crate::cli::exit::Exit;
+pub(crate) use cluster::{ClusterCommand, SettingsArgs};
+pub(crate) use drive::{DriveAddArgs, DriveCommand};
+pub(crate) use healing::{DrainArgs, ScrubCommand, WaitArgs};
+pub(crate) use node::{MaintenanceCommand, NodeCommand};
+pub(crate) use pool::PoolCommand;
+use values::{one_of, parse_address, parse_size};
+pub(crate) use volume::{AttachArgs, AttachmentArgs, VolumeCommand, VolumeSetArgs};
 
 /// The environment variables that `weft` reads, with their meanings.
 pub(crate) const ENVIRONMENT: [(&str, &str); 2] = [
@@ -18,20 +29,6 @@ pub(crate) const ENVIRONMENT: [(&str, &str); 2] = [
         "WEFT_LOG",
         "Log level: error, warn, info, debug or trace, or a comma-separated list of MODULE=LEVEL",
     ),
-];
-
-/// The values of `--class`.
-const CLASSES: [(&str, DriveClass); 3] = [
-    ("scm", DriveClass::Scm),
-    ("tlc", DriveClass::Tlc),
-    ("qlc", DriveClass::Qlc),
-];
-
-/// The values of `--domain`.
-const DOMAINS: [(&str, DomainLevel); 3] = [
-    ("drive", DomainLevel::Drive),
-    ("node", DomainLevel::Node),
-    ("rack", DomainLevel::Rack),
 ];
 
 /// Software-defined storage for hyperconverged clusters.
@@ -80,7 +77,7 @@ pub(crate) enum Command {
         /// Cluster name: up to 32 lower-case letters, digits and hyphens.
         #[arg(long)]
         name: String,
-        /// Number of Raft voters in the metadata service. Cannot be changed later.
+        /// Number of Raft voters in the metadata service. `weft cluster set --voters` changes it.
         #[arg(long, default_value_t = 3, value_parser = one_of([("1", 1_u32), ("3", 3), ("5", 5)]))]
         voters: u32,
         /// Overwrite drives that are not empty. Destroys file systems, data of other clusters and any other data.
@@ -98,6 +95,9 @@ pub(crate) enum Command {
     },
     /// Show the health and capacity of the cluster.
     Status,
+    /// Show and change the cluster's settings.
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
     /// Manage nodes: the servers that run an agent.
     #[command(subcommand)]
     Node(NodeCommand),
@@ -110,6 +110,9 @@ pub(crate) enum Command {
     /// Manage volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Verify stored data, and repair what is damaged.
+    #[command(subcommand)]
+    Scrub(ScrubCommand),
     /// Show the hosts that have access to volumes.
     #[command(subcommand)]
     Host(HostCommand),
@@ -136,188 +139,6 @@ pub(crate) enum Command {
     /// Fill a page map in a separate process, so that `bench` can measure its memory.
     #[command(hide = true)]
     BenchMap(BenchMapArgs),
-}
-
-/// `weft node …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum NodeCommand {
-    /// List nodes.
-    List,
-    /// Show a node and the live state of its agent.
-    Show {
-        /// Node name.
-        node: String,
-    },
-    /// Remove a node and its drives. The node must own no volumes, and its drives must hold no data.
-    Remove {
-        /// Node name.
-        node: String,
-    },
-}
-
-/// `weft drive …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum DriveCommand {
-    /// List drives.
-    List,
-    /// Add a local drive with --path, or a namespace of an external NVMe/TCP target with --nvme-tcp.
-    Add(DriveAddArgs),
-    /// Show a drive.
-    Show {
-        /// Drive name.
-        drive: String,
-    },
-    /// Remove a drive. It must hold no data.
-    Remove {
-        /// Drive name.
-        drive: String,
-    },
-}
-
-/// `weft drive add …`
-#[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("source").args(["path", "nvme_tcp"]).required(true)))]
-pub(crate) struct DriveAddArgs {
-    /// Control address of the agent on the drive's server; required with --path. With --nvme-tcp, the agent that tests
-    /// the drive, by default the first address of --cluster.
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
-    pub(crate) agent: Option<String>,
-    /// Absolute path of a block device or file on the agent's server.
-    #[arg(long, requires = "agent", conflicts_with_all = ["subnqn", "nsid", "box_name"])]
-    pub(crate) path: Option<PathBuf>,
-    /// Address of an external NVMe/TCP target. Requires --subnqn and --nsid.
-    #[arg(long, value_name = "IP:PORT", requires_all = ["subnqn", "nsid"])]
-    pub(crate) nvme_tcp: Option<SocketAddr>,
-    /// Subsystem NQN on the external target.
-    #[arg(long, value_name = "NQN")]
-    pub(crate) subnqn: Option<Nqn>,
-    /// Namespace ID on the external target.
-    #[arg(long)]
-    pub(crate) nsid: Option<u32>,
-    /// Failure domain of an external drive; give drives that fail together the same name. Default: the target's IP
-    /// address.
-    #[arg(long = "box", value_name = "NAME")]
-    pub(crate) box_name: Option<String>,
-    /// Media class of the drive.
-    #[arg(long, default_value = "tlc", value_parser = one_of(CLASSES))]
-    pub(crate) class: DriveClass,
-    /// Overwrite a drive that is not empty. Destroys file systems, data of other clusters and any other data.
-    #[arg(long)]
-    pub(crate) force: bool,
-}
-
-/// `weft pool …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum PoolCommand {
-    /// List pools.
-    List,
-    /// Create a pool.
-    Create {
-        /// Pool name: up to 32 lower-case letters, digits and hyphens.
-        name: String,
-        /// Default erasure code of its volumes: K data shards (1 to 16) and M parity shards (1 to 4).
-        #[arg(long, value_name = "K+M", default_value = "4+2", value_parser = parse_geometry)]
-        ec: Geometry,
-        /// Failure domain level: each shard of a stripe is placed on a different drive, node or rack.
-        #[arg(long, default_value = "node", value_parser = one_of(DOMAINS))]
-        domain: DomainLevel,
-    },
-    /// Show a pool.
-    Show {
-        /// Pool name.
-        pool: String,
-    },
-}
-
-/// `weft volume …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum VolumeCommand {
-    /// List volumes.
-    List,
-    /// Create a thin-provisioned volume.
-    Create {
-        /// Volume name: up to 32 lower-case letters, digits and hyphens.
-        name: String,
-        /// Size, such as 10GiB or 500MiB; a multiple of 1 MiB.
-        #[arg(long, value_parser = parse_size)]
-        size: u64,
-        /// Pool name.
-        #[arg(long, default_value = "default")]
-        pool: String,
-        /// Erasure code, such as 4+2: K data shards (1 to 16) and M parity shards (1 to 4). Default: the pool's.
-        #[arg(long, value_name = "K+M", value_parser = parse_geometry)]
-        ec: Option<Geometry>,
-        /// Logical block size that hosts see.
-        #[arg(long, value_name = "BYTES", default_value_t = 4096)]
-        #[arg(value_parser = one_of([("512", 512_u32), ("4096", 4096)]))]
-        block_bytes: u32,
-    },
-    /// Show a volume with its owner, hosts and `nvme connect` commands.
-    Show {
-        /// Volume name.
-        name: String,
-    },
-    /// Attach a volume to an NVMe/TCP host and print the `nvme connect` commands, or to a virtual machine on an agent's
-    /// server and print the QEMU options.
-    Attach(AttachArgs),
-    /// Detach a volume from a host or a virtual machine, and close its connections.
-    Detach(AttachmentArgs),
-    /// Transfer ownership of a volume to another node. No data is copied.
-    Move {
-        /// Volume name.
-        name: String,
-        /// Name of the new owner.
-        #[arg(long, value_name = "NODE")]
-        to: String,
-    },
-    /// Grow a volume.
-    Resize {
-        /// Volume name.
-        name: String,
-        /// New size, such as 20GiB; a multiple of 1 MiB. Volumes cannot shrink.
-        #[arg(long, value_parser = parse_size)]
-        size: u64,
-    },
-    /// Delete a volume and its data.
-    Delete {
-        /// Volume name.
-        name: String,
-        /// Delete the volume even if hosts or virtual machines are attached.
-        #[arg(long)]
-        force: bool,
-    },
-}
-
-/// `weft volume attach …` and `weft volume detach …`
-#[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("user").args(["host", "vfio_user"]).required(true)))]
-#[command(group(clap::ArgGroup::new("guest").multiple(true)))]
-pub(crate) struct AttachmentArgs {
-    /// Volume name.
-    pub(crate) name: String,
-    /// The host's NQN (on Linux: /etc/nvme/hostnqn).
-    #[arg(long, value_name = "NQN", conflicts_with = "guest")]
-    pub(crate) host: Option<Nqn>,
-    /// Absolute path of the vfio-user socket on the agent's server, which the virtual machine connects to.
-    #[arg(long, value_name = "PATH", group = "guest")]
-    pub(crate) vfio_user: Option<PathBuf>,
-    /// Control address of the agent on the virtual machine's server. Default: the first address of --cluster.
-    #[arg(long, value_name = "HOST:PORT", requires = "vfio_user", group = "guest", value_parser = parse_address)]
-    pub(crate) agent: Option<String>,
-}
-
-/// `weft volume attach`
-#[derive(Debug, Args)]
-pub(crate) struct AttachArgs {
-    #[command(flatten)]
-    pub(crate) attachment: AttachmentArgs,
-    /// Map the NVMe doorbells into the guest, which saves guests other than Linux a VM exit for each command. The agent
-    /// polls the doorbells instead, which occupies one CPU core while the guest runs.
-    #[arg(long, requires = "vfio_user", group = "guest")]
-    pub(crate) map_doorbells: bool,
-    /// Attach even if a guest on another server has the volume. Only for cluster file systems.
-    #[arg(long, requires = "vfio_user", group = "guest")]
-    pub(crate) shared: bool,
 }
 
 /// `weft vm …`
@@ -446,93 +267,20 @@ fn help_footer() -> String {
     }
     footer += "\n\nExit codes:";
     for (exit, meaning) in Exit::ALL {
-        footer += &format!("\n  {}  {meaning}", exit.code());
+        footer += &format!("\n  {:3}  {meaning}", exit.code());
     }
     footer
 }
 
-/// A parser that accepts the given names, each for its value, and lists the names in the help.
-fn one_of<T, const N: usize>(choices: [(&'static str, T); N]) -> impl TypedValueParser<Value = T>
-where
-    T: Copy + Send + Sync + 'static,
-{
-    PossibleValuesParser::new(choices.map(|(name, _)| name)).map(move |given| {
-        let choice = choices.iter().find(|(name, _)| *name == given);
-        choice.expect("clap accepts only listed names").1
-    })
-}
-
-/// Parses the control address of an agent.
-fn parse_address(text: &str) -> weft_client::Result<String> {
-    weft_client::validate::address(text).map(|()| text.to_owned())
-}
-
-/// Parses `K+M`.
-pub(crate) fn parse_geometry(text: &str) -> Result<Geometry, String> {
-    let usage = || {
-        format!(
-            "`{text}` is not an erasure code: use K+M with 1 to 16 data and 1 to 4 parity shards, such as 4+2"
-        )
-    };
-    let (k, m) = text.split_once('+').ok_or_else(usage)?;
-    let (k, m) = (k.parse().map_err(|_| usage())?, m.parse().map_err(|_| usage())?);
-    Geometry::new(k, m).ok_or_else(usage)
-}
-
-/// Parses a size with an optional binary unit into bytes. It must be a positive multiple of 1 MiB.
-pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
-    const UNITS: [(&str, u64); 10] = [
-        ("KiB", 1 << 10),
-        ("MiB", 1 << 20),
-        ("GiB", 1 << 30),
-        ("TiB", 1 << 40),
-        ("PiB", 1 << 50),
-        ("K", 1 << 10),
-        ("M", 1 << 20),
-        ("G", 1 << 30),
-        ("T", 1 << 40),
-        ("P", 1 << 50),
-    ];
-    let (digits, unit) = UNITS
-        .iter()
-        .find_map(|(suffix, unit)| text.strip_suffix(suffix).map(|digits| (digits, *unit)))
-        .unwrap_or((text, 1));
-    let bytes = Some(digits.trim())
-        // `+10GiB` could be meant as an increment.
-        .filter(|digits| !digits.starts_with('+'))
-        .and_then(|digits| digits.parse::<u64>().ok())
-        .and_then(|count| count.checked_mul(unit))
-        .ok_or_else(|| {
-            format!("`{text}` is not a size; use a whole number with KiB, MiB, GiB, TiB or PiB")
-        })?;
-    match bytes % weft_proto::units::MIB {
-        _ if bytes == 0 => Err(format!("`{text}` is zero; the minimum is 1MiB")),
-        0 => Ok(bytes),
-        _ if unit == 1 => Err(format!(
-            "`{text}` is in bytes; add a unit, such as {}GiB",
-            digits.trim()
-        )),
-        _ => Err(format!("`{text}` is {bytes} bytes, not a multiple of 1 MiB")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use weft_state::map::DomainLevel;
+
     use super::*;
 
     #[test]
     fn the_command_line_is_well_formed() {
         <Cli as clap::CommandFactory>::command().debug_assert();
-    }
-
-    #[test]
-    fn sizes_have_binary_units_and_are_whole_mebibytes() {
-        assert_eq!(parse_size("10GiB"), Ok(10 << 30));
-        assert_eq!(parse_size("3M"), Ok(3 << 20));
-        assert!(parse_size("10KiB").unwrap_err().contains("multiple of 1 MiB"));
-        for text in ["", "x", "0", "18446744073709551615TiB", "-1GiB", "+1GiB"] {
-            assert!(parse_size(text).is_err(), "{text}");
-        }
     }
 
     #[test]
@@ -561,12 +309,5 @@ mod tests {
             parse("room").unwrap_err().exit_code(),
             i32::from(Exit::Usage.code())
         );
-    }
-
-    #[test]
-    fn a_geometry_says_what_is_allowed() {
-        assert_eq!(parse_geometry("4+2").unwrap().to_string(), "4+2");
-        assert!(parse_geometry("17+2").unwrap_err().contains("1 to 16 data"));
-        assert!(parse_geometry("4").is_err());
     }
 }

@@ -1,8 +1,8 @@
 //! The commands for hosts and guests: `weft volume attach`, `weft volume detach`, `weft host` and `weft vm`.
 
-use weft_client::{GuestSpec, Result, qemu};
+use weft_client::{GuestSpec, qemu};
 
-use super::Session;
+use super::{Result, Session};
 use crate::args::{AttachArgs, AttachmentArgs, HostCommand, VmCommand};
 
 /// Separates QEMU options, so that they can be pasted into a shell.

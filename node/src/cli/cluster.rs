@@ -1,8 +1,8 @@
 //! `weft init`, `weft join` and `weft status`.
 
-use weft_client::{ClusterStatus, PoolStatus, Result, format_bytes};
+use weft_client::{ClusterStatus, PoolStatus, format_bytes};
 
-use super::Session;
+use super::{Result, Session};
 
 /// Maximum number of names in a line of `weft status`; further ones are only counted.
 const NAMES_MAX: usize = 8;

@@ -1,10 +1,15 @@
 //! `weft drive`.
 
-use weft_client::{DriveDetails, DriveSource, DriveSpec, Result, format_bytes};
+use std::path::Path;
 
-use super::Session;
+use weft_client::{DriveDetails, DriveSource, DriveSpec, Target, format_bytes};
+
 use super::output::table;
+use super::wait::{Progress, Wait};
+use super::{Result, Session};
 use crate::args::{DriveAddArgs, DriveCommand};
+
+const REMOVE_FROM_CONFIGURATION: &str = "if its agent's configuration lists it, remove it there too";
 
 impl Session {
     pub(super) async fn drive(&self, command: DriveCommand) -> Result<()> {
@@ -35,14 +40,46 @@ impl Session {
                         format_bytes(added.bytes)
                     )
                 }),
-            DriveCommand::Remove { drive } => {
+            DriveCommand::Out { drive } => self.mark_out(Target::Drive(&drive)).await?,
+            DriveCommand::In { drive } => self.mark_in(Target::Drive(&drive)).await?,
+            DriveCommand::Drain { drive, args } => self.drain(Target::Drive(&drive), args).await?,
+            DriveCommand::Remove {
+                drive,
+                erase: true,
+                path,
+            } => self.erase(&drive, path.as_deref()).await?,
+            DriveCommand::Remove { drive, .. } => {
                 self.output.one(&self.client.remove_drive(&drive).await?, |_| {
-                    format!(
-                        "drive {drive} removed; if its agent's configuration lists it, remove it there too\n"
-                    )
-                })
+                    format!("drive {drive} removed; {REMOVE_FROM_CONFIGURATION}\n")
+                });
             }
         }
+        Ok(())
+    }
+
+    async fn erase(&self, name: &str, path: Option<&Path>) -> Result<()> {
+        let removed = self.client.remove_drive_to_erase(name, path).await?;
+        let mut wait =
+            Wait::start(self.output, &format!("the erasure of drive {name}"), None)?.without_retries();
+        let erasure = loop {
+            let erasure = wait
+                .poll(async || self.client.erase_drive(&removed).await)
+                .await?;
+            if erasure.erased {
+                break erasure;
+            }
+            wait.show(Progress::bytes(
+                erasure.total_bytes.saturating_sub(erasure.erased_bytes),
+            ));
+        };
+        drop(wait);
+        self.output.one(&erasure, |erasure| {
+            let size = format_bytes(erasure.total_bytes);
+            format!(
+                "drive {name} removed, and {size} erased at {}; {REMOVE_FROM_CONFIGURATION}\n",
+                erasure.path
+            )
+        });
         Ok(())
     }
 }

@@ -12,11 +12,13 @@ pub(crate) enum Exit {
     NotFound = 3,
     Refused = 4,
     Unreachable = 5,
+    /// As a shell reports a process that SIGINT has ended.
+    Interrupted = 130,
 }
 
 impl Exit {
     /// Every exit code with its meaning.
-    pub(crate) const ALL: [(Self, &str); 6] = [
+    pub(crate) const ALL: [(Self, &str); 7] = [
         (Self::Success, "Success"),
         (
             Self::Failed,
@@ -32,12 +34,13 @@ impl Exit {
         ),
         (
             Self::Refused,
-            "The cluster or agent refused the request, or a move or deletion did not finish in time",
+            "The cluster or agent refused the request, or a move, a deletion or a wait did not finish in time",
         ),
         (
             Self::Unreachable,
             "No agent or no leader is reachable; the request may still have taken effect",
         ),
+        (Self::Interrupted, "A signal ended a wait; the work continues"),
     ];
 
     pub(crate) const fn code(self) -> u8 {

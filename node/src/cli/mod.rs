@@ -5,6 +5,7 @@
 
 mod attach;
 mod cluster;
+mod drain;
 mod drive;
 pub(crate) mod exit;
 mod node;
@@ -12,10 +13,13 @@ pub(crate) mod output;
 mod pool;
 #[cfg(test)]
 mod reference;
+mod scrub;
+mod settings;
 mod upgrade;
 mod volume;
+mod wait;
 
-use weft_client::{Client, Result};
+use weft_client::Client;
 
 use crate::args::{Cli, Command, MetricsCommand};
 use exit::Exit;
@@ -26,17 +30,35 @@ pub(crate) async fn run(cli: Cli) -> u8 {
     let output = Output { json: cli.json };
     let result = match Client::new(cli.cluster) {
         Ok(client) => Session { client, output }.run(cli.command).await,
-        Err(error) => Err(error),
+        Err(error) => Err(error.into()),
     };
-    let Err(error) = result else {
-        return Exit::Success.code();
+    let (exit, message) = match result {
+        Ok(()) => return Exit::Success.code(),
+        Err(Failure::Verdict(code)) => return code,
+        Err(Failure::Error(exit, message)) => (exit, message),
     };
     // With --json, the error also goes to standard output.
-    output.one(&serde_json::json!({ "error": error.to_string() }), |_| {
-        String::new()
-    });
-    eprintln!("weft: {error}");
-    Exit::from(error.kind()).code()
+    output.one(&serde_json::json!({ "error": message }), |_| String::new());
+    eprintln!("weft: {message}");
+    exit.code()
+}
+
+/// The outcome of a command.
+type Result<T, E = Failure> = std::result::Result<T, E>;
+
+/// Why a command does not exit with 0.
+#[derive(Debug)]
+enum Failure {
+    /// An error that has not been printed yet.
+    Error(Exit, String),
+    /// The command has printed its result, and this exit code is part of it.
+    Verdict(u8),
+}
+
+impl From<weft_client::Error> for Failure {
+    fn from(error: weft_client::Error) -> Self {
+        Self::Error(error.kind().into(), error.to_string())
+    }
 }
 
 /// The state of one invocation: the cluster to call and the output format.
@@ -56,6 +78,8 @@ impl Session {
             } => self.init(&agent, &name, voters, force).await,
             Command::Join { agent, force } => self.join(&agent, force).await,
             Command::Status => self.status().await,
+            Command::Cluster(command) => self.cluster(command).await,
+            Command::Scrub(command) => self.scrub(command).await,
             Command::Node(command) => self.node(command).await,
             Command::Drive(command) => self.drive(command).await,
             Command::Pool(command) => self.pool(command).await,

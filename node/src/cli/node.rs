@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use weft_client::{AgentState, NodeDetails, Result, format_bytes};
+use weft_client::{AgentState, NodeDetails, Target, format_bytes, format_duration};
 
-use super::Session;
-use super::output::table;
-use crate::args::NodeCommand;
+use super::exit::Exit;
+use super::output::{table, timestamp};
+use super::{Failure, Result, Session};
+use crate::args::{MaintenanceCommand, NodeCommand};
 
 impl Session {
     pub(super) async fn node(&self, command: NodeCommand) -> Result<()> {
@@ -31,9 +32,55 @@ impl Session {
                 },
             ),
             NodeCommand::Show { node } => self.output.one(&self.client.node(&node).await?, details_text),
+            NodeCommand::OkToStop { nodes } => self.ok_to_stop(&nodes).await?,
+            NodeCommand::Maintenance(MaintenanceCommand::Start { node, duration }) => {
+                self.output.one(&self.client.start_maintenance(&node, duration).await?, |started| {
+                    format!(
+                        "node {node} is in maintenance for {}, until {}: its absence starts no rebuild; check \
+                         `weft node ok-to-stop {node}` before you stop it\n",
+                        format_duration(duration),
+                        timestamp(started.maintenance_until.unwrap_or_default())
+                    )
+                });
+            }
+            NodeCommand::Maintenance(MaintenanceCommand::Stop { node }) => {
+                self.output.one(
+                    &self.client.stop_maintenance(&node).await?,
+                    |stopped| match stopped.changed {
+                        true => format!("the maintenance of node {node} has ended\n"),
+                        false => format!("node {node} is not in maintenance\n"),
+                    },
+                );
+            }
+            NodeCommand::Out { node } => self.mark_out(Target::Node(&node)).await?,
+            NodeCommand::In { node } => self.mark_in(Target::Node(&node)).await?,
+            NodeCommand::Drain { node, args } => self.drain(Target::Node(&node), args).await?,
             NodeCommand::Remove { node } => self.output.one(&self.client.remove_node(&node).await?, |_| {
                 format!("node {node} removed from the cluster; stop its agent\n")
             }),
+        }
+        Ok(())
+    }
+
+    async fn ok_to_stop(&self, nodes: &[String]) -> Result<()> {
+        let verdict = self.client.ok_to_stop(nodes).await?;
+        self.output.one(&verdict, |verdict| {
+            let mut text = format!(
+                "{} to stop {}\n",
+                if verdict.ok { "ok" } else { "NOT ok" },
+                verdict.nodes.join(", ")
+            );
+            text.extend(verdict.reasons.iter().map(|reason| format!("- {reason}\n")));
+            text.extend(
+                verdict
+                    .warnings
+                    .iter()
+                    .map(|warning| format!("warning: {warning}\n")),
+            );
+            text
+        });
+        if !verdict.ok {
+            return Err(Failure::Verdict(Exit::Failed.code()));
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Printing results as text tables or as JSON.
 
 use std::io::{ErrorKind, Write as _};
+use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
@@ -32,6 +33,13 @@ impl Output {
         }
     }
 
+    /// Prints text that precedes the result. JSON output has the result only.
+    pub(super) fn note(self, text: &str) {
+        if !self.json {
+            print_all(text);
+        }
+    }
+
     fn value<T: Serialize>(self, value: &T) {
         match serde_json::to_string(value) {
             Ok(line) => print_all(&format!("{line}\n")),
@@ -54,6 +62,19 @@ pub(crate) fn print_all(text: &str) {
         }
         _ => {}
     }
+}
+
+/// Formats seconds since 1970 as RFC 3339, in UTC.
+pub(super) fn timestamp(unix_seconds: u64) -> String {
+    // The end of the year 9999, beyond which the formatter fails.
+    const LATEST: u64 = 253_402_300_799;
+    let time = SystemTime::UNIX_EPOCH + Duration::from_secs(unix_seconds.min(LATEST));
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+/// Formats a table cell that may have no value.
+pub(super) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
 /// Formats a table whose columns are aligned to their widest cell, two spaces apart.

@@ -1,9 +1,9 @@
 //! `weft upgrade`.
 
-use weft_client::{NodeVersion, Result, UpgradeStatus};
+use weft_client::{NodeVersion, UpgradeStatus};
 
-use super::Session;
 use super::output::table;
+use super::{Result, Session};
 use crate::args::UpgradeCommand;
 
 impl Session {

@@ -1,11 +1,13 @@
 //! `weft volume`, except for `attach` and `detach`.
 
-use weft_client::{Result, VolumeDetails, VolumeSpec, format_bytes};
+use serde_json::{Map, Value, json};
+use weft_client::{ChangedGeometry, UnpinnedVolume, VolumeDetails, VolumeSpec, format_bytes, format_count};
 use weft_proto::nqn::Nqn;
 
-use super::Session;
-use super::output::table;
-use crate::args::VolumeCommand;
+use super::output::{or_dash, table};
+use super::wait::{Progress, Wait};
+use super::{Result, Session};
+use crate::args::{VolumeCommand, VolumeSetArgs};
 
 impl Session {
     pub(super) async fn volume(&self, command: VolumeCommand) -> Result<()> {
@@ -32,11 +34,13 @@ impl Session {
                 size,
                 pool,
                 ec,
+                no_redundancy,
                 block_bytes,
             } => {
                 let mut spec = VolumeSpec::new(&name, size);
                 spec.pool = pool;
                 spec.geometry = ec;
+                spec.no_redundancy = no_redundancy;
                 spec.block_bytes = block_bytes;
                 output.one(&client.create_volume(&spec).await?, |created| {
                     format!(
@@ -48,9 +52,11 @@ impl Session {
             VolumeCommand::Show { name } => output.one(&client.volume(&name).await?, details_text),
             VolumeCommand::Attach(args) => self.attach(args).await?,
             VolumeCommand::Detach(args) => self.detach(args).await?,
-            VolumeCommand::Move { name, to } => output.one(&client.move_volume(&name, &to).await?, |_| {
-                format!("volume {name} is owned by {to}\n")
+            VolumeCommand::Move { name, to } => output.one(&client.move_volume(&name, &to).await?, |moved| match moved.pinned {
+                true => format!("volume {name} is owned by {to}, and pinned there until `weft volume set {name} --unpin`\n"),
+                false => format!("volume {name} is owned by {to}\n"),
             }),
+            VolumeCommand::Set(args) => self.set_volume(args).await?,
             VolumeCommand::Resize { name, size } => output
                 .one(&client.resize_volume(&name, size).await?, |_| {
                     format!("volume {name} resized to {}\n", format_bytes(size))
@@ -62,6 +68,86 @@ impl Session {
         }
         Ok(())
     }
+
+    async fn set_volume(&self, args: VolumeSetArgs) -> Result<()> {
+        let (client, name) = (&self.client, &args.name);
+        let mut changed = ChangedVolume::default();
+        if let Some(ec) = args.ec {
+            let geometry = client.set_volume_geometry(name, ec, args.no_redundancy).await?;
+            self.output.note(&geometry_text(&geometry));
+            changed.geometry = Some(geometry);
+        }
+        if args.unpin {
+            let unpinned = client.unpin_volume(name).await?;
+            self.output.note(&match &unpinned.unpinned_from {
+                Some(node) => format!("volume {name} is no longer pinned to {node}\n"),
+                None => format!("volume {name} is not pinned\n"),
+            });
+            changed.pin = Some(unpinned);
+        }
+        if args.wait.wait {
+            let work = format!("the re-encoding of volume {name}");
+            let mut wait = Wait::start(self.output, &work, args.wait.timeout)?;
+            loop {
+                let progress = wait.poll(async || client.reencode_progress(name).await).await?;
+                if progress.done {
+                    drop(wait);
+                    self.output.note(&format!(
+                        "all data of volume {name} is encoded as {}\n",
+                        progress.ec
+                    ));
+                    break;
+                }
+                wait.show(Progress::bytes(progress.remaining_bytes).blocked(progress.blocked));
+            }
+        }
+        self.output.one(&changed.to_json(), |_| String::new());
+        Ok(())
+    }
+}
+
+/// The results of `weft volume set`.
+#[derive(Default)]
+struct ChangedVolume {
+    geometry: Option<ChangedGeometry>,
+    pin: Option<UnpinnedVolume>,
+}
+
+impl ChangedVolume {
+    /// Merges the results into one object, in which the volume's name appears once.
+    fn to_json(&self) -> Map<String, Value> {
+        let objects = [json!(self.geometry), json!(self.pin)];
+        objects
+            .iter()
+            .filter_map(Value::as_object)
+            .flat_map(Map::clone)
+            .collect()
+    }
+}
+
+fn geometry_text(changed: &ChangedGeometry) -> String {
+    let ChangedGeometry {
+        volume,
+        ec,
+        previous_ec,
+        ..
+    } = changed;
+    if ec == previous_ec {
+        return format!("volume {volume} keeps its erasure code {ec}\n");
+    }
+    let mut text = format!(
+        "volume {volume} changes from {previous_ec} to {ec}; its data is re-encoded in the background\n"
+    );
+    if ec.m == 0 {
+        text += "warning: it will have no redundancy; the loss of any one of its drives destroys it\n";
+    } else if ec.m < previous_ec.m {
+        text += &format!(
+            "warning: it will survive {} instead of {}\n",
+            format_count(ec.m, "failure"),
+            previous_ec.m
+        );
+    }
+    text
 }
 
 fn list_row(details: &VolumeDetails) -> Vec<String> {
@@ -107,8 +193,4 @@ fn details_text(details: &VolumeDetails) -> String {
         text += &format!("{line}\n");
     }
     text
-}
-
-fn or_dash(value: Option<String>) -> String {
-    value.unwrap_or_else(|| "-".to_owned())
 }

@@ -1,0 +1,223 @@
+//! Planned downtime of nodes: whether they can be stopped now, and holding rebuilds back while they are down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::Serialize;
+use weft_proto::band::Band;
+use weft_proto::id::{DriveId, NodeId};
+use weft_state::healing::HealCommand;
+use weft_state::map::{Drive, DriveHome, Phase, Volume};
+use weft_state::redundancy::MissingDrives;
+use weft_state::{ClusterMap, Command};
+
+use crate::agent::{self, AgentState};
+use crate::node::node_named;
+use crate::{Client, Error, ErrorKind, Result, format_count, format_duration, quorum, unix_now, view};
+
+/// The longest maintenance. It has an end, so that a forgotten one does not hold rebuilds back for ever.
+pub const MAINTENANCE_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// A node whose maintenance was started or stopped.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Maintenance {
+    /// Its name.
+    pub node: String,
+    /// The end of its maintenance, in seconds since 1970; `None` if it is not in maintenance.
+    pub maintenance_until: Option<u64>,
+    /// Whether the operation changed anything.
+    pub changed: bool,
+}
+
+/// Whether some nodes can be stopped together now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct StopVerdict {
+    /// Whether every volume stays readable and writable, and the Raft group keeps its majority.
+    pub ok: bool,
+    /// Names of the nodes.
+    pub nodes: Vec<String>,
+    /// Why not; empty if `ok`.
+    pub reasons: Vec<String>,
+    /// Consequences that do not affect the verdict.
+    pub warnings: Vec<String>,
+}
+
+impl Client {
+    /// Starts or extends a node's maintenance: for `duration` from now, its absence starts no rebuild.
+    ///
+    /// # Errors
+    /// `Invalid` unless the duration is between a second and [`MAINTENANCE_MAX`].
+    pub async fn start_maintenance(&self, name: &str, duration: Duration) -> Result<Maintenance> {
+        if !(Duration::from_secs(1)..=MAINTENANCE_MAX).contains(&duration) {
+            return Err(Error::invalid(format!(
+                "a maintenance of {} is invalid: use 1s to {}",
+                format_duration(duration),
+                format_duration(MAINTENANCE_MAX)
+            )));
+        }
+        self.set_maintenance(name, Some(duration)).await
+    }
+
+    /// Ends a node's maintenance.
+    pub async fn stop_maintenance(&self, name: &str) -> Result<Maintenance> {
+        self.set_maintenance(name, None).await
+    }
+
+    async fn set_maintenance(&self, name: &str, duration: Option<Duration>) -> Result<Maintenance> {
+        let node = node_named(&self.map().await?, name)?.id;
+        let until = duration.map(|duration| unix_now() + duration.as_secs());
+        let command = Command::Heal(HealCommand::SetMaintenance { node, until });
+        Ok(Maintenance {
+            node: name.to_owned(),
+            maintenance_until: until,
+            changed: self.propose_all(vec![command]).await?,
+        })
+    }
+
+    /// Checks whether the named nodes can be stopped together, given what is missing now. If the state is unknown, for
+    /// example because there is no leader, they cannot.
+    pub async fn ok_to_stop(&self, names: &[String]) -> Result<StopVerdict> {
+        let mut verdict = StopVerdict {
+            ok: false,
+            nodes: names.to_vec(),
+            reasons: Vec::new(),
+            warnings: Vec::new(),
+        };
+        match self.assess_stop(&mut verdict).await {
+            Err(error) if error.kind() == ErrorKind::Unreachable => {
+                verdict
+                    .reasons
+                    .push(format!("the cluster's state is unknown: {error}"));
+            }
+            result => result?,
+        }
+        verdict.ok = verdict.reasons.is_empty();
+        Ok(verdict)
+    }
+
+    async fn assess_stop(&self, verdict: &mut StopVerdict) -> Result<()> {
+        let map = self.map().await?;
+        let stopped = verdict.nodes.iter().map(|name| Ok(node_named(&map, name)?.id));
+        let stopped: BTreeSet<NodeId> = stopped.collect::<Result<_>>()?;
+        // The map lags a failure by seconds, so every agent is asked.
+        let up = map.nodes.values().filter(|node| view::node_is_up(node));
+        let probes =
+            up.map(|node| async { Some((node.id, agent::inspect(&node.control_address).await.ok()?)) });
+        let agents: BTreeMap<NodeId, AgentState> = join_all(probes).await.into_iter().flatten().collect();
+        for (node, agent) in agents.iter().filter(|(node, _)| stopped.contains(node)) {
+            let node = view::node_name(&map, *node);
+            let guests = agent.guests().into_keys();
+            verdict.warnings.extend(guests.map(|volume| {
+                format!("a virtual machine on {node} uses volume {volume} through vfio-user, and would lose that drive")
+            }));
+        }
+        let outage = Outage::new(&map, &stopped, agents);
+        let status = self.metadata_status().await?;
+        verdict
+            .reasons
+            .extend(quorum::shortfall(&map, &status, &outage.absent));
+        for volume in map.volumes.values() {
+            let bands = self.explain(self.metadata.bands(volume.id).await).await?;
+            verdict
+                .reasons
+                .extend(bands.and_then(|bands| outage.harm(volume, &bands)));
+        }
+        Ok(())
+    }
+}
+
+/// The cluster as it would be after stopping some nodes.
+pub(crate) struct Outage<'a> {
+    map: &'a ClusterMap,
+    /// The agents that replied.
+    agents: BTreeMap<NodeId, AgentState>,
+    /// The nodes to stop, and those that are down, starting, stopping or silent.
+    absent: BTreeSet<NodeId>,
+}
+
+impl<'a> Outage<'a> {
+    pub(crate) fn new(
+        map: &'a ClusterMap,
+        stopped: &BTreeSet<NodeId>,
+        agents: BTreeMap<NodeId, AgentState>,
+    ) -> Self {
+        let serves = |agent: &AgentState| agent.incarnation().is_some() && !agent.is_stopping();
+        let nodes = map.nodes.keys().copied();
+        let absent = nodes.filter(|node| stopped.contains(node) || !agents.get(node).is_some_and(serves));
+        Self {
+            map,
+            absent: absent.collect(),
+            agents,
+        }
+    }
+
+    /// Explains why `volume` would not be readable and writable, if that is so.
+    pub(crate) fn harm(&self, volume: &Volume, bands: &[Band]) -> Option<String> {
+        let (map, name) = (self.map, &volume.name);
+        let owner = match volume.phase {
+            Phase::Deleting { .. } => return None,
+            Phase::Serving { owner } => Some(owner.node),
+            Phase::Unowned | Phase::Recovering { .. } => None,
+        };
+        let report = owner.and_then(|owner| self.agents.get(&owner)?.volume(volume.id));
+        let Some(owner) = owner.filter(|_| report.is_some_and(|report| report.leased == Some(true))) else {
+            return Some(format!("volume {name} does not serve I/O now"));
+        };
+        if !map
+            .nodes
+            .keys()
+            .any(|node| volume.presentation.includes(*node) && !self.absent.contains(node))
+        {
+            return Some(format!("no node would present volume {name}"));
+        }
+        let missing = MissingDrives {
+            missing: self.missing_drives(owner),
+            gone: BTreeSet::new(),
+        };
+        if let Some(band) = bands.iter().find(|band| missing.count(band) > band.geometry.m) {
+            let columns = band
+                .columns
+                .iter()
+                .filter(|chunk| missing.missing.contains(&chunk.drive));
+            let drives = columns.filter_map(|chunk| map.drives.get(&chunk.drive));
+            let drives: Vec<&str> = drives.map(|drive| drive.name.as_str()).collect();
+            return Some(format!(
+                "volume {name} would be unreadable: some of its data can spare {} and would be without {}",
+                format_count(band.geometry.m, "drive"),
+                drives.join(", ")
+            ));
+        }
+        let pool = map.pools.get(&volume.pool)?;
+        let is_usable =
+            |drive: &&Drive| pool.classes.contains(&drive.class) && !missing.missing.contains(&drive.id);
+        let domains = map.count_domains(pool, view::drives(map).filter(is_usable));
+        let needed = 1 + volume
+            .geometry
+            .m
+            .max(volume.next_geometry.map_or(0, |next| next.m));
+        (domains < usize::from(needed)).then(|| {
+            format!("volume {name} would not be writable: it needs {needed} failure domains and would have {domains}")
+        })
+    }
+
+    /// Returns the drives that a volume of `owner` could not use. If its owner stops, any other node may take it over.
+    fn missing_drives(&self, owner: NodeId) -> BTreeSet<DriveId> {
+        let may_own =
+            |node: &NodeId| !self.absent.contains(node) && (*node == owner || self.absent.contains(&owner));
+        let is_missing = |drive: &&Drive| {
+            let mut users = self.agents.iter().filter(|(node, _)| may_own(node));
+            !self.map.in_service(drive)
+                || matches!(drive.home, DriveHome::Node(node) if self.absent.contains(&node))
+                || users.any(|(_, agent)| !agent.drive(drive.id).is_some_and(|drive| drive.reachable))
+        };
+        self.map
+            .drives
+            .values()
+            .filter(is_missing)
+            .map(|drive| drive.id)
+            .collect()
+    }
+}

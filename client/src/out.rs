@@ -1,0 +1,97 @@
+//! Marking drives out, which starts their rebuild without the usual delay, and in again.
+
+use serde::Serialize;
+use weft_state::healing::HealCommand;
+use weft_state::map::{Drive, DriveHome, DriveState, Origin};
+use weft_state::{ClusterMap, Command, Level};
+
+use crate::drain::Resolved;
+use crate::{Client, Result, Target, view};
+
+/// A drive or node that was marked out or in, or whose drain was started or cancelled.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Marked {
+    /// The node's name, if the target was a node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// Names of the drives.
+    pub drives: Vec<String>,
+    /// Names of those that are not in service.
+    pub drives_down: Vec<String>,
+    /// Whether the operation changed anything.
+    pub changed: bool,
+}
+
+impl Marked {
+    pub(crate) fn new(map: &ClusterMap, found: &Resolved<'_>, changed: bool) -> Self {
+        let down = found.drives.iter().filter(|drive| !map.in_service(drive));
+        Self {
+            node: found.node.map(|node| node.name.clone()),
+            drives: found.drives.iter().map(|drive| drive.name.clone()).collect(),
+            drives_down: down.map(|drive| drive.name.clone()).collect(),
+            changed,
+        }
+    }
+}
+
+impl Client {
+    /// Marks drives out: their data is rebuilt on other drives now, and they get no new data until they are marked in.
+    ///
+    /// Below level 2, drives that are not in service are marked failed instead. Upgraded owners rebuild those too, so
+    /// a dead node can be removed, which the upgrade needs in order to finish.
+    ///
+    /// # Errors
+    /// `Refused` below level 2 if a drive is in service.
+    pub async fn mark_out(&self, target: Target<'_>) -> Result<Marked> {
+        let map = self.map().await?;
+        let found = target.resolve(&map)?;
+        let commands =
+            if map.level < Level::HEALING && !found.drives.iter().any(|drive| map.in_service(drive)) {
+                set_states(found.drives.iter().copied(), DriveState::Failed)
+            } else {
+                vec![set_out(&found, true)]
+            };
+        Ok(Marked::new(&map, &found, self.propose_all(commands).await?))
+    }
+
+    /// Undoes [`Client::mark_out`] and cancels a drain.
+    ///
+    /// # Errors
+    /// `Refused` for a drive whose node is being drained.
+    pub async fn mark_in(&self, target: Target<'_>) -> Result<Marked> {
+        let map = self.map().await?;
+        let found = target.resolve(&map)?;
+        let commands = if map.level < Level::HEALING {
+            // While a node is up, its agent knows best which of its drives have failed.
+            let is_given_up = |drive: &&Drive| {
+                drive.state == DriveState::Failed
+                    && matches!(drive.home, DriveHome::Node(node) if !map.nodes.get(&node).is_some_and(view::node_is_up))
+            };
+            set_states(
+                found.drives.iter().copied().filter(is_given_up),
+                DriveState::Offline,
+            )
+        } else {
+            vec![found.set_draining(&map, false)?, set_out(&found, false)]
+        };
+        Ok(Marked::new(&map, &found, self.propose_all(commands).await?))
+    }
+}
+
+fn set_out(found: &Resolved<'_>, out: bool) -> Command {
+    Command::Heal(HealCommand::SetOut {
+        drives: found.drive_ids(),
+        out,
+        by: Origin::Operator,
+    })
+}
+
+fn set_states<'a>(drives: impl Iterator<Item = &'a Drive>, state: DriveState) -> Vec<Command> {
+    drives
+        .map(|drive| Command::SetDriveState {
+            drive: drive.id,
+            state,
+        })
+        .collect()
+}

@@ -1,0 +1,103 @@
+//! Changing the erasure code of a volume that is in use.
+
+use serde::Serialize;
+use weft_metadata::ClientError;
+use weft_proto::band::{Band, Geometry};
+use weft_state::{Command, Refusal};
+
+use crate::text::as_display;
+use crate::volume::volume_named;
+use crate::{Client, Result, refusal, validate};
+
+/// A volume whose erasure code was set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ChangedGeometry {
+    /// Its name.
+    pub volume: String,
+    /// The erasure code that its data is re-encoded to.
+    #[serde(serialize_with = "as_display")]
+    pub ec: Geometry,
+    /// Its erasure code before.
+    #[serde(serialize_with = "as_display")]
+    pub previous_ec: Geometry,
+}
+
+/// How far the re-encoding of a volume is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ReencodeProgress {
+    /// Whether no data is left in an earlier erasure code.
+    pub done: bool,
+    /// The erasure code that the data is re-encoded to.
+    #[serde(serialize_with = "as_display")]
+    pub ec: Geometry,
+    /// Drive space of the bands that are left.
+    pub remaining_bytes: u64,
+    /// Why it cannot finish at the moment.
+    pub blocked: Option<String>,
+}
+
+impl Client {
+    /// Changes a volume's erasure code. Its owner re-encodes the data in the background. `no_redundancy` allows `K+0`.
+    ///
+    /// # Errors
+    /// `Invalid` as [`validate::volume_geometry`]. `Refused` if the pool has too few failure domains or too little room.
+    pub async fn set_volume_geometry(
+        &self,
+        name: &str,
+        geometry: Geometry,
+        no_redundancy: bool,
+    ) -> Result<ChangedGeometry> {
+        validate::volume_geometry(geometry, no_redundancy)?;
+        let map = self.map().await?;
+        let volume = volume_named(&map, name)?;
+        let command = Command::SetGeometry {
+            volume: volume.id,
+            geometry,
+        };
+        let result = self.metadata.propose(command).await;
+        if let Err(ClientError::Refused(Refusal::TooFewDomains { available, .. })) = result
+            && let Some(pool) = map.pools.get(&volume.pool)
+        {
+            return Err(refusal::too_few_domains_in_service(
+                geometry,
+                pool.domain,
+                available,
+            ));
+        }
+        self.explain(result).await?;
+        Ok(ChangedGeometry {
+            volume: name.to_owned(),
+            ec: geometry,
+            previous_ec: volume.geometry,
+        })
+    }
+
+    /// Returns how far the re-encoding of a volume is.
+    pub async fn reencode_progress(&self, name: &str) -> Result<ReencodeProgress> {
+        let map = self.map().await?;
+        let volume = volume_named(&map, name)?;
+        let bands = self
+            .explain(self.metadata.bands(volume.id).await)
+            .await?
+            .unwrap_or_default();
+        let ec = volume.next_geometry.unwrap_or(volume.geometry);
+        // A later band can be narrower than the volume, after an outage. That is not part of this change.
+        let is_earlier = |band: &Band| {
+            volume.next_geometry.is_some() || volume.geometry_since.is_some_and(|since| band.epoch < since)
+        };
+        let left = bands
+            .iter()
+            .filter(|band| band.geometry != ec && is_earlier(band));
+        let remaining_bytes = left
+            .map(|band| band.chunk_size.bytes() * u64::from(band.geometry.n()))
+            .sum();
+        Ok(ReencodeProgress {
+            done: remaining_bytes == 0 && volume.next_geometry.is_none(),
+            ec,
+            remaining_bytes,
+            blocked: None,
+        })
+    }
+}

@@ -1,0 +1,114 @@
+//! Scrubs: passes that verify every shard of a volume, and repair damaged ones.
+
+use serde::Serialize;
+use weft_proto::id::VolumeId;
+use weft_state::map::{Origin, Phase, Volume};
+use weft_state::scrub::ScrubState;
+use weft_state::{ClusterMap, Command};
+
+use crate::volume::volume_named;
+use crate::{Client, Error, Result, unix_now};
+
+/// Attempts to start a pass. One fails only if the leader starts a periodic pass at the same moment.
+const START_ATTEMPTS: usize = 3;
+
+/// The scrub passes of one volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ScrubStatus {
+    /// The volume's name.
+    pub volume: String,
+    /// The volume's ID.
+    #[serde(skip)]
+    pub id: VolumeId,
+    /// Whether it has an owner that is up and serves it. A pass makes no progress otherwise.
+    #[serde(skip)]
+    pub has_owner: bool,
+    /// The pass in progress, and the last one that finished.
+    #[serde(flatten)]
+    pub scrub: ScrubState,
+}
+
+/// A scrub pass that an operator has started.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct StartedScrub {
+    /// The volume's name.
+    pub volume: String,
+    /// The volume's ID.
+    #[serde(skip)]
+    pub id: VolumeId,
+    /// The number of the pass. It has finished once [`ScrubState::last`] has this number or a higher one.
+    pub pass: u64,
+    /// Whether an operator had started it before.
+    pub already_running: bool,
+}
+
+impl Client {
+    /// Starts a pass over each of the named volumes, or over all volumes if there are no names. It replaces a periodic
+    /// pass in progress.
+    ///
+    /// # Errors
+    /// `Refused` below level 2.
+    pub async fn start_scrub(&self, names: &[String]) -> Result<Vec<StartedScrub>> {
+        let first = self.map().await?;
+        Self::require_healing(&first)?;
+        let volumes = select(&first, names)?;
+        let mut map = first.clone();
+        for _ in 0..=START_ATTEMPTS {
+            let (mut started, mut commands) = (Vec::new(), Vec::new());
+            for before in &volumes {
+                let Some(volume) = map.volumes.get(&before.id).filter(|volume| !is_deleting(volume)) else {
+                    continue;
+                };
+                let finished = volume.scrub.last.filter(|pass| pass.number > before.scrub.passes);
+                let mut passes = volume.scrub.running.into_iter().chain(finished);
+                match passes.find(|pass| pass.by == Origin::Operator) {
+                    Some(pass) => started.push(StartedScrub {
+                        volume: volume.name.clone(),
+                        id: volume.id,
+                        pass: pass.number,
+                        already_running: pass.number <= before.scrub.passes,
+                    }),
+                    None => commands.push(Command::StartScrub {
+                        volume: volume.id,
+                        pass: volume.scrub.passes + 1,
+                        at: unix_now(),
+                        by: Origin::Operator,
+                    }),
+                }
+            }
+            if commands.is_empty() {
+                return Ok(started);
+            }
+            self.propose_all(commands).await?;
+            map = self.map().await?;
+        }
+        Err(Error::refused("periodic scrubs kept starting at the same time").with_hint("try again"))
+    }
+
+    /// Returns the scrub passes of the named volumes, or of all volumes if there are no names.
+    pub async fn scrub_status(&self, names: &[String]) -> Result<Vec<ScrubStatus>> {
+        let map = self.map().await?;
+        let status = |volume: &Volume| ScrubStatus {
+            volume: volume.name.clone(),
+            id: volume.id,
+            has_owner: matches!(volume.phase, Phase::Serving { owner } if map.is_live(owner.incarnation)),
+            scrub: volume.scrub,
+        };
+        Ok(select(&map, names)?.into_iter().map(status).collect())
+    }
+}
+
+fn select<'a>(map: &'a ClusterMap, names: &[String]) -> Result<Vec<&'a Volume>> {
+    names
+        .iter()
+        .try_for_each(|name| volume_named(map, name).map(drop))?;
+    let is_selected =
+        |volume: &&Volume| (names.is_empty() || names.contains(&volume.name)) && !is_deleting(volume);
+    Ok(map.volumes.values().filter(is_selected).collect())
+}
+
+fn is_deleting(volume: &Volume) -> bool {
+    matches!(volume.phase, Phase::Deleting { .. })
+}

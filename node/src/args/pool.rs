@@ -1,0 +1,50 @@
+//! The arguments of `weft pool`.
+
+use clap::Subcommand;
+use weft_proto::band::Geometry;
+use weft_state::map::DomainLevel;
+
+use super::values::{one_of, parse_geometry};
+
+/// The values of `--domain`.
+const DOMAINS: [(&str, DomainLevel); 3] = [
+    ("drive", DomainLevel::Drive),
+    ("node", DomainLevel::Node),
+    ("rack", DomainLevel::Rack),
+];
+
+/// `weft pool …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum PoolCommand {
+    /// List pools.
+    List,
+    /// Create a pool.
+    Create {
+        /// Pool name: up to 32 lower-case letters, digits and hyphens.
+        name: String,
+        /// Default erasure code of its volumes: K data shards (1 to 16) and M parity shards (1 to 4).
+        #[arg(long, value_name = "K+M", default_value = "4+2", value_parser = parse_geometry)]
+        ec: Geometry,
+        /// Failure domain level: each shard of a stripe is placed on a different drive, node or rack.
+        #[arg(long, default_value = "node", value_parser = one_of(DOMAINS))]
+        domain: DomainLevel,
+    },
+    /// Show a pool.
+    Show {
+        /// Pool name.
+        pool: String,
+    },
+    /// Change a pool's default erasure code. Its volumes keep theirs.
+    Set {
+        /// Pool name.
+        pool: String,
+        /// Default erasure code of new volumes: K data shards (1 to 16) and M parity shards (1 to 4).
+        #[arg(long, value_name = "K+M", value_parser = parse_geometry)]
+        ec: Geometry,
+    },
+    /// Delete a pool that has no volumes.
+    Delete {
+        /// Pool name.
+        pool: String,
+    },
+}

@@ -1,0 +1,127 @@
+//! The arguments of `weft volume`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use weft_proto::band::Geometry;
+use weft_proto::nqn::Nqn;
+
+use super::WaitArgs;
+use super::values::{one_of, parse_address, parse_size, parse_volume_geometry};
+
+/// `weft volume …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum VolumeCommand {
+    /// List volumes.
+    List,
+    /// Create a thin-provisioned volume.
+    Create {
+        /// Volume name: up to 32 lower-case letters, digits and hyphens.
+        name: String,
+        /// Size, such as 10GiB or 500MiB; a multiple of 1 MiB.
+        #[arg(long, value_parser = parse_size)]
+        size: u64,
+        /// Pool name.
+        #[arg(long, default_value = "default")]
+        pool: String,
+        /// Erasure code, such as 4+2: K data shards (1 to 16) and M parity shards (1 to 4). Default: the pool's.
+        #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
+        ec: Option<Geometry>,
+        /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of its drives destroys the volume.
+        #[arg(long, requires = "ec")]
+        no_redundancy: bool,
+        /// Logical block size that hosts see.
+        #[arg(long, value_name = "BYTES", default_value_t = 4096)]
+        #[arg(value_parser = one_of([("512", 512_u32), ("4096", 4096)]))]
+        block_bytes: u32,
+    },
+    /// Show a volume with its owner, hosts and `nvme connect` commands.
+    Show {
+        /// Volume name.
+        name: String,
+    },
+    /// Attach a volume to an NVMe/TCP host and print the `nvme connect` commands, or to a virtual machine on an agent's
+    /// server and print the QEMU options.
+    Attach(AttachArgs),
+    /// Detach a volume from a host or a virtual machine, and close its connections.
+    Detach(AttachmentArgs),
+    /// Transfer ownership of a volume to another node, and pin it there until `weft volume set --unpin`. No data is
+    /// copied.
+    Move {
+        /// Volume name.
+        name: String,
+        /// Name of the new owner.
+        #[arg(long, value_name = "NODE")]
+        to: String,
+    },
+    /// Change a volume's erasure code, or unpin it. Hosts keep using it.
+    Set(VolumeSetArgs),
+    /// Grow a volume.
+    Resize {
+        /// Volume name.
+        name: String,
+        /// New size, such as 20GiB; a multiple of 1 MiB. Volumes cannot shrink.
+        #[arg(long, value_parser = parse_size)]
+        size: u64,
+    },
+    /// Delete a volume and its data.
+    Delete {
+        /// Volume name.
+        name: String,
+        /// Delete the volume even if hosts or virtual machines are attached.
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+/// `weft volume set …`
+#[derive(Debug, Args)]
+#[command(group(clap::ArgGroup::new("change").args(["ec", "unpin"]).required(true).multiple(true)))]
+#[command(mut_arg("wait", |wait| wait.requires("ec")))]
+pub(crate) struct VolumeSetArgs {
+    /// Volume name.
+    pub(crate) name: String,
+    /// New erasure code: K data shards (1 to 16) and M parity shards (1 to 4). The data is re-encoded in the background.
+    #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
+    pub(crate) ec: Option<Geometry>,
+    /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of its drives destroys the volume.
+    #[arg(long, requires = "ec")]
+    pub(crate) no_redundancy: bool,
+    /// Let the cluster choose the volume's owner again after `weft volume move`.
+    #[arg(long)]
+    pub(crate) unpin: bool,
+    #[command(flatten)]
+    pub(crate) wait: WaitArgs,
+}
+
+/// `weft volume attach …` and `weft volume detach …`
+#[derive(Debug, Args)]
+#[command(group(clap::ArgGroup::new("user").args(["host", "vfio_user"]).required(true)))]
+#[command(group(clap::ArgGroup::new("guest").multiple(true)))]
+pub(crate) struct AttachmentArgs {
+    /// Volume name.
+    pub(crate) name: String,
+    /// The host's NQN (on Linux: /etc/nvme/hostnqn).
+    #[arg(long, value_name = "NQN", conflicts_with = "guest")]
+    pub(crate) host: Option<Nqn>,
+    /// Absolute path of the vfio-user socket on the agent's server, which the virtual machine connects to.
+    #[arg(long, value_name = "PATH", group = "guest")]
+    pub(crate) vfio_user: Option<PathBuf>,
+    /// Control address of the agent on the virtual machine's server. Default: the first address of --cluster.
+    #[arg(long, value_name = "HOST:PORT", requires = "vfio_user", group = "guest", value_parser = parse_address)]
+    pub(crate) agent: Option<String>,
+}
+
+/// `weft volume attach`
+#[derive(Debug, Args)]
+pub(crate) struct AttachArgs {
+    #[command(flatten)]
+    pub(crate) attachment: AttachmentArgs,
+    /// Map the NVMe doorbells into the guest, which saves guests other than Linux a VM exit for each command. The agent
+    /// polls the doorbells instead, which occupies one CPU core while the guest runs.
+    #[arg(long, requires = "vfio_user", group = "guest")]
+    pub(crate) map_doorbells: bool,
+    /// Attach even if a guest on another server has the volume. Only for cluster file systems.
+    #[arg(long, requires = "vfio_user", group = "guest")]
+    pub(crate) shared: bool,
+}

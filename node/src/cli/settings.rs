@@ -1,0 +1,83 @@
+//! `weft cluster`.
+
+use std::time::Duration;
+
+use weft_client::{ClusterSettings, SettingsChange, format_bytes, format_count, format_duration};
+use weft_state::Level;
+
+use super::output::table;
+use super::{Result, Session};
+use crate::args::{ClusterCommand, SettingsArgs};
+
+impl Session {
+    pub(super) async fn cluster(&self, command: ClusterCommand) -> Result<()> {
+        let settings = match command {
+            ClusterCommand::Show => self.client.settings().await?,
+            ClusterCommand::Set(args) => self.client.change_settings(&change(&args)).await?,
+        };
+        self.output.one(&settings, settings_text);
+        Ok(())
+    }
+}
+
+fn change(args: &SettingsArgs) -> SettingsChange {
+    let mut change = SettingsChange::default();
+    change.voters = args.voters;
+    change.rebuild_delay = args.rebuild_delay;
+    change.critical_rebuild_delay = args.critical_rebuild_delay;
+    change.rebuild_min_mib_per_second = args.rebuild_min_rate;
+    change.rebuild_max_mib_per_second = args.rebuild_max_rate;
+    change.scrub_period = args.scrub_period;
+    change.drive_error_budget = args.drive_error_budget;
+    change.rebalance_data = args.rebalance_data;
+    change.rebalance_owners = args.rebalance_owners;
+    change
+}
+
+/// Formats the settings under the names of their flags.
+fn settings_text(settings: &ClusterSettings) -> String {
+    let policy = &settings.policy;
+    let time = |seconds| format_duration(Duration::from_secs(seconds));
+    let rate = |mib: u64| format!("{}/s", format_bytes(mib << 20));
+    let or_off = |value: u64, text: String| if value == 0 { "off".to_owned() } else { text };
+    let switch = |on: bool| or_off(on.into(), "on".to_owned());
+    let (max, period, budget) = (
+        policy.rebuild_max_mib_per_second,
+        policy.scrub_period_seconds,
+        policy.drive_error_budget,
+    );
+    let rows = [
+        (
+            "voters",
+            format!("{} (now: {})", settings.voters, settings.voting_nodes.join(", ")),
+        ),
+        ("rebuild-delay", time(policy.rebuild_delay_seconds)),
+        (
+            "critical-rebuild-delay",
+            time(policy.critical_rebuild_delay_seconds),
+        ),
+        ("rebuild-min-rate", rate(policy.rebuild_min_mib_per_second)),
+        ("rebuild-max-rate", or_off(max, rate(max))),
+        ("scrub-period", or_off(period, time(period))),
+        ("drive-error-budget", or_off(budget, budget.to_string())),
+        ("rebalance-data", switch(policy.rebalance_data)),
+        ("rebalance-owners", switch(policy.rebalance_owners)),
+    ];
+    let mut text = format!("cluster {}, level {}\n\n", settings.name, settings.level);
+    text += &table(
+        &["SETTING", "VALUE"],
+        &rows.map(|(name, value)| vec![name.to_owned(), value]),
+    );
+    if usize::from(settings.voters) > settings.nodes {
+        let nodes = format_count(settings.nodes, "node");
+        text += &format!("\nThe cluster has only {nodes}; it adds voters as nodes join.\n");
+    } else if settings.voters == 1 && settings.nodes > 1 {
+        text +=
+            "\nWith one voter, no volume fails over and nothing can be changed while that node is down.\n";
+    }
+    if settings.level < Level::HEALING {
+        text +=
+            "\nThe settings of self-healing take effect, and can be changed, after `weft upgrade finish`.\n";
+    }
+    text
+}

@@ -1,0 +1,261 @@
+//! Following background work: polling it, showing its progress, and ending at a timeout or a signal.
+
+use std::collections::VecDeque;
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use tokio::time::Instant;
+use weft_client::{ErrorKind, format_bytes, format_duration};
+
+use super::exit::Exit;
+use super::output::Output;
+use super::{Failure, Result};
+use crate::signals::Signals;
+
+/// Interval between two polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between two lines of progress where there is no terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(2);
+/// The rate is the average over this time. Guessed: several reports of each agent.
+const RATE_WINDOW: Duration = Duration::from_secs(15);
+
+/// One look at unfinished work.
+pub(super) struct Progress {
+    remaining_bytes: u64,
+    /// What else is left.
+    detail: Option<String>,
+    /// Why the work does not advance.
+    blocked: Option<String>,
+}
+
+impl Progress {
+    pub(super) fn bytes(remaining_bytes: u64) -> Self {
+        Self {
+            remaining_bytes,
+            detail: None,
+            blocked: None,
+        }
+    }
+
+    pub(super) fn detail(self, detail: Option<String>) -> Self {
+        Self { detail, ..self }
+    }
+
+    pub(super) fn blocked(self, blocked: Option<String>) -> Self {
+        Self { blocked, ..self }
+    }
+}
+
+/// A wait for work that continues without this process. Dropping it removes its progress bar.
+pub(super) struct Wait {
+    output: Output,
+    /// Names the work in messages, as in "the drain of node a".
+    work: String,
+    signals: Signals,
+    started: Instant,
+    timeout: Option<Duration>,
+    /// Whether a poll is repeated while the cluster is unreachable.
+    retries: bool,
+    next_poll: Instant,
+    meter: Meter,
+    /// `None` for JSON output and where standard output is no terminal.
+    bar: Option<ProgressBar>,
+    /// The last line of progress that was printed, and when.
+    last_line: Option<(String, Instant)>,
+    /// The reason that was last given for a standstill.
+    blocked: Option<String>,
+}
+
+impl Wait {
+    pub(super) fn start(output: Output, work: &str, timeout: Option<Duration>) -> Result<Self> {
+        let signals =
+            Signals::listen().map_err(|error| Failure::Error(Exit::Failed, format!("{error:#}")))?;
+        let bar = (!output.json && std::io::stdout().is_terminal()).then(|| {
+            let style = ProgressStyle::with_template("[{bar:30}] {wide_msg}").expect("the template is valid");
+            ProgressBar::with_draw_target(None, ProgressDrawTarget::stdout())
+                .with_style(style.progress_chars("=> "))
+        });
+        let now = Instant::now();
+        Ok(Self {
+            output,
+            work: work.to_owned(),
+            signals,
+            started: now,
+            timeout,
+            retries: true,
+            next_poll: now,
+            meter: Meter::default(),
+            bar,
+            last_line: None,
+            blocked: None,
+        })
+    }
+
+    /// Makes an unreachable agent end the wait. By default a wait outlasts elections and outages.
+    pub(super) fn without_retries(mut self) -> Self {
+        self.retries = false;
+        self
+    }
+
+    /// Calls `look` once the next poll is due.
+    ///
+    /// # Errors
+    /// The error of `look`, the timeout, or a signal.
+    pub(super) async fn poll<T>(&mut self, look: impl AsyncFn() -> weft_client::Result<T>) -> Result<T> {
+        loop {
+            let attempt = async {
+                tokio::time::sleep_until(self.next_poll).await;
+                look().await
+            };
+            let left = self
+                .timeout
+                .map(|timeout| timeout.saturating_sub(self.started.elapsed()));
+            let result = tokio::select! {
+                biased;
+                signal = self.signals.next() => {
+                    let message = format!("interrupted by {signal}; {} continues in the cluster", self.work);
+                    return Err(Failure::Error(Exit::Interrupted, message));
+                }
+                () = tokio::time::sleep(left.unwrap_or(Duration::MAX)) => return Err(self.timed_out()),
+                result = attempt => result,
+            };
+            self.next_poll = Instant::now() + POLL_INTERVAL;
+            match result {
+                Err(error) if self.retries && error.kind() == ErrorKind::Unreachable => {
+                    self.set_blocked(Some(format!("waiting for the cluster: {}", error.message())));
+                }
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    fn timed_out(&self) -> Failure {
+        let timeout = format_duration(self.timeout.unwrap_or_default());
+        let mut message = format!(
+            "{} did not finish within {timeout}, and continues in the cluster",
+            self.work
+        );
+        message.extend(self.blocked.iter().map(|reason| format!("; {reason}")));
+        Failure::Error(Exit::Refused, message)
+    }
+
+    /// Updates the progress bar or prints a line. With JSON output it only reports a standstill, on standard error.
+    pub(super) fn show(&mut self, progress: Progress) {
+        let now = Instant::now();
+        self.set_blocked(progress.blocked);
+        self.meter.record(now, progress.remaining_bytes);
+        let parts: Vec<String> = self.meter.text().into_iter().chain(progress.detail).collect();
+        let line = parts.join("; ");
+        if line.is_empty() {
+            return;
+        }
+        if let Some(bar) = &self.bar {
+            bar.set_length(self.meter.done_bytes + self.meter.remaining_bytes);
+            bar.set_position(self.meter.done_bytes);
+            bar.set_message(line);
+        } else if self
+            .last_line
+            .as_ref()
+            .is_none_or(|(last, at)| *last != line && now >= *at + LINE_INTERVAL)
+        {
+            self.output.note(&format!("{line}\n"));
+            self.last_line = Some((line, now));
+        }
+    }
+
+    /// Prints the reason for a standstill when it changes.
+    fn set_blocked(&mut self, reason: Option<String>) {
+        if let Some(reason) = reason
+            .as_ref()
+            .filter(|reason| self.blocked.as_ref() != Some(reason))
+        {
+            match &self.bar {
+                Some(bar) => bar.println(reason),
+                None if self.output.json => eprintln!("weft: {reason}"),
+                None => self.output.note(&format!("{reason}\n")),
+            }
+        }
+        self.blocked = reason;
+    }
+}
+
+impl Drop for Wait {
+    fn drop(&mut self) {
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        }
+    }
+}
+
+/// Derives the share done and the rate from the remaining bytes, which grow when more work is found.
+#[derive(Default)]
+struct Meter {
+    remaining_bytes: u64,
+    done_bytes: u64,
+    /// Recent values of `done_bytes`, oldest first.
+    samples: VecDeque<(Instant, u64)>,
+}
+
+impl Meter {
+    fn record(&mut self, now: Instant, remaining_bytes: u64) {
+        if self.remaining_bytes == 0 {
+            // The time without work does not lower the rate.
+            self.samples.clear();
+        }
+        self.done_bytes += self.remaining_bytes.saturating_sub(remaining_bytes);
+        self.remaining_bytes = remaining_bytes;
+        self.samples.retain(|(at, _)| now - *at <= RATE_WINDOW);
+        self.samples.push_back((now, self.done_bytes));
+    }
+
+    fn bytes_per_second(&self) -> Option<u64> {
+        let (first, last) = (self.samples.front()?, self.samples.back()?);
+        let millis = u64::try_from((last.0 - first.0).as_millis()).ok()?;
+        ((last.1 - first.1) * 1000)
+            .checked_div(millis)
+            .filter(|rate| *rate > 0)
+    }
+
+    fn text(&self) -> Option<String> {
+        let (done, remaining) = (self.done_bytes, self.remaining_bytes);
+        if remaining == 0 {
+            return None;
+        }
+        let mut text = format!(
+            "{} % done, {} left",
+            done * 100 / (done + remaining),
+            format_bytes(remaining)
+        );
+        if let Some(rate) = self.bytes_per_second() {
+            let time = format_duration(Duration::from_secs(remaining.div_ceil(rate)));
+            text += &format!(", {}/s, about {time} to go", format_bytes(rate));
+        }
+        Some(text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_meter_counts_only_decreases_and_forgets_old_rates() {
+        let (mut meter, start) = (Meter::default(), Instant::now());
+        let mut record = |seconds, mib: u64| {
+            meter.record(start + Duration::from_secs(seconds), mib << 20);
+            meter.text()
+        };
+        assert_eq!(record(0, 0), None);
+        assert_eq!(record(5, 100).unwrap(), "0 % done, 100 MiB left");
+        assert_eq!(
+            record(7, 80).unwrap(),
+            "20 % done, 80 MiB left, 10 MiB/s, about 8s to go"
+        );
+        assert_eq!(
+            record(9, 180).unwrap(),
+            "10 % done, 180 MiB left, 5 MiB/s, about 36s to go"
+        );
+        assert_eq!(record(23, 180).unwrap(), "10 % done, 180 MiB left");
+    }
+}
