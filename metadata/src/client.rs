@@ -34,10 +34,13 @@ use weft_proto::grpc::metadata as grpc;
 use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
 use weft_proto::id::{ClusterId, IncarnationId, MapVersion, VolumeId};
 use weft_state::command::ReplacementRequest;
+use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
+use weft_state::health::ClusterHealth;
 use weft_state::propose::BandRequest;
 use weft_state::{BandPage, ClusterMap, Command, Level, Refusal, Reply};
 
+use crate::actor::Claim;
 use crate::belonging::{self, For};
 use crate::envelope::{self, EnvelopeError, Kind};
 use crate::wire::{Answer, Proposed, Query, Status};
@@ -120,6 +123,8 @@ pub struct MetadataClient {
     attempt: Duration,
     /// Told when another member is known to lead.
     news: Arc<Notify>,
+    /// Sent with every proposal.
+    claim: Claim,
 }
 
 #[derive(Debug, Default)]
@@ -160,6 +165,7 @@ impl MetadataClient {
             deadline: DEADLINE,
             attempt: ATTEMPT,
             news: Arc::default(),
+            claim: Claim::default(),
         }
     }
 
@@ -167,6 +173,21 @@ impl MetadataClient {
     #[must_use]
     pub fn with_deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
+        self
+    }
+
+    /// The same client, whose commands the history attributes to `actor`, usually `user@host`. The leader keeps the
+    /// first 64 bytes, and does not verify them.
+    #[must_use]
+    pub fn with_actor(mut self, actor: &str) -> Self {
+        self.claim.actor = Some(actor.to_owned());
+        self
+    }
+
+    /// The same client for an agent that is stopping: the history gives that as the cause of the moves it requests.
+    #[must_use]
+    pub fn for_shutdown(mut self) -> Self {
+        self.claim.is_shutdown = true;
         self
     }
 
@@ -303,6 +324,21 @@ impl MetadataClient {
         }
     }
 
+    /// Returns the leader's assessment of the cluster, at every level.
+    ///
+    /// # Errors
+    /// [`ClientError::Unavailable`] without a leader; [`Refusal::NeedsLevel`] if the leader's release assesses nothing.
+    pub async fn health(&self) -> Result<ClusterHealth, ClientError> {
+        // The map finds the leader. A follower of an older release would reject the query instead of redirecting it.
+        if self.lock().level < Level::HEALING {
+            self.map().await?;
+        }
+        match self.query(Query::Health).await? {
+            Answer::Health(health) => Ok(*health),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
     /// Lists the chunks in quarantine that `writer` could release, as of now.
     ///
     /// # Errors
@@ -311,6 +347,18 @@ impl MetadataClient {
         self.require_level(Level::HEALING).await?;
         match self.query(Query::Quarantined(writer)).await? {
             Answer::Quarantined(chunks) => Ok(chunks),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
+    /// Returns up to `limit` events, oldest first: those that follow the sequence number `after`, or else the latest.
+    ///
+    /// # Errors
+    /// [`ClientError::Unavailable`] without a leader; [`Refusal::NeedsLevel`] below level 2.
+    pub async fn events(&self, after: Option<u64>, limit: u32) -> Result<Vec<Event>, ClientError> {
+        self.require_level(Level::HEALING).await?;
+        match self.query(Query::Events { after, limit }).await? {
+            Answer::Events(events) => Ok(events),
             _ => Err(ClientError::Unexpected),
         }
     }
@@ -403,9 +451,9 @@ impl MetadataClient {
         let proposal = envelope::seal(Kind::PROPOSAL, &proposed);
         let reply: Reply = self
             .ask(|mut stub| {
-                let request = grpc::ProposeRequest {
+                let request = self.claim.request(grpc::ProposeRequest {
                     proposal: proposal.clone(),
-                };
+                });
                 async move {
                     let reply = stub.propose(request).await?.into_inner();
                     attempt(reply.result.map(|result| match result {
@@ -424,19 +472,31 @@ impl MetadataClient {
     }
 
     async fn query_now(&self, query: Query) -> Result<Answer, ClientError> {
+        let current = self.lock().level;
+        let may_be_unknown = query == Query::Health && current < Level::HEALING;
         let query = envelope::seal(Kind::QUERY, &query);
-        self.ask(|mut stub| {
-            let request = grpc::QueryRequest { query: query.clone() };
-            async move {
-                let reply = stub.query(request).await?.into_inner();
-                attempt(reply.result.map(|result| match result {
-                    grpc::query_reply::Result::Answer(answer) => Ok(answer),
-                    grpc::query_reply::Result::Redirect(redirect) => Err(redirect),
-                }))
-            }
-        })
-        .await
-        .and_then(|bytes| open(Kind::QUERY, &bytes))
+        let answer = self
+            .ask(|mut stub| {
+                let request = grpc::QueryRequest { query: query.clone() };
+                async move {
+                    let reply = match stub.query(request).await {
+                        Err(status) if may_be_unknown && status.code() == Code::InvalidArgument => {
+                            return Ok(Attempt::Answered(None));
+                        }
+                        reply => reply?.into_inner(),
+                    };
+                    attempt(reply.result.map(|result| match result {
+                        grpc::query_reply::Result::Answer(answer) => Ok(Some(answer)),
+                        grpc::query_reply::Result::Redirect(redirect) => Err(redirect),
+                    }))
+                }
+            })
+            .await?;
+        let needed = Level::HEALING;
+        open(
+            Kind::QUERY,
+            &answer.ok_or(Refusal::NeedsLevel { needed, current })?,
+        )
     }
 
     /// Asks whoever is held to lead, and then everybody in turn, until somebody answers or the deadline has passed. Who

@@ -19,6 +19,8 @@
 )]
 
 #[cfg(not(fuzzing))]
+mod actor;
+#[cfg(not(fuzzing))]
 mod belonging;
 #[cfg(not(fuzzing))]
 pub mod client;

@@ -18,7 +18,7 @@ weft_proto::metrics! {
         "Agent incarnations that this agent declared dead as Raft leader, by cause: refused (the control \
          port refused connections) or silent (heartbeat timeout).";
     IS_LEADER = "weft_raft_is_leader", Gauge, "", [],
-        "1 if this agent is the Raft leader, otherwise 0.";
+        "1 if this agent is the Raft leader and a majority has acknowledged it in the last 3 s, otherwise 0.";
     LOG_BYTES = "weft_raft_log_bytes", Gauge, "bytes", [],
         "Size of the Raft write-ahead log on disk.";
     LOG_FLUSH = "weft_raft_log_flush_seconds", Histogram, "seconds", [],

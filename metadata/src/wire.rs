@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 use weft_proto::band::{Band, EpochGrant};
 use weft_proto::id::{DriveId, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_state::command::ReplacementRequest;
+use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
+use weft_state::health::ClusterHealth;
 use weft_state::propose::BandRequest;
 use weft_state::reserve::PoolSpace;
 use weft_state::{BandPage, ClusterMap, ClusterState, Command};
@@ -37,6 +39,10 @@ pub(crate) enum Query {
     Status,
     /// The chunks in quarantine that this incarnation could release.
     Quarantined(IncarnationId),
+    /// Up to `limit` events: those after this sequence number, or the latest.
+    Events { after: Option<u64>, limit: u32 },
+    /// The leader's assessment of the cluster.
+    Health,
 }
 
 /// What a query answers, in the same order.
@@ -52,6 +58,10 @@ pub(crate) enum Answer {
     Status(Box<Status>),
     /// To [`Query::Quarantined`].
     Quarantined(Vec<QuarantinedChunk>),
+    /// To [`Query::Events`].
+    Events(Vec<Event>),
+    /// To [`Query::Health`].
+    Health(Box<ClusterHealth>),
 }
 
 /// The Raft group and the space, for people and for metrics.
@@ -67,6 +77,9 @@ pub struct Status {
     pub drives: BTreeMap<DriveId, DriveUsage>,
     /// By pool, over drives in service.
     pub pools: BTreeMap<PoolId, PoolSpace>,
+    /// Whether any agent has reported busy hosts in the last seconds.
+    #[serde(default)]
+    pub hosts_active: bool,
 }
 
 /// How full a drive is, in MiB.
@@ -107,6 +120,7 @@ impl Status {
             learners: Vec::new(),
             drives,
             pools,
+            hosts_active: false,
         }
     }
 }

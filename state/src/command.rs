@@ -15,6 +15,7 @@ use weft_proto::id::{
 use weft_proto::nqn::Nqn;
 
 use super::constants::Constant;
+use super::events::Record;
 use super::healing::HealCommand;
 use super::level::Level;
 use super::map::{
@@ -303,6 +304,8 @@ pub enum Command {
         /// Every band has been verified.
         finished: bool,
     },
+    /// A command whose effects enter the history. Only the leader proposes it, and never within a batch.
+    Record(Box<Record>),
 }
 
 /// A server as the operator names it.

@@ -4,7 +4,8 @@
 //! - One that is silent for longer than [`SILENCE`] is dead. A new leader gives sessions as long to come, and asks
 //!   every control port at once, that of the former leader among them.
 //! - The volumes of the dead go to live nodes that are heard, evenly, in one batch with the declarations of death.
-//! - Volumes without an owner get one: the node that they are to move to or prefer, or the one with the fewest.
+//! - Volumes without an owner get one: the node that they are to move to, are pinned to or prefer, or the one with the
+//!   fewest. A node that is draining or in maintenance gets one only if no other node can serve it.
 //!
 //! A decision is a command like any other: it is checked again when it is applied, and a wrong one costs time and never
 //! data, because the dead are fenced on the drives before anybody serves in their place.
@@ -12,11 +13,13 @@
 //! `docs/design/metadata.md`, "The leader's duties".
 
 pub mod drives;
+pub mod owners;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use weft_proto::id::{Epoch, IncarnationId, NodeId, VolumeId};
 
 use crate::Command;
@@ -35,7 +38,7 @@ const LOOK: Duration = Duration::from_millis(200);
 const _: () = assert!(LOOK.as_millis() * 2 < SILENCE.as_millis());
 
 /// Why an incarnation is held to be dead.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
     /// Its session broke or never came, and its control port refuses connections: there is no process.
     Refused,
@@ -343,7 +346,9 @@ pub fn plan_moves(
             continue;
         }
         let mut presenting = candidates.clone();
-        presenting.retain(|node, _| volume.presentation.includes(*node));
+        presenting.retain(|node, candidate| {
+            (volume.presentation.includes(*node) || volume.pinned == Some(*node)) && !candidate.is_avoided()
+        });
         let choice = |among| choose(volume, map, &in_service, among);
         if let Some(node) = choice(&presenting).or_else(|| choice(&candidates)) {
             candidates
@@ -370,6 +375,8 @@ fn candidates(
                 incarnation,
                 reached: reached(map, |drive| drive.registrations.contains_key(&incarnation)),
                 volumes: map.owned_by(incarnation).count(),
+                is_draining: map.nodes[&node].draining,
+                is_in_maintenance: map.nodes[&node].maintenance_until.is_some(),
             };
             (node, candidate)
         })
@@ -416,6 +423,14 @@ struct Candidate {
     reached: Domains,
     /// It owns.
     volumes: usize,
+    is_draining: bool,
+    is_in_maintenance: bool,
+}
+
+impl Candidate {
+    fn is_avoided(&self) -> bool {
+        self.is_draining || self.is_in_maintenance
+    }
 }
 
 /// The new owner of a volume. Who is registered in as many failure domains as a band needs can write at once, and goes
@@ -437,7 +452,11 @@ fn choose(
             let preferred = volume.phase == Phase::Unowned && volume.preferred == Some(**node);
             (
                 Reverse(count(&candidate.reached).min(enough)),
+                // A node in maintenance may stop at any moment, while a draining one goes on serving.
+                candidate.is_in_maintenance,
+                candidate.is_draining,
                 !wished,
+                volume.pinned != Some(**node),
                 !preferred,
                 candidate.volumes,
                 **node,

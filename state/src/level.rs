@@ -81,6 +81,7 @@ impl Command {
             | Self::SetPin { .. }
             | Self::StartScrub { .. }
             | Self::RecordScrub { .. } => Level::HEALING,
+            Self::Record(record) => record.command.level().max(Level::HEALING),
             Self::Batch(commands) => commands.iter().map(Self::level).max().unwrap_or_default(),
         }
     }
@@ -90,6 +91,7 @@ impl Command {
     pub fn raises_level(&self) -> bool {
         match self {
             Self::Batch(commands) => commands.iter().any(Self::raises_level),
+            Self::Record(record) => record.command.raises_level(),
             command => matches!(command, Self::RaiseLevel { .. }),
         }
     }

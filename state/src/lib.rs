@@ -10,6 +10,7 @@
 //! - [`level`], [`constants`]: what keeps `apply` the same across releases;
 //! - [`healing`], [`scrub`]: the state of self-healing; [`redundancy`]: how many failures a volume can still take;
 //! - [`report`]: what agents tell the leader outside the log; [`health`], [`capacity`]: what operators are told;
+//! - [`events`]: the cluster's recent history;
 //! - [`reserve`]: the space that host writes never get;
 //! - [`invariants`]: what is true after every command, each as one function;
 //! - [`propose`]: which drives a band should take; [`leader`]: who is dead, and who should own what.
@@ -22,6 +23,7 @@
 pub mod capacity;
 pub mod command;
 pub mod constants;
+pub mod events;
 pub mod healing;
 pub mod health;
 pub mod invariants;
@@ -71,6 +73,9 @@ pub struct ClusterState {
     pub layouts: BTreeMap<VolumeId, VolumeLayout>,
     /// The next identifiers.
     pub next: NextIds,
+    /// Recent events.
+    #[serde(default)]
+    pub history: events::History,
     /// Parts changed since they were last taken.
     #[serde(skip)]
     touched: Touched,
@@ -122,6 +127,10 @@ pub struct Touched {
     pub drives: BTreeSet<DriveId>,
     /// Layouts of these volumes.
     pub volumes: BTreeSet<VolumeId>,
+    /// The head of the history.
+    pub history: bool,
+    /// The events with these sequence numbers, which were added or dropped.
+    pub events: BTreeSet<u64>,
 }
 
 impl PartialEq for Touched {
@@ -136,6 +145,9 @@ impl Eq for Touched {}
 impl ClusterState {
     /// Applies one committed command. A refusal changes nothing.
     pub fn apply(&mut self, command: Command) -> Reply {
+        if let Command::Record(record) = command {
+            return self.record(*record);
+        }
         if let Command::Batch(commands) = command {
             if commands
                 .iter()
@@ -256,7 +268,7 @@ impl ClusterState {
                 progress,
                 finished,
             } => self.record_scrub(volume, epoch, pass, progress, finished),
-            Command::Batch(_) => Err(Refusal::NestedBatch),
+            Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }
     }
 

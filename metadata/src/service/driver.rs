@@ -10,15 +10,16 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weft_proto::id::IncarnationId;
+use weft_state::Reply;
+use weft_state::events::Stamp;
 use weft_state::leader::{Decisions, LeaderCore};
 use weft_state::map::node_of;
-use weft_state::{Command, Reply};
 
+use super::monitor::leads_with_quorum;
 use super::reports::ReportStore;
 use super::rounds::Rounds;
 use super::{RaftGroup, has_stopped};
 use crate::metrics;
-use crate::raft::Proposal;
 use crate::store::Shared;
 
 /// Until a leader that could not be confirmed looks again.
@@ -166,7 +167,7 @@ impl Driver {
         for (incarnation, address) in probes {
             tokio::spawn(probe(incarnation, address, self.events.clone()));
         }
-        for (incarnation, cause) in deaths {
+        for (incarnation, cause) in &deaths {
             tracing::info!(%incarnation, cause = cause.label(), "incarnation declared dead");
             metrics::declared_dead(cause.label());
         }
@@ -175,7 +176,13 @@ impl Driver {
         };
         let (driver, finished) = (self.clone(), finished.clone());
         tokio::spawn(async move {
-            driver.propose(command).await;
+            let stamp = Stamp {
+                deaths: deaths.into_iter().collect(),
+                ..Stamp::default()
+            };
+            if let Some(reply) = driver.commit(command, stamp).await {
+                log_reply(&reply);
+            }
             let _ = finished.send(());
         });
         true
@@ -226,7 +233,10 @@ impl Driver {
                 metrics.current_leader == Some(metrics.id) && !has_stopped(&self.raft),
             )
         };
-        metrics::raft(term, leads);
+        metrics::raft(
+            term,
+            leads && leads_with_quorum(&self.raft.metrics().borrow_watched()),
+        );
         if !leads {
             return Leadership::Elsewhere;
         }
@@ -235,14 +245,6 @@ impl Driver {
         match tokio::time::timeout(PROBE, read).await {
             Ok(Ok(_)) => Leadership::Confirmed(term),
             Ok(Err(_)) | Err(_) => Leadership::Unconfirmed,
-        }
-    }
-
-    async fn propose(&self, command: Command) {
-        match self.raft.client_write(Proposal(command)).await {
-            Ok(response) => log_reply(&response.data),
-            // Another leader decides anew.
-            Err(error) => tracing::debug!(%error, "the leader's command was not committed"),
         }
     }
 }

@@ -14,14 +14,18 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status as GrpcStatus, Streaming};
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::id::IncarnationId;
+use weft_state::events::Observation;
 use weft_state::map::node_of;
 use weft_state::propose;
 use weft_state::{ClusterState, Command, Level, Refusal, Reply};
 
 use super::driver::Event;
+use super::monitor::Monitor;
+use super::policies::unix_now;
 use super::reports::{REPORT_BYTES_MAX, ReportStore};
 use super::rounds::Rounds;
 use super::{RaftGroup, has_stopped};
+use crate::actor::Caller;
 use crate::belonging::is_of_a_stranger;
 use crate::client::MetadataClient;
 use crate::envelope::{self, Kind};
@@ -32,6 +36,8 @@ use crate::wire::{Answer, Proposed, Query, Status};
 
 /// How often a proposal of placement is made again from a newer state before its refusal is the answer.
 const PROPOSALS_MAX: u32 = 5;
+/// A little longer than the interval of reports, and shorter than a client waits for one member.
+const REPORT_WAIT: Duration = Duration::from_millis(1200);
 
 /// The service that clients call.
 #[derive(Clone, Debug)]
@@ -48,19 +54,48 @@ pub struct ClientService {
 
 impl ClientService {
     /// Commits a client's command, unless some member might be unable to decode it.
-    async fn write_checked(&self, command: Command) -> Result<Result<Reply, GrpcStatus>, Redirected> {
+    async fn write_checked(
+        &self,
+        caller: &Caller,
+        command: Command,
+    ) -> Result<Result<Reply, GrpcStatus>, Redirected> {
         if command.raises_level() {
             return Ok(Ok(Reply::Refused(Refusal::Invalid {
                 field: "command".to_owned(),
                 reason: "only the leader proposes a level; run `weft upgrade finish`".to_owned(),
             })));
         }
-        if command.level() <= self.shared.level() {
-            return self.write(command).await;
+        if matches!(command, Command::Record(_)) {
+            return Ok(Ok(Reply::Refused(Refusal::Invalid {
+                field: "command".to_owned(),
+                reason: "only the leader stamps a command for the history; send it without a stamp"
+                    .to_owned(),
+            })));
+        }
+        let stamp = caller.stamp(unix_now(), &command);
+        let level = self.shared.level();
+        if command.level() <= level {
+            return self.write(command.stamped(level, stamp)).await;
         }
         // This member may lag behind a raise.
-        self.write_placed(|state| state.map.require_level(command.level()).map(|()| command.clone()))
-            .await
+        self.write_placed(|state| {
+            state.map.require_level(command.level())?;
+            Ok(command.clone().stamped(state.map.level, stamp.clone()))
+        })
+        .await
+    }
+
+    /// Raises the level, and then records who did, since the history may only begin with the new level.
+    async fn raise_level(&self, caller: &Caller) -> Result<Result<Reply, GrpcStatus>, Redirected> {
+        let reply = self.write_placed(|state| self.propose_level(state)).await?;
+        if matches!(reply, Ok(Reply::Applied)) {
+            let nothing = Command::Batch(Vec::new());
+            let mut stamp = caller.stamp(unix_now(), &nothing);
+            stamp.observations.push(Observation::Level);
+            // If this fails, the next leader records the level without an actor.
+            let _ = self.write(nothing.stamped(self.shared.level(), stamp)).await;
+        }
+        Ok(reply)
     }
 
     fn propose_level(&self, state: &ClusterState) -> Result<Command, Refusal> {
@@ -189,35 +224,61 @@ impl ClientService {
                 .is_ok_and(|read| read.is_ok())
     }
 
+    /// Gives a new leader, or a new agent, the time of one report, so that health does not warn of a missing one.
+    async fn wait_for_reports(&self) {
+        let until = tokio::time::Instant::now() + REPORT_WAIT;
+        let is_complete = || self.shared.read(|state| self.reports.is_complete(&state.map));
+        while self.elsewhere().is_none() && !is_complete() && tokio::time::Instant::now() < until {
+            tokio::time::sleep(REPORT_WAIT / 24).await;
+        }
+    }
+
     fn answer(&self, query: Query) -> Answer {
-        self.shared.read(|state| match query {
-            Query::Map => Answer::Map(Box::new(state.map.clone())),
-            Query::EpochGrant(volume, page) => Answer::EpochGrant(state.epoch_grant(volume, page)),
-            Query::Bands(volume, page) => Answer::Bands(state.bands(volume, page)),
-            Query::Quarantined(writer) => Answer::Quarantined(state.quarantined(writer)),
-            Query::Status => {
-                let metrics = self.raft.metrics().borrow_watched().clone();
-                let membership = metrics.membership_config.membership();
-                // A node that has lost its data folder is no longer who it was, and nobody votes for that one.
-                let node = |member| {
-                    let node = node_of(member);
-                    let known = state.map.nodes.get(&node);
-                    known.is_none_or(|known| known.member() == member).then_some(node)
-                };
-                Answer::Status(Box::new(Status {
-                    leader: node_of(metrics.id),
-                    voters: voters(&metrics).into_iter().filter_map(node).collect(),
-                    learners: membership.learner_ids().filter_map(node).collect(),
-                    ..Status::of(state)
-                }))
+        let shared = &self.shared;
+        match query {
+            Query::Map => Answer::Map(Box::new(shared.read(|state| state.map.clone()))),
+            Query::EpochGrant(volume, page) => {
+                Answer::EpochGrant(shared.read(|state| state.epoch_grant(volume, page)))
             }
-        })
+            Query::Bands(volume, page) => Answer::Bands(shared.read(|state| state.bands(volume, page))),
+            Query::Quarantined(writer) => Answer::Quarantined(shared.read(|state| state.quarantined(writer))),
+            Query::Events { after, limit } => {
+                Answer::Events(shared.read(|state| state.history.list(after, limit as usize)))
+            }
+            Query::Status => Answer::Status(Box::new(shared.read(|state| self.status(state)))),
+            Query::Health => {
+                let monitor = Monitor {
+                    raft: self.raft.clone(),
+                    shared: Arc::clone(shared),
+                    reports: Arc::clone(&self.reports),
+                };
+                Answer::Health(Box::new(monitor.assess()))
+            }
+        }
+    }
+
+    fn status(&self, state: &ClusterState) -> Status {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
+        // A node that has lost its data folder is no longer who it was, and nobody votes for that one.
+        let node = |member| {
+            let node = node_of(member);
+            let known = state.map.nodes.get(&node);
+            known.is_none_or(|known| known.member() == member).then_some(node)
+        };
+        Status {
+            leader: node_of(metrics.id),
+            voters: voters(&metrics).into_iter().filter_map(node).collect(),
+            learners: membership.learner_ids().filter_map(node).collect(),
+            hosts_active: self.reports.hosts_active(tokio::time::Instant::now()),
+            ..Status::of(state)
+        }
     }
 }
 
 /// The members of which a minority can be spared now. While a change is under way a majority of the old voters is
 /// needed as well, so the new ones do not count before their membership is committed.
-fn voters(metrics: &RaftMetrics<TypeConfig>) -> Vec<u64> {
+pub(super) fn voters(metrics: &RaftMetrics<TypeConfig>) -> Vec<u64> {
     let stored = &metrics.membership_config;
     match stored.membership().get_joint_config().as_slice() {
         [old, _, ..] => old.iter().copied().collect(),
@@ -249,6 +310,7 @@ impl grpc::metadata_server::Metadata for ClientService {
         request: Request<grpc::ProposeRequest>,
     ) -> Result<Response<grpc::ProposeReply>, GrpcStatus> {
         let hearsay = self.hearsay(&request);
+        let caller = Caller::of(&request);
         let proposal = request.into_inner().proposal;
         if proposal.len() > ENTRIES_BYTES_MAX {
             return Err(GrpcStatus::invalid_argument(format!(
@@ -259,8 +321,8 @@ impl grpc::metadata_server::Metadata for ClientService {
         let proposed: Proposed = envelope::open(Kind::PROPOSAL, &proposal)
             .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
         let written = match &proposed {
-            Proposed::Command(command) => self.write_checked(Command::clone(command)).await,
-            Proposed::RaiseLevel => self.write_placed(|state| self.propose_level(state)).await,
+            Proposed::Command(command) => self.write_checked(&caller, Command::clone(command)).await,
+            Proposed::RaiseLevel => self.raise_level(&caller).await,
             Proposed::Bands(request) => {
                 self.write_placed(|state| propose::propose_bands(state, request))
                     .await
@@ -284,6 +346,9 @@ impl grpc::metadata_server::Metadata for ClientService {
         let hearsay = self.hearsay(&request);
         let query: Query = envelope::open(Kind::QUERY, &request.into_inner().query)
             .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
+        if query == Query::Health {
+            self.wait_for_reports().await;
+        }
         let result = match self.ensure_leader().await {
             Ok(()) => grpc::query_reply::Result::Answer(envelope::seal(Kind::QUERY, &self.answer(query))),
             Err(redirected) => grpc::query_reply::Result::Redirect(self.redirect(redirected, hearsay)),

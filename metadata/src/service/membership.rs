@@ -5,6 +5,10 @@
 //! the new ones to decide anything, so an old voter that comes back finds no majority for itself.
 //! `docs/design/metadata.md`, "Voters".
 
+mod plan;
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -12,11 +16,11 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers, Instant as _, RaftMetrics};
 use tokio::time::{Instant, MissedTickBehavior};
 use weft_proto::id::NodeId;
-use weft_state::map::{ClusterMap, Node, NodeState, node_of};
+use weft_state::map::node_of;
 
 use super::driver::{Driver, Leadership};
-use super::voters_among;
 use crate::raft::TypeConfig;
+use plan::{Change, next_change};
 
 /// Between steps of a membership that is not yet as wanted.
 const MEMBERSHIP_STEP: Duration = Duration::from_millis(50);
@@ -26,6 +30,8 @@ const MEMBERSHIP_TICK: Duration = Duration::from_millis(300);
 const ANSWERS: Duration = Duration::from_secs(1);
 /// Entries that a member may lack and have caught up: what is written while it answers.
 const LAG_MAX: u64 = 100;
+/// A learner that has not caught up in this time is passed over for other nodes. Guessed.
+const CATCH_UP_TIME: Duration = Duration::from_secs(10);
 
 impl Driver {
     /// Brings the membership to the number of voters that the settings ask for.
@@ -78,6 +84,13 @@ impl Driver {
                     let nothing_more = ChangeMembers::AddVoterIds(BTreeSet::new());
                     self.raft.change_membership(nothing_more, true).await.map(drop)
                 }
+                Some(Change::Transfer(member)) => {
+                    tracing::info!(node = %node_of(member), "this node gives up its vote; transferring the leadership");
+                    if let Err(error) = self.raft.trigger().transfer_leader(member).await {
+                        tracing::debug!(%error, "leadership not transferred");
+                    }
+                    continue;
+                }
                 Some(Change::Remove(member)) => {
                     tracing::info!(node = %node_of(member), "member leaves the Raft group");
                     let change = ChangeMembers::RemoveNodes(BTreeSet::from([member]));
@@ -92,9 +105,21 @@ impl Driver {
     }
 }
 
+/// Returns the nodes that vote, unless a change is under way.
+pub(super) fn settled_voters(metrics: &RaftMetrics<TypeConfig>) -> Option<BTreeSet<NodeId>> {
+    let stored = &metrics.membership_config;
+    match stored.membership().get_joint_config().as_slice() {
+        [voters] if *stored.log_id() <= metrics.last_applied => {
+            Some(voters.iter().copied().map(node_of).collect())
+        }
+        _ => None,
+    }
+}
+
 /// The membership as it is, and how its members are.
 #[derive(Clone, Debug)]
 struct Members {
+    leader: u64,
     voters: BTreeSet<u64>,
     learners: BTreeSet<u64>,
     /// Voters are being changed: a majority of the old ones and one of the new ones is needed until that is finished.
@@ -103,6 +128,8 @@ struct Members {
     ready: BTreeSet<u64>,
     /// They have not answered for longer than a voter is waited for.
     lost: BTreeSet<u64>,
+    /// They are not ready, although they have been members for [`CATCH_UP_TIME`].
+    stalled: BTreeSet<u64>,
 }
 
 impl Members {
@@ -130,72 +157,15 @@ impl Members {
             *member != metrics.id && silence(member).unwrap_or_else(|| known[member].elapsed()) > patience
         };
         Self {
+            leader: metrics.id,
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),
             changing: membership.get_joint_config().len() > 1,
             ready: members().filter(is_ready).collect(),
             lost: members().filter(is_lost).collect(),
+            stalled: members()
+                .filter(|member| !is_ready(member) && known[member].elapsed() > CATCH_UP_TIME)
+                .collect(),
         }
     }
 }
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Change {
-    AddLearner(u64, String),
-    Voters(BTreeSet<u64>),
-    /// Of voters, which is under way.
-    Finish,
-    Remove(u64),
-}
-
-/// The next step towards the wanted voters.
-///
-/// - Only odd numbers are aimed at: a second voter of two would only add a way to fail.
-/// - Members come as learners first and vote when they have caught up, so that no vote depends on one that has nothing
-///   yet.
-/// - Voters whose nodes have been removed lose their vote, and those that are lost give it to somebody else. Without
-///   somebody else they keep it: they may come back.
-/// - A majority of the new voters answers now. Else the change would stop everything until the others are back.
-fn next_change(map: &ClusterMap, members: &Members) -> Option<Change> {
-    let target = usize::from(map.cluster.as_ref()?.settings.voters);
-    if members.changing {
-        return Some(Change::Finish);
-    }
-    let known: BTreeMap<u64, &Node> = map.nodes.values().map(|node| (node.member(), node)).collect();
-    let is_known = |member: &&u64| known.contains_key(member);
-    // A leader that is removed goes like everybody else: openraft has it hand over then.
-    if let Some(gone) = members.learners.iter().find(|member| !is_known(member)) {
-        return Some(Change::Remove(*gone));
-    }
-    let mut voters: BTreeSet<u64> = members.voters.iter().filter(is_known).copied().collect();
-    let mut spare: Vec<u64> = known
-        .iter()
-        .filter(|(member, node)| node.state == NodeState::Up && !voters.contains(member))
-        .map(|(member, _)| *member)
-        .filter(|member| !members.lost.contains(member))
-        .collect();
-    // Who is ready is not kept waiting by one that never will be.
-    spare.sort_by_key(|member| {
-        (
-            !members.ready.contains(member),
-            !members.learners.contains(member),
-        )
-    });
-    let vacant = voters_among(target, voters.len() + spare.len())?.saturating_sub(voters.len());
-    let lost: Vec<u64> = voters.intersection(&members.lost).copied().collect();
-    spare.truncate(vacant + lost.len());
-    for replaced in lost.iter().take(spare.len() - vacant) {
-        voters.remove(replaced);
-    }
-    if let Some(first) = spare.iter().find(|member| !members.learners.contains(member)) {
-        return Some(Change::AddLearner(*first, known[first].control_address.clone()));
-    }
-    voters.extend(&spare);
-    let answering = voters.intersection(&members.ready).count();
-    let can_decide =
-        answering * 2 > voters.len() && spare.iter().all(|member| members.ready.contains(member));
-    (voters != members.voters && can_decide).then_some(Change::Voters(voters))
-}
-
-#[cfg(test)]
-mod tests;

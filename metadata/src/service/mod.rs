@@ -15,6 +15,7 @@
 mod driver;
 mod grpc;
 mod membership;
+mod monitor;
 mod network;
 mod policies;
 mod reports;
@@ -41,6 +42,7 @@ use weft_proto::grpc::metadata::metadata_server::MetadataServer;
 use weft_proto::grpc::metadata::raft_server::RaftServer;
 use weft_proto::id::{ClusterId, NodeId};
 use weft_state::command::NewNode;
+use weft_state::health::ClusterHealth;
 use weft_state::map::{Cluster, node_of};
 use weft_state::{ClusterMap, ClusterState, Command, Level, Refusal, Reply};
 
@@ -51,6 +53,7 @@ use crate::raft::{Proposal, TypeConfig};
 use crate::store::{Shared, StateMachine};
 
 pub use grpc::ClientService;
+pub use monitor::Monitor;
 pub use network::RaftService;
 
 /// The folder of the log.
@@ -339,6 +342,22 @@ impl MetadataService {
     pub fn has_stopped(&self) -> bool {
         // The leader's duties rest on the others, and end with openraft.
         self.tasks.iter().any(JoinHandle::is_finished)
+    }
+
+    /// Returns a read-only view for metrics and reports. It describes this member, not one that is started later.
+    #[must_use]
+    pub fn monitor(&self) -> Monitor {
+        Monitor {
+            raft: self.raft.clone(),
+            shared: Arc::clone(&self.shared),
+            reports: Arc::clone(&self.reports),
+        }
+    }
+
+    /// Returns the cluster's health if this member leads and a majority has acknowledged it lately.
+    #[must_use]
+    pub fn health(&self) -> Option<ClusterHealth> {
+        self.monitor().health()
     }
 
     /// Whether this member leads, as far as it knows.

@@ -1,17 +1,33 @@
-//! Runs the leader's policies on the agents' reports. It is a task of its own, so that a slow proposal never delays the
-//! detection of a dead incarnation.
+//! Runs the leader's policies on the agents' reports, and records what the leader observes. It is a task of its own, so
+//! that a slow proposal never delays the detection of a dead incarnation.
 
-use std::time::SystemTime;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
+use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, MissedTickBehavior};
+use weft_state::events::{EVENTS_MAX, Stamp};
 use weft_state::leader::drives::{DECISION_INTERVAL, DrivePolicy};
-use weft_state::{Command, Reply};
+use weft_state::leader::owners::{Move, OwnerPolicy};
+use weft_state::map::node_of;
+use weft_state::{ClusterMap, Command, Reply};
 
 use super::driver::{Driver, Leadership};
+use super::membership::settled_voters;
 use crate::raft::Proposal;
 
-/// Commands in one batch. The policies return the rest again.
-const BATCH_COMMANDS_MAX: usize = 256;
+/// Commands, and observations, in one log entry. The rest are found again a second later.
+const BATCH_MAX: usize = 256;
+
+/// The state of one leadership.
+#[derive(Default)]
+struct Policies {
+    term: u64,
+    drives: DrivePolicy,
+    owners: OwnerPolicy,
+    /// The last event that was written to the log of this process.
+    logged: u64,
+}
 
 impl Driver {
     /// Decides once per [`DECISION_INTERVAL`] while this member leads.
@@ -19,7 +35,7 @@ impl Driver {
         let started = Instant::now();
         let mut ticks = tokio::time::interval(DECISION_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut leading: Option<(u64, DrivePolicy)> = None;
+        let mut leading: Option<Policies> = None;
         loop {
             ticks.tick().await;
             let term = match self.leadership().await {
@@ -31,30 +47,94 @@ impl Driver {
                     continue;
                 }
             };
-            leading.take_if(|(known, _)| *known != term);
-            let (_, drives) = leading.get_or_insert_with(|| (term, DrivePolicy::default()));
-            let mut commands = self.shared.read(|state| {
-                let reports = self.reports.current(Instant::now(), &state.map);
-                drives.decide(started.elapsed(), unix_now(), state, &reports)
+            leading.take_if(|policies| policies.term != term);
+            let policies = leading.get_or_insert_with(|| Policies {
+                term,
+                logged: self.shared.read(|state| state.history.head.sequence),
+                ..Policies::default()
             });
-            commands.truncate(BATCH_COMMANDS_MAX);
-            if !commands.is_empty() {
-                self.propose_decisions(commands).await;
+            self.decide(started.elapsed(), policies).await;
+            self.log_events(&mut policies.logged);
+        }
+    }
+
+    async fn decide(&self, now: Duration, policies: &mut Policies) {
+        let map = Arc::clone(&self.shared.watch_map().borrow());
+        let reports = self.reports.current(Instant::now(), &map);
+        let leader = node_of(*self.raft.node_id());
+        let voters = settled_voters(&self.raft.metrics().borrow_watched());
+        let (mut commands, mut observations) = self.shared.read(|state| {
+            (
+                policies.drives.decide(now, unix_now(), state, &reports),
+                state.observations(leader, policies.term, voters, &reports),
+            )
+        });
+        commands.truncate(BATCH_MAX);
+        observations.truncate(BATCH_MAX);
+        // Moves go first: they are decided on a map that an operator may change at any moment.
+        for planned in policies.owners.plan(now, &map, &reports) {
+            self.request_move(&map, planned).await;
+        }
+        if commands.is_empty() && observations.is_empty() {
+            return;
+        }
+        let stamp = Stamp {
+            observations,
+            ..Stamp::default()
+        };
+        let Some(Reply::Batch(replies)) = self.commit(Command::Batch(commands.clone()), stamp).await else {
+            return;
+        };
+        // All other decisions are logged as the events that they cause.
+        for (command, reply) in commands.iter().zip(replies) {
+            match (command, reply) {
+                (_, Reply::Refused(refusal)) => tracing::debug!(?command, %refusal, "decision refused"),
+                (Command::StartScrub { volume, pass, .. }, Reply::Applied) => {
+                    let volume = map.volumes.get(volume).map(|volume| volume.name.as_str());
+                    tracing::info!(volume, pass, "periodic scrub started");
+                }
+                _ => {}
             }
         }
     }
 
-    async fn propose_decisions(&self, commands: Vec<Command>) {
-        let batch = Proposal(Command::Batch(commands.clone()));
-        let replies = match self.raft.client_write(batch).await.map(|response| response.data) {
-            Ok(Reply::Batch(replies)) => replies,
-            outcome => return tracing::debug!(?outcome, "the leader's decisions were not committed"),
+    async fn request_move(&self, map: &ClusterMap, planned: Move) {
+        let stamp = Stamp {
+            move_cause: planned.cause,
+            ..Stamp::default()
         };
-        for (command, reply) in commands.iter().zip(replies) {
-            match reply {
-                Reply::Refused(refusal) => tracing::debug!(?command, %refusal, "decision refused"),
-                _ => tracing::info!(?command, "decision applied"),
-            }
+        if self.commit(planned.command(), stamp).await == Some(Reply::Applied) {
+            let volume = map
+                .volumes
+                .get(&planned.volume)
+                .map(|volume| volume.name.as_str());
+            let to = map.nodes.get(&planned.to).map(|node| node.name.as_str());
+            tracing::info!(volume, to, cause = planned.cause.label(), "volume move requested");
+        }
+    }
+
+    /// Proposes a command of the leader's own, with the time added to `stamp`. If that fails, the next leader decides
+    /// anew.
+    pub(super) async fn commit(&self, command: Command, stamp: Stamp) -> Option<Reply> {
+        let time = unix_now();
+        let command = command.stamped(self.shared.level(), Stamp { time, ..stamp });
+        let written = self.raft.client_write(Proposal(command)).await;
+        written
+            .inspect_err(|error| tracing::debug!(%error, "the leader's command was not committed"))
+            .ok()
+            .map(|response| response.data)
+    }
+
+    fn log_events(&self, logged: &mut u64) {
+        let events = self
+            .shared
+            .read(|state| match state.history.head.sequence > *logged {
+                true => state.history.list(Some(*logged), EVENTS_MAX),
+                false => Vec::new(),
+            });
+        for event in events {
+            *logged = event.sequence;
+            tracing::info!(event = event.kind, actor = event.actor, "{}", event.message);
         }
     }
 }

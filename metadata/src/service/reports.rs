@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::time::Instant;
 use weft_proto::id::NodeId;
 use weft_state::ClusterMap;
-use weft_state::report::{AgentReport, REPORT_LIFETIME, Reports};
+use weft_state::report::{AgentReport, REPORT_LIFETIME, Reports, collect_host_commands};
 
 /// Largest encoded report. A volume takes some 400 bytes, so this is enough for 10,000 volumes on one node.
 pub(super) const REPORT_BYTES_MAX: usize = 4 << 20;
@@ -40,10 +40,33 @@ impl ReportStore {
                 })
             });
         }
-        let reports = reports.iter();
-        reports
+        let mut current = reports
+            .iter()
             .map(|(node, (_, report))| (*node, report.clone()))
-            .collect()
+            .collect();
+        collect_host_commands(&mut current);
+        current
+    }
+
+    /// Whether every live incarnation has reported.
+    pub(super) fn is_complete(&self, map: &ClusterMap) -> bool {
+        let reports = self.lock();
+        let mut live = map
+            .incarnations
+            .values()
+            .filter(|incarnation| map.is_live(incarnation.id));
+        live.all(|live| {
+            reports
+                .get(&live.node)
+                .is_some_and(|(_, report)| report.incarnation == live.id)
+        })
+    }
+
+    /// Whether a fresh report says that hosts are busy.
+    pub(super) fn hosts_active(&self, now: Instant) -> bool {
+        self.lock()
+            .values()
+            .any(|(at, report)| report.hosts_active && now.saturating_duration_since(*at) <= REPORT_LIFETIME)
     }
 
     /// Discards all reports.

@@ -13,6 +13,8 @@
 //!                      "map"        cluster map and next identifiers
 //!                      "d" + id     chunks of a drive   (id big-endian: sled's order)
 //!                      "v" + id     layout of a volume
+//!                      "history"    head of the history
+//!                      "e" + number one event
 //! ```
 
 use std::io;
@@ -31,6 +33,8 @@ use crate::raft::types::LogId;
 const TREE: &str = "state";
 const KEY_APPLIED: &[u8] = b"applied";
 const KEY_MAP: &[u8] = b"map";
+const KEY_HISTORY: &[u8] = b"history";
+const PREFIX_EVENT: u8 = b'e';
 const PREFIX_DRIVE: u8 = b'd';
 const PREFIX_VOLUME: u8 = b'v';
 
@@ -150,6 +154,16 @@ impl Changes {
         state.layouts = volumes
             .filter_map(|volume| Some((*volume, all.layouts.get(volume)?.clone())))
             .collect();
+        if touched.history {
+            state.history.head = all.history.head.clone();
+        }
+        for event in touched
+            .events
+            .iter()
+            .filter_map(|sequence| all.history.get(*sequence))
+        {
+            state.history.insert(event.clone());
+        }
         Self {
             applied: applied.clone(),
             level: all.map.level,
@@ -169,6 +183,13 @@ impl Changes {
                 map: true,
                 drives: inner.state.chunks.keys().copied().collect(),
                 volumes: inner.state.layouts.keys().copied().collect(),
+                history: inner.state.map.level >= Level::HEALING,
+                events: inner
+                    .state
+                    .history
+                    .unordered()
+                    .map(|event| event.sequence)
+                    .collect(),
             },
             state: inner.state.clone(),
             is_whole: true,
@@ -203,6 +224,16 @@ impl Changes {
         for volume in touched.volumes {
             let key = key(PREFIX_VOLUME, &volume.0.to_be_bytes());
             put(&mut batch, level, key, state.layouts.get(&volume));
+        }
+        if touched.history {
+            batch.insert(
+                KEY_HISTORY,
+                envelope::seal_at(level, Kind::PART, &state.history.head),
+            );
+        }
+        for sequence in touched.events {
+            let key = key(PREFIX_EVENT, &sequence.to_be_bytes());
+            put(&mut batch, level, key, state.history.get(sequence));
         }
         batch.insert(KEY_APPLIED, envelope::seal_at(level, Kind::PART, &applied));
         tree.apply_batch(batch)
@@ -300,6 +331,13 @@ fn load(tree: &sled::Tree, log_end: Option<LogId>) -> io::Result<Inner> {
             let volume = VolumeId(u64::from_be_bytes(id));
             state.layouts.insert(volume, envelope::open(Kind::PART, &part)?);
         }
+    }
+    if let Some(part) = tree.get(KEY_HISTORY).map_err(unreadable)? {
+        state.history.head = envelope::open(Kind::PART, &part)?;
+    }
+    for pair in tree.scan_prefix([PREFIX_EVENT]) {
+        let (_, part) = pair.map_err(unreadable)?;
+        state.history.insert(envelope::open(Kind::PART, &part)?);
     }
     Ok(Inner { state, applied })
 }

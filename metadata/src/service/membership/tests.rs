@@ -29,6 +29,8 @@ impl Group {
         let mut group = Self {
             state,
             members: Members {
+                leader: 1,
+                stalled: BTreeSet::new(),
                 voters: voters.clone(),
                 learners: BTreeSet::new(),
                 changing: false,
@@ -92,6 +94,10 @@ impl Group {
                     let all = &members.learners | &members.voters;
                     members.learners = &all - voters;
                     members.voters.clone_from(voters);
+                }
+                Change::Transfer(node) => {
+                    assert!(members.voters.contains(node) && members.ready.contains(node));
+                    members.leader = *node;
                 }
                 Change::Finish => members.changing = false,
                 Change::Remove(node) => assert!(members.learners.remove(node), "only a learner can leave"),

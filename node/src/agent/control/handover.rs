@@ -44,7 +44,11 @@ struct Peers {
 /// Moves the node's volumes away, then the leadership. Logs what it could not hand over.
 pub(super) async fn hand_over(membership: &Membership) {
     let node = membership.identity.node;
-    let client = membership.client.clone().with_deadline(LEADER_TIMEOUT);
+    let client = membership
+        .client
+        .clone()
+        .with_deadline(LEADER_TIMEOUT)
+        .for_shutdown();
     let moves = tokio::time::timeout(MOVES_TIMEOUT, move_volumes(&client, node)).await;
     let (moved, map) = match moves.context("the moves timed out") {
         Ok(Ok(done)) => done,

@@ -2,8 +2,8 @@
 
 use futures_util::FutureExt as _;
 use weft_incarnation::metadata::{Answer, ClusterLoad, Metadata, MetadataError};
-use weft_metadata::client::{ClientError, MetadataClient};
 use weft_metadata::DriveUsage;
+use weft_metadata::client::{ClientError, MetadataClient};
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::id::{IncarnationId, VolumeId};
 use weft_state::command::ReplacementRequest;

@@ -1,0 +1,359 @@
+//! The cluster's recent history, for `weft events`. Level 2.
+//!
+//! The leader wraps a command that matters in a [`Record`], which adds the time and the actor. `apply` derives events
+//! from how the command changed the map (`changes`), and from what the leader has observed outside the log
+//! (`observations`). Only Raft members hold the history, and no rule of `apply` depends on it.
+//!
+//! `docs/design/metadata.md`, "Events".
+
+mod changes;
+mod observations;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
+
+use crate::healing::HealCommand;
+use crate::leader::Cause;
+use crate::map::Origin;
+use crate::{ClusterState, Command, Level, Refusal, Reply};
+
+pub use observations::{Observation, VolumeCondition};
+
+/// Events with an actor that are kept. They have a limit of their own, so that a flapping drive cannot push out who
+/// deleted a volume.
+const OPERATOR_EVENTS_MAX: usize = 2000;
+/// Events without an actor that are kept.
+const AUTOMATIC_EVENTS_MAX: usize = 6000;
+/// Events that are kept in all.
+pub const EVENTS_MAX: usize = OPERATOR_EVENTS_MAX + AUTOMATIC_EVENTS_MAX;
+/// Longest message, in bytes.
+pub const MESSAGE_BYTES_MAX: usize = 512;
+/// Longest name or address of an actor, in bytes.
+pub const ACTOR_BYTES_MAX: usize = 64;
+
+/// One entry of the history. Its texts have no control characters.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    /// Counts the cluster's events, from 1. It gives their order, which the time does not if a clock is wrong.
+    pub sequence: u64,
+    /// The leader's clock, in seconds since 1970.
+    pub time: u64,
+    /// A stable code, such as `volume_deleted`. It is text, so that clients can show the kinds of later releases.
+    pub kind: String,
+    /// The name of the volume, pool, node, drive or cluster.
+    pub subject: String,
+    /// What happened, for people. The wording may change between releases.
+    pub message: String,
+    /// A stable code for the cause, in events of the kinds `owner_changed` and `node_down`.
+    #[serde(default)]
+    pub cause: Option<String>,
+    /// Who the client claimed to be. `None` if the cluster acted by itself.
+    #[serde(default)]
+    pub actor: Option<String>,
+    /// The IP address from which the actor's command came.
+    #[serde(default)]
+    pub address: Option<String>,
+}
+
+/// The client that sent a command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Actor {
+    /// As the client stated it, usually `user@host`. Nothing verifies it.
+    pub name: String,
+    /// The IP address of the connection.
+    pub address: Option<String>,
+}
+
+/// Why a volume was asked to move.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveCause {
+    /// An operator asked for it.
+    #[default]
+    Operator,
+    /// Its owner's agent is stopping.
+    Shutdown,
+    /// Its owner's node is being drained.
+    Drain,
+    /// The node that it is pinned to can own it again.
+    Pin,
+    /// Its hosts use it only through the other node.
+    FollowingHosts,
+    /// Its owner has more volumes than the other node.
+    Spreading,
+}
+
+impl MoveCause {
+    /// Returns the code in events and logs.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Operator => "operator",
+            Self::Shutdown => "shutdown",
+            Self::Drain => "drain",
+            Self::Pin => "pin",
+            Self::FollowingHosts => "following_hosts",
+            Self::Spreading => "spreading",
+        }
+    }
+}
+
+/// What the leader knows about a command and `apply` does not.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stamp {
+    /// The leader's clock, in seconds since 1970.
+    pub time: u64,
+    /// The operator who sent the command.
+    pub actor: Option<Actor>,
+    /// Why the command declares these incarnations dead.
+    pub deaths: BTreeMap<IncarnationId, Cause>,
+    /// Why the command requests moves.
+    pub move_cause: MoveCause,
+    /// Facts from outside the log, recorded after the command.
+    pub observations: Vec<Observation>,
+}
+
+/// A command whose effects enter the history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// Added by the leader.
+    pub stamp: Stamp,
+    /// Applied and answered as it would be without the stamp.
+    pub command: Command,
+}
+
+/// The recent events.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct History {
+    /// Events with an actor, by sequence number.
+    by_operators: BTreeMap<u64, Event>,
+    /// All other events.
+    automatic: BTreeMap<u64, Event>,
+    /// What later events are derived from.
+    pub head: Head,
+}
+
+/// The small part of the history that changes in place.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Head {
+    /// The sequence number of the latest event.
+    pub sequence: u64,
+    /// The cause and actor of each move that has been requested and has not happened yet.
+    moves: BTreeMap<VolumeId, (MoveCause, Option<Actor>)>,
+    /// The last observations. With them a new leader neither repeats an event nor misses a change.
+    level: Level,
+    term: u64,
+    voters: BTreeSet<NodeId>,
+    volumes: BTreeMap<VolumeId, VolumeCondition>,
+    empty_drives: BTreeSet<DriveId>,
+}
+
+impl PartialEq for History {
+    // Releases of one level derive the same events, but may word them differently.
+    fn eq(&self, other: &Self) -> bool {
+        let unworded = |event: &Event| Event {
+            message: String::new(),
+            ..event.clone()
+        };
+        self.head == other.head && self.unordered().map(unworded).eq(other.unordered().map(unworded))
+    }
+}
+
+impl Eq for History {}
+
+impl History {
+    /// Returns up to `limit` events, oldest first: those that follow the sequence number `after`, or else the latest.
+    #[must_use]
+    pub fn list(&self, after: Option<u64>, limit: usize) -> Vec<Event> {
+        let mut events: Vec<&Event> = self
+            .unordered()
+            .filter(|event| Some(event.sequence) > after)
+            .collect();
+        events.sort_by_key(|event| event.sequence);
+        let skipped = match after {
+            Some(_) => 0,
+            None => events.len().saturating_sub(limit),
+        };
+        events.into_iter().skip(skipped).take(limit).cloned().collect()
+    }
+
+    /// Returns the event with this sequence number, if it is still kept.
+    #[must_use]
+    pub fn get(&self, sequence: u64) -> Option<&Event> {
+        self.by_operators
+            .get(&sequence)
+            .or_else(|| self.automatic.get(&sequence))
+    }
+
+    /// Adds an event, and returns the sequence number of the one that was dropped for it.
+    pub fn insert(&mut self, event: Event) -> Option<u64> {
+        let (events, max) = match event.actor {
+            Some(_) => (&mut self.by_operators, OPERATOR_EVENTS_MAX),
+            None => (&mut self.automatic, AUTOMATIC_EVENTS_MAX),
+        };
+        events.insert(event.sequence, event);
+        if events.len() <= max {
+            return None;
+        }
+        events.pop_first().map(|(sequence, _)| sequence)
+    }
+
+    /// Returns all events in no particular order.
+    pub fn unordered(&self) -> impl Iterator<Item = &Event> {
+        self.by_operators.values().chain(self.automatic.values())
+    }
+}
+
+/// Who usually sends a command that can cause events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Sender {
+    /// An agent or the leader, unless the client states an actor.
+    Cluster,
+    /// An operator, also if the client states no actor.
+    Operator,
+}
+
+impl Command {
+    /// Returns who usually sends this command, or `None` if it is routine and stays out of the history.
+    #[must_use]
+    pub fn sender(&self) -> Option<Sender> {
+        match self {
+            Self::Init(_)
+            | Self::RecordRegistrations { .. }
+            | Self::RecordFenced { .. }
+            | Self::FinishDelete { .. }
+            | Self::GrantBands { .. }
+            | Self::ReturnBands { .. }
+            | Self::GrantReplacement { .. }
+            | Self::InstallReplacement { .. }
+            | Self::ReturnReplacement { .. }
+            | Self::PublishRoot { .. }
+            | Self::FinishTakeover { .. }
+            | Self::RaiseLevel { .. }
+            | Self::Record(_)
+            | Self::StartScrub {
+                by: Origin::Automatic,
+                ..
+            }
+            | Self::Heal(HealCommand::RecordDriveErrors { .. } | HealCommand::ReleaseQuarantine { .. }) => {
+                None
+            }
+            Self::RecordScrub {
+                progress, finished, ..
+            } => (*finished || progress.unrepaired > 0).then_some(Sender::Cluster),
+            Self::AddNode(_)
+            | Self::UpdateNode { .. }
+            | Self::StartIncarnation { .. }
+            | Self::MarkDead { .. }
+            | Self::AddDrive(_)
+            | Self::SetDriveState { .. }
+            | Self::BeginTakeover { .. }
+            | Self::RequestMove { to: None, .. }
+            | Self::Handover { .. }
+            | Self::Heal(_) => Some(Sender::Cluster),
+            Self::Batch(commands) => commands.iter().filter_map(Self::sender).max(),
+            _ => Some(Sender::Operator),
+        }
+    }
+
+    /// Wraps the command in a [`Record`] if the cluster's `level` has a history and there may be something to record.
+    #[must_use]
+    pub fn stamped(self, level: Level, stamp: Stamp) -> Self {
+        if level < Level::HEALING || self.sender().is_none() && stamp.observations.is_empty() {
+            return self;
+        }
+        Self::Record(Box::new(Record { stamp, command: self }))
+    }
+}
+
+/// An event without its sequence number and time.
+struct Draft {
+    kind: &'static str,
+    subject: String,
+    message: String,
+    cause: Option<&'static str>,
+    /// Replaces the stamp's actor.
+    actor: Option<Actor>,
+}
+
+impl Draft {
+    /// `kind` is the code, and the message reads "`noun` `subject` `predicate`".
+    fn new(kind: &'static str, noun: &str, subject: &str, predicate: &str) -> Self {
+        Self {
+            kind,
+            subject: subject.to_owned(),
+            message: format!("{noun} {subject} {predicate}"),
+            cause: None,
+            actor: None,
+        }
+    }
+}
+
+impl ClusterState {
+    pub(super) fn record(&mut self, record: Record) -> Reply {
+        let Record { stamp, command } = record;
+        if let Err(refusal) = self.map.require_level(Level::HEALING) {
+            return Reply::Refused(refusal);
+        }
+        if matches!(command, Command::Record(_)) {
+            return Reply::Refused(Refusal::NestedBatch);
+        }
+        let before = self.map.clone();
+        let reply = self.apply(command);
+        if matches!(reply, Reply::Refused(_) | Reply::Unchanged) {
+            return reply;
+        }
+        let head = &mut self.history.head;
+        let mut drafts = changes::between(&before, &self.map, &stamp, head);
+        for observation in &stamp.observations {
+            drafts.extend(head.observe(&self.map, observation));
+        }
+        head.forget_removed(&self.map);
+        self.touched.history = true;
+        for draft in drafts {
+            self.add_event(&stamp, draft);
+        }
+        reply
+    }
+
+    fn add_event(&mut self, stamp: &Stamp, draft: Draft) {
+        let actor = draft.actor.or_else(|| stamp.actor.as_ref().map(Actor::bounded));
+        self.history.head.sequence += 1;
+        let sequence = self.history.head.sequence;
+        let dropped = self.history.insert(Event {
+            sequence,
+            time: stamp.time,
+            kind: draft.kind.to_owned(),
+            subject: draft.subject,
+            message: bounded(&draft.message, MESSAGE_BYTES_MAX),
+            cause: draft.cause.map(str::to_owned),
+            address: actor.as_ref().and_then(|actor| actor.address.clone()),
+            actor: actor.map(|actor| actor.name),
+        });
+        self.touched.events.insert(sequence);
+        self.touched.events.extend(dropped);
+    }
+}
+
+impl Actor {
+    fn bounded(&self) -> Self {
+        Self {
+            name: bounded(&self.name, ACTOR_BYTES_MAX),
+            address: self.address.as_ref().map(|text| bounded(text, ACTOR_BYTES_MAX)),
+        }
+    }
+}
+
+/// Cuts `text` to `bytes_max`, and replaces characters that control a terminal, break a line or reverse text.
+fn bounded(text: &str, bytes_max: usize) -> String {
+    let is_unsafe =
+        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text[..text.floor_char_boundary(bytes_max)].replace(is_unsafe, "?")
+}

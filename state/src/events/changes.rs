@@ -1,0 +1,384 @@
+//! Derives events from the difference between two maps, so that a repeated or refused command causes none.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use weft_proto::id::NodeId;
+
+use super::{Actor, Draft, Head, MoveCause, Stamp};
+use crate::leader::Cause;
+use crate::map::{
+    ClusterMap, Drive, DriveCondition, DriveHome, DriveState, Node, NodeState, Origin, Phase, Pool,
+    Presentation, Volume,
+};
+
+/// Returns the events of one command. Nodes come first, so that a failure precedes the takeovers that it causes.
+pub(super) fn between(before: &ClusterMap, after: &ClusterMap, stamp: &Stamp, head: &mut Head) -> Vec<Draft> {
+    let mut changes = Changes {
+        before,
+        after,
+        stamp,
+        drafts: Vec::new(),
+    };
+    changes.cluster();
+    for (old, new) in differing(&before.nodes, &after.nodes) {
+        changes.node(old, new);
+    }
+    for (old, new) in differing(&before.drives, &after.drives) {
+        changes.drive(old, new);
+    }
+    for (old, new) in differing(&before.pools, &after.pools) {
+        changes.pool(old, new);
+    }
+    for (old, new) in differing(&before.volumes, &after.volumes) {
+        changes.volume(old, new, head);
+    }
+    changes.drafts
+}
+
+/// Returns the entries that were changed, removed or added.
+fn differing<'a, K: Ord, V: PartialEq>(
+    before: &'a BTreeMap<K, V>,
+    after: &'a BTreeMap<K, V>,
+) -> impl Iterator<Item = (Option<&'a V>, Option<&'a V>)> {
+    let known = before.iter().map(|(id, old)| (Some(old), after.get(id)));
+    let added = after.iter().filter(|(id, _)| !before.contains_key(id));
+    known
+        .filter(|(old, new)| old != new)
+        .chain(added.map(|(_, new)| (None, Some(new))))
+}
+
+struct Changes<'a> {
+    before: &'a ClusterMap,
+    after: &'a ClusterMap,
+    stamp: &'a Stamp,
+    drafts: Vec<Draft>,
+}
+
+/// Adds the events of one subject.
+struct Subject<'a> {
+    noun: &'static str,
+    name: &'a str,
+    drafts: &'a mut Vec<Draft>,
+}
+
+impl Subject<'_> {
+    fn add(&mut self, kind: &'static str, predicate: impl AsRef<str>) {
+        self.drafts
+            .push(Draft::new(kind, self.noun, self.name, predicate.as_ref()));
+    }
+
+    fn add_caused(&mut self, kind: &'static str, cause: &'static str, actor: Option<Actor>, predicate: &str) {
+        self.drafts.push(Draft {
+            cause: Some(cause),
+            actor,
+            ..Draft::new(kind, self.noun, self.name, predicate)
+        });
+    }
+
+    fn compare<T: PartialEq + Display>(&mut self, kind: &'static str, field: &str, old: T, new: T) {
+        if old != new {
+            self.add(kind, format!("changed {field} from {old} to {new}"));
+        }
+    }
+}
+
+impl Changes<'_> {
+    fn subject<'a>(&'a mut self, noun: &'static str, name: &'a str) -> Subject<'a> {
+        let drafts = &mut self.drafts;
+        Subject { noun, name, drafts }
+    }
+
+    fn cluster(&mut self) {
+        let (before, after) = (self.before, self.after);
+        let (Some(old), Some(new)) = (&before.cluster, &after.cluster) else {
+            return;
+        };
+        let mut cluster = self.subject("cluster", &new.name);
+        macro_rules! compare {
+            ($kind:literal, $old:expr, $new:expr, $($field:ident),+) => {
+                $(cluster.compare($kind, stringify!($field), $old.$field, $new.$field);)+
+            };
+        }
+        compare!(
+            "settings_changed",
+            old.settings,
+            new.settings,
+            voters,
+            volume_bytes_max,
+            window_rows
+        );
+        compare!(
+            "policy_changed",
+            before.policy,
+            after.policy,
+            rebuild_delay_seconds,
+            critical_rebuild_delay_seconds,
+            rebuild_min_mib_per_second,
+            rebuild_max_mib_per_second,
+            scrub_period_seconds,
+            drive_error_budget,
+            rebalance_data,
+            rebalance_owners
+        );
+        if before.constants != after.constants {
+            cluster.add("settings_changed", "changed a constant of space accounting");
+        }
+    }
+
+    fn node(&mut self, old: Option<&Node>, new: Option<&Node>) {
+        let stamp = self.stamp;
+        let Some(named) = new.or(old) else { return };
+        let mut node = self.subject("node", &named.name);
+        let (old, new) = match (old, new) {
+            (Some(old), Some(new)) => (old, new),
+            (None, _) => return node.add("node_added", format!("joined from {}", named.control_address)),
+            (_, None) => return node.add("node_removed", "was removed"),
+        };
+        let racks = [old, new].map(|node| node.rack.as_deref().unwrap_or("none"));
+        for (field, old, new) in [
+            ("its name", &*old.name, &*new.name),
+            ("its rack", racks[0], racks[1]),
+            ("its control address", &old.control_address, &new.control_address),
+            ("its NVMe address", &old.nvme_address, &new.nvme_address),
+        ] {
+            node.compare("node_changed", field, old, new);
+        }
+        if old.data_dir != new.data_dir {
+            node.add("node_changed", "has a new data directory");
+        }
+        match (old.state, new.state) {
+            (NodeState::Down, NodeState::Up) => node.add("node_up", "is up"),
+            (NodeState::Up, NodeState::Up) if old.incarnation != new.incarnation => {
+                node.add("node_up", "is up: its agent has restarted");
+            }
+            (NodeState::Up, NodeState::Down) => {
+                let (cause, why) = match old.incarnation.and_then(|id| stamp.deaths.get(&id)) {
+                    Some(Cause::Refused) => ("exited", "its agent has exited"),
+                    Some(Cause::Silent) => ("timeout", "its heartbeats timed out"),
+                    None => ("declared", "its agent was declared dead"),
+                };
+                node.add_caused("node_down", cause, None, &format!("is down: {why}"));
+            }
+            _ => {}
+        }
+        match (old.draining, new.draining) {
+            (false, true) => node.add("node_drain_started", "is being drained"),
+            (true, false) => node.add("node_drain_cancelled", "is no longer being drained"),
+            _ => {}
+        }
+        match (old.maintenance_until, new.maintenance_until) {
+            (old, Some(until)) if old != Some(until) => {
+                let minutes = until.saturating_sub(stamp.time).div_ceil(60);
+                node.add(
+                    "maintenance_started",
+                    format!("is in maintenance for {minutes} min"),
+                );
+            }
+            (Some(until), None) if until <= stamp.time => {
+                node.add("maintenance_ended", "has left maintenance: the time is up");
+            }
+            (Some(_), None) => node.add("maintenance_ended", "has left maintenance"),
+            _ => {}
+        }
+    }
+
+    fn drive(&mut self, old: Option<&Drive>, new: Option<&Drive>) {
+        let map = self.after;
+        let Some(new) = new else { return };
+        let home = match &new.home {
+            DriveHome::Node(node) => format!("node {}", node_name(map, *node)),
+            DriveHome::ThirdParty { address, .. } => format!("the external target {address}"),
+        };
+        let mut drive = self.subject("drive", &new.name);
+        let Some(old) = old else {
+            let size = size(new.capacity_mib() << 20);
+            return drive.add("drive_added", format!("was added on {home} with {size}"));
+        };
+        if new.state == DriveState::Removed {
+            return drive.add("drive_removed", "was removed");
+        }
+        if old.home != new.home {
+            drive.add("drive_changed", format!("is now on {home}"));
+        }
+        drive.compare("drive_state_changed", "its state", old.state, new.state);
+        if old.condition != new.condition {
+            let predicate = match new.condition {
+                DriveCondition::Normal if map.in_service(new) => "works normally again",
+                DriveCondition::Normal => "is out of service, and no longer assessed",
+                DriveCondition::Slow => "is far slower than its peers",
+                DriveCondition::Unreachable => "is unreachable, or its I/O fails",
+            };
+            drive.add("drive_condition_changed", predicate);
+        }
+        match new.out {
+            out if out == old.out => {}
+            Some(Origin::Automatic) => drive.add("drive_out", "was marked out: it did not return in time"),
+            Some(Origin::Operator) => drive.add("drive_out", "was marked out"),
+            None => drive.add("drive_in", "was marked in"),
+        }
+        match new.draining {
+            draining if draining == old.draining => {}
+            Some(Origin::Automatic) => {
+                let why = format!("{} errors exceed its budget", new.errors);
+                drive.add("drive_drain_started", format!("is being drained: {why}"));
+            }
+            Some(Origin::Operator) => drive.add("drive_drain_started", "is being drained"),
+            None => drive.add("drive_drain_cancelled", "is no longer being drained"),
+        }
+    }
+
+    fn pool(&mut self, old: Option<&Pool>, new: Option<&Pool>) {
+        let Some(named) = new.or(old) else { return };
+        let mut pool = self.subject("pool", &named.name);
+        match (old, new) {
+            (Some(old), Some(new)) => {
+                pool.compare("pool_changed", "its geometry", old.geometry, new.geometry)
+            }
+            (None, _) => pool.add("pool_created", format!("was created with {}", named.geometry)),
+            (_, None) => pool.add("pool_deleted", "was deleted"),
+        }
+    }
+
+    fn volume(&mut self, old: Option<&Volume>, new: Option<&Volume>, head: &mut Head) {
+        let (map, stamp) = (self.after, self.stamp);
+        let exists = |volume: &&Volume| !matches!(volume.phase, Phase::Deleting { .. });
+        let (old, new) = (old.filter(exists), new.filter(exists));
+        let Some(named) = new.or(old) else { return };
+        let mut volume = self.subject("volume", &named.name);
+        let shape = format!("{}, {}", size(named.size_bytes), named.geometry);
+        let (old, new) = match (old, new) {
+            (Some(old), Some(new)) => (old, new),
+            (None, _) => return volume.add("volume_created", format!("was created ({shape})")),
+            (_, None) => return volume.add("volume_deleted", format!("was deleted ({shape})")),
+        };
+        volume.settings(map, old, new);
+        volume.owner(map, old, new, head);
+        volume.scrub(old, new);
+        if new.move_to.is_some() && new.move_to != old.move_to {
+            let actor = stamp.actor.as_ref().map(Actor::bounded);
+            head.moves.insert(new.id, (stamp.move_cause, actor));
+        }
+    }
+}
+
+impl Subject<'_> {
+    fn settings(&mut self, map: &ClusterMap, old: &Volume, new: &Volume) {
+        self.compare(
+            "volume_resized",
+            "its size",
+            size(old.size_bytes),
+            size(new.size_bytes),
+        );
+        for host in new.allowed_hosts.difference(&old.allowed_hosts) {
+            self.add("host_allowed", format!("now allows host {host}"));
+        }
+        for host in old.allowed_hosts.difference(&new.allowed_hosts) {
+            self.add("host_disallowed", format!("no longer allows host {host}"));
+        }
+        if old.presentation != new.presentation {
+            let nodes = match &new.presentation {
+                Presentation::All => "all nodes".to_owned(),
+                Presentation::Nodes(nodes) => node_names(map, nodes),
+            };
+            self.add("volume_changed", format!("is now presented by {nodes}"));
+        }
+        let [from, to] = [old, new].map(|volume| volume.next_geometry.unwrap_or(volume.geometry));
+        self.compare("volume_changed", "its geometry", from, to);
+        match new.pinned {
+            pinned if pinned == old.pinned => {}
+            Some(node) => self.add("volume_pinned", format!("was pinned to {}", node_name(map, node))),
+            None => self.add("volume_unpinned", "was unpinned"),
+        }
+    }
+
+    fn owner(&mut self, map: &ClusterMap, old: &Volume, new: &Volume, head: &Head) {
+        let Some(owner) = new.phase.owner().filter(|_| old.epoch != new.epoch) else {
+            return;
+        };
+        let to = node_name(map, owner.node);
+        let Some(former) = old.phase.owner() else {
+            return self.add_caused(
+                "owner_changed",
+                "created",
+                None,
+                &format!("got its first owner, {to}"),
+            );
+        };
+        let from = node_name(map, former.node);
+        let mut actor = None;
+        let (cause, why) = if !map.is_live(former.incarnation) {
+            ("failure", format!("the agent on {from} failed"))
+        } else if former.node != owner.node {
+            let cause;
+            (cause, actor) = head.moves.get(&new.id).cloned().unwrap_or_default();
+            let why = match cause {
+                MoveCause::Operator => "an operator moved it".to_owned(),
+                MoveCause::Shutdown => format!("the agent on {from} is stopping"),
+                MoveCause::Drain => format!("{from} is being drained"),
+                MoveCause::Pin => format!("it is pinned to {to}"),
+                MoveCause::FollowingHosts => format!("its hosts use it only through {to}"),
+                MoveCause::Spreading => format!("{from} owned more volumes than {to}"),
+            };
+            (cause.label(), why)
+        } else if old.geometry != new.geometry {
+            ("reencode", format!("it is re-encoded to {}", new.geometry))
+        } else {
+            ("reopened", "a move was cancelled".to_owned())
+        };
+        let predicate = match former.node == owner.node {
+            true => format!("was reopened on {to}: {why}"),
+            false => format!("moved from {from} to {to}: {why}"),
+        };
+        self.add_caused("owner_changed", cause, actor, &predicate);
+    }
+
+    /// A periodic pass that finds nothing causes no event.
+    fn scrub(&mut self, old: &Volume, new: &Volume) {
+        let (old, new) = (old.scrub, new.scrub);
+        if let Some(pass) = new.running {
+            let earlier = old.running.filter(|earlier| earlier.number == pass.number);
+            if earlier.is_none() && pass.by == Origin::Operator {
+                self.add("scrub_started", "is being scrubbed");
+            }
+            if pass.progress.unrepaired > 0 && earlier.is_none_or(|earlier| earlier.progress.unrepaired == 0)
+            {
+                self.add(
+                    "scrub_found_damage",
+                    "has damage that the running scrub cannot repair",
+                );
+            }
+        }
+        let Some(pass) = new.last.filter(|_| new.last != old.last) else {
+            return;
+        };
+        let (repaired, unrepaired) = (pass.progress.repaired, pass.progress.unrepaired);
+        if repaired > 0 || unrepaired > 0 {
+            let found = format!("damaged shards: {repaired} repaired, {unrepaired} not repaired");
+            self.add("scrub_found_damage", format!("was scrubbed; {found}"));
+        } else if pass.by == Origin::Operator {
+            self.add("scrub_finished", "was scrubbed, and has no damage");
+        }
+    }
+}
+
+pub(super) fn node_name(map: &ClusterMap, id: NodeId) -> String {
+    map.nodes
+        .get(&id)
+        .map_or_else(|| format!("removed node {id}"), |node| node.name.clone())
+}
+
+pub(super) fn node_names<'a>(map: &ClusterMap, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+    let names: Vec<String> = nodes.into_iter().map(|node| node_name(map, *node)).collect();
+    names.join(", ")
+}
+
+/// Formats a size exactly, in the largest unit that divides it.
+fn size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    let (shift, unit) = units
+        .into_iter()
+        .find(|(shift, _)| bytes.trailing_zeros() >= *shift)
+        .unwrap_or((0, "bytes"));
+    format!("{} {unit}", bytes >> shift)
+}

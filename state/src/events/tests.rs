@@ -1,0 +1,1 @@
+//! Events of a cluster that is built by commands.

@@ -1,0 +1,313 @@
+//! The leader's decisions to move volumes between live owners. Pure: the time and the reports come in with each call.
+//!
+//! In order of precedence, a volume leaves a draining node, returns to the node that it is pinned to, follows its hosts,
+//! and is spread to a node with fewer volumes. `docs/design/metadata.md`, "Owners".
+
+#[cfg(test)]
+mod tests;
+mod tracked;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
+
+use crate::events::MoveCause;
+use crate::map::{ClusterMap, Drive, Phase, Registration, Volume};
+use crate::redundancy::VolumeHealth;
+use crate::report::{AgentReport, Reports};
+use crate::{Command, Level};
+use tracked::Tracked;
+
+/// An agent gets volumes once it has reported for this long, and a volume stays with a new owner for as long. Guessed:
+/// longer than a planned stop takes, and than an agent in a crash loop lives.
+pub const SETTLE_TIME: Duration = Duration::from_secs(30);
+/// The same for volumes that leave a draining node, for which an operator waits.
+const DRAIN_SETTLE_TIME: Duration = Duration::from_secs(3);
+/// Moves in flight at a time. Each pauses its volume's I/O briefly.
+pub const MOVES_MAX: usize = 4;
+
+/// A move that the leader requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Move {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Its new owner.
+    pub to: NodeId,
+    /// The reason.
+    pub cause: MoveCause,
+}
+
+impl Move {
+    /// Returns the command that requests it.
+    #[must_use]
+    pub fn command(self) -> Command {
+        Command::RequestMove {
+            volume: self.volume,
+            to: Some(self.to),
+        }
+    }
+}
+
+/// The timers of one leadership. A new leader starts them again, and so moves nothing at first.
+#[derive(Debug, Default)]
+pub struct OwnerPolicy {
+    /// Since when each agent has reported without a sign of stopping.
+    steady_since: BTreeMap<IncarnationId, Duration>,
+    volumes: BTreeMap<VolumeId, Tracked>,
+}
+
+/// A node whose agent reports.
+struct Agent<'a> {
+    report: &'a AgentReport,
+    /// How long it has been steady. `None` if it takes no volumes.
+    steady_for: Option<Duration>,
+    /// The drives in service that it cannot use.
+    unusable: BTreeSet<DriveId>,
+    /// The volumes that it owns once the requested moves are done.
+    volumes: usize,
+}
+
+type Agents<'a> = BTreeMap<NodeId, Agent<'a>>;
+
+/// A volume that is served, and that nothing is moving yet.
+struct Movable<'a> {
+    volume: &'a Volume,
+    owner: NodeId,
+    health: VolumeHealth,
+    tracked: &'a Tracked,
+}
+
+impl OwnerPolicy {
+    /// Returns the commands to propose. Call it every [`DECISION_INTERVAL`](super::drives::DECISION_INTERVAL); `now` is
+    /// monotonic.
+    #[must_use]
+    pub fn decide(&mut self, now: Duration, map: &ClusterMap, reports: &Reports) -> Vec<Command> {
+        self.plan(now, map, reports)
+            .into_iter()
+            .map(Move::command)
+            .collect()
+    }
+
+    /// Does the same as [`OwnerPolicy::decide`], and says why each volume moves.
+    #[must_use]
+    pub fn plan(&mut self, now: Duration, map: &ClusterMap, reports: &Reports) -> Vec<Move> {
+        if map.level < Level::HEALING {
+            return Vec::new();
+        }
+        self.track(now, map, reports);
+        let mut agents = self.agents(now, map, reports);
+        let mut movable = self.movable(map, reports);
+        let in_flight = self
+            .volumes
+            .values()
+            .filter(|tracked| tracked.is_moving())
+            .count();
+        let mut moves = Vec::new();
+        while in_flight + moves.len() < MOVES_MAX {
+            let Some(next) = next_move(now, map, &agents, &movable) else {
+                break;
+            };
+            for moved in movable.extract_if(.., |movable| movable.volume.id == next.volume) {
+                agents.entry(moved.owner).and_modify(|agent| agent.volumes -= 1);
+            }
+            agents.entry(next.to).and_modify(|agent| agent.volumes += 1);
+            moves.push(next);
+        }
+        for next in &moves {
+            self.volumes
+                .entry(next.volume)
+                .and_modify(|tracked| tracked.request(now, *next));
+        }
+        moves
+    }
+
+    fn track(&mut self, now: Duration, map: &ClusterMap, reports: &Reports) {
+        let steady = reports.values().filter(|report| !report.stopping);
+        let since = |id| self.steady_since.get(&id).copied().unwrap_or(now);
+        self.steady_since = steady
+            .map(|report| (report.incarnation, since(report.incarnation)))
+            .collect();
+        self.volumes.retain(|id, _| map.volumes.contains_key(id));
+        for volume in map.volumes.values() {
+            let Some(owner) = volume.phase.owner() else {
+                continue;
+            };
+            let report = reports
+                .get(&owner.node)
+                .and_then(|report| report.volumes.get(&volume.id));
+            self.volumes
+                .entry(volume.id)
+                .or_insert_with(|| Tracked::new(now, owner, volume))
+                .update(now, map, owner, volume, report);
+        }
+    }
+
+    fn agents<'a>(&self, now: Duration, map: &ClusterMap, reports: &'a Reports) -> Agents<'a> {
+        let in_service: Vec<&Drive> = map
+            .drives
+            .values()
+            .filter(|drive| map.in_service(drive))
+            .collect();
+        let mut agents = Agents::new();
+        for (id, report) in reports
+            .iter()
+            .filter(|(_, report)| map.is_live(report.incarnation))
+        {
+            let node = map.nodes.get(id);
+            let takes_volumes = node.is_some_and(|node| !node.draining && node.maintenance_until.is_none());
+            let since = self
+                .steady_since
+                .get(&report.incarnation)
+                .filter(|_| takes_volumes);
+            let unusable = in_service.iter().filter(|drive| {
+                drive.registrations.get(&report.incarnation) != Some(&Registration::Registered)
+                    || report.drives.unreachable.contains(&drive.id)
+            });
+            let agent = Agent {
+                report,
+                steady_for: since.map(|since| now.saturating_sub(*since)),
+                unusable: unusable.map(|drive| drive.id).collect(),
+                volumes: 0,
+            };
+            agents.insert(*id, agent);
+        }
+        for (id, tracked) in &self.volumes {
+            agents
+                .entry(map.volumes[id].move_to.unwrap_or(tracked.destination()))
+                .and_modify(|agent| agent.volumes += 1);
+        }
+        agents
+    }
+
+    fn movable<'a>(&'a self, map: &'a ClusterMap, reports: &Reports) -> Vec<Movable<'a>> {
+        let movable = |volume: &'a Volume| {
+            let Phase::Serving { owner } = volume.phase else {
+                return None;
+            };
+            let agent = reports.get(&owner.node)?;
+            let report = agent.volumes.get(&volume.id)?;
+            let (tracked, health) = (self.volumes.get(&volume.id)?, report.redundancy.health);
+            let is_served =
+                report.epoch == Some(owner.epoch) && report.leased && health < VolumeHealth::Unavailable;
+            // A stopping agent moves its volumes itself.
+            let is_moving = volume.move_to.is_some() || tracked.is_moving() || agent.stopping;
+            (is_served && !is_moving).then_some(Movable {
+                volume,
+                owner: owner.node,
+                health,
+                tracked,
+            })
+        };
+        map.volumes.values().filter_map(movable).collect()
+    }
+}
+
+fn next_move(now: Duration, map: &ClusterMap, agents: &Agents, movable: &[Movable]) -> Option<Move> {
+    let is_draining = |movable: &&Movable| map.nodes.get(&movable.owner).is_some_and(|node| node.draining);
+    let settled = || movable.iter().filter(|movable| movable.tracked.is_settled(now));
+    // A volume with no failure to spare has better things to do.
+    let optional = || {
+        settled().filter(|movable| {
+            map.policy.rebalance_owners
+                && movable.volume.pinned.is_none()
+                && movable.health < VolumeHealth::Critical
+        })
+    };
+    let mut draining = movable.iter().filter(is_draining);
+    draining
+        .find_map(|movable| movable.leave(now, agents))
+        .or_else(|| settled().find_map(|movable| movable.to(agents, movable.volume.pinned?, MoveCause::Pin)))
+        .or_else(|| {
+            optional().find_map(|movable| {
+                movable.to(
+                    agents,
+                    movable.tracked.node_to_follow(now)?,
+                    MoveCause::FollowingHosts,
+                )
+            })
+        })
+        .or_else(|| spread(now, agents, optional()))
+}
+
+/// Returns the move that narrows the widest gap between two nodes. Each such move lowers the variance of their volume
+/// counts, so spreading ends.
+fn spread<'a>(
+    now: Duration,
+    agents: &Agents,
+    movable: impl Iterator<Item = &'a Movable<'a>>,
+) -> Option<Move> {
+    // Agents that have not settled yet count too: their share waits for them, and does not move twice.
+    let takers = agents.values().filter(|agent| agent.steady_for.is_some());
+    let fewest = takers.clone().map(|agent| agent.volumes).min()?;
+    let total: usize = agents.values().map(|agent| agent.volumes).sum();
+    let share = total.div_ceil(takers.count());
+    let mut options = Vec::new();
+    for movable in movable.filter(|movable| movable.volume.preferred != Some(movable.owner)) {
+        let Some(from) = agents
+            .get(&movable.owner)
+            .filter(|from| from.volumes >= fewest + 2)
+        else {
+            continue;
+        };
+        let (volume, is_used) = (movable.volume, movable.tracked.is_used(now));
+        let is_connected = |agent: &Agent| agent.report.connected_volumes.contains(&volume.id);
+        let has_hosts = is_used || agents.values().any(is_connected);
+        if has_hosts && movable.tracked.is_held_by_hosts(now) {
+            continue;
+        }
+        // A host with a path to the new owner switches to it. Any other host would draw the volume back.
+        let targets = agents.iter().filter(|(node, to)| {
+            to.volumes + 2 <= from.volumes
+                && to.volumes < share
+                && volume.presentation.includes(**node)
+                && (!has_hosts || is_connected(to))
+        });
+        let ranked = targets.filter_map(|(node, to)| {
+            let next = movable.to(agents, *node, MoveCause::Spreading)?;
+            let rank = (
+                Reverse(from.volumes - to.volumes),
+                volume.preferred != Some(*node),
+                is_used,
+            );
+            Some((rank, next))
+        });
+        options.extend(ranked.min_by_key(|(rank, _)| *rank));
+    }
+    options
+        .into_iter()
+        .min_by_key(|(rank, _)| *rank)
+        .map(|(_, next)| next)
+}
+
+impl Movable<'_> {
+    /// Returns the move to `to`, if that agent has settled and can use every drive that the owner can.
+    fn to(&self, agents: &Agents, to: NodeId, cause: MoveCause) -> Option<Move> {
+        let (owner, target) = (agents.get(&self.owner)?, agents.get(&to)?);
+        let settle_time = match cause {
+            MoveCause::Drain => DRAIN_SETTLE_TIME,
+            _ => SETTLE_TIME,
+        };
+        let is_fit = target.steady_for >= Some(settle_time) && target.unusable.is_subset(&owner.unusable);
+        let volume = self.volume.id;
+        (is_fit && to != self.owner).then_some(Move { volume, to, cause })
+    }
+
+    /// Returns the best move off a draining node.
+    fn leave(&self, now: Duration, agents: &Agents) -> Option<Move> {
+        let volume = self.volume;
+        let moves = agents
+            .keys()
+            .filter_map(|node| self.to(agents, *node, MoveCause::Drain));
+        moves.min_by_key(|Move { to, .. }| {
+            (
+                volume.pinned != Some(*to),
+                !volume.presentation.includes(*to),
+                self.tracked.node_to_follow(now) != Some(*to),
+                !agents[to].report.connected_volumes.contains(&volume.id),
+                agents[to].volumes,
+            )
+        })
+    }
+}

@@ -1,0 +1,1 @@
+//! The owner policy in simulated time.
