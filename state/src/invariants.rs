@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_proto::id::{BandId, DriveId};
 
 use super::constants::Constants;
+use super::healing::Policy;
 use super::map::{DriveState, IncarnationState, Node, NodeState, Phase, Registration};
-use super::{ClusterState, Level};
+use super::{ClusterState, Level, NextIds};
 
 /// One sentence with the numbers.
 pub type Violation = String;
@@ -29,6 +30,8 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         a_node_is_up_while_its_incarnation_is_live,
         the_dead_are_on_record_somewhere,
         level_0_has_the_initial_constants,
+        healing_starts_at_level_2,
+        quarantine_tickets_are_unique,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(state))
@@ -56,6 +59,44 @@ pub fn level_0_has_the_initial_constants(state: &ClusterState) -> Vec<Violation>
     let constants = state.map.constants;
     let differs = state.map.level == Level::INITIAL && constants != Constants::INITIAL;
     Vec::from_iter(differs.then(|| format!("level 0 with {constants:?}")))
+}
+
+/// Below level 2 members may take part that would drop these fields.
+#[must_use]
+pub fn healing_starts_at_level_2(state: &ClusterState) -> Vec<Violation> {
+    let map = &state.map;
+    if map.level >= Level::HEALING {
+        return Vec::new();
+    }
+    let mut bands = state.layouts.values().flat_map(|layout| layout.bands.values());
+    let is_used = map.policy != Policy::default()
+        || state.next.quarantine != NextIds::default().quarantine
+        || bands.any(|record| !record.aborted.is_empty())
+        || map
+            .drives
+            .values()
+            .any(|drive| drive.out.or(drive.draining).is_some())
+        || map
+            .volumes
+            .values()
+            .any(|volume| volume.geometry.m == 0 || volume.next_geometry.is_some());
+    Vec::from_iter(is_used.then(|| format!("level {} has state of level 2", map.level)))
+}
+
+/// A ticket names one stay in quarantine, and is never given again.
+#[must_use]
+pub fn quarantine_tickets_are_unique(state: &ClusterState) -> Vec<Violation> {
+    let mut seen = BTreeSet::new();
+    let entries = state
+        .chunks
+        .values()
+        .flat_map(|chunks| chunks.quarantine.values());
+    entries
+        .filter(|entry| {
+            entry.ticket != 0 && (entry.ticket >= state.next.quarantine || !seen.insert(entry.ticket))
+        })
+        .map(|entry| format!("ticket {} is given twice, or before its time", entry.ticket))
+        .collect()
 }
 
 /// Data may have been written in the formats of a level as soon as the cluster reached it.

@@ -188,6 +188,15 @@ fn a_column_is_rebuilt_on_another_drive_apart_from_the_others() {
         request: 100,
         ..wanted
     };
+    // Without another drive the column is rewritten on its own, as long as that works.
+    let drive = band.columns[usize::from(wanted.column)].drive;
+    let request = other;
+    assert_eq!(
+        propose_replacement(&cluster.state, &other),
+        Ok(Command::GrantReplacement { request, drive })
+    );
+    let state = crate::map::DriveState::Failed;
+    cluster.accept(Command::SetDriveState { drive, state });
     assert!(matches!(
         propose_replacement(&cluster.state, &other),
         Err(Refusal::TooFewDomains { needed: 4, .. })

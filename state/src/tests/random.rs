@@ -5,7 +5,8 @@ use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, NodeId, StripeNumber
 
 use super::super::command::{BandProposal, Command, ReplacementRequest, Reply};
 use super::super::constants::Constant;
-use super::super::map::{DriveState, IncarnationState, NodeState, Phase};
+use super::super::healing::HealCommand;
+use super::super::map::{DriveCondition, DriveState, IncarnationState, NodeState, Origin, Phase};
 use super::super::{ClusterState, Level};
 use super::{Checked, geometry, new_volume};
 
@@ -65,7 +66,7 @@ fn run(seed: u64, done: &mut Done) {
     let mut cluster = Checked::cluster(NODES as u32, 200, geometry(2, 1));
     let start = cluster.state.clone();
     let mut history = Vec::new();
-    for step in 0..1000 {
+    for step in 0..1100 {
         let command = draw(&mut random, &cluster.state, step);
         history.push(command.clone());
         match cluster.apply(command) {
@@ -124,7 +125,8 @@ fn draw(random: &mut Seeded, state: &ClusterState, step: u64) -> Command {
         let chunks = bands.flat_map(|record| record.band.columns.clone());
         chunks.filter(|_| random.one_in(5)).collect()
     };
-    match random.below(30) {
+    match random.below(33) {
+        30..=32 => heal(random, state, node, volume),
         0 => Command::CreateVolume(new_volume(&"v".repeat(1 + random.below(6) as usize))),
         // A life that registers with every drive, on a node that is down, mostly.
         1..=4 => {
@@ -276,6 +278,49 @@ fn draw(random: &mut Seeded, state: &ClusterState, step: u64) -> Command {
             },
         },
     }
+}
+
+/// A command of level 2.
+fn heal(random: &mut Seeded, state: &ClusterState, node: NodeId, volume: VolumeId) -> Command {
+    let (drive, on) = (DriveId(node.0), random.one_in(4));
+    let (drives, by) = (
+        [drive].into(),
+        [Origin::Automatic, Origin::Operator][random.below(2) as usize],
+    );
+    Command::Heal(match random.below(9) {
+        0 => HealCommand::SetOut { drives, out: on, by },
+        1 => HealCommand::SetDraining {
+            drives,
+            draining: on,
+            by,
+        },
+        2 => HealCommand::SetNodeDraining { node, draining: on },
+        3 => HealCommand::SetCondition {
+            drive,
+            condition: if on {
+                DriveCondition::Unreachable
+            } else {
+                DriveCondition::Normal
+            },
+        },
+        4 => {
+            return Command::SetGeometry {
+                volume,
+                geometry: geometry(2 + u8::from(on), 1),
+            };
+        }
+        5 => {
+            return Command::SetPin {
+                volume,
+                node: on.then_some(node),
+            };
+        }
+        _ => {
+            let incarnation = state.map.nodes[&node].incarnation.unwrap();
+            let chunks = state.quarantined(incarnation);
+            HealCommand::ReleaseQuarantine { incarnation, chunks }
+        }
+    })
 }
 
 /// A grant for some column of some band, or the end of an attempt that is under way or was.

@@ -1,5 +1,7 @@
 //! One column at a time into a fresh chunk: what is rebuilt, what is refused, and what an attempt leaves behind.
 
+mod policies;
+
 use futures_util::future::{Either, select};
 use weft_block::reply;
 use weft_proto::band::{Band, ChunkAddress, ChunkSize};
