@@ -65,6 +65,11 @@ impl Reach for LocalReach {
         }
         .boxed_local()
     }
+
+    /// A local write completes only when the kernel has completed it, whatever its outcome. A fence waits for no more.
+    fn unknown_writes_ended(&self) -> LocalBoxFuture<'static, bool> {
+        async { true }.boxed_local()
+    }
 }
 
 /// Puts the cluster's reservation in force on a drive of this server, with the cluster's own registration, which is

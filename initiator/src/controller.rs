@@ -57,6 +57,8 @@ pub struct ControllerInfo {
     pub command_quiesce: Duration,
     /// I/O queues granted.
     pub io_queues: u16,
+    /// Whether one of them carries only reservation commands.
+    pub reservation_queue: bool,
     /// Commands outstanding per I/O queue.
     pub queue_depth: u16,
 }
@@ -67,6 +69,8 @@ pub struct Controller {
     options: ConnectOptions,
     admin: Rc<Connection>,
     io: Vec<Rc<Connection>>,
+    /// The I/O queue for reservation commands, if they have their own. It is not in `io`.
+    reservations: Option<Rc<Connection>>,
     next_io: Cell<usize>,
     association: Rc<Association>,
     pub(crate) recorder: Recorder,
@@ -129,7 +133,16 @@ impl Controller {
     /// I/O commands without an answer.
     #[must_use]
     pub fn outstanding(&self) -> usize {
-        self.io.iter().map(|connection| connection.outstanding()).sum()
+        self.io_queues().map(|connection| connection.outstanding()).sum()
+    }
+
+    /// Whether no I/O command has been lost. A connection fails its commands a moment before it ends the association.
+    pub(crate) fn is_intact(&self) -> bool {
+        self.closed_reason().is_none() && self.io_queues().all(|connection| connection.closed().is_none())
+    }
+
+    fn io_queues(&self) -> impl Iterator<Item = &Rc<Connection>> {
+        self.io.iter().chain(&self.reservations)
     }
 
     /// Asynchronous events from now on.
@@ -293,6 +306,14 @@ impl Controller {
         payload: Payload,
     ) -> Result<Completion, AdminError> {
         answered(command, self.admin.submit(Command::new(sqe, payload)).await)
+    }
+
+    /// Starts a reservation command, on their own queue if there is one.
+    pub(crate) fn submit_reservation(&self, command: Command) -> Answer {
+        match &self.reservations {
+            Some(connection) => connection.submit(command),
+            None => self.submit_io(command, Instant::now()),
+        }
     }
 
     /// Starts an I/O command on the next queue.

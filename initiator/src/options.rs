@@ -30,6 +30,9 @@ pub struct ConnectOptions {
     pub host: HostIdentity,
     /// I/O queues to ask for, each a TCP connection. The controller may grant fewer.
     pub io_queues: u16,
+    /// Whether to ask for one more I/O queue, for reservation commands alone, so that they never wait behind data. If
+    /// the controller grants a single queue, they share it.
+    pub reservation_queue: bool,
     /// Commands outstanding per I/O queue. The controller may take fewer.
     pub queue_depth: u16,
     /// Keep Alive Timeout. Zero turns keep alive off.
@@ -65,6 +68,7 @@ impl ConnectOptions {
             subnqn,
             host,
             io_queues: Self::IO_QUEUES,
+            reservation_queue: false,
             queue_depth: Self::QUEUE_DEPTH,
             kato: Self::KATO,
             header_digest: false,

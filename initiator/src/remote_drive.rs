@@ -126,6 +126,16 @@ impl RemoteDrive {
         .await
     }
 
+    /// Whether the present association completes a command within `deadline`, and has lost none. If so, every command
+    /// that was lost before this call belonged to an earlier association.
+    pub async fn confirm_association(&self, deadline: Duration) -> bool {
+        let confirmed = self.within(deadline, async |controller| {
+            controller.reservation_report(self.nsid).await?;
+            Ok(controller.is_intact())
+        });
+        confirmed.await == Ok(true)
+    }
+
     /// Asks the controller and waits no longer than `deadline`. The command stays in flight: giving up on the answer
     /// is no reason to end the association.
     async fn within<T>(

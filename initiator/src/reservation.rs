@@ -5,8 +5,6 @@
 //!
 //! NVM Express Base Specification 2.0, "Reservations".
 
-use std::time::Instant;
-
 use weft_buffer::Bytes;
 use weft_proto::nvme::command::submit;
 use weft_proto::nvme::reservation::{
@@ -130,7 +128,7 @@ impl Controller {
         loop {
             let payload = Payload::In(bytes);
             let command = Command::new(submit::reservation_report(nsid, bytes), payload);
-            let outcome = self.submit_io(command, Instant::now()).await;
+            let outcome = self.submit_reservation(command).await;
             let data = answered(outcome)?;
             let needed = ReservationStatus::bytes_needed(&data).ok_or(ReservationError::Malformed)?;
             let needed = u32::try_from(needed).map_err(|_| ReservationError::Malformed)?;
@@ -152,7 +150,7 @@ impl Controller {
         data: &[u8],
     ) -> impl Future<Output = Result<(), ReservationError>> + use<> {
         let payload = Payload::Out([Bytes::copy_from_slice(data)].into());
-        let answer = self.submit_io(Command::new(sqe, payload), Instant::now());
+        let answer = self.submit_reservation(Command::new(sqe, payload));
         async move { answered(answer.await).map(drop) }
     }
 }

@@ -3,6 +3,9 @@
 //! A Connect of queue 0 makes a controller; of any other queue it joins one. Both wait until what dropped
 //! connections of the same host still have in a device is done (see [`crate::outstanding`]).
 //!
+//! At a single-path drive, a Connect of queue 0 first ends the host's former association. So a host that is served
+//! knows that none of its earlier writes can land any more (`docs/design/fencing.md`, "Writes in doubt").
+//!
 //! NVM Express Base Specification 2.0, "Connect Command and Response".
 
 use std::rc::Rc;
@@ -78,9 +81,13 @@ fn association_gone() -> Refusal {
     }
 }
 
-/// Executes a Connect.
-pub(crate) async fn connect(registry: Rc<Registry>, request: IoRequest) -> Result<Connected, Completion> {
-    match try_connect(&registry, &request).await {
+/// Executes a Connect. `is_abandoned` says that the host has already closed the connection.
+pub(crate) async fn connect(
+    registry: Rc<Registry>,
+    request: IoRequest,
+    is_abandoned: bool,
+) -> Result<Connected, Completion> {
+    match try_connect(&registry, &request, is_abandoned).await {
         Ok((controller, connect)) => {
             let cntlid = controller.association().cntlid;
             let completion = request.complete(Status::SUCCESS).with_result(u64::from(cntlid));
@@ -127,6 +134,7 @@ fn log_refusal(registry: &Registry, request: &IoRequest, status: Status, reason:
 async fn try_connect(
     registry: &Rc<Registry>,
     request: &IoRequest,
+    is_abandoned: bool,
 ) -> Result<(Rc<Controller>, Connect), Refusal> {
     let FabricsCommand::Connect(connect) = FabricsCommand::parse(&request.sqe)? else {
         return Err(Status::COMMAND_SEQUENCE_ERROR.dnr().into());
@@ -158,7 +166,12 @@ async fn try_connect(
         if cntlid != CNTLID_DYNAMIC {
             return Err(InvalidConnectParameter::CNTLID.into());
         }
-        wait_for_dropped(subsystem.as_ref(), &hostnqn, hostid).await?;
+        match subsystem.as_ref().filter(|subsystem| subsystem.is_single_path()) {
+            // An attempt that the host has given up must not end the association of a later one.
+            Some(_) if is_abandoned => return Err(Status::CONNECT_CONTROLLER_BUSY.into()),
+            Some(subsystem) => replace_associations(registry, subsystem, &hostnqn, hostid).await?,
+            None => wait_for_dropped(subsystem.as_ref(), &hostnqn, hostid).await?,
+        }
         // While this waited the host may have been removed.
         if subsystem
             .as_ref()
@@ -204,6 +217,25 @@ async fn try_connect(
         return Err(InvalidConnectParameter::QID.into());
     }
     Ok((controller, connect))
+}
+
+/// Ends the host's associations and waits for their writes. The caller must create the new controller without another
+/// await, so that it is the host's only one.
+async fn replace_associations(
+    registry: &Registry,
+    subsystem: &Rc<Subsystem>,
+    hostnqn: &Nqn,
+    hostid: HostId,
+) -> Result<(), Refusal> {
+    let outstanding = subsystem.outstanding(hostnqn, hostid);
+    let superseded = outstanding.count_connect();
+    registry.close_associations(subsystem, hostnqn, hostid);
+    tokio::select! {
+        // First: of several Connects that wait, only the latest may succeed.
+        biased;
+        () = superseded => Err(Status::CONNECT_CONTROLLER_BUSY.into()),
+        drained = wait_for_dropped(Some(subsystem), hostnqn, hostid) => drained,
+    }
 }
 
 /// Waits for what former connections of the host still change.

@@ -458,7 +458,7 @@ impl Connection {
             None => {
                 metrics::command_started();
                 let registry = Rc::clone(&self.registry);
-                let connect = connect::connect(registry, request);
+                let connect = connect::connect(registry, request, self.is_deserted);
                 let connected = async move { Done::Connect(Box::new(connect.await)) };
                 self.running.push(Task::Other(Box::pin(connected)));
             }

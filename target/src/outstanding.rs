@@ -7,7 +7,8 @@
 //! very many.
 //!
 //! This covers connections that this side knows to be gone. A connection whose end has not been noticed yet still
-//! counts as alive: it ends with its keep-alive timeout at the latest.
+//! counts as alive: it ends with its keep-alive timeout at the latest. At a single-path drive the host's next Connect
+//! ends it (see [`crate::connect`]).
 
 use std::cell::Cell;
 use std::future::Future;
@@ -30,6 +31,8 @@ pub(crate) const VOLUME_DROPPED_MAX: usize = 1024;
 pub(crate) struct Outstanding {
     dropped: Cell<usize>,
     changed: Notify,
+    /// Counts the host's Connects to a single-path drive.
+    connects: Cell<u64>,
 }
 
 impl Outstanding {
@@ -47,6 +50,18 @@ impl Outstanding {
     pub(crate) fn finish_one(&self) {
         self.dropped.set(self.dropped.get() - 1);
         self.changed.notify_waiters();
+    }
+
+    /// Counts a Connect. The future completes when the host's next one is counted.
+    pub(crate) fn count_connect(&self) -> impl Future<Output = ()> {
+        let number = self.connects.get() + 1;
+        self.connects.set(number);
+        self.changed.notify_waiters();
+        async move {
+            while self.connects.get() == number {
+                self.changed.notified().await;
+            }
+        }
     }
 
     /// Waits until no more than `count` are left; `false` when `limit` came first.

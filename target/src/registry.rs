@@ -508,6 +508,16 @@ impl Registry {
         controllers
     }
 
+    /// Ends every association of a host with `subsystem`.
+    pub(crate) fn close_associations(&self, subsystem: &Rc<Subsystem>, hostnqn: &Nqn, hostid: HostId) {
+        for controller in self.controllers_of(subsystem) {
+            let association = controller.association();
+            if association.hostid == hostid && association.hostnqn == *hostnqn {
+                controller.close("the host has connected again");
+            }
+        }
+    }
+
     fn namespace_event(&self, subsystem: &Rc<Subsystem>, nsid: u32) {
         for controller in self.controllers_of(subsystem) {
             controller.namespace_changed(nsid);
@@ -565,6 +575,14 @@ impl Subsystem {
         namespaces
             .values()
             .any(|namespace| matches!(namespace.source, Source::Reserved(_)))
+    }
+
+    /// Whether a host may have only one association with it.
+    pub(crate) fn is_single_path(&self) -> bool {
+        let namespaces = self.namespaces.borrow();
+        namespaces
+            .values()
+            .any(|namespace| matches!(&namespace.source, Source::Reserved(drive) if drive.is_single_path()))
     }
 
     /// How many commands of its dropped connections a host that comes back is not made to wait for. A volume takes writes in

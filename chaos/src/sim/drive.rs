@@ -1,6 +1,11 @@
 //! A server's drive under the target's real reservations, and the same drive as another server reaches it.
+//!
+//! Another server sends its commands on an association, as `target/src/connect.rs` and the initiator have it. A command
+//! without a completion makes the host give the association up. The target does not notice that, and executes what still
+//! arrives, until the host's next Connect ends the association.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -8,6 +13,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
 use weft_buffer::Bytes;
+use weft_incarnation::published::Published;
 use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId};
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction};
 use weft_proto::units::{Lba, LbaRange};
@@ -28,6 +34,44 @@ pub(super) struct LocalDrive {
     pub(super) medium: Rc<SimDrive>,
     pub(super) namespace: ReservedNamespace,
     sender: Rc<Cell<IncarnationId>>,
+    /// Lost when the agent restarts.
+    hosts: RefCell<BTreeMap<HostId, Rc<HostState>>>,
+}
+
+/// What a target knows of one host.
+struct HostState {
+    /// The attempt whose Connect arrived last. That need not be the host's latest one.
+    connecting: Cell<u64>,
+    /// The attempt whose association is served.
+    association: Cell<Option<u64>>,
+    /// Commands in the device that may change it.
+    writes: Rc<Published<usize>>,
+}
+
+impl HostState {
+    /// Ends the former association and waits for its writes. Returns whether `attempt` is served then.
+    async fn connect(&self, attempt: u64) -> bool {
+        self.association.set(None);
+        self.connecting.set(attempt);
+        let mut writes = self.writes.subscribe();
+        while *writes.borrow_and_update() > 0 && self.connecting.get() == attempt {
+            writes.changed().await;
+        }
+        let is_latest = self.connecting.get() == attempt;
+        if is_latest {
+            self.association.set(Some(attempt));
+        }
+        is_latest
+    }
+
+    /// Counts a write for as long as it is in the device.
+    async fn count<T>(&self, write: Io<T>) -> Result<T, BlockError> {
+        let writes = || *self.writes.borrow();
+        self.writes.replace(writes() + 1);
+        let result = write.await;
+        self.writes.replace(writes() - 1);
+        result
+    }
 }
 
 impl LocalDrive {
@@ -43,7 +87,19 @@ impl LocalDrive {
             medium,
             namespace,
             sender,
+            hosts: RefCell::default(),
         }
+    }
+
+    fn host(&self, host: HostId) -> Rc<HostState> {
+        let mut hosts = self.hosts.borrow_mut();
+        Rc::clone(hosts.entry(host).or_insert_with(|| {
+            Rc::new(HostState {
+                connecting: Cell::new(0),
+                association: Cell::new(None),
+                writes: Published::new(0),
+            })
+        }))
     }
 
     /// The drive as the next agent of its server finds it: nothing in execution, and the reservations that its file
@@ -126,14 +182,26 @@ forwards!(Tagged, self => {
 });
 
 /// A drive of another server. Every command is a call to the agent there.
+#[derive(Clone)]
 pub(super) struct RemoteDrive {
     cluster: Rc<Cluster>,
     pub(super) process: Process,
-    host: HostId,
+    pub(super) host: HostId,
     drive: DriveId,
     home: NodeId,
-    /// Whether the last command was answered.
-    connected: Rc<Cell<bool>>,
+    path: Rc<Path>,
+}
+
+/// The host's side of its associations with one drive.
+#[derive(Default)]
+struct Path {
+    /// Counts the Connects that were sent.
+    attempts: Cell<u64>,
+    is_connecting: Cell<bool>,
+    /// The attempt whose association the host takes to be alive.
+    association: Cell<Option<u64>>,
+    /// Whether the last reservation command completed. It stands in for the Keep Alives.
+    responds: Cell<bool>,
 }
 
 impl RemoteDrive {
@@ -150,51 +218,95 @@ impl RemoteDrive {
             host,
             drive,
             home,
-            connected: Rc::new(Cell::new(false)),
+            path: Rc::default(),
         })
     }
 
     pub(super) fn is_connected(&self) -> bool {
-        self.connected.get()
+        self.path.responds.get() && self.association().is_some()
     }
 
-    pub(super) fn set_connected(&self, connected: bool) {
-        self.connected.set(connected);
+    pub(super) fn set_responds(&self, responds: bool) {
+        self.path.responds.set(responds);
     }
 
-    /// Has something done at the drive's own agent, in the name of this one's host; without a namespace if it does not
-    /// serve the drive. The outer error is the wires'.
+    /// The association that the host takes to be alive.
+    pub(super) fn association(&self) -> Option<u64> {
+        self.path.association.get()
+    }
+
+    /// Makes one attempt to connect, unless there is an association or an attempt already.
+    pub(super) async fn connect(&self, limit: Duration) {
+        let path = &self.path;
+        if self.association().is_some() || path.is_connecting.replace(true) {
+            return;
+        }
+        let (host, drive, attempt) = (self.host, self.drive, path.attempts.get() + 1);
+        path.attempts.set(attempt);
+        let connected = self.cluster.call(&self.process, self.home, limit, move |agent| {
+            async move {
+                match agent.served_drive(drive) {
+                    Some(local) => local.host(host).connect(attempt).await,
+                    None => false,
+                }
+            }
+            .boxed_local()
+        });
+        path.association
+            .set((connected.await == Ok(true)).then_some(attempt));
+        path.is_connecting.set(false);
+    }
+
+    /// Has `command` executed at the drive's own agent, if that still serves `association`. If not, the connection is
+    /// reset.
     pub(super) async fn call<T: 'static>(
         &self,
+        association: u64,
         limit: Duration,
-        command: impl FnOnce(Option<ReservedNamespace>, HostId) -> LocalBoxFuture<'static, T> + 'static,
+        command: impl FnOnce(Rc<LocalDrive>) -> LocalBoxFuture<'static, T> + 'static,
     ) -> Result<T, NoAnswer> {
         let (host, drive) = (self.host, self.drive);
-        self.cluster
-            .call(&self.process, self.home, limit, move |agent| {
-                let namespace = agent.served_drive(drive).map(|local| local.namespace.clone());
-                command(namespace, host)
-            })
-            .await
+        let called = self.cluster.call(&self.process, self.home, limit, move |agent| {
+            async move {
+                let is_served =
+                    |local: &Rc<LocalDrive>| local.host(host).association.get() == Some(association);
+                let local = agent.served_drive(drive).filter(is_served);
+                Ok(command(local.ok_or(NoAnswer::Refused)?).await)
+            }
+            .boxed_local()
+        });
+        let result = called.await.and_then(|served| served);
+        if matches!(result, Err(NoAnswer::Refused)) {
+            self.give_up(association);
+        }
+        result
     }
 
-    fn io<T: 'static>(&self, command: impl FnOnce(Device) -> Io<T> + 'static) -> Io<T> {
+    fn give_up(&self, association: u64) {
+        if self.association() == Some(association) {
+            self.path.association.set(None);
+        }
+    }
+
+    fn io<T: 'static>(&self, writes: bool, command: impl FnOnce(Device) -> Io<T> + 'static) -> Io<T> {
+        let Some(association) = self.association() else {
+            return Io::ready(Err(BlockError::NotReady));
+        };
         let (giver, answered) = answer();
-        let (cluster, process, home) = (Rc::clone(&self.cluster), self.process.clone(), self.home);
-        let (host, drive, sender) = (self.host, self.drive, self.process.id);
-        let connected = Rc::clone(&self.connected);
+        let (this, host, sender) = (self.clone(), self.host, self.process.id);
         self.process.spawn(async move {
-            let called = cluster.call(&process, home, KEEP_ALIVE, move |agent| {
+            let called = this.call(association, KEEP_ALIVE, move |local| {
                 async move {
-                    match agent.served_drive(drive) {
-                        Some(local) => command(local.device(host, sender)).await,
-                        None => Err(BlockError::NotReady),
+                    let io = command(local.device(host, sender));
+                    match writes {
+                        true => local.host(host).count(io).await,
+                        false => io.await,
                     }
                 }
                 .boxed_local()
             });
             giver.give(called.await.unwrap_or_else(|_| {
-                connected.set(false);
+                this.give_up(association);
                 Err(BlockError::Unknown)
             }));
         });
@@ -208,24 +320,26 @@ impl BlockDevice for RemoteDrive {
     }
 
     fn read(&self, range: LbaRange) -> Io<Bytes> {
-        self.io(move |device| device.read(range))
+        self.io(false, move |device| device.read(range))
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         let data = data.to_vec();
-        self.io(move |device| device.write(start, &data, durability))
+        self.io(true, move |device| device.write(start, &data, durability))
     }
 
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()> {
-        self.io(move |device| device.write_zeroes(range, deallocate, durability))
+        self.io(true, move |device| {
+            device.write_zeroes(range, deallocate, durability)
+        })
     }
 
     fn deallocate(&self, ranges: Vec<LbaRange>) -> Io<()> {
-        self.io(move |device| device.deallocate(ranges))
+        self.io(true, move |device| device.deallocate(ranges))
     }
 
     fn flush(&self) -> Io<()> {
-        self.io(|device| device.flush())
+        self.io(true, |device| device.flush())
     }
 }
 

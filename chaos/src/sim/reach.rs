@@ -38,29 +38,33 @@ impl Reach for OwnDrive {
     fn preempt_and_abort(&self, own: ReservationKey, victim: ReservationKey) -> Fenced<()> {
         self.reach.preempt_and_abort(own, victim)
     }
+
+    fn unknown_writes_ended(&self) -> LocalBoxFuture<'static, bool> {
+        self.reach.unknown_writes_ended()
+    }
 }
 
 /// The drive of another server.
 pub(super) struct OtherDrive(pub(super) Rc<RemoteDrive>);
 
 impl OtherDrive {
-    /// Has `command` done where the drive is. The answer says whether it is reached.
+    /// Has `command` done where the drive is, after a reconnect if one is needed. The answer says whether it is reached.
     fn there<T: 'static>(&self, command: impl FnOnce(LocalReach) -> Fenced<T> + 'static) -> Fenced<T> {
         let drive = Rc::clone(&self.0);
         let (giver, answered) = answer();
         self.0.process.spawn(async move {
-            let called = drive.call(FENCE_TIMEOUT, |namespace, host| {
-                async move {
-                    match namespace {
-                        Some(namespace) => command(LocalReach { namespace, host }).await,
-                        None => Err(FenceError::Unreachable),
-                    }
-                }
-                .boxed_local()
+            drive.connect(FENCE_TIMEOUT).await;
+            let Some(association) = drive.association() else {
+                return giver.give(Err(FenceError::Unreachable));
+            };
+            let host = drive.host;
+            let called = drive.call(association, FENCE_TIMEOUT, move |local| {
+                let namespace = local.namespace.clone();
+                command(LocalReach { namespace, host })
             });
-            let called = called.await;
-            drive.set_connected(!matches!(called, Err(_) | Ok(Err(FenceError::Unreachable))));
-            giver.give(called.unwrap_or(Err(FenceError::Unreachable)));
+            let result = called.await.unwrap_or(Err(FenceError::Unreachable));
+            drive.set_responds(!matches!(result, Err(FenceError::Unreachable)));
+            giver.give(result);
         });
         answered.boxed_local()
     }
@@ -81,5 +85,14 @@ impl Reach for OtherDrive {
 
     fn preempt_and_abort(&self, own: ReservationKey, victim: ReservationKey) -> Fenced<()> {
         self.there(move |reach| reach.preempt_and_abort(own, victim))
+    }
+
+    /// As the initiator's `confirm_association`.
+    fn unknown_writes_ended(&self) -> LocalBoxFuture<'static, bool> {
+        let Some(association) = self.0.association() else {
+            return async { false }.boxed_local();
+        };
+        let (drive, report) = (Rc::clone(&self.0), self.report());
+        async move { report.await.is_ok() && drive.association() == Some(association) }.boxed_local()
     }
 }

@@ -77,7 +77,12 @@ pub(super) async fn establish(options: ConnectOptions) -> Result<Controller, Con
     let discovery = identity.cntrltype == cntrltype::DISCOVERY
         || options.subnqn.as_str() == weft_proto::nqn::DISCOVERY_NQN;
     if !discovery {
-        info.io_queues = ask_for_queues(&admin, options.io_queues).await?;
+        let wanted = options
+            .io_queues
+            .max(1)
+            .saturating_add(options.reservation_queue.into());
+        info.io_queues = ask_for_queues(&admin, wanted).await?;
+        info.reservation_queue = options.reservation_queue && info.io_queues > 1;
         let maxcmd = match identity.maxcmd.get() {
             0 => u16::MAX,
             maxcmd => maxcmd,
@@ -108,6 +113,7 @@ pub(super) async fn establish(options: ConnectOptions) -> Result<Controller, Con
             io.push(connection);
         }
     }
+    let reservations = io.pop_if(|_| info.reservation_queue);
     if notices != 0 || !discovery {
         association.listen(admin.clone());
     }
@@ -118,6 +124,7 @@ pub(super) async fn establish(options: ConnectOptions) -> Result<Controller, Con
         options,
         admin,
         io,
+        reservations,
         next_io: Cell::new(0),
         association,
         recorder: Recorder::new(),
@@ -287,6 +294,7 @@ async fn controller_info(
         dsm_range_blocks_max,
         command_quiesce: Duration::from_millis(identity.cqt.get().into()),
         io_queues: 0,
+        reservation_queue: false,
         queue_depth: 0,
     }
 }

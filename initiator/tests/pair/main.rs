@@ -4,6 +4,9 @@
 
 mod association;
 mod commands;
+mod in_doubt;
+mod link;
 mod multipath;
 mod remote_drive;
 mod rig;
+mod slow_link;

@@ -68,12 +68,17 @@ impl Node {
     }
 
     pub async fn start_at(address: SocketAddr, device: Device, ana_state: AnaState, cntlid_min: u16) -> Self {
-        let registry = Registry::new(RegistryConfig {
+        let config = RegistryConfig {
             cntlid_min,
             cntlid_max: cntlid_min + 999,
             command_quiesce: COMMAND_QUIESCE,
             ..RegistryConfig::default()
-        });
+        };
+        Self::start_from(address, config, namespace(1, device, ana_state)).await
+    }
+
+    pub async fn start_from(address: SocketAddr, config: RegistryConfig, namespace: NamespaceConfig) -> Self {
+        let registry = Registry::new(config);
         registry
             .add_subsystem(SubsystemConfig {
                 nqn: subnqn(),
@@ -84,9 +89,7 @@ impl Node {
                 traffic_keeps_alive: true,
             })
             .unwrap();
-        registry
-            .add_namespace(&subnqn(), namespace(1, device, ana_state))
-            .unwrap();
+        registry.add_namespace(&subnqn(), namespace).unwrap();
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
         let serving = registry.clone();

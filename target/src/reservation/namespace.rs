@@ -66,6 +66,7 @@ struct Inner {
     hosts: RefCell<BTreeMap<HostId, Rc<Execution>>>,
     orphans: Rc<Orphans>,
     subscribers: RefCell<Vec<Subscriber>>,
+    is_single_path: Cell<bool>,
 }
 
 type Subscriber = Box<dyn Fn(Notice) -> bool>;
@@ -152,6 +153,7 @@ impl ReservedNamespace {
             hosts: RefCell::default(),
             orphans: Rc::new(Orphans::new()),
             subscribers: RefCell::default(),
+            is_single_path: Cell::new(false),
         })))
     }
 
@@ -171,6 +173,17 @@ impl ReservedNamespace {
     #[must_use]
     pub fn can_persist(&self) -> bool {
         self.0.file.is_some()
+    }
+
+    /// Declares that each host reaches this namespace over one path. A Connect to its subsystem then ends the host's
+    /// former association, and completes only when that one's writes have left the device. Call it before the
+    /// namespace is presented.
+    pub fn set_single_path(&self) {
+        self.0.is_single_path.set(true);
+    }
+
+    pub(crate) fn is_single_path(&self) -> bool {
+        self.0.is_single_path.get()
     }
 
     /// The namespace as `host` has it.

@@ -189,6 +189,8 @@ impl DataPlane {
             })?;
         }
         let namespace = ReservedNamespace::open(local.device(), uuid.0, Some(file))?;
+        // Other agents release quarantined chunks on the strength of this.
+        namespace.set_single_path();
         tokio::task::spawn_local(namespace.finish_dropped());
         local_drive::restore_registrations(&namespace, &self.cluster, &map, known.id)
             .await
@@ -381,6 +383,8 @@ impl DataPlane {
             };
             let mut options = ConnectOptions::new(address, subnqn, host);
             options.kato = self.keep_alive;
+            // The lease depends on Reservation Reports, which must not wait behind a rebuild's data.
+            options.reservation_queue = true;
             options.connect_timeout = Duration::from_secs(1);
             let mut remote = self.remote.borrow_mut();
             if let Some(transport) = remote.get(&drive.id) {

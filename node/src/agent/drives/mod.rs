@@ -7,10 +7,12 @@
 //! - [`locations`]: the path at which each local drive was last in service;
 //! - [`erasing`]: zeroes a removed drive;
 //! - [`remote_transport`]: access to a drive over NVMe/TCP;
+//! - [`in_doubt`]: notices writes of unknown outcome to an external drive;
 //! - [`external`]: the fencing test that an external namespace must pass.
 
 pub(super) mod erasing;
 mod external;
+mod in_doubt;
 pub(super) mod lifecycle;
 pub(super) mod local;
 mod locations;

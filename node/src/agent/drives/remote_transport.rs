@@ -4,7 +4,7 @@
 //! another drive at the same NSID, or with the same drive under another namespace identifier. So an external drive's
 //! label is read after each connect, before any other use.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 
 use futures_util::FutureExt as _;
@@ -19,11 +19,14 @@ use weft_proto::id::DriveUuid;
 use weft_state::map::Cluster;
 
 use super::external::{Target, restore_reservation};
+use super::in_doubt::WatchedDevice;
 
 /// Implements [`Reach`] for a drive over NVMe/TCP.
 pub(crate) struct RemoteTransport {
     connection: RefCell<Rc<Connection>>,
     external: Option<ExternalDrive>,
+    /// A write to the external drive has ended with an unknown outcome, at any of its addresses.
+    in_doubt: Rc<Cell<bool>>,
 }
 
 /// The expected identity of an external drive.
@@ -120,7 +123,11 @@ impl RemoteTransport {
     pub(crate) fn new(options: ConnectOptions, nsid: u32, external: Option<ExternalDrive>) -> Rc<Self> {
         let uuid = external.as_ref().map(|external| external.uuid);
         let connection = RefCell::new(Connection::new(options, nsid, uuid));
-        Rc::new(Self { connection, external })
+        Rc::new(Self {
+            connection,
+            external,
+            in_doubt: Rc::default(),
+        })
     }
 
     /// Reconnects if `options` has a new address. The incarnation's registration is stored on the drive, so it is not
@@ -145,8 +152,24 @@ impl RemoteTransport {
 impl Reach for RemoteTransport {
     fn device(&self) -> Option<Device> {
         let connection = self.connection.borrow();
-        (connection.is_expected_drive() == Some(true))
-            .then(|| Rc::<RemoteDrive>::clone(&connection.drive) as Device)
+        if connection.is_expected_drive() != Some(true) {
+            return None;
+        }
+        let device: Device = Rc::<RemoteDrive>::clone(&connection.drive);
+        if self.external.is_none() {
+            return Some(device);
+        }
+        let in_doubt = Rc::clone(&self.in_doubt);
+        Some(Rc::new(WatchedDevice { device, in_doubt }))
+    }
+
+    fn unknown_writes_ended(&self) -> LocalBoxFuture<'static, bool> {
+        if self.external.is_some() {
+            return std::future::ready(!self.in_doubt.get()).boxed_local();
+        }
+        // An agent serves an association only when the writes of the host's earlier ones have ended.
+        let drive = Rc::clone(&self.connection().drive);
+        async move { drive.confirm_association(FENCE_TIMEOUT).await }.boxed_local()
     }
 
     fn restore_reservation(&self) -> LocalBoxFuture<'static, Result<(), FenceError>> {
