@@ -301,3 +301,38 @@ fn a_key_is_never_printed() {
     let printed = format!("{:?}", label(SIZE));
     assert!(!printed.contains("9, 9"), "{printed}");
 }
+
+#[tokio::test]
+async fn an_interrupted_erasure_leaves_the_label_and_can_be_repeated() {
+    let data = [Lba(256), Lba(LAST_BLOCK.0 - 1)];
+    for completed in 0.. {
+        let (medium, found) = formatted().await;
+        for lba in data {
+            medium
+                .write(lba, &[vec![7; 4096].into()], Durability::Durable)
+                .await
+                .unwrap();
+        }
+        let (device, faults) = Faulty::wrap(medium.clone());
+        for _ in 0..completed {
+            faults.next(Ops::CHANGES, 1, Fault::Delay(std::time::Duration::ZERO));
+        }
+        faults.every(Ops::CHANGES, Fault::Fail(BlockError::Gone));
+        let interrupted = erase(&device, found.clone(), |_| {}).await.is_err();
+        if interrupted {
+            let left = read(&medium).await.unwrap();
+            assert_eq!(left.label, found.label);
+            erase(&medium, left, |_| {}).await.unwrap();
+        }
+        for at in (0..SIZE).step_by(MIB as usize) {
+            assert!(
+                is_zero(&medium, at).await.unwrap(),
+                "{completed} steps, offset {at}"
+            );
+        }
+        if !interrupted {
+            assert!(completed >= 3, "the data and both copies are separate steps");
+            break;
+        }
+    }
+}

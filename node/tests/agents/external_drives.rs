@@ -14,11 +14,11 @@ use weft_target::{AllowedHosts, NamespaceConfig, Registry, RegistryConfig, Sourc
 
 use crate::common::{cluster, expect_no_fencing, folder, on_host};
 
-const SUBNQN: &str = "nqn.2026-01.org.example:box";
+pub(crate) const SUBNQN: &str = "nqn.2026-01.org.example:box";
 
 /// A target with one namespace. A power loss keeps its data, but loses its reservations and changes the namespace
 /// identifier.
-struct ExternalTarget {
+pub(crate) struct ExternalTarget {
     failures: mpsc::UnboundedSender<Failure>,
 }
 
@@ -30,7 +30,7 @@ enum Failure {
 
 impl ExternalTarget {
     /// Starts the target. `address` stays bound while the target is down.
-    fn start(address: SocketAddr) -> Self {
+    pub(crate) fn start(address: SocketAddr) -> Self {
         let (started, listens) = blocking::channel();
         let (failures, pending) = mpsc::unbounded_channel();
         std::thread::spawn(move || on_host(Self::run(address, started, pending)));
