@@ -1,10 +1,12 @@
 //! All metrics of an agent: the tables of the crates in one list, and the endpoint that serves them.
 
+mod health;
 mod latency;
 mod recorder;
 mod sum;
 
 use std::net::{SocketAddr, TcpListener};
+use std::sync::OnceLock;
 
 use anyhow::Context as _;
 use axum::Router;
@@ -12,6 +14,7 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use weft_proto::metric::{Kind, Metric};
 
+pub(crate) use health::Snapshot;
 pub(crate) use recorder::Recorder;
 
 weft_proto::metrics! {
@@ -32,6 +35,29 @@ weft_proto::metrics! {
          Their hosts are redirected to other paths.";
 }
 
+/// Returns the inputs of the health metrics, or `None` while the agent has no map.
+type SnapshotSource = Box<dyn Fn() -> Option<Snapshot> + Send + Sync>;
+
+/// One for the process, like the recorder.
+static SNAPSHOT_SOURCE: OnceLock<SnapshotSource> = OnceLock::new();
+
+/// Makes each scrape include the health metrics of `source`. Only the first call has an effect.
+pub(crate) fn set_snapshot_source(source: impl Fn() -> Option<Snapshot> + Send + Sync + 'static) {
+    SNAPSHOT_SOURCE.get_or_init(|| Box::new(source));
+}
+
+fn render(recorder: &Recorder) -> String {
+    let recorded = recorder.render();
+    let Some(snapshot) = SNAPSHOT_SOURCE.get().and_then(|source| source()) else {
+        return recorded;
+    };
+    let lines = recorded.split_inclusive('\n');
+    lines
+        .filter(|line| !snapshot.is_of_deleted_pool(line))
+        .collect::<String>()
+        + &snapshot.render()
+}
+
 /// Every metric that an agent can export, by name.
 #[must_use]
 pub fn list() -> Vec<Metric> {
@@ -41,6 +67,7 @@ pub fn list() -> Vec<Metric> {
         weft_metadata::metrics::METRICS,
         weft_target::metrics::METRICS,
         weft_volume::metrics::METRICS,
+        health::METRICS,
         METRICS,
     ];
     let mut metrics = tables.concat();
@@ -77,7 +104,7 @@ pub(crate) fn serve(listen: SocketAddr) -> anyhow::Result<()> {
     metrics::gauge!(MAX_LEVEL).set(weft_state::Level::MAX.0);
     let scrape = move || async move {
         // Not on the thread that answers Raft's heartbeats.
-        let text = tokio::task::spawn_blocking(|| recorder.render()).await;
+        let text = tokio::task::spawn_blocking(|| render(recorder)).await;
         text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
     };
     let routes = Router::new().route("/health", get("OK")).fallback(scrape);

@@ -4,6 +4,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
@@ -79,6 +80,29 @@ impl Tally {
     }
 }
 
+/// One engine's host commands of one kind, recorded as a metric too.
+pub(crate) struct Latencies {
+    count: Cell<u64>,
+    nanos: Cell<u128>,
+    metric: Histogram,
+}
+
+impl Latencies {
+    pub(crate) fn record(&self, latency: Duration) {
+        self.count.set(self.count.get() + 1);
+        self.nanos.set(self.nanos.get() + latency.as_nanos());
+        self.metric.record(latency.as_secs_f64());
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.count.get()
+    }
+
+    pub(crate) fn sum(&self) -> Duration {
+        Duration::from_micros((self.nanos.get() / 1000) as u64)
+    }
+}
+
 /// What bytes sent to a drive are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SentBytes {
@@ -111,9 +135,9 @@ pub(crate) struct Counters {
     pub(crate) applied: Tally,
     pub(crate) reappended: Tally,
     pub(crate) dropped: Tally,
-    pub(crate) read_seconds: Histogram,
-    pub(crate) write_seconds: Histogram,
-    pub(crate) zero_seconds: Histogram,
+    pub(crate) reads: Latencies,
+    pub(crate) writes: Latencies,
+    pub(crate) zeroes: Latencies,
 }
 
 impl Default for Counters {
@@ -121,7 +145,11 @@ impl Default for Counters {
         let tally = |name| Tally::new(counter!(name));
         let bytes = |kind| Tally::new(counter!(DRIVE_BYTES, "kind" => kind));
         let recovered = |outcome| Tally::new(counter!(RECOVERED, "outcome" => outcome));
-        let seconds = |op| histogram!(SECONDS, "op" => op);
+        let seconds = |op| Latencies {
+            count: Cell::new(0),
+            nanos: Cell::new(0),
+            metric: histogram!(SECONDS, "op" => op),
+        };
         Self {
             user_bytes: tally(USER_BYTES),
             user_read_bytes: tally(USER_READ_BYTES),
@@ -149,9 +177,9 @@ impl Default for Counters {
             applied: recovered("applied"),
             reappended: recovered("reappended"),
             dropped: recovered("dropped"),
-            read_seconds: seconds("read"),
-            write_seconds: seconds("write"),
-            zero_seconds: seconds("zero"),
+            reads: seconds("read"),
+            writes: seconds("write"),
+            zeroes: seconds("zero"),
         }
     }
 }

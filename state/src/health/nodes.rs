@@ -33,7 +33,7 @@ pub(super) fn check_nodes(map: &ClusterMap, unix_now: u64, found: &mut Findings)
         }
         if let Some(until) = node.maintenance_until {
             let detail = format!("{} left", format_seconds(until.saturating_sub(unix_now)));
-            let action = format!("when the work is done, run `weft node maintenance {name} --end`");
+            let action = format!("when the work is done, run `weft node maintenance stop {name}`");
             found.add(Code::NodeMaintenance, Severity::Warning, name, &detail, &action);
         }
     }

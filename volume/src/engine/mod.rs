@@ -50,7 +50,7 @@ use shared::{Core, State};
 pub use device::TRANSFER_BYTES_MAX;
 pub use rebuild::Rebuilt;
 pub use recovery::Opening;
-pub use stats::Stats;
+pub use stats::{HostIo, Stats};
 
 /// The engine of one volume under one epoch. A cheap handle that does its I/O through [`weft_block::BlockDevice`].
 #[derive(Clone)]

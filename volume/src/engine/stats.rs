@@ -1,11 +1,12 @@
 //! Statistics of an engine.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use weft_proto::units::BLOCK_BYTES;
 
-use super::lease;
 use super::shared::Core;
+use super::{Engine, lease};
 use crate::map::MapStats;
 use crate::metrics::SentBytes;
 
@@ -62,6 +63,8 @@ pub struct Stats {
     pub allocated_bytes: u64,
     /// Upper bound of the live bytes, map blocks included, parity and headers not.
     pub live_bytes: u64,
+    /// Estimate of the live bytes, at most the volume's size. Overwrites and TRIMs count from the next checkpoint on.
+    pub stored_bytes: u64,
     /// Parts of host commands that wait for a stripe.
     pub queued: usize,
     /// Stripes in flight.
@@ -70,6 +73,42 @@ pub struct Stats {
     pub leased: bool,
     /// Statistics of the page map.
     pub map: MapStats,
+}
+
+/// The host commands that one engine has completed since it was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HostIo {
+    /// Reads.
+    pub reads: u64,
+    /// Writes, without TRIM and Write Zeroes.
+    pub writes: u64,
+    /// Bytes of the reads.
+    pub read_bytes: u64,
+    /// Bytes of the writes.
+    pub write_bytes: u64,
+    /// Sum of the reads' latencies.
+    pub read_time: Duration,
+    /// Sum of the writes' latencies.
+    pub write_time: Duration,
+    /// Blocks refused with Capacity Exceeded.
+    pub refused_blocks: u64,
+}
+
+impl Engine {
+    /// Returns the counters of host commands. Unlike [`Self::stats`], it visits no bands.
+    #[must_use]
+    pub fn host_io(&self) -> HostIo {
+        let counters = &self.0.counters;
+        HostIo {
+            reads: counters.reads.count(),
+            writes: counters.writes.count(),
+            read_bytes: counters.user_read_bytes.get(),
+            write_bytes: counters.user_bytes.get(),
+            read_time: counters.reads.sum(),
+            write_time: counters.writes.sum(),
+            refused_blocks: counters.full.get(),
+        }
+    }
 }
 
 pub(crate) fn collect(core: &Core) -> Stats {
@@ -110,6 +149,11 @@ pub(crate) fn collect(core: &Core) -> Stats {
         allocated_bytes: core.held_bytes(),
         live_bytes: map.map_or(0, |map| {
             bands.keys().map(|band| map.references(*band)).sum::<u64>() * BLOCK_BYTES as u64
+        }),
+        stored_bytes: map.map_or(0, |map| {
+            let live: u64 = bands.keys().map(|band| map.live_estimate(*band)).sum();
+            let dead: u64 = bands.keys().map(|band| map.dead_elsewhere(*band)).sum();
+            live.saturating_sub(dead).min(core.size_blocks()) * BLOCK_BYTES as u64
         }),
         queued: core.write.queued_host_parts(),
         stripes_in_flight: core.write.stripes_in_flight(),

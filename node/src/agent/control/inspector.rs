@@ -1,18 +1,24 @@
 //! The `Inspect` RPC. It bypasses the admin request queue, because a request may be blocked on a hung drive, which is
 //! just when an operator needs to see the agent's state.
 
+mod reporter;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use weft_client::IN_NO_CLUSTER;
-use weft_metadata::service::MetadataService;
+use weft_client::{IN_NO_CLUSTER, unix_now};
+use weft_metadata::service::{MetadataService, Monitor};
+use weft_state::health::assess_agent;
+use weft_state::report::REPORT_LIFETIME;
 use weft_state::{ClusterMap, Level};
 
 use crate::agent::data::thread::{DataThread, DataThreadStopped};
-use crate::agent::data::{DataThreadState, persisted_guests};
+use crate::agent::data::{DataThreadState, Sample, persisted_guests};
+use crate::metrics::Snapshot;
 
 /// Collects the agent's live state. Cheap to clone.
 #[derive(Clone)]
@@ -30,6 +36,38 @@ struct ControlState {
     stopping: bool,
     /// The cluster map as last applied by the local metadata service.
     map: Option<watch::Receiver<Arc<ClusterMap>>>,
+    /// The local metadata service, unless it has never started.
+    monitor: Option<Monitor>,
+    data_dir_free_bytes: Option<u64>,
+    /// The latest report, and when it was taken.
+    sample: Option<(Instant, Arc<Sample>)>,
+}
+
+impl ControlState {
+    /// Returns the latest report, unless the data thread has stopped responding.
+    fn current_sample(&self) -> Option<Arc<Sample>> {
+        let (at, sample) = self.sample.as_ref()?;
+        (at.elapsed() <= REPORT_LIFETIME).then(|| Arc::clone(sample))
+    }
+}
+
+/// Collects the inputs of the health metrics. It does not wait for the data thread.
+fn snapshot(control: &Mutex<ControlState>) -> Option<Snapshot> {
+    let control = control.lock().unwrap_or_else(PoisonError::into_inner);
+    let (sample, monitor, local_map) = (
+        control.current_sample(),
+        control.monitor.clone(),
+        control.map.clone(),
+    );
+    drop(control);
+    let health = monitor.and_then(|monitor| monitor.health());
+    let maps = local_map.map(|map| map.borrow().clone()).into_iter();
+    let maps = maps.chain(sample.as_ref().map(|sample| Arc::clone(&sample.map)));
+    Some(Snapshot {
+        map: maps.max_by_key(|map| map.version)?,
+        owned: sample.map(|sample| (sample.report.clone(), sample.host_io.clone())),
+        health,
+    })
 }
 
 impl Inspector {
@@ -41,9 +79,14 @@ impl Inspector {
         }
     }
 
-    /// Notes that the node belongs to a cluster.
+    /// Notes that the node belongs to a cluster, and starts its reports and its health metrics.
     pub(super) fn set_in_cluster(&self) {
-        self.control().in_cluster = true;
+        if !std::mem::replace(&mut self.control().in_cluster, true) {
+            tokio::spawn(self.clone().report_periodically());
+            // Not the whole inspector, which would keep the data thread from exiting.
+            let control = Arc::downgrade(&self.control);
+            crate::metrics::set_snapshot_source(move || snapshot(&*control.upgrade()?));
+        }
     }
 
     /// Notes that the agent is about to exit, so that other agents do not hand their volumes to it.
@@ -53,7 +96,9 @@ impl Inspector {
 
     /// Notes that the local metadata service is running.
     pub(super) fn set_metadata_service(&self, service: &MetadataService) {
-        self.control().map = Some(service.local_map());
+        let mut control = self.control();
+        control.map = Some(service.local_map());
+        control.monitor = Some(service.monitor());
     }
 
     fn control(&self) -> std::sync::MutexGuard<'_, ControlState> {
@@ -86,6 +131,11 @@ impl Inspector {
             let paths = guests.into_iter().map(|(volume, guest)| (volume, guest.path));
             json!({ "state": "starting", "guests": paths.collect::<BTreeMap<_, _>>() })
         });
+        let sample = self.control().current_sample();
+        if let Some(sample) = sample {
+            tree["health"] = json!(assess_agent(&sample.map, sample.node, &sample.report, unix_now()));
+            tree["report"] = json!(sample.report);
+        }
         // Lets the client list the nodes when there is no leader.
         if let Some(map) = &self.control().map {
             let map = map.borrow();

@@ -6,6 +6,7 @@ mod guests;
 mod metadata;
 pub(super) mod persisted_guests;
 mod presenter;
+mod report;
 pub(crate) mod route;
 pub(super) mod thread;
 mod time_slice;
@@ -40,6 +41,8 @@ use env::TokioEnv;
 use guests::Guests;
 use metadata::GrpcMetadata;
 use presenter::Presenter;
+pub(crate) use report::Sample;
+use report::Sampler;
 
 /// Controller IDs per node in each subsystem. Nodes present the same subsystems, so their ranges must not overlap.
 const CNTLIDS_PER_NODE: u16 = 512;
@@ -98,6 +101,7 @@ pub(crate) struct DataPlane {
     pub(super) presenter: Rc<Presenter>,
     ownership: Rc<Ownership>,
     guests: Guests,
+    sampler: RefCell<Sampler>,
     pub(super) open_drives: OpenDrives,
     /// The local drives that are in service.
     pub(super) local: RefCell<BTreeMap<DriveId, ActiveDrive>>,
@@ -177,6 +181,7 @@ impl DataPlane {
             presenter,
             ownership,
             guests,
+            sampler: RefCell::default(),
             open_drives: Rc::clone(&open_drives),
             local: RefCell::default(),
             failed: RefCell::default(),

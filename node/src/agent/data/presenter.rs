@@ -16,12 +16,13 @@ use weft_incarnation::forwarding;
 use weft_incarnation::ownership::Observer;
 use weft_incarnation::published::Published;
 use weft_initiator::HostIdentity;
-use weft_proto::id::{ClusterId, DriveId, DriveUuid, NodeId, VolumeId};
+use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, NodeId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
 use weft_proto::units::BLOCK_BYTES;
 use weft_state::ClusterMap;
 use weft_state::map::{Owner, Phase, Volume};
+use weft_state::report::AgentReport;
 use weft_target::reservation::ReservedNamespace;
 use weft_target::{
     AllowedHosts, DeviceFactory, DiscoveryRecord, NamespaceConfig, Registry, RegistryError, Source,
@@ -60,10 +61,13 @@ struct Presented {
     subnqn: Nqn,
     hosts: BTreeSet<Nqn>,
     size_bytes: u64,
+    /// The epoch in which `slot` counts commands.
+    epoch: Epoch,
 }
 
 /// A volume engine that runs on this node.
 struct Engine {
+    engine: weft_volume::engine::Engine,
     device: Device,
     /// The engine has been without its lease for so long that hosts should use another path.
     lease_lost: bool,
@@ -157,6 +161,26 @@ impl Presenter {
             let _ = self
                 .registry
                 .remove_subsystem(&view::drive_subnqn(self.cluster, uuid));
+        }
+    }
+
+    /// Returns the volume's engine, and whether hosts are sent to it.
+    pub(super) fn engine(&self, volume: VolumeId) -> Option<(weft_volume::engine::Engine, bool)> {
+        let engines = self.engines.borrow();
+        engines
+            .get(&volume)
+            .map(|found| (found.engine.clone(), !found.lease_lost))
+    }
+
+    /// Adds the connections and commands of this node's hosts to `report`.
+    pub(super) fn report_hosts(&self, report: &mut AgentReport) {
+        for (id, Presented { slot, epoch, .. }) in self.volumes.borrow().iter() {
+            if slot.has_hosts() {
+                report.connected_volumes.insert(*id);
+            }
+            if slot.host_commands() > 0 {
+                report.host_commands.insert(*id, (*epoch, slot.host_commands()));
+            }
         }
     }
 
@@ -288,11 +312,15 @@ impl Presenter {
                 subnqn: subnqn.clone(),
                 hosts: volume.allowed_hosts.clone(),
                 size_bytes: volume.size_bytes,
+                epoch: volume.epoch,
             };
             self.volumes.borrow_mut().insert(id, presented);
         }
         let mut volumes = self.volumes.borrow_mut();
         let presented = volumes.get_mut(&id).expect("presented above");
+        if std::mem::replace(&mut presented.epoch, volume.epoch) != volume.epoch {
+            presented.slot.reset_host_commands();
+        }
         if presented.hosts != volume.allowed_hosts {
             presented.hosts.clone_from(&volume.allowed_hosts);
             let hosts = AllowedHosts::List(volume.allowed_hosts.clone());
@@ -372,6 +400,7 @@ impl Observer for Presenter {
             _ => device,
         };
         let engine = Engine {
+            engine: engine.clone(),
             device,
             lease_lost: false,
         };

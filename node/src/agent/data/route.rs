@@ -46,6 +46,9 @@ pub(crate) struct Slot {
     changed: Notify,
     /// Raised while the local engine has no lease.
     lease_lost: LeaseLost,
+    /// Associations of hosts with this node, and their commands. Those of forwarding nodes do not count.
+    hosts: Cell<u32>,
+    host_commands: Cell<u64>,
 }
 
 impl Slot {
@@ -57,6 +60,8 @@ impl Slot {
             owner_subnqn,
             changed: Notify::new(),
             lease_lost: LeaseLost::default(),
+            hosts: Cell::new(0),
+            host_commands: Cell::new(0),
         })
     }
 
@@ -92,6 +97,20 @@ impl Slot {
         self.info.set(info);
     }
 
+    /// Whether a host is connected to the volume on this node.
+    pub(super) fn has_hosts(&self) -> bool {
+        self.hosts.get() > 0
+    }
+
+    /// Returns the commands that hosts have sent to this node since [`Self::reset_host_commands`].
+    pub(super) fn host_commands(&self) -> u64 {
+        self.host_commands.get()
+    }
+
+    pub(super) fn reset_host_commands(&self) {
+        self.host_commands.set(0);
+    }
+
     fn served(&self) -> Served {
         self.served.borrow().clone()
     }
@@ -104,6 +123,7 @@ impl Slot {
         kato: Option<Duration>,
         arrival: &Arrival,
     ) -> Device {
+        self.hosts.update(|hosts| hosts + 1);
         Rc::new(RoutedDevice(Rc::new(Route {
             slot: self.clone(),
             host,
@@ -278,6 +298,7 @@ impl Route {
 
     /// Submits a host's command, whose range has been checked against the volume's size.
     fn submit<T: 'static>(self: &Rc<Self>, command: impl Fn(&Device) -> Io<T> + 'static) -> Io<T> {
+        self.slot.host_commands.update(|commands| commands + 1);
         let deadline = self.policy.deadline(self.arrival.get(), now);
         let connection = |address: &SocketAddr| self.connected_to(address);
         let device = match self
@@ -334,6 +355,7 @@ struct RoutedDevice(Rc<Route>);
 
 impl Drop for RoutedDevice {
     fn drop(&mut self) {
+        self.0.slot.hosts.update(|hosts| hosts - 1);
         self.0.close();
     }
 }

@@ -69,7 +69,7 @@ pub(crate) async fn complete_host_read(
 fn count_read(core: &Core, range: LbaRange, arrived: Timestamp, now: Timestamp) {
     let counters = &core.counters;
     counters.user_read_bytes.add(range.count * BLOCK_BYTES as u64);
-    counters.read_seconds.record(now.since(arrived).as_secs_f64());
+    counters.reads.record(now.since(arrived));
 }
 
 /// Refreshes the chunk addresses in the background, unless a refresh is in flight or ran recently.

@@ -41,12 +41,12 @@ fn count_write(core: &Core, user_bytes: u64, arrived: Timestamp, now: Timestamp)
     core.write.group_commit.acknowledged();
     let counters = &core.counters;
     counters.user_bytes.add(user_bytes);
-    let seconds = if user_bytes > 0 {
-        &counters.write_seconds
+    let latencies = if user_bytes > 0 {
+        &counters.writes
     } else {
-        &counters.zero_seconds
+        &counters.zeroes
     };
-    seconds.record(now.since(arrived).as_secs_f64());
+    latencies.record(now.since(arrived));
 }
 
 /// Queues the parts of one host command, which carries `user_bytes` of data. Sequences are assigned here, so

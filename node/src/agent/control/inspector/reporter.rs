@@ -1,0 +1,86 @@
+//! Sends the agent's report to the leader, and keeps the latest one for `Inspect` and the metrics.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use weft_metadata::client::MetadataClient;
+use weft_state::Level;
+use weft_state::report::{AgentStatus, REPORT_INTERVAL};
+
+use super::Inspector;
+use crate::agent::data::thread::DataThreadStopped;
+
+/// Interval at which the reporter checks whether the data plane has started. The leader misses its report until then.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Interval between two readings of the data directory's free space.
+const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(5);
+
+impl Inspector {
+    /// Reports until the agent exits.
+    pub(super) async fn report_periodically(self) -> Result<(), DataThreadStopped> {
+        let (client, data_dir) = self.wait_for_data_plane().await?;
+        tokio::spawn(self.clone().watch_free_space(data_dir));
+        let mut tick = interval(REPORT_INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tick.tick().await;
+            let sample = self.data.call(async |state| {
+                let data_plane = state.data_plane.borrow();
+                data_plane.as_ref().map(|data_plane| data_plane.sample())
+            });
+            let Some(mut sample) = sample.await? else {
+                continue;
+            };
+            sample.report.agent = self.agent_status();
+            sample.report.stopping = self.control().stopping;
+            let report = sample.report.clone();
+            self.control().sample = Some((Instant::now(), Arc::new(sample)));
+            if let Err(error) = client.report(report).await {
+                tracing::debug!(%error, "the leader did not take the agent's report");
+            }
+        }
+    }
+
+    async fn wait_for_data_plane(&self) -> Result<(MetadataClient, PathBuf), DataThreadStopped> {
+        loop {
+            let started = self.data.call(async |state| {
+                let data_plane = state.data_plane.borrow();
+                let data_plane = data_plane.as_ref()?;
+                Some((data_plane.client.clone(), data_plane.data_dir.clone()))
+            });
+            match started.await? {
+                Some(started) => return Ok(started),
+                None => sleep(START_POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    fn agent_status(&self) -> AgentStatus {
+        let control = self.control();
+        AgentStatus {
+            version: crate::VERSION.to_owned(),
+            max_level: Level::MAX,
+            data_dir_free_bytes: control.data_dir_free_bytes,
+            raft_error: match &control.monitor {
+                Some(monitor) => monitor.raft_error(),
+                None => Some("its metadata service cannot start".to_owned()),
+            },
+        }
+    }
+
+    /// A task of its own, since the file system may hang.
+    async fn watch_free_space(self, data_dir: PathBuf) {
+        loop {
+            let path = data_dir.clone();
+            let space = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&path)).await;
+            // Some file systems state no size at all.
+            let space = space.ok().and_then(Result::ok).filter(|space| space.f_blocks > 0);
+            self.control().data_dir_free_bytes =
+                space.map(|space| space.f_bavail.saturating_mul(space.f_frsize));
+            sleep(FREE_SPACE_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! The data plane's part of the agent's report: host I/O, the usage of volumes, and the volumes that nobody serves.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use weft_proto::id::{DriveId, Epoch, NodeId, VolumeId};
+use weft_state::ClusterMap;
+use weft_state::map::Phase;
+use weft_state::redundancy::MissingDrives;
+use weft_state::report::{AgentReport, FAILOVER_MAX, IoRates, VolumeReport};
+use weft_volume::engine::{Engine, HostIo};
+
+use super::DataPlane;
+
+/// Rates are means over this many report intervals.
+const RATE_INTERVALS: usize = 5;
+
+/// Measuring a volume's usage visits all its bands, so it is repeated after this long for each band. That keeps it
+/// below a thousandth of the data thread's time.
+const USAGE_INTERVAL_PER_BAND: Duration = Duration::from_millis(1);
+
+/// What the data plane knew at one moment.
+pub(crate) struct Sample {
+    pub(crate) node: NodeId,
+    pub(crate) map: Arc<ClusterMap>,
+    pub(crate) report: AgentReport,
+    /// The counters of the volumes in `report`.
+    pub(crate) host_io: BTreeMap<VolumeId, HostIo>,
+}
+
+/// The history that rates and durations are computed from.
+#[derive(Default)]
+pub(super) struct Sampler {
+    volumes: BTreeMap<(VolumeId, Option<Epoch>), VolumeHistory>,
+    unserved_since: BTreeMap<VolumeId, Instant>,
+    /// The drives that were missing at the previous sample.
+    missing: BTreeSet<DriveId>,
+}
+
+#[derive(Default)]
+struct VolumeHistory {
+    /// Oldest first.
+    counters: VecDeque<Counters>,
+    usage_due: Option<Instant>,
+    stored_bytes: u64,
+    allocated_bytes: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Counters {
+    at: Instant,
+    io: HostIo,
+    healed_bytes: u64,
+}
+
+impl DataPlane {
+    /// Takes a sample. Call it once per report interval.
+    pub(crate) fn sample(&self) -> Sample {
+        let (now, map) = (Instant::now(), self.followed.borrow().clone());
+        let sampler = &mut *self.sampler.borrow_mut();
+        let mut report = self.ownership.report();
+        let mut host_io = BTreeMap::new();
+        let mut before = std::mem::take(&mut sampler.volumes);
+        report.volumes.retain(|id, volume| {
+            let Some((engine, has_lease)) = self.presenter.engine(*id) else {
+                return false;
+            };
+            // The engine's own lease lapses for a moment whenever it seals a band.
+            volume.leased = has_lease;
+            let key = (*id, volume.epoch);
+            let mut history = before.remove(&key).unwrap_or_default();
+            let io = engine.host_io();
+            history.update_rates(now, io, volume);
+            history.update_usage(now, &engine, volume);
+            sampler.volumes.insert(key, history);
+            host_io.insert(*id, io);
+            true
+        });
+        self.presenter.report_hosts(&mut report);
+        report.unserved = sampler.unserved(now, &map, &report);
+        // The volumes may have been assessed just before the latest map arrived.
+        let missing = MissingDrives::of(&map).missing;
+        report.missing_drives = &missing & &sampler.missing;
+        sampler.missing = missing;
+        Sample {
+            node: self.node,
+            map,
+            report,
+            host_io,
+        }
+    }
+}
+
+impl Sampler {
+    /// Returns the volumes that have not been served at any sample for [`FAILOVER_MAX`].
+    fn unserved(&mut self, now: Instant, map: &ClusterMap, report: &AgentReport) -> BTreeSet<VolumeId> {
+        let unserved = map.volumes.values().filter(|volume| match volume.phase {
+            Phase::Unowned | Phase::Recovering { .. } => true,
+            Phase::Serving { owner } if owner.incarnation == report.incarnation => {
+                !report.volumes.contains_key(&volume.id)
+            }
+            Phase::Serving { owner } => !map.is_live(owner.incarnation),
+            Phase::Deleting { .. } => false,
+        });
+        self.unserved_since = unserved
+            .map(|volume| {
+                (
+                    volume.id,
+                    self.unserved_since.get(&volume.id).copied().unwrap_or(now),
+                )
+            })
+            .collect();
+        let overdue = self
+            .unserved_since
+            .iter()
+            .filter(|(_, since)| now - **since >= FAILOVER_MAX);
+        overdue.map(|(volume, _)| *volume).collect()
+    }
+}
+
+impl VolumeHistory {
+    fn update_rates(&mut self, at: Instant, io: HostIo, report: &mut VolumeReport) {
+        let healed_bytes = report.healing.done_bytes;
+        if self.counters.len() > RATE_INTERVALS {
+            self.counters.pop_front();
+        }
+        self.counters.push_back(Counters { at, io, healed_bytes });
+        let first = self.counters[0];
+        let seconds = (at - first.at).as_secs_f64().max(f64::MIN_POSITIVE);
+        // Rounded up, so that a volume with any I/O does not look idle.
+        let rate = |now: u64, before: u64| (now.saturating_sub(before) as f64 / seconds).ceil() as u64;
+        let mean = |time: Duration, commands: u64| time.as_micros() as u64 / commands.max(1);
+        report.io = IoRates {
+            reads_per_second: rate(io.reads, first.io.reads),
+            writes_per_second: rate(io.writes, first.io.writes),
+            read_bytes_per_second: rate(io.read_bytes, first.io.read_bytes),
+            write_bytes_per_second: rate(io.write_bytes, first.io.write_bytes),
+            read_latency_micros: mean(io.read_time - first.io.read_time, io.reads - first.io.reads),
+            write_latency_micros: mean(io.write_time - first.io.write_time, io.writes - first.io.writes),
+        };
+        report.healing_bytes_per_second = rate(healed_bytes, first.healed_bytes);
+        report.out_of_space = io.refused_blocks > first.io.refused_blocks;
+    }
+
+    fn update_usage(&mut self, now: Instant, engine: &Engine, report: &mut VolumeReport) {
+        if self.usage_due.is_none_or(|due| due <= now) {
+            let stats = engine.stats();
+            (self.stored_bytes, self.allocated_bytes) = (stats.stored_bytes, stats.allocated_bytes);
+            self.usage_due = Some(now + USAGE_INTERVAL_PER_BAND * stats.bands as u32);
+        }
+        (report.stored_bytes, report.allocated_bytes) = (self.stored_bytes, self.allocated_bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_means_over_the_last_intervals() {
+        let (start, mut history, mut report) =
+            (Instant::now(), VolumeHistory::default(), VolumeReport::default());
+        let mut sample = |second: u64, reads: u64, refused_blocks| {
+            let io = HostIo {
+                reads,
+                read_bytes: reads * 4096,
+                read_time: Duration::from_micros(reads * 250),
+                refused_blocks,
+                ..HostIo::default()
+            };
+            history.update_rates(start + Duration::from_secs(second), io, &mut report);
+            (report.io, report.out_of_space)
+        };
+        assert_eq!(sample(0, 70, 0), (IoRates::default(), false));
+        let busy = IoRates {
+            reads_per_second: 100,
+            read_bytes_per_second: 409_600,
+            read_latency_micros: 250,
+            ..IoRates::default()
+        };
+        assert_eq!(sample(1, 170, 1), (busy, true));
+        for second in 2..=5 {
+            assert_eq!(sample(second, 170, 1).0.reads_per_second, 100u64.div_ceil(second));
+        }
+        assert_eq!(sample(6, 170, 1), (IoRates::default(), false));
+    }
+}

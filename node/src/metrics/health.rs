@@ -1,0 +1,303 @@
+//! The metrics of the cluster's health and of single volumes.
+//!
+//! They are written anew for each scrape and never recorded, so a series ends as soon as its volume is deleted or
+//! moves, its check passes, or this agent stops leading.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+
+use metrics_exporter_prometheus::formatting::{sanitize_label_value, write_help_line, write_type_line};
+use weft_proto::id::VolumeId;
+use weft_state::ClusterMap;
+use weft_state::health::ClusterHealth;
+use weft_state::map::{Drive, DriveCondition, DriveState};
+use weft_state::redundancy::VolumeHealth;
+use weft_state::report::AgentReport;
+use weft_volume::engine::HostIo;
+
+/// Most volumes for which an owner exports series, nine for each.
+const OWNED_VOLUMES_MAX: usize = 250;
+/// Most volumes for which the leader exports series, two for each.
+const ASSESSED_VOLUMES_MAX: usize = 1000;
+
+weft_proto::metrics! {
+    STATUS = "weft_health_status", Gauge, "", [],
+        "Verdict of `weft health`: 0 ok, 1 warning, 2 error. Only the leader exports it.";
+    CHECK = "weft_health_check", Gauge, "", ["code", "severity", "subject"],
+        "1 for each volume, drive, node or pool that a check of `weft health` names, up to 100 for each check. \
+         Only the leader exports it.";
+    VOLUMES = "weft_health_volumes", Gauge, "volumes", ["health"],
+        "Volumes by health: healthy, degraded, critical, unavailable or lost. Only the leader exports it.";
+    RECOVERY_REMAINING = "weft_recovery_remaining_bytes", Gauge, "bytes", ["kind"],
+        "Chunks that are left to move, by kind: rebuild, drain, reencode, rebalance, or waiting (on absent \
+         drives that are not out yet). Only the leader exports it.";
+    RECOVERY_RATE = "weft_recovery_bytes_per_second", Gauge, "bytes per second", [],
+        "Rate at which all owners have moved chunks in the last five seconds. Only the leader exports it.";
+    DRIVE_CONDITION = "weft_drive_condition", Gauge, "", ["drive", "condition"],
+        "1 for each drive, with its condition as the cluster sees it: normal, slow, unreachable, absent, failed \
+         or node_down. Only the leader exports it.";
+    DRIVE_LEAVING = "weft_drive_leaving", Gauge, "", ["drive"],
+        "1 if a drive is out, failed or being drained, otherwise 0. Only the leader exports it.";
+    DRIVE_DATA_MISSING = "weft_drive_data_missing", Gauge, "", ["drive"],
+        "1 while a drive is missing and volumes have data on it that is not rebuilt yet, otherwise 0. Only the \
+         leader exports it.";
+    POOL_TOTAL = "weft_pool_total_bytes", Gauge, "bytes", ["pool"],
+        "Data that hosts can store on a pool's drives in service, without parity. Only the leader exports it.";
+    POOL_STORED = "weft_pool_stored_bytes", Gauge, "bytes", ["pool"],
+        "Data that hosts have stored in a pool, without parity. Only the leader exports it.";
+    POOL_FREE = "weft_pool_free_bytes", Gauge, "bytes", ["pool"],
+        "Data that hosts can still add to a pool, without parity. Only the leader exports it.";
+    POOL_PROVISIONED = "weft_pool_provisioned_bytes", Gauge, "bytes", ["pool"],
+        "Sum of the sizes of a pool's volumes. Only the leader exports it.";
+    VOLUME_HEALTH = "weft_volume_health", Gauge, "", ["volume"],
+        "Health of a volume: 0 healthy, 1 degraded, 2 critical, 3 unavailable, 4 lost. The leader exports it \
+         for up to 1,000 volumes, the least healthy first.";
+    VOLUME_SPARE = "weft_volume_failures_to_spare", Gauge, "failure domains", ["volume"],
+        "Further failure domains that a volume can lose. The leader exports it for up to 1,000 volumes, the \
+         least healthy first.";
+    HOST_COMMANDS = "weft_volume_host_commands_total", Counter, "commands", ["volume", "op"],
+        "Reads and writes that a volume completed since this agent took it over. An owner exports it for its \
+         250 oldest volumes.";
+    HOST_BYTES = "weft_volume_host_bytes_total", Counter, "bytes", ["volume", "op"],
+        "Bytes of a volume's reads and writes. An owner exports it for its 250 oldest volumes.";
+    HOST_SECONDS = "weft_volume_host_seconds_total", Counter, "seconds", ["volume", "op"],
+        "Sum of the latencies of a volume's reads and writes in its engine. An owner exports it for its 250 \
+         oldest volumes.";
+    VOLUME_SIZE = "weft_volume_size_bytes", Gauge, "bytes", ["volume"],
+        "Size of a volume. An owner exports it for its 250 oldest volumes.";
+    VOLUME_STORED = "weft_volume_stored_bytes", Gauge, "bytes", ["volume"],
+        "Estimate of the data that hosts have stored in a volume, without parity. An owner exports it for its \
+         250 oldest volumes.";
+    VOLUME_ALLOCATED = "weft_volume_allocated_bytes", Gauge, "bytes", ["volume"],
+        "Drive space of a volume, with parity and garbage. An owner exports it for its 250 oldest volumes.";
+    VOLUMES_OMITTED = "weft_agent_volumes_without_metrics", Gauge, "volumes", [],
+        "Volumes that this agent serves beyond the 250 for which it exports series.";
+}
+
+/// The inputs of one scrape.
+pub(crate) struct Snapshot {
+    pub(crate) map: Arc<ClusterMap>,
+    /// The agent's latest report, and the counters of the volumes in it.
+    pub(crate) owned: Option<(AgentReport, BTreeMap<VolumeId, HostIo>)>,
+    /// The cluster's health, if this agent leads.
+    pub(crate) health: Option<ClusterHealth>,
+}
+
+/// The lines of each metric.
+#[derive(Default)]
+struct Series(BTreeMap<&'static str, String>);
+
+impl Series {
+    /// Adds one series. `values` are those of the metric's labels, in the order of its declaration.
+    fn add(&mut self, name: &'static str, values: &[&str], value: impl Display) {
+        let metric = METRICS.iter().find(|metric| metric.name == name);
+        let labels = metric.into_iter().flat_map(|metric| metric.labels).zip(values);
+        let labels: Vec<_> = labels
+            .map(|(label, value)| format!("{label}=\"{}\"", sanitize_label_value(value)))
+            .collect();
+        *self.0.entry(name).or_default() += &match labels[..] {
+            [] => format!("{name} {value}\n"),
+            _ => format!("{name}{{{}}} {value}\n", labels.join(",")),
+        };
+    }
+}
+
+impl Snapshot {
+    /// Returns the series in Prometheus' text format.
+    pub(super) fn render(&self) -> String {
+        let mut series = Series::default();
+        if let Some((report, host_io)) = &self.owned {
+            self.add_owned(&mut series, report, host_io);
+        }
+        if let Some(health) = &self.health {
+            add_verdict(&mut series, health);
+            self.add_volumes(&mut series, health);
+            self.add_drives_and_pools(&mut series, health);
+        }
+        let mut text = String::new();
+        for metric in METRICS {
+            if let Some(lines) = series.0.get(metric.name) {
+                write_help_line(&mut text, metric.name, None, None, metric.help);
+                write_type_line(&mut text, metric.name, None, None, &metric.kind.to_string());
+                text += lines;
+                text.push('\n');
+            }
+        }
+        text
+    }
+
+    /// Whether a recorded line is about a pool that has been deleted. The recorder never forgets a series.
+    pub(super) fn is_of_deleted_pool(&self, line: &str) -> bool {
+        let labels = line.strip_prefix("weft_metadata_pool_");
+        let pool = labels.and_then(|labels| labels.split_once("pool=\"")?.1.split('"').next());
+        pool.is_some_and(|pool| self.map.pool_named(pool).is_none())
+    }
+
+    fn add_owned(&self, series: &mut Series, report: &AgentReport, host_io: &BTreeMap<VolumeId, HostIo>) {
+        let omitted = report.volumes.len().saturating_sub(OWNED_VOLUMES_MAX);
+        series.add(VOLUMES_OMITTED, &[], omitted);
+        for (id, reported) in report.volumes.iter().take(OWNED_VOLUMES_MAX) {
+            let (Some(volume), Some(io)) = (self.map.volumes.get(id), host_io.get(id)) else {
+                continue;
+            };
+            let name = volume.name.as_str();
+            for (op, commands, bytes, time) in [
+                ("read", io.reads, io.read_bytes, io.read_time),
+                ("write", io.writes, io.write_bytes, io.write_time),
+            ] {
+                series.add(HOST_COMMANDS, &[name, op], commands);
+                series.add(HOST_BYTES, &[name, op], bytes);
+                series.add(HOST_SECONDS, &[name, op], time.as_secs_f64());
+            }
+            series.add(VOLUME_SIZE, &[name], volume.size_bytes);
+            series.add(VOLUME_STORED, &[name], reported.stored_bytes);
+            series.add(VOLUME_ALLOCATED, &[name], reported.allocated_bytes);
+        }
+    }
+
+    fn add_volumes(&self, series: &mut Series, health: &ClusterHealth) {
+        use VolumeHealth::{Critical, Degraded, Healthy, Lost, Unavailable};
+        for state in [Healthy, Degraded, Critical, Unavailable, Lost] {
+            let count = health
+                .volumes
+                .values()
+                .filter(|status| status.health == state)
+                .count();
+            series.add(VOLUMES, &[state.label()], count);
+        }
+        let mut volumes: Vec<_> = health.volumes.iter().collect();
+        volumes.sort_by_key(|(_, status)| Reverse(status.health));
+        for (id, status) in volumes.into_iter().take(ASSESSED_VOLUMES_MAX) {
+            if let Some(volume) = self.map.volumes.get(id) {
+                series.add(VOLUME_HEALTH, &[&volume.name], status.health as u8);
+                series.add(VOLUME_SPARE, &[&volume.name], status.failures_to_spare);
+            }
+        }
+    }
+
+    fn add_drives_and_pools(&self, series: &mut Series, health: &ClusterHealth) {
+        for drive in self
+            .map
+            .drives
+            .values()
+            .filter(|drive| drive.state != DriveState::Removed)
+        {
+            let name = drive.name.as_str();
+            series.add(DRIVE_CONDITION, &[name, self.condition(drive)], 1);
+            series.add(DRIVE_LEAVING, &[name], u8::from(drive.is_leaving()));
+            series.add(
+                DRIVE_DATA_MISSING,
+                &[name],
+                u8::from(health.missing_drives.contains(&drive.id)),
+            );
+        }
+        for (id, capacity) in &health.pools {
+            if let Some(pool) = self.map.pools.get(id) {
+                series.add(POOL_TOTAL, &[&pool.name], capacity.total_bytes);
+                series.add(POOL_STORED, &[&pool.name], capacity.stored_bytes);
+                series.add(POOL_FREE, &[&pool.name], capacity.free_bytes);
+                series.add(POOL_PROVISIONED, &[&pool.name], capacity.provisioned_bytes);
+            }
+        }
+    }
+
+    fn condition(&self, drive: &Drive) -> &'static str {
+        match (drive.state, drive.condition) {
+            (DriveState::Failed | DriveState::Removed, _) => "failed",
+            (DriveState::Offline, _) => "absent",
+            (_, DriveCondition::Unreachable) => "unreachable",
+            _ if !self.map.in_service(drive) => "node_down",
+            (_, DriveCondition::Slow) => "slow",
+            (_, DriveCondition::Normal) => "normal",
+        }
+    }
+}
+
+fn add_verdict(series: &mut Series, health: &ClusterHealth) {
+    series.add(STATUS, &[], health.status as u8);
+    for check in &health.checks {
+        for subject in &check.subjects {
+            series.add(CHECK, &[&check.code, check.severity.label(), subject], 1);
+        }
+    }
+    let recovery = &health.recovery;
+    for (kind, bytes) in [
+        ("rebuild", recovery.progress.rebuild_bytes),
+        ("drain", recovery.progress.drain_bytes),
+        ("reencode", recovery.progress.reencode_bytes),
+        ("rebalance", recovery.progress.rebalance_bytes),
+        ("waiting", recovery.waiting_bytes),
+    ] {
+        series.add(RECOVERY_REMAINING, &[kind], bytes);
+    }
+    series.add(RECOVERY_RATE, &[], recovery.bytes_per_second);
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_proto::band::Geometry;
+    use weft_proto::id::{Epoch, IncarnationId, LayerId, PoolId};
+    use weft_state::ClusterState;
+    use weft_state::health::{RaftView, assess};
+    use weft_state::map::{Phase, Presentation, Volume};
+    use weft_state::report::{Reports, VolumeReport};
+
+    use super::*;
+
+    fn volume(id: u64) -> Volume {
+        Volume {
+            id: VolumeId(id),
+            name: format!("v{id}"),
+            pool: PoolId(1),
+            size_bytes: 1 << 30,
+            block_bytes: 4096,
+            geometry: Geometry { k: 2, m: 1 },
+            uuid: [0; 16],
+            subnqn: format!("nqn.2026-01.example:{id}").parse().unwrap(),
+            allowed_hosts: [].into(),
+            presentation: Presentation::All,
+            layer: LayerId(id),
+            epoch: Epoch(0),
+            phase: Phase::Unowned,
+            preferred: None,
+            move_to: None,
+            pinned: None,
+            next_geometry: None,
+            geometry_since: None,
+            scrub: weft_state::scrub::ScrubState::default(),
+        }
+    }
+
+    #[test]
+    fn the_series_of_volumes_are_bounded_and_include_the_unhealthy_ones() {
+        let ids = || (1..=1200).map(VolumeId);
+        let mut state = ClusterState::default();
+        state.map.volumes = ids().map(|id| (id, volume(id.0))).collect();
+        let mut health = assess(&state, &Reports::new(), &RaftView::default(), 0);
+        health.volumes.get_mut(&VolumeId(1200)).unwrap().health = VolumeHealth::Lost;
+        let mut report = AgentReport::new(IncarnationId(1));
+        report.volumes = ids().map(|id| (id, VolumeReport::default())).collect();
+        let snapshot = Snapshot {
+            map: Arc::new(state.map),
+            owned: Some((report, ids().map(|id| (id, HostIo::default())).collect())),
+            health: Some(health),
+        };
+        let text = snapshot.render();
+        let with_volume = text.lines().filter(|line| line.contains("{volume="));
+        assert_eq!(
+            with_volume.count(),
+            9 * OWNED_VOLUMES_MAX + 2 * ASSESSED_VOLUMES_MAX
+        );
+        for line in [
+            "weft_volume_health{volume=\"v1200\"} 4",
+            "weft_health_volumes{health=\"healthy\"} 1199",
+            "weft_agent_volumes_without_metrics 950",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line}");
+        }
+        assert!(snapshot.is_of_deleted_pool("weft_metadata_pool_capacity_bytes{pool=\"old\"} 1"));
+        assert!(!snapshot.is_of_deleted_pool("weft_metadata_map_version 1"));
+    }
+}
