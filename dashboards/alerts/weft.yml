@@ -42,11 +42,11 @@ groups:
           summary: "{{ $labels.instance }} has been unreachable for five minutes"
           runbook: "docs/operating/alerts.md#weftagentdown"
       - alert: WeftDriveGone
-        expr: "weft_block_drive_gone == 1"
+        expr: "weft_block_drive_gone == 1 or max by (drive) (weft_drive_data_missing == 1 and on (drive) weft_drive_condition{condition=~\"failed|absent\"})"
         labels:
           severity: critical
         annotations:
-          summary: "drive {{ $labels.drive }} of {{ $labels.instance }} is gone"
+          summary: "drive {{ $labels.drive }} {{ with $labels.instance }}of {{ . }} is gone{{ else }}is gone, and its data is not rebuilt yet{{ end }}"
           runbook: "docs/operating/alerts.md#weftdrivegone"
       - alert: WeftDriveErrors
         expr: "sum by (instance, drive) (increase(weft_block_errors_total[10m])) > 0"
@@ -101,19 +101,19 @@ groups:
           summary: "{{ $labels.instance }} has not repaired {{ $value | humanize }} blocks that did not match their checksum"
           runbook: "docs/operating/alerts.md#weftnotrepaired"
       - alert: WeftPoolFilling
-        expr: "max by (pool) (weft_metadata_pool_available_bytes / weft_metadata_pool_capacity_bytes) < 0.1"
+        expr: "max by (pool) (weft_pool_total_bytes) and on (pool) label_replace(weft_health_check{code=\"pool_nearly_full\"}, \"pool\", \"$1\", \"subject\", \"(.*)\")"
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "pool {{ $labels.pool }} has {{ $value | humanizePercentage }} of its capacity left for host writes"
+          summary: "pool {{ $labels.pool }} is nearly full"
           runbook: "docs/operating/alerts.md#weftpoolfilling"
       - alert: WeftPoolFull
-        expr: "sum by (instance) (increase(weft_volume_capacity_exceeded_blocks_total[5m])) > 0"
+        expr: "sum by (instance) (increase(weft_volume_capacity_exceeded_blocks_total[5m])) > 0 or max by (subject) (weft_health_check{code=\"pool_full\"})"
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} rejected writes of {{ $value | humanize }} blocks because the pool is full"
+          summary: "{{ if $labels.subject }}pool {{ $labels.subject }} is full{{ else }}{{ $labels.instance }} rejected writes of {{ $value | humanize }} blocks because the pool is full{{ end }}"
           runbook: "docs/operating/alerts.md#weftpoolfull"
       - alert: WeftVolumeSilenced
         expr: "weft_agent_silenced_volumes > 0"
@@ -155,3 +155,193 @@ groups:
         annotations:
           summary: "an upgrade to cluster level {{ $value }} was started a week ago and is not finished"
           runbook: "docs/operating/alerts.md#weftupgradenotfinished"
+      - alert: WeftVolumeLost
+        expr: "max by (subject) (weft_health_check{code=\"volume_lost\"})"
+        labels:
+          severity: critical
+        annotations:
+          summary: "volume {{ $labels.subject }} has lost data"
+          runbook: "docs/operating/alerts.md#weftvolumelost"
+      - alert: WeftVolumeUnavailable
+        expr: "max by (subject) (weft_health_check{code=\"volume_unavailable\"})"
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: "volume {{ $labels.subject }} is unavailable"
+          runbook: "docs/operating/alerts.md#weftvolumeunavailable"
+      - alert: WeftDataDamaged
+        expr: "max by (subject) (weft_health_check{code=\"data_damaged\"})"
+        labels:
+          severity: critical
+        annotations:
+          summary: "volume {{ $labels.subject }} has damage that could not be repaired"
+          runbook: "docs/operating/alerts.md#weftdatadamaged"
+      - alert: WeftVolumeCritical
+        expr: "max by (subject) (weft_health_check{code=\"volume_critical\"})"
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "volume {{ $labels.subject }} has no failure to spare"
+          runbook: "docs/operating/alerts.md#weftvolumecritical"
+      - alert: WeftVolumeDegraded
+        expr: "max by (subject) (weft_health_check{code=\"volume_degraded\"})"
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "volume {{ $labels.subject }} is degraded"
+          runbook: "docs/operating/alerts.md#weftvolumedegraded"
+      - alert: WeftHealingBlocked
+        expr: "max by (subject) (weft_health_check{code=\"healing_blocked\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the data of volume {{ $labels.subject }} cannot be rebuilt or moved"
+          runbook: "docs/operating/alerts.md#wefthealingblocked"
+      - alert: WeftNodeDown
+        expr: "max by (subject) (weft_health_check{code=\"node_down\"})"
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "node {{ $labels.subject }} is down"
+          runbook: "docs/operating/alerts.md#weftnodedown"
+      - alert: WeftMaintenanceLong
+        expr: "max by (subject) (weft_health_check{code=\"node_maintenance\"})"
+        for: 8h
+        labels:
+          severity: warning
+        annotations:
+          summary: "node {{ $labels.subject }} has been in maintenance for eight hours"
+          runbook: "docs/operating/alerts.md#weftmaintenancelong"
+      - alert: WeftDriveFailed
+        expr: "max by (subject) (weft_health_check{code=~\"drive_failed|drive_absent\"})"
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "drive {{ $labels.subject }} has failed or is absent"
+          runbook: "docs/operating/alerts.md#weftdrivefailed"
+      - alert: WeftDriveUnreachable
+        expr: "max by (subject) (weft_health_check{code=~\"drive_unreachable|drive_path_down\"})"
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "agents cannot reach drive {{ $labels.subject }}"
+          runbook: "docs/operating/alerts.md#weftdriveunreachable"
+      - alert: WeftDriveUnhealthy
+        expr: "max by (subject) (weft_health_check{code=~\"drive_slow|drive_errors\"})"
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "drive {{ $labels.subject }} is slow or beyond its error budget"
+          runbook: "docs/operating/alerts.md#weftdriveunhealthy"
+      - alert: WeftDriveLeftOver
+        expr: "max by (subject) (weft_health_check{code=~\"drive_out|drive_draining|drive_drained\"})"
+        for: 1d
+        labels:
+          severity: info
+        annotations:
+          summary: "drive {{ $labels.subject }} has been out, draining or drained for a day"
+          runbook: "docs/operating/alerts.md#weftdriveleftover"
+      - alert: WeftAgentNotReporting
+        expr: "max by (subject) (weft_health_check{code=\"agent_not_reporting\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "node {{ $labels.subject }} sends no health reports"
+          runbook: "docs/operating/alerts.md#weftagentnotreporting"
+      - alert: WeftVoterUnhealthy
+        expr: "max by (subject) (weft_health_check{code=~\"raft_stopped|voter_down|voter_lagging\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the Raft member on {{ $labels.subject }} is down, lags or cannot persist"
+          runbook: "docs/operating/alerts.md#weftvoterunhealthy"
+      - alert: WeftNoVoterToSpare
+        expr: "max(weft_health_check{code=\"no_voter_to_spare\"})"
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the cluster loses its leader if one more voter fails"
+          runbook: "docs/operating/alerts.md#weftnovotertospare"
+      - alert: WeftTooFewVoters
+        expr: "max by (subject) (weft_health_check{code=\"too_few_voters\", severity=\"warning\"})"
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the cluster has {{ $labels.subject }} configured voters"
+          runbook: "docs/operating/alerts.md#wefttoofewvoters"
+      - alert: WeftDataDirFull
+        expr: "max by (subject) (weft_health_check{code=\"data_dir_full\"})"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the data directory of {{ $labels.subject }} is full"
+          runbook: "docs/operating/alerts.md#weftdatadirfull"
+      - alert: WeftDataDirFilling
+        expr: "max by (subject) (weft_health_check{code=\"data_dir_nearly_full\"})"
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the data directory of {{ $labels.subject }} is nearly full"
+          runbook: "docs/operating/alerts.md#weftdatadirfilling"
+      - alert: WeftPoolOvercommitted
+        expr: "max by (subject) (weft_health_check{code=\"pool_overcommitted\", severity=\"warning\"})"
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "pool {{ $labels.subject }} is filling up and is smaller than its volumes"
+          runbook: "docs/operating/alerts.md#weftpoolovercommitted"
+      - alert: WeftPoolGeometry
+        expr: "max by (subject) (weft_health_check{code=\"pool_geometry\"})"
+        for: 1d
+        labels:
+          severity: info
+        annotations:
+          summary: "the default erasure code of pool {{ $labels.subject }} does not fit"
+          runbook: "docs/operating/alerts.md#weftpoolgeometry"
+      - alert: WeftQuarantineLarge
+        expr: "max by (subject) (weft_health_check{code=\"quarantine_large\"})"
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "pool {{ $labels.subject }} has much space in quarantine"
+          runbook: "docs/operating/alerts.md#weftquarantinelarge"
+      - alert: WeftScrubOverdue
+        expr: "max by (subject) (weft_health_check{code=\"scrub_overdue\"})"
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "volume {{ $labels.subject }} has not been verified within the scrub period"
+          runbook: "docs/operating/alerts.md#weftscruboverdue"
+      - alert: WeftMixedVersions
+        expr: "max(weft_health_check{code=\"mixed_versions\"})"
+        for: 1d
+        labels:
+          severity: warning
+        annotations:
+          summary: "the agents have run different versions for a day"
+          runbook: "docs/operating/alerts.md#weftmixedversions"
+      - alert: WeftHealingOff
+        expr: "max(weft_health_check{code=\"upgrade_unfinished\"}) and max(weft_agent_cluster_level) < 2"
+        for: 1d
+        labels:
+          severity: warning
+        annotations:
+          summary: "the cluster does not heal itself, because its upgrade is not finished"
+          runbook: "docs/operating/alerts.md#wefthealingoff"

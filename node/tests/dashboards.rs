@@ -10,6 +10,7 @@ use std::process::Command;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use weft_state::health::Code;
 
 /// Labels that Prometheus adds by itself.
 const SCRAPE_LABELS: [&str; 3] = ["instance", "job", "le"];
@@ -286,6 +287,42 @@ fn every_alert_has_a_paragraph_for_the_operator() {
     let names: BTreeSet<&str> = alerts.iter().map(|alert| alert.name.as_str()).collect();
     assert_eq!(headings, names);
     assert_eq!(alerts.len(), names.len(), "an alert is there twice");
+}
+
+#[test]
+fn every_health_check_has_an_alert_and_is_documented() {
+    let page = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating/health.md"));
+    let alerts = alerts();
+    let matchers = alerts
+        .iter()
+        .filter_map(|alert| alert.expr.split_once("{code=")?.1.split('"').nth(1));
+    let mut alerted: BTreeSet<&str> = matchers.flat_map(words).collect();
+    // No leader is there to export it. WeftNoLeader reads Raft's own metric.
+    alerted.insert(Code::NoLeader.label());
+    assert_eq!(alerted, Code::ALL.iter().map(|code| code.label()).collect());
+    for code in alerted {
+        assert!(
+            page.contains(&format!("| `{code}` |")),
+            "{code} is not in health.md"
+        );
+    }
+}
+
+#[test]
+fn every_alert_has_a_test_that_fires_and_one_that_is_silent() {
+    let files = std::fs::read_dir(folder().join("alerts/tests")).expect("dashboards/alerts/tests");
+    let tests: String = files
+        .map(|entry| read(&entry.expect("a folder entry").path()))
+        .collect();
+    for Alert { name, .. } in alerts() {
+        let is_silent =
+            |line: &str| line.contains(&format!("alertname: {name},")) && line.contains("exp_alerts: []");
+        assert!(tests.lines().any(is_silent), "{name} is never silent");
+        assert!(
+            tests.contains(&format!("- alertname: {name}\n")),
+            "{name} never fires"
+        );
+    }
 }
 
 #[test]

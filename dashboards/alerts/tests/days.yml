@@ -1,0 +1,78 @@
+# Tests of the alerts that fire within hours or days, for `promtool test rules`. Each alert fires once and is silent once.
+rule_files: [../weft.yml]
+evaluation_interval: 1h
+tests:
+  - interval: 1h
+    input_series:
+      - { series: 'weft_agent_max_level{instance="a"}', values: '2x168' }
+      - { series: 'weft_agent_cluster_level{instance="a"}', values: '1x168' }
+    alert_rule_test:
+      - { alertname: WeftUpgradeNotFinished, eval_time: 167h, exp_alerts: [] }
+      - alertname: WeftUpgradeNotFinished
+        eval_time: 168h
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations: { summary: "an upgrade to cluster level 2 was started a week ago and is not finished", runbook: "docs/operating/alerts.md#weftupgradenotfinished" }
+
+  - interval: 1h
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="node_maintenance", severity="warning", subject="n1"}', values: '_ 1x9' }
+    alert_rule_test:
+      - { alertname: WeftMaintenanceLong, eval_time: 8h, exp_alerts: [] }
+      - alertname: WeftMaintenanceLong
+        eval_time: 9h
+        exp_alerts:
+          - exp_labels: { subject: n1, severity: warning }
+            exp_annotations: { summary: "node n1 has been in maintenance for eight hours", runbook: "docs/operating/alerts.md#weftmaintenancelong" }
+
+  - interval: 1h
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="drive_out", severity="warning", subject="d1"}', values: '_ 1x25' }
+      - { series: 'weft_health_check{instance="a", code="drive_draining", severity="note", subject="d2"}', values: '_ 1x25' }
+      - { series: 'weft_health_check{instance="a", code="drive_drained", severity="note", subject="d3"}', values: '_ 1x25' }
+    alert_rule_test:
+      - { alertname: WeftDriveLeftOver, eval_time: 24h, exp_alerts: [] }
+      - alertname: WeftDriveLeftOver
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: { subject: d1, severity: info }
+            exp_annotations: { summary: "drive d1 has been out, draining or drained for a day", runbook: "docs/operating/alerts.md#weftdriveleftover" }
+          - exp_labels: { subject: d2, severity: info }
+            exp_annotations: { summary: "drive d2 has been out, draining or drained for a day", runbook: "docs/operating/alerts.md#weftdriveleftover" }
+          - exp_labels: { subject: d3, severity: info }
+            exp_annotations: { summary: "drive d3 has been out, draining or drained for a day", runbook: "docs/operating/alerts.md#weftdriveleftover" }
+
+  - interval: 1h
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="pool_geometry", severity="note", subject="p1"}', values: '_ 1x25' }
+    alert_rule_test:
+      - { alertname: WeftPoolGeometry, eval_time: 24h, exp_alerts: [] }
+      - alertname: WeftPoolGeometry
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: { subject: p1, severity: info }
+            exp_annotations: { summary: "the default erasure code of pool p1 does not fit", runbook: "docs/operating/alerts.md#weftpoolgeometry" }
+
+  - interval: 1h
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="mixed_versions", severity="warning", subject="1.0"}', values: '_ 1x25' }
+    alert_rule_test:
+      - { alertname: WeftMixedVersions, eval_time: 24h, exp_alerts: [] }
+      - alertname: WeftMixedVersions
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations: { summary: "the agents have run different versions for a day", runbook: "docs/operating/alerts.md#weftmixedversions" }
+
+  - interval: 1h
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="upgrade_unfinished", severity="warning", subject="level 1"}', values: '1x29' }
+      - { series: 'weft_agent_cluster_level{instance="a"}', values: '1x25 2x3' }
+    alert_rule_test:
+      - { alertname: WeftHealingOff, eval_time: 23h, exp_alerts: [] }
+      - alertname: WeftHealingOff
+        eval_time: 24h
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations: { summary: "the cluster does not heal itself, because its upgrade is not finished", runbook: "docs/operating/alerts.md#wefthealingoff" }
+      - { alertname: WeftHealingOff, eval_time: 27h, exp_alerts: [] }
