@@ -13,6 +13,7 @@ use weft_proto::grpc::admin::InspectRequest;
 use weft_proto::grpc::admin::admin_client::AdminClient;
 use weft_proto::id::{DriveId, VolumeId};
 use weft_state::Level;
+use weft_state::health::ClusterHealth;
 
 use crate::{Client, Error, ErrorKind, Result, validate};
 
@@ -109,6 +110,20 @@ impl AgentState {
             leased: volume["leased"].as_bool(),
             suspect_drives: volume["drives_suspect"].as_u64(),
         })
+    }
+
+    /// The name of a volume that [`AgentState::health`] has, if the agent reports it.
+    #[must_use]
+    pub fn volume_name(&self, volume: VolumeId) -> Option<String> {
+        self.0["volume_names"][volume.to_string()]
+            .as_str()
+            .map(str::to_owned)
+    }
+
+    /// What the agent knows about the cluster's health without a leader. Older releases do not report it.
+    #[must_use]
+    pub fn health(&self) -> Option<ClusterHealth> {
+        ClusterHealth::deserialize(&self.0["health"]).ok()
     }
 
     /// The socket paths of the guests on this agent's server, by volume name.

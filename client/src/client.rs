@@ -9,7 +9,7 @@ use weft_metadata::client::{ClientError, MetadataClient};
 use weft_state::{ClusterMap, Command, Level, Reply};
 
 use crate::agent::{self, IN_NO_CLUSTER};
-use crate::{Error, Result, refusal, validate};
+use crate::{Error, Result, below_level, events, refusal, validate};
 
 /// Default for [`Client::with_timeout`].
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -47,7 +47,9 @@ impl Client {
         }
         seeds.iter().try_for_each(|address| validate::address(address))?;
         Ok(Self {
-            metadata: MetadataClient::new(seeds.clone()).with_deadline(DEFAULT_TIMEOUT),
+            metadata: MetadataClient::new(seeds.clone())
+                .with_deadline(DEFAULT_TIMEOUT)
+                .with_actor(&events::local_actor()),
             seeds,
             timeout: DEFAULT_TIMEOUT,
         })
@@ -62,6 +64,14 @@ impl Client {
         self
     }
 
+    /// Sets the name under which the cluster's history records this client's changes. The default is `user@host` of
+    /// this process. The cluster does not verify it.
+    #[must_use]
+    pub fn with_actor(mut self, actor: &str) -> Self {
+        self.metadata = self.metadata.with_actor(actor);
+        self
+    }
+
     /// Reads the current cluster map. It contains the cluster's authentication key, so do not pass it on to users.
     pub async fn map(&self) -> Result<ClusterMap> {
         let first_attempt = FIRST_ATTEMPT_TIMEOUT.min(self.timeout);
@@ -72,12 +82,14 @@ impl Client {
         if let Ok(agent) = agent::inspect(address).await
             && agent.state() == Some(IN_NO_CLUSTER)
         {
-            return Err(
-                Error::unreachable(format!("the agent at {address} is in no cluster yet"))
-                    .with_hint("run `weft init` or `weft join`"),
-            );
+            return Err(Error::in_no_cluster(address));
         }
         self.explain(self.metadata.map().await).await
+    }
+
+    /// Reads the map, in which unreachable external drives are marked at every level.
+    pub(crate) async fn observed_map(&self) -> Result<ClusterMap> {
+        Ok(below_level::observe_external_drives(self.map().await?).await)
     }
 
     /// Reads the Raft membership and the space usage.
@@ -160,17 +172,13 @@ impl Client {
             });
             let down: Vec<String> = join_all(probes).await.into_iter().flatten().collect();
             if !down.is_empty() {
-                return Error::unreachable(format!(
-                    "the cluster has no leader because too few voters are reachable; start the agents of {}",
-                    down.join(", ")
-                ));
+                return Error::too_few_voters(&down);
             }
         }
-        Error::unreachable(format!(
+        Error::no_agent(format!(
             "{error}; tried {} for {} s",
             self.seeds.join(", "),
             self.timeout.as_secs()
         ))
-        .with_hint("give the addresses of running agents with --cluster HOST:PORT,... or WEFT_CLUSTER")
     }
 }

@@ -1,17 +1,25 @@
 //! Creating a cluster, joining one, and its overall status.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use weft_metadata::Status;
 use weft_proto::band::{BandPurpose, Geometry};
 use weft_proto::grpc::admin::{InitRequest, JoinRequest};
 use weft_proto::id::{ClusterId, NodeId};
 use weft_state::ClusterMap;
+use weft_state::capacity::PoolCapacity;
+use weft_state::health::ClusterHealth;
 use weft_state::map::{Cluster, Pool};
+use weft_state::redundancy::VolumeHealth;
+use weft_state::report::IoRates;
 use weft_state::reserve::PoolSpace;
 
 use crate::owners::Owners;
 use crate::text::as_display;
-use crate::{Client, Error, Result, agent, refusal, validate, view};
+use crate::{
+    Client, Error, HealthReport, RebuildStatus, Result, agent, below_level, refusal, validate, view,
+};
 
 /// The identity of an agent that has created or joined a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -45,17 +53,27 @@ pub struct ClusterStatus {
     pub drives: usize,
     /// Number of drives in service.
     pub drives_online: usize,
-    /// Names of the drives that are offline, failed, or on a node that is down.
+    /// Names of the drives that are offline, failed, unreachable, or on a node that is down.
     pub drives_down: Vec<String>,
     /// Number of volumes.
     pub volumes: usize,
-    /// Names of the volumes that do not serve I/O, because they wait for drives or an owner.
+    /// Names of the volumes that do not serve all their data, because they wait for drives or an owner.
     pub volumes_waiting: Vec<String>,
+    /// Number of volumes of each health that occurs.
+    pub volumes_by_health: BTreeMap<VolumeHealth, usize>,
     /// Capacity of each pool.
     pub pools: Vec<PoolStatus>,
+    /// The verdict and the findings.
+    #[serde(flatten)]
+    pub health: HealthReport,
+    /// The data that is left to move.
+    pub recovery: RebuildStatus,
+    /// Host I/O over the last few seconds; `None` if there are volumes and no owner reports it.
+    pub io: Option<IoRates>,
 }
 
-/// Capacity of a pool, over its drives in service. Sizes are raw, that is with parity, except for `usable_bytes`.
+/// Capacity of a pool, over its drives in service. Sizes are raw, that is with parity, unless they are
+/// described as host data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct PoolStatus {
@@ -75,14 +93,19 @@ pub struct PoolStatus {
     /// Free space that is spread over enough failure domains to form bands.
     #[serde(rename = "free_in_reach_bytes")]
     pub allocatable_bytes: u64,
-    /// Free space that host writes may use.
+    /// Host data that can still be added.
     pub free_for_hosts_bytes: u64,
     /// Space that was freed and cannot be reused until its last writer is fenced.
     pub quarantined_bytes: u64,
     /// Space reserved for rebuilds, compaction, takeovers and checkpoints.
     pub reserved_bytes: u64,
-    /// Host data that the empty pool can store with its default erasure code.
+    /// Host data that the pool can store in all.
     pub usable_bytes: u64,
+    /// Host data that is stored; `None` if the leader's release does not report it.
+    pub stored_bytes: Option<u64>,
+    /// The erasure code that the figures of host data assume: the least efficient one of the pool's volumes.
+    #[serde(serialize_with = "as_display")]
+    pub capacity_ec: Geometry,
     /// If the default erasure code does not fit the pool: an explanation, with a code that does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub too_few_domains: Option<String>,
@@ -130,19 +153,33 @@ impl Client {
 
     /// Returns the health and capacity of the cluster.
     pub async fn status(&self) -> Result<ClusterStatus> {
-        let map = self.map().await?;
+        self.status_of(self.map().await?).await
+    }
+
+    pub(crate) async fn status_of(&self, map: ClusterMap) -> Result<ClusterStatus> {
+        let map = below_level::observe_external_drives(map).await;
         let status = self.metadata_status().await?;
+        let health = self.assessment(&map).await?;
         let volumes: Vec<_> = map.volumes.values().collect();
         let owners = Owners::query(&map, &volumes).await;
-        Ok(ClusterStatus::new(&map, &status, &owners))
+        Ok(ClusterStatus::new(&map, &status, &owners, &health))
     }
 }
 
 impl ClusterStatus {
-    pub(crate) fn new(map: &ClusterMap, status: &Status, owners: &Owners) -> Self {
+    pub(crate) fn new(map: &ClusterMap, status: &Status, owners: &Owners, health: &ClusterHealth) -> Self {
         let (up, down): (Vec<_>, Vec<_>) = map.nodes.values().partition(|node| view::node_is_up(node));
         let (online, offline): (Vec<_>, Vec<_>) = view::drives(map).partition(|drive| map.in_service(drive));
-        let waiting = map.volumes.values().filter(|volume| !owners.is_serving(volume));
+        let waiting = map
+            .volumes
+            .values()
+            .filter(|volume| !owners.is_readable(volume, health));
+        let mut volumes_by_health = BTreeMap::new();
+        for volume in health.volumes.values() {
+            *volumes_by_health.entry(volume.health).or_default() += 1;
+        }
+        let mut volumes = health.volumes.values();
+        let knows_io = health.volumes.is_empty() || volumes.any(|volume| volume.stored_bytes.is_some());
         let pools = status.pools.iter();
         Self {
             cluster: map.cluster.as_ref().map(|cluster| cluster.id),
@@ -162,14 +199,26 @@ impl ClusterStatus {
             volumes: map.volumes.len(),
             volumes_waiting: waiting.map(|volume| volume.name.clone()).collect(),
             pools: pools
-                .map(|(id, space)| PoolStatus::new(map, map.pools.get(id), space))
+                .map(|(id, space)| PoolStatus::new(map, map.pools.get(id), space, health.pools.get(id)))
                 .collect(),
+            volumes_by_health,
+            health: HealthReport::new(health.checks.clone()),
+            recovery: RebuildStatus::new(map, status, health),
+            io: knows_io.then_some(health.io),
         }
     }
 }
 
 impl PoolStatus {
-    fn new(map: &ClusterMap, pool: Option<&Pool>, space: &PoolSpace) -> Self {
+    fn new(
+        map: &ClusterMap,
+        pool: Option<&Pool>,
+        space: &PoolSpace,
+        capacity: Option<&PoolCapacity>,
+    ) -> Self {
+        // For a leader of an older release: an upper bound, without headers and garbage.
+        let raw_for_hosts = space.available_mib(BandPurpose::User) << 20;
+        let without_parity = raw_for_hosts / u64::from(space.geometry.n()) * u64::from(space.geometry.k);
         Self {
             name: pool.map(|pool| pool.name.clone()),
             ec: space.geometry,
@@ -178,10 +227,12 @@ impl PoolStatus {
             raw_bytes: space.capacity_mib << 20,
             free_bytes: space.free_mib << 20,
             allocatable_bytes: space.free_reach_mib << 20,
-            free_for_hosts_bytes: space.available_mib(BandPurpose::User) << 20,
+            free_for_hosts_bytes: capacity.map_or(without_parity, |capacity| capacity.free_bytes),
             quarantined_bytes: space.quarantined_mib << 20,
             reserved_bytes: space.reserve_mib() << 20,
-            usable_bytes: space.usable_bytes(),
+            usable_bytes: capacity.map_or(space.usable_bytes(), |capacity| capacity.total_bytes),
+            stored_bytes: capacity.map(|capacity| capacity.stored_bytes),
+            capacity_ec: capacity.map_or(space.geometry, |capacity| capacity.geometry),
             too_few_domains: pool
                 .and_then(|pool| refusal::unusable_default(map, pool))
                 .map(|error| error.to_string()),

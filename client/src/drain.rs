@@ -12,7 +12,7 @@ use weft_state::{ClusterMap, Command};
 
 use crate::drive::drive_named;
 use crate::node::node_named;
-use crate::{Client, Error, Marked, Result, quorum, view};
+use crate::{Client, Error, Marked, Result, quorum, rebuild, view};
 
 /// A drive, or a node with all its drives, by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,7 +162,16 @@ impl Client {
             );
             return Err(Error::refused(format!("{target} is no longer being drained")).with_hint(hint));
         }
-        Ok(DrainProgress::new(&map, &self.metadata_status().await?, &found))
+        let mut progress = DrainProgress::new(&map, &self.metadata_status().await?, &found);
+        if !progress.done && progress.blocked.is_none() {
+            progress.blocked = rebuild::blocked(&map, &self.assessment(&map).await?, |volume, status| {
+                let left = status.recovery.progress;
+                left.drain_bytes + left.rebuild_bytes > 0
+                    || status.stored_bytes.is_none()
+                    || progress.volumes.contains(&volume.name)
+            });
+        }
+        Ok(progress)
     }
 }
 

@@ -12,7 +12,7 @@ use weft_proto::grpc::admin::add_drive_request::Source;
 use weft_proto::grpc::admin::{AddDriveRequest, ThirdParty};
 use weft_proto::id::{DriveId, IncarnationId};
 use weft_proto::nqn::Nqn;
-use weft_state::map::{Drive, DriveHome, DriveState, Registration};
+use weft_state::map::{Drive, DriveCondition, DriveHome, DriveState, Registration};
 use weft_state::{ClusterMap, Command};
 
 use crate::text::as_display;
@@ -84,7 +84,7 @@ pub struct AddedDrive {
 pub enum DriveStatus {
     /// The state in the cluster map.
     Recorded(DriveState),
-    /// Recorded as online, but its node is down.
+    /// Recorded as online, but its node is down or the agents cannot use it.
     Unreachable,
 }
 
@@ -106,6 +106,59 @@ impl fmt::Display for DriveStatus {
     }
 }
 
+/// A fact about a drive that is independent of its [`DriveStatus`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum DriveFlag {
+    /// It is far slower than its peers.
+    Slow,
+    /// Its data is rebuilt on other drives.
+    Out,
+    /// Its data is being moved to other drives.
+    Draining,
+    /// Its drain has finished.
+    Drained,
+    /// Its node is in maintenance.
+    Maintenance,
+}
+
+impl DriveFlag {
+    fn of(map: &ClusterMap, status: &Status, drive: &Drive) -> Vec<Self> {
+        let node = match drive.home {
+            DriveHome::Node(node) => map.nodes.get(&node),
+            DriveHome::ThirdParty { .. } => None,
+        };
+        let is_empty = data_bytes(status, drive) == 0;
+        let flags = [
+            (Self::Slow, drive.condition == DriveCondition::Slow),
+            (Self::Out, drive.out.is_some()),
+            (Self::Draining, drive.draining.is_some() && !is_empty),
+            (Self::Drained, drive.draining.is_some() && is_empty),
+            (
+                Self::Maintenance,
+                node.is_some_and(|node| node.maintenance_until.is_some()),
+            ),
+        ];
+        flags
+            .into_iter()
+            .filter_map(|(flag, applies)| applies.then_some(flag))
+            .collect()
+    }
+}
+
+impl fmt::Display for DriveFlag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Slow => "slow",
+            Self::Out => "out",
+            Self::Draining => "draining",
+            Self::Drained => "drained",
+            Self::Maintenance => "maintenance",
+        })
+    }
+}
+
 /// A drive in a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
@@ -118,6 +171,10 @@ pub struct DriveSummary {
     /// Its state.
     #[serde(serialize_with = "as_display")]
     pub state: DriveStatus,
+    /// What applies to it besides its state.
+    pub flags: Vec<DriveFlag>,
+    /// Medium errors and checksum mismatches found on it.
+    pub errors: u64,
     /// Its media class.
     pub class: DriveClass,
     /// Its capacity for chunks.
@@ -137,9 +194,11 @@ pub struct DriveDetails {
     /// The drive's entry in the cluster map.
     #[serde(flatten)]
     pub drive: Drive,
-    /// Its state.
-    #[serde(skip)]
+    /// Its state, as in [`DriveSummary::state`].
+    #[serde(serialize_with = "as_display")]
     pub status: DriveStatus,
+    /// As [`DriveSummary::flags`].
+    pub flags: Vec<DriveFlag>,
     /// As [`DriveSummary::domain`].
     #[serde(skip)]
     pub domain: String,
@@ -151,7 +210,7 @@ pub struct DriveDetails {
 impl Client {
     /// Lists all drives that have not been removed.
     pub async fn drives(&self) -> Result<Vec<DriveSummary>> {
-        let map = self.map().await?;
+        let map = self.observed_map().await?;
         let status = self.metadata_status().await?;
         Ok(view::drives(&map)
             .map(|drive| DriveSummary::new(&map, &status, drive))
@@ -160,8 +219,9 @@ impl Client {
 
     /// Returns one drive.
     pub async fn drive(&self, name: &str) -> Result<DriveDetails> {
-        let map = self.map().await?;
-        Ok(DriveDetails::new(&map, drive_named(&map, name)?))
+        let map = self.observed_map().await?;
+        let drive = drive_named(&map, name)?;
+        Ok(DriveDetails::new(&map, &self.metadata_status().await?, drive))
     }
 
     /// Labels a drive and adds it to the cluster.
@@ -228,6 +288,8 @@ impl DriveSummary {
             name: drive.name.clone(),
             id: drive.id,
             state: DriveStatus::of(map, drive),
+            flags: DriveFlag::of(map, status, drive),
+            errors: drive.errors,
             class: drive.class,
             bytes: drive.capacity_mib() << 20,
             allocated_bytes: usage.map_or(0, |usage| usage.allocated_mib << 20),
@@ -238,13 +300,14 @@ impl DriveSummary {
 }
 
 impl DriveDetails {
-    pub(crate) fn new(map: &ClusterMap, drive: &Drive) -> Self {
+    pub(crate) fn new(map: &ClusterMap, status: &Status, drive: &Drive) -> Self {
         let registered = map.nodes.values().filter(|node| {
             node.incarnation.and_then(|id| drive.registrations.get(&id)) == Some(&Registration::Registered)
         });
         Self {
             drive: drive.clone(),
             status: DriveStatus::of(map, drive),
+            flags: DriveFlag::of(map, status, drive),
             domain: domain(map, drive),
             registered_nodes: registered.map(|node| node.name.clone()).collect(),
         }
@@ -254,6 +317,12 @@ impl DriveDetails {
 pub(crate) fn drive_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Drive> {
     map.drive_named(name)
         .ok_or_else(|| Error::not_found("drive", name, view::drives(map).map(|drive| &drive.name)))
+}
+
+/// Returns the size of a drive's chunks that belong to bands. Chunks in quarantine hold no data.
+pub(crate) fn data_bytes(status: &Status, drive: &Drive) -> u64 {
+    let usage = status.drives.get(&drive.id);
+    usage.map_or(0, |usage| (usage.allocated_mib - usage.quarantined_mib) << 20)
 }
 
 fn domain(map: &ClusterMap, drive: &Drive) -> String {

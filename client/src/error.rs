@@ -68,6 +68,23 @@ impl Error {
         Self::new(ErrorKind::Unreachable, message)
     }
 
+    pub(crate) fn in_no_cluster(address: &str) -> Self {
+        Self::unreachable(format!("the agent at {address} is in no cluster yet"))
+            .with_hint("run `weft init` or `weft join`")
+    }
+
+    pub(crate) fn no_agent(message: String) -> Self {
+        Self::unreachable(message)
+            .with_hint("give the addresses of running agents with --cluster HOST:PORT,... or WEFT_CLUSTER")
+    }
+
+    pub(crate) fn too_few_voters(down: &[String]) -> Self {
+        Self::unreachable(format!(
+            "the cluster has no leader because too few voters are reachable; start the agents of {}",
+            down.join(", ")
+        ))
+    }
+
     /// Names the missing object and lists the existing ones of its kind.
     pub(crate) fn not_found(noun: &str, name: &str, existing: impl Iterator<Item = impl AsRef<str>>) -> Self {
         let existing: Vec<String> = existing.map(|name| name.as_ref().to_owned()).collect();

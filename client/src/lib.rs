@@ -24,21 +24,26 @@
 //! once; another operation reads its progress, for the caller to poll. All share `client` (calls to the metadata service) and `agent` (calls to one agent).
 
 mod agent;
+mod below_level;
 mod client;
 mod cluster;
 mod drain;
 mod drive;
 mod erase;
 mod error;
+mod events;
 mod guest;
+mod health;
 mod host;
 mod maintenance;
 mod node;
 mod out;
 mod owners;
+pub mod parse;
 mod pool;
 pub mod qemu;
 mod quorum;
+mod rebuild;
 mod reencode;
 mod refusal;
 mod scrub;
@@ -53,19 +58,22 @@ pub use agent::{AgentState, DriveConnection, IN_NO_CLUSTER, OwnedVolume};
 pub use client::Client;
 pub use cluster::{ClusterStatus, Membership, PoolStatus};
 pub use drain::{DrainProgress, Target};
-pub use drive::{AddedDrive, DriveDetails, DriveSource, DriveSpec, DriveStatus, DriveSummary};
+pub use drive::{AddedDrive, DriveDetails, DriveFlag, DriveSource, DriveSpec, DriveStatus, DriveSummary};
 pub use erase::{Erasure, RemovedDrive};
 pub use error::{Error, ErrorKind, Result};
+pub use events::{EventPage, EventQuery};
 pub use guest::{GuestAttachment, GuestSpec};
+pub use health::{AgentHealth, HealthReport, NO_AGENT, NoLeader};
 pub use host::{Detachment, HostAccess, HostAttachment, connect_lines};
 pub use maintenance::{MAINTENANCE_MAX, Maintenance, StopVerdict};
 pub use node::{NodeDetails, NodeSummary, Removed};
 pub use out::Marked;
 pub use pool::{ChangedPool, CreatedPool, DeletedPool, PoolSummary};
+pub use rebuild::RebuildStatus;
 pub use reencode::{ChangedGeometry, ReencodeProgress};
 pub use scrub::{ScrubStatus, StartedScrub};
 pub use settings::{ClusterSettings, SettingsChange};
-pub use text::{format_bytes, format_count, format_duration, unix_now};
+pub use text::{format_bytes, format_count, format_duration, format_names, unix_now};
 pub use upgrade::{FinishedUpgrade, NodeVersion, UpgradeStatus};
 pub use volume::{
     DeletedVolume, MovedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeSpec, VolumeState,

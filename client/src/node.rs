@@ -14,6 +14,8 @@ pub struct NodeSummary {
     /// The node's entry in the cluster map.
     #[serde(flatten)]
     pub node: Node,
+    /// Whether it has drives, and all of them are out.
+    pub out: bool,
     /// Number of its local drives.
     #[serde(skip)]
     pub drives: usize,
@@ -30,6 +32,8 @@ pub struct NodeDetails {
     pub live: Option<AgentState>,
     /// The node's entry in the cluster map.
     pub node: Node,
+    /// As [`NodeSummary::out`].
+    pub out: bool,
     /// The agent's drive connections from `live`, each with the drive's name.
     #[serde(skip)]
     pub drives: Vec<(String, DriveConnection)>,
@@ -90,6 +94,7 @@ impl NodeSummary {
         let owners = map.volumes.values().filter_map(|volume| volume.phase.owner());
         Self {
             node: node.clone(),
+            out: is_out(map, node),
             drives: drives.count(),
             volumes: owners.filter(|owner| owner.node == node.id).count(),
         }
@@ -108,11 +113,19 @@ impl NodeDetails {
             .collect();
         Self {
             live,
+            out: is_out(map, node),
             node: node.clone(),
             drives,
             volumes,
         }
     }
+}
+
+fn is_out(map: &ClusterMap, node: &Node) -> bool {
+    let mut drives = view::drives(map)
+        .filter(|drive| drive.home == DriveHome::Node(node.id))
+        .peekable();
+    drives.peek().is_some() && drives.all(|drive| drive.out.is_some())
 }
 
 /// Finds a node by name. IDs are not accepted, because `n3` can be the name of one node and the ID of another.

@@ -44,11 +44,15 @@ impl Client {
     /// # Errors
     /// `Refused` below level 2 if a drive is in service.
     pub async fn mark_out(&self, target: Target<'_>) -> Result<Marked> {
-        let map = self.map().await?;
+        let map = self.observed_map().await?;
         let found = target.resolve(&map)?;
         let commands =
             if map.level < Level::HEALING && !found.drives.iter().any(|drive| map.in_service(drive)) {
-                set_states(found.drives.iter().copied(), DriveState::Failed)
+                found
+                    .drives
+                    .iter()
+                    .map(|drive| set_state(drive, DriveState::Failed))
+                    .collect()
             } else {
                 vec![set_out(&found, true)]
             };
@@ -63,15 +67,19 @@ impl Client {
         let map = self.map().await?;
         let found = target.resolve(&map)?;
         let commands = if map.level < Level::HEALING {
-            // While a node is up, its agent knows best which of its drives have failed.
-            let is_given_up = |drive: &&Drive| {
-                drive.state == DriveState::Failed
-                    && matches!(drive.home, DriveHome::Node(node) if !map.nodes.get(&node).is_some_and(view::node_is_up))
+            let undo = |drive: &&Drive| {
+                let state = match drive.home {
+                    _ if drive.state != DriveState::Failed => return None,
+                    // A running agent knows best which of its drives have failed.
+                    DriveHome::Node(node) if map.nodes.get(&node).is_some_and(view::node_is_up) => {
+                        return None;
+                    }
+                    DriveHome::Node(_) => DriveState::Offline,
+                    DriveHome::ThirdParty { .. } => DriveState::Online,
+                };
+                Some(set_state(drive, state))
             };
-            set_states(
-                found.drives.iter().copied().filter(is_given_up),
-                DriveState::Offline,
-            )
+            found.drives.iter().filter_map(undo).collect()
         } else {
             vec![found.set_draining(&map, false)?, set_out(&found, false)]
         };
@@ -87,11 +95,7 @@ fn set_out(found: &Resolved<'_>, out: bool) -> Command {
     })
 }
 
-fn set_states<'a>(drives: impl Iterator<Item = &'a Drive>, state: DriveState) -> Vec<Command> {
-    drives
-        .map(|drive| Command::SetDriveState {
-            drive: drive.id,
-            state,
-        })
-        .collect()
+fn set_state(drive: &Drive, state: DriveState) -> Command {
+    let drive = drive.id;
+    Command::SetDriveState { drive, state }
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use weft_proto::id::NodeId;
 use weft_state::ClusterMap;
+use weft_state::health::ClusterHealth;
 use weft_state::map::{Phase, Volume};
+use weft_state::redundancy::VolumeHealth;
 
 use crate::agent::{self, AgentState, OwnedVolume};
 use crate::view;
@@ -39,6 +41,12 @@ impl Owners {
     pub(crate) fn is_serving(&self, volume: &Volume) -> bool {
         matches!(volume.phase, Phase::Serving { owner } if self.agents.contains_key(&owner.node))
             && self.report(volume).leased != Some(false)
+    }
+
+    /// Whether the volume serves I/O, and has enough shards to read all its data.
+    pub(crate) fn is_readable(&self, volume: &Volume, health: &ClusterHealth) -> bool {
+        let status = health.volumes.get(&volume.id);
+        self.is_serving(volume) && status.is_none_or(|status| status.health < VolumeHealth::Unavailable)
     }
 
     /// What the owner reports about the volume; empty if there is no report.

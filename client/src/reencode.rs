@@ -7,7 +7,7 @@ use weft_state::{Command, Refusal};
 
 use crate::text::as_display;
 use crate::volume::volume_named;
-use crate::{Client, Result, refusal, validate};
+use crate::{Client, Result, rebuild, refusal, validate};
 
 /// A volume whose erasure code was set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -93,11 +93,15 @@ impl Client {
         let remaining_bytes = left
             .map(|band| band.chunk_size.bytes() * u64::from(band.geometry.n()))
             .sum();
+        let health = self.assessment(&map).await?;
+        let blocked = rebuild::blocked(&map, &health, |other, _| {
+            other.id == volume.id && remaining_bytes > 0
+        });
         Ok(ReencodeProgress {
             done: remaining_bytes == 0 && volume.next_geometry.is_none(),
             ec,
             remaining_bytes,
-            blocked: None,
+            blocked,
         })
     }
 }

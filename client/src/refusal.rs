@@ -2,6 +2,7 @@
 
 use weft_proto::band::Geometry;
 use weft_state::ClusterMap;
+use weft_state::capacity::{installed_domains, recommended_geometry};
 use weft_state::command::Refusal;
 use weft_state::map::{DomainLevel, Pool};
 
@@ -79,7 +80,7 @@ fn how_to_empty(noun: &str, name: &str, works: bool) -> String {
 /// suggests an erasure code that fits.
 pub(crate) fn too_few_domains(geometry: Geometry, level: DomainLevel, domains: u32) -> Error {
     let error = domain_shortage(geometry, level, domains);
-    match recommended_geometry(domains) {
+    match recommended_geometry(domains as usize) {
         Some(suggestion) => error.with_hint(format!("add some, or say --ec {suggestion}")),
         None => error.with_hint("add some"),
     }
@@ -95,15 +96,14 @@ pub(crate) fn too_few_domains_in_service(geometry: Geometry, level: DomainLevel,
 /// Explains why new volumes cannot have the default erasure code of `pool`, if that is so. Like the cluster, it counts
 /// drives that are only down. The text is also a value in the JSON of `weft status`.
 pub(crate) fn unusable_default(map: &ClusterMap, pool: &Pool) -> Option<Error> {
-    let drives = view::drives(map).filter(|drive| pool.classes.contains(&drive.class));
-    let staying = map.count_domains(pool, drives.clone().filter(|drive| !drive.is_leaving()));
+    let drives = view::drives(map).filter(|drive| pool.classes.contains(&drive.class) && !drive.is_leaving());
+    let staying = map.count_domains(pool, drives);
     if staying >= usize::from(pool.geometry.n()) {
         return None;
     }
     let error = domain_shortage(pool.geometry, pool.domain, staying as u32);
     // A narrower code is no remedy for a failure, so drives count until they have been removed.
-    let installed = map.count_domains(pool, drives);
-    let suggestion = recommended_geometry(staying as u32).filter(|_| installed == staying);
+    let suggestion = recommended_geometry(staying).filter(|_| installed_domains(map, pool) == staying);
     Some(match suggestion {
         Some(suggestion) => error.with_hint(format!(
             "add some, or run `weft pool set {} --ec {suggestion}`",
@@ -123,15 +123,4 @@ fn domain_shortage(geometry: Geometry, level: DomainLevel, domains: u32) -> Erro
         "a {geometry} volume needs {} {unit}, and there are {domains}",
         geometry.n()
     ))
-}
-
-/// The erasure code that `docs/operating/install.md` recommends for a cluster size.
-fn recommended_geometry(domains: u32) -> Option<&'static str> {
-    match domains {
-        0 | 1 => None,
-        2 => Some("1+1"),
-        3 | 4 => Some("2+1"),
-        5 => Some("3+2"),
-        _ => Some("4+2"),
-    }
 }

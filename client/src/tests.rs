@@ -1,5 +1,7 @@
 //! Tests across modules that need no cluster: results built from a map, their released JSON, and argument checks.
 
+mod healing;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -12,6 +14,7 @@ use weft_proto::id::{DriveId, NodeId, PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
 use weft_state::command::Refusal;
+use weft_state::health::ClusterHealth;
 use weft_state::map::DomainLevel;
 
 use super::*;
@@ -72,6 +75,20 @@ fn status() -> Status {
     serde_json::from_value(status).unwrap()
 }
 
+/// An assessment with `volume` as the status of `v`.
+fn health(volume: Value) -> ClusterHealth {
+    serde_json::from_value(json!({ "status": "ok", "volumes": { "1": volume } })).unwrap()
+}
+
+/// Returns the JSON of `value` with more fields.
+fn with_fields(value: impl Serialize, fields: Value) -> Value {
+    let (mut value, Value::Object(fields)) = (to_json(value), fields) else {
+        panic!("fields are an object");
+    };
+    value.as_object_mut().unwrap().extend(fields);
+    value
+}
+
 /// Node `b`, which reports `volume` for `v`, or does not reply.
 fn owner(volume: Option<Value>) -> Owners {
     let state =
@@ -88,16 +105,19 @@ fn status_has_the_released_json() {
     let pool = json!({
         "name": "default", "ec": "4+2", "domains": 3, "domains_needed": 6, "raw_bytes": 8 << 20,
         "free_bytes": 4 << 20, "free_in_reach_bytes": 2 << 20, "quarantined_bytes": 1 << 20,
-        "free_for_hosts_bytes": space.available_mib(BandPurpose::User) << 20,
+        "free_for_hosts_bytes": (space.available_mib(BandPurpose::User) << 20) / 6 * 4,
+        "stored_bytes": null, "capacity_ec": "4+2",
         "reserved_bytes": space.reserve_mib() << 20, "usable_bytes": space.usable_bytes(),
         "too_few_domains": "a 4+2 volume needs 6 servers with drives, and there are 1: add some",
     });
+    let shown = ClusterStatus::new(&map(), &status, &Owners::default(), &health(json!({})));
     assert_eq!(
-        to_json(ClusterStatus::new(&map(), &status, &Owners::default())),
+        to_json(&shown),
         json!({
             "cluster": CLUSTER, "name": "test", "leader": "b", "voters": ["a", "b"], "nodes": 2, "nodes_up": 1,
             "nodes_down": ["a"], "drives": 1, "drives_online": 0, "drives_down": ["a-1"], "volumes": 1,
             "volumes_waiting": ["v"], "pools": [pool],
+            "status": "ok", "checks": [], "volumes_by_health": { "healthy": 1 }, "io": null, "recovery": shown.recovery,
         })
     );
 }
@@ -109,6 +129,7 @@ fn drive_and_host_lists_have_the_released_json() {
         to_json(DriveSummary::new(&map, &status(), &map.drives[&DriveId(1)])),
         json!({
             "name": "a-1", "id": "d1", "state": "unreachable", "class": "tlc", "bytes": 2 << 20,
+            "flags": [], "errors": 0,
             "allocated_bytes": 1 << 20, "domain": "a", "registrations": { "1": "Fenced", "2": "Registered" },
         })
     );
@@ -128,31 +149,42 @@ fn derived_fields_stay_out_of_the_json() {
     );
     let summary = NodeSummary::new(&map, node);
     assert_eq!((summary.drives, summary.volumes), (0, 1));
-    assert_eq!(to_json(summary), to_json(node));
+    assert_eq!(to_json(summary), with_fields(node, json!({ "out": false })));
     assert_eq!(
         to_json(NodeDetails::new(&map, node, None)),
-        json!({ "node": node, "live": null })
+        json!({ "node": node, "live": null, "out": false })
     );
-    let details = DriveDetails::new(&map, drive);
+    let details = DriveDetails::new(&map, &status(), drive);
     assert_eq!(details.registered_nodes, ["b"]);
-    assert_eq!(to_json(details), to_json(drive));
+    assert_eq!(
+        to_json(details),
+        with_fields(drive, json!({ "status": "unreachable", "flags": [] }))
+    );
     let summary = PoolSummary::new(&map, pool);
     assert_eq!(summary.volumes, 1);
     assert_eq!(to_json(summary), to_json(pool));
 }
 
 #[test]
-fn a_volume_waits_only_if_its_owner_is_down_or_reports_no_lease() {
+fn a_volume_waits_only_if_its_owner_is_down_or_it_lacks_a_lease_or_shards() {
     let map = map();
     let volume = &map.volumes[&VolumeId(1)];
-    let details = |owners| VolumeDetails::new(&map, volume, &owners);
+    let details =
+        |owners| VolumeDetails::new(&map, volume, &owners, &health(json!({ "failures_to_spare": 1 })));
     assert_eq!(details(Owners::default()).state, VolumeState::WaitingForDrives);
     assert_eq!(details(owner(None)).state, VolumeState::Serving);
     assert_eq!(
         details(owner(Some(json!({ "leased": true })))).state,
         VolumeState::Serving
     );
-    let mut expected = to_json(volume);
+    let lost = VolumeDetails::new(&map, volume, &owner(None), &health(json!({ "health": "lost" })));
+    assert_eq!(lost.state, VolumeState::WaitingForDrives);
+    let mut expected = with_fields(
+        volume,
+        json!({
+            "health": "healthy", "failures_to_spare": 1, "stored_bytes": null, "pinned_to": null, "reencode_bytes": 0,
+        }),
+    );
     expected["state"] = "waiting for drives".into();
     expected["live_bytes"] = 7.into();
     expected["allocated_bytes"] = Value::Null;
@@ -224,6 +256,17 @@ fn malformed_arguments_are_rejected_before_any_request() {
     rejects(client.join("127.0.0.1", false));
     rejects(client.create_pool("p", Geometry { k: 17, m: 1 }, DomainLevel::Node));
     rejects(client.resize_volume("v", 0));
+    rejects(client.set_volume_geometry("v", Geometry { k: 2, m: 0 }, false));
+    rejects(client.set_volume_geometry("v", Geometry { k: 2, m: 1 }, true));
+    rejects(client.set_pool_geometry("p", Geometry { k: 2, m: 0 }));
+    rejects(client.start_maintenance("n", MAINTENANCE_MAX * 2));
+    rejects(client.remove_drive_to_erase("d", Some(Path::new("relative"))));
+    rejects(client.events(&EventQuery::latest(0)));
+    rejects(client.change_settings(&SettingsChange {
+        voters: Some(3),
+        drive_error_budget: Some(u64::MAX),
+        ..SettingsChange::default()
+    }));
     rejects(client.detach_guest("v", Path::new("/run/a"), Some("127.0.0.1")));
 }
 
@@ -243,6 +286,10 @@ fn operations_are_send(
     send(client.init("", "", 3, false));
     send(client.join("", false));
     send(client.status());
+    send(client.overview());
+    send(client.health());
+    send(client.rebuild_status());
+    send(client.events(&EventQuery::latest(1)));
     send(client.upgrade_status());
     send(client.finish_upgrade());
     send(client.nodes());

@@ -4,21 +4,18 @@ use std::fmt::Display;
 use std::time::{Duration, SystemTime};
 
 use serde::Serializer;
+pub use weft_proto::units::format_bytes;
 
-/// Formats a byte count with a binary unit and at most one decimal, such as `1.5 GiB`.
+/// Most names in a list; further ones are only counted.
+const NAMES_MAX: usize = 8;
+
+/// Formats a list of names, such as `a, b, c and 2 more`.
 #[must_use]
-pub fn format_bytes(count: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut value = count as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 || value.fract() < 0.05 {
-        format!("{value:.0} {}", UNITS[unit])
-    } else {
-        format!("{value:.1} {}", UNITS[unit])
+pub fn format_names(names: &[impl AsRef<str>]) -> String {
+    let listed: Vec<&str> = names.iter().take(NAMES_MAX).map(AsRef::as_ref).collect();
+    match names.len() - listed.len() {
+        0 => listed.join(", "),
+        more => format!("{} and {more} more", listed.join(", ")),
     }
 }
 

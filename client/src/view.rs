@@ -8,7 +8,7 @@ use weft_state::ClusterMap;
 use weft_state::map::{Drive, DriveState, Node, NodeState};
 
 /// Drives that have not been removed.
-pub fn drives(map: &ClusterMap) -> impl Iterator<Item = &Drive> + Clone {
+pub fn drives(map: &ClusterMap) -> impl Iterator<Item = &Drive> {
     map.drives
         .values()
         .filter(|drive| drive.state != DriveState::Removed)

@@ -8,7 +8,9 @@ use weft_metadata::client::ClientError;
 use weft_proto::band::Geometry;
 use weft_proto::nqn::Nqn;
 use weft_state::command::{NewVolume, Refusal};
+use weft_state::health::ClusterHealth;
 use weft_state::map::{Phase, Presentation, Volume};
+use weft_state::redundancy::VolumeHealth;
 use weft_state::{ClusterMap, Command, Level};
 
 use crate::cluster::cluster_id;
@@ -90,7 +92,7 @@ pub enum VolumeState {
     Unowned,
     /// A new owner is fencing its predecessor and recovering.
     Recovering,
-    /// The owner is down, or has no lease because too many drives are unreachable.
+    /// The owner is down, or too many drives are missing to read all data.
     WaitingForDrives,
     /// The volume serves I/O.
     Serving,
@@ -120,6 +122,16 @@ pub struct VolumeDetails {
     /// Its state.
     #[serde(serialize_with = "as_display")]
     pub state: VolumeState,
+    /// The health of its weakest band; `None` while it is being deleted.
+    pub health: Option<VolumeHealth>,
+    /// Further failure domains that may fail without making any of its data unreadable.
+    pub failures_to_spare: Option<u8>,
+    /// Data that hosts have stored; `None` if the owner did not report it.
+    pub stored_bytes: Option<u64>,
+    /// The name of the node that it is pinned to.
+    pub pinned_to: Option<String>,
+    /// Drive space of the data that is still in another erasure code.
+    pub reencode_bytes: u64,
     /// As [`OwnedVolume::live_bytes`](crate::OwnedVolume::live_bytes); `None` if the owner did not report it.
     pub live_bytes: Option<u64>,
     /// As [`OwnedVolume::allocated_bytes`](crate::OwnedVolume::allocated_bytes); `None` if the owner did not report it.
@@ -178,9 +190,10 @@ impl Client {
         let map = self.map().await?;
         let volumes: Vec<_> = map.volumes.values().collect();
         let owners = Owners::query(&map, &volumes).await;
+        let health = self.assessment(&map).await?;
         Ok(volumes
             .iter()
-            .map(|volume| VolumeDetails::new(&map, volume, &owners))
+            .map(|volume| VolumeDetails::new(&map, volume, &owners, &health))
             .collect())
     }
 
@@ -189,7 +202,12 @@ impl Client {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
         let owners = Owners::query(&map, &[volume]).await;
-        Ok(VolumeDetails::new(&map, volume, &owners))
+        Ok(VolumeDetails::new(
+            &map,
+            volume,
+            &owners,
+            &self.assessment(&map).await?,
+        ))
     }
 
     /// Creates a thin-provisioned volume. Returns without waiting for an owner to serve it.
@@ -323,19 +341,25 @@ impl Client {
 }
 
 impl VolumeDetails {
-    pub(crate) fn new(map: &ClusterMap, volume: &Volume, owners: &Owners) -> Self {
+    pub(crate) fn new(map: &ClusterMap, volume: &Volume, owners: &Owners, health: &ClusterHealth) -> Self {
         let state = match volume.phase {
             Phase::Unowned => VolumeState::Unowned,
             Phase::Recovering { .. } => VolumeState::Recovering,
-            Phase::Serving { .. } if !owners.is_serving(volume) => VolumeState::WaitingForDrives,
+            Phase::Serving { .. } if !owners.is_readable(volume, health) => VolumeState::WaitingForDrives,
             Phase::Serving { .. } => VolumeState::Serving,
             Phase::Deleting { .. } => VolumeState::Deleting,
         };
         let report = owners.report(volume);
+        let status = health.volumes.get(&volume.id);
         let owner = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node));
         Self {
             volume: volume.clone(),
             state,
+            health: status.map(|status| status.health),
+            failures_to_spare: status.map(|status| status.failures_to_spare),
+            stored_bytes: status.and_then(|status| status.stored_bytes),
+            pinned_to: volume.pinned.map(|node| view::node_name(map, node)),
+            reencode_bytes: status.map_or(0, |status| status.recovery.progress.reencode_bytes),
             live_bytes: report.live_bytes,
             allocated_bytes: report.allocated_bytes,
             owner: owner.map(|node| node.name.clone()),

@@ -14,9 +14,9 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 use crate::cli::exit::Exit;
-pub(crate) use cluster::{ClusterCommand, SettingsArgs};
+pub(crate) use cluster::{ClusterCommand, EventsArgs, SettingsArgs};
 pub(crate) use drive::{DriveAddArgs, DriveCommand};
-pub(crate) use healing::{DrainArgs, ScrubCommand, WaitArgs};
+pub(crate) use healing::{DrainArgs, RebuildCommand, ScrubCommand, WaitArgs};
 pub(crate) use node::{MaintenanceCommand, NodeCommand};
 pub(crate) use pool::PoolCommand;
 use values::{one_of, parse_address, parse_size};
@@ -93,8 +93,13 @@ pub(crate) enum Command {
         #[arg(long)]
         force: bool,
     },
-    /// Show the health and capacity of the cluster.
+    /// Show the cluster's health, capacity, I/O and recovery progress.
     Status,
+    /// Check whether the data is safe, and say what to do if not. Exits with 0 for ok, 1 for a warning, and 2 for an
+    /// error, which includes a cluster that cannot be reached.
+    Health,
+    /// Show the cluster's recent history.
+    Events(EventsArgs),
     /// Show and change the cluster's settings.
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -110,6 +115,9 @@ pub(crate) enum Command {
     /// Manage volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Follow rebuilds, drains, re-encoding and rebalancing.
+    #[command(subcommand)]
+    Rebuild(RebuildCommand),
     /// Verify stored data, and repair what is damaged.
     #[command(subcommand)]
     Scrub(ScrubCommand),
@@ -125,7 +133,8 @@ pub(crate) enum Command {
     /// Describe the Prometheus metrics.
     #[command(subcommand)]
     Metrics(MetricsCommand),
-    /// Run a cluster on this machine: kill nodes, move a volume and add a node under I/O, then verify the data.
+    /// Run a cluster on this machine: kill nodes, move a volume and add a node under I/O, lose a node for good,
+    /// rebuild, lose two more, and verify the data.
     Demo(DemoArgs),
     /// Measure each stage of the data path against its baseline on this machine. Reports only, with no thresholds.
     Bench(BenchArgs),

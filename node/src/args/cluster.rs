@@ -1,4 +1,4 @@
-//! The arguments of `weft cluster`.
+//! The arguments of `weft cluster` and `weft events`.
 
 use std::time::Duration;
 
@@ -16,6 +16,19 @@ pub(crate) enum ClusterCommand {
     Show,
     /// Change one or more settings. If a value is invalid, nothing is changed.
     Set(SettingsArgs),
+}
+
+/// `weft events …`
+#[derive(Debug, Args)]
+pub(crate) struct EventsArgs {
+    /// Show only events about the volume, pool, node or drive of this name. It need not exist any more.
+    pub(crate) name: Option<String>,
+    /// Number of past events to show, 1 to 8000.
+    #[arg(long, short = 'n', value_name = "COUNT", default_value_t = 50)]
+    pub(crate) limit: usize,
+    /// Keep printing new events until interrupted. With --json, prints one object per line.
+    #[arg(long, short)]
+    pub(crate) follow: bool,
 }
 
 /// `weft cluster set …`

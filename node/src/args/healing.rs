@@ -27,6 +27,19 @@ pub(crate) struct DrainArgs {
     pub(crate) cancel: bool,
 }
 
+/// `weft rebuild …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum RebuildCommand {
+    /// Show what is left to move, and what the cluster waits for.
+    Status,
+    /// Show the progress, rate and time left until nothing is left to move. With --json, prints one object per line.
+    Watch {
+        /// End the watch after this time, such as 30m, with exit code 4. The work continues.
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        timeout: Option<Duration>,
+    },
+}
+
 /// `weft scrub …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScrubCommand {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use weft_client::{DriveDetails, DriveSource, DriveSpec, Target, format_bytes};
+use weft_client::{DriveDetails, DriveFlag, DriveSource, DriveSpec, DriveStatus, Target, format_bytes};
 
 use super::output::table;
 use super::wait::{Progress, Wait};
@@ -21,7 +21,7 @@ impl Session {
                     vec![
                         drive.name.clone(),
                         drive.id.to_string(),
-                        drive.state.to_string(),
+                        state_text(drive.state, &drive.flags),
                         drive.class.to_string(),
                         format_bytes(drive.bytes),
                         format_bytes(drive.allocated_bytes),
@@ -59,12 +59,9 @@ impl Session {
 
     async fn erase(&self, name: &str, path: Option<&Path>) -> Result<()> {
         let removed = self.client.remove_drive_to_erase(name, path).await?;
-        let mut wait =
-            Wait::start(self.output, &format!("the erasure of drive {name}"), None)?.without_retries();
+        let mut wait = Wait::start(self.output, &format!("the erasure of drive {name}"), None)?;
         let erasure = loop {
-            let erasure = wait
-                .poll(async || self.client.erase_drive(&removed).await)
-                .await?;
+            let erasure = wait.poll_once(self.client.erase_drive(&removed)).await?;
             if erasure.erased {
                 break erasure;
             }
@@ -102,6 +99,12 @@ fn spec(args: DriveAddArgs) -> DriveSpec {
     spec
 }
 
+fn state_text(status: DriveStatus, flags: &[DriveFlag]) -> String {
+    flags
+        .iter()
+        .fold(status.to_string(), |text, flag| format!("{text}, {flag}"))
+}
+
 fn details_text(details: &DriveDetails) -> String {
     let drive = &details.drive;
     table(
@@ -110,7 +113,8 @@ fn details_text(details: &DriveDetails) -> String {
             vec!["name".into(), drive.name.clone()],
             vec!["id".into(), drive.id.to_string()],
             vec!["uuid".into(), drive.uuid.to_string()],
-            vec!["state".into(), details.status.to_string()],
+            vec!["state".into(), state_text(details.status, &details.flags)],
+            vec!["errors".into(), drive.errors.to_string()],
             vec!["domain".into(), details.domain.clone()],
             vec!["size".into(), format_bytes(drive.capacity_mib() << 20)],
             vec!["registered".into(), details.registered_nodes.join(", ")],

@@ -7,14 +7,18 @@ mod attach;
 mod cluster;
 mod drain;
 mod drive;
+mod events;
 pub(crate) mod exit;
+mod health;
 mod node;
 pub(crate) mod output;
 mod pool;
+mod rebuild;
 #[cfg(test)]
 mod reference;
 mod scrub;
 mod settings;
+mod status;
 mod upgrade;
 mod volume;
 mod wait;
@@ -78,6 +82,9 @@ impl Session {
             } => self.init(&agent, &name, voters, force).await,
             Command::Join { agent, force } => self.join(&agent, force).await,
             Command::Status => self.status().await,
+            Command::Health => self.health().await,
+            Command::Events(args) => self.events(args).await,
+            Command::Rebuild(command) => self.rebuild(command).await,
             Command::Cluster(command) => self.cluster(command).await,
             Command::Scrub(command) => self.scrub(command).await,
             Command::Node(command) => self.node(command).await,

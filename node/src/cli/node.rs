@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use weft_client::{AgentState, NodeDetails, Target, format_bytes, format_duration};
+use weft_client::{AgentState, NodeDetails, Target, format_bytes, format_duration, unix_now};
+use weft_state::map::Node;
 
 use super::exit::Exit;
 use super::output::{table, timestamp};
@@ -22,7 +23,7 @@ impl Session {
                     vec![
                         node.name.clone(),
                         node.id.to_string(),
-                        node.state.to_string(),
+                        state_text(node, summary.out),
                         node.rack.clone().unwrap_or_default(),
                         node.control_address.clone(),
                         node.nvme_address.clone(),
@@ -86,6 +87,17 @@ impl Session {
     }
 }
 
+fn state_text(node: &Node, is_out: bool) -> String {
+    let mut parts = vec![node.state.to_string()];
+    parts.extend(is_out.then(|| "out".to_owned()));
+    parts.extend(node.draining.then(|| "draining".to_owned()));
+    parts.extend(node.maintenance_until.map(|until| {
+        let left = Duration::from_secs(until.saturating_sub(unix_now()));
+        format!("maintenance for {}", format_duration(left))
+    }));
+    parts.join(", ")
+}
+
 /// Formats the node's fields, followed by tables of its agent's drives, volumes and guests if it has any.
 fn details_text(details: &NodeDetails) -> String {
     let (node, live) = (&details.node, details.live.as_ref());
@@ -101,7 +113,7 @@ fn details_text(details: &NodeDetails) -> String {
         &[
             vec!["name".into(), node.name.clone()],
             vec!["id".into(), node.id.to_string()],
-            vec!["state".into(), node.state.to_string()],
+            vec!["state".into(), state_text(node, details.out)],
             vec!["agent".into(), agent],
             vec!["rack".into(), node.rack.clone().unwrap_or_default()],
             vec!["control".into(), node.control_address.clone()],
@@ -137,7 +149,13 @@ fn details_text(details: &NodeDetails) -> String {
         drives.collect(),
     );
     section(
-        &["OWNED VOLUME", "DATA", "ALLOCATED", "LEASED", "SUSPECT DRIVES"],
+        &[
+            "OWNED VOLUME",
+            "LIVE BLOCKS",
+            "ALLOCATED",
+            "LEASED",
+            "SUSPECT DRIVES",
+        ],
         volumes.collect(),
     );
     section(&["GUEST OF VOLUME", "SOCKET"], guests.collect());

@@ -3,6 +3,7 @@
 use std::io::{ErrorKind, Write as _};
 use std::time::{Duration, SystemTime};
 
+use rustix::event::{PollFd, PollFlags, Timespec};
 use serde::Serialize;
 
 use super::exit::Exit;
@@ -46,6 +47,13 @@ impl Output {
             Err(error) => print_all(&format!("{{\"error\":\"{error}\"}}\n")),
         }
     }
+}
+
+/// Whether the reader of standard output has gone, as `head` does. An endless command then has to end by itself.
+pub(super) fn is_closed() -> bool {
+    let stdout = std::io::stdout();
+    let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
+    rustix::event::poll(&mut polled, Some(&Timespec::default())).is_ok_and(|events| events > 0)
 }
 
 /// Writes to standard output. A closed pipe is ignored. Any other error exits the process, so that truncated output is

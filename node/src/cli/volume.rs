@@ -22,6 +22,8 @@ impl Session {
                     "ALLOCATED",
                     "EC",
                     "STATE",
+                    "HEALTH",
+                    "SPARE",
                     "OWNER",
                     "EPOCH",
                     "HOSTS",
@@ -156,14 +158,42 @@ fn list_row(details: &VolumeDetails) -> Vec<String> {
         volume.name.clone(),
         volume.id.to_string(),
         format_bytes(volume.size_bytes),
-        or_dash(details.live_bytes.map(format_bytes)),
+        data_text(details),
         or_dash(details.allocated_bytes.map(format_bytes)),
-        volume.geometry.to_string(),
+        geometry_state(details),
         details.state.to_string(),
-        or_dash(details.owner.clone()),
+        or_dash(details.health),
+        or_dash(details.failures_to_spare),
+        owner_text(details),
         volume.epoch.to_string(),
         volume.allowed_hosts.len().to_string(),
     ]
+}
+
+/// Formats the data that hosts have stored. Owners of older releases report only an upper bound.
+fn data_text(details: &VolumeDetails) -> String {
+    let bound = details
+        .live_bytes
+        .map(|bytes| bytes.min(details.volume.size_bytes));
+    or_dash(details.stored_bytes.or(bound).map(format_bytes))
+}
+
+fn geometry_state(details: &VolumeDetails) -> String {
+    let geometry = details.volume.geometry;
+    match (details.volume.next_geometry, details.reencode_bytes) {
+        (Some(next), _) => format!("{geometry} (changing to {next})"),
+        (None, 0) => geometry.to_string(),
+        (None, bytes) => format!("{geometry} ({} to re-encode)", format_bytes(bytes)),
+    }
+}
+
+fn owner_text(details: &VolumeDetails) -> String {
+    let owner = or_dash(details.owner.as_ref());
+    match &details.pinned_to {
+        None => owner,
+        Some(node) if *node == owner => format!("{owner} (pinned)"),
+        Some(node) => format!("{owner} (pinned to {node})"),
+    }
 }
 
 fn details_text(details: &VolumeDetails) -> String {
@@ -175,16 +205,18 @@ fn details_text(details: &VolumeDetails) -> String {
             vec!["name".into(), volume.name.clone()],
             vec!["id".into(), volume.id.to_string()],
             vec!["size".into(), format_bytes(volume.size_bytes)],
-            vec!["data".into(), or_dash(details.live_bytes.map(format_bytes))],
+            vec!["data".into(), data_text(details)],
             vec![
                 "allocated".into(),
                 or_dash(details.allocated_bytes.map(format_bytes)),
             ],
-            vec!["erasure code".into(), volume.geometry.to_string()],
+            vec!["erasure code".into(), geometry_state(details)],
             vec!["block size".into(), volume.block_bytes.to_string()],
             vec!["subsystem".into(), volume.subnqn.to_string()],
             vec!["state".into(), details.state.to_string()],
-            vec!["owner".into(), or_dash(details.owner.clone())],
+            vec!["health".into(), or_dash(details.health)],
+            vec!["failures to spare".into(), or_dash(details.failures_to_spare)],
+            vec!["owner".into(), owner_text(details)],
             vec!["epoch".into(), volume.epoch.to_string()],
             vec!["hosts".into(), hosts.join(", ")],
         ],

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
-use weft_client::{ErrorKind, format_bytes, format_duration};
+use weft_client::{format_bytes, format_duration};
 
 use super::exit::Exit;
 use super::output::Output;
@@ -55,11 +55,9 @@ pub(super) struct Wait {
     signals: Signals,
     started: Instant,
     timeout: Option<Duration>,
-    /// Whether a poll is repeated while the cluster is unreachable.
-    retries: bool,
     next_poll: Instant,
     meter: Meter,
-    /// `None` for JSON output and where standard output is no terminal.
+    /// Created with the first progress, and only for text on a terminal.
     bar: Option<ProgressBar>,
     /// The last line of progress that was printed, and when.
     last_line: Option<(String, Instant)>,
@@ -71,11 +69,6 @@ impl Wait {
     pub(super) fn start(output: Output, work: &str, timeout: Option<Duration>) -> Result<Self> {
         let signals =
             Signals::listen().map_err(|error| Failure::Error(Exit::Failed, format!("{error:#}")))?;
-        let bar = (!output.json && std::io::stdout().is_terminal()).then(|| {
-            let style = ProgressStyle::with_template("[{bar:30}] {wide_msg}").expect("the template is valid");
-            ProgressBar::with_draw_target(None, ProgressDrawTarget::stdout())
-                .with_style(style.progress_chars("=> "))
-        });
         let now = Instant::now();
         Ok(Self {
             output,
@@ -83,51 +76,55 @@ impl Wait {
             signals,
             started: now,
             timeout,
-            retries: true,
             next_poll: now,
             meter: Meter::default(),
-            bar,
+            bar: None,
             last_line: None,
             blocked: None,
         })
     }
 
-    /// Makes an unreachable agent end the wait. By default a wait outlasts elections and outages.
-    pub(super) fn without_retries(mut self) -> Self {
-        self.retries = false;
-        self
+    /// Calls `look` once the next poll is due, and again for as long as the cluster is unreachable.
+    ///
+    /// # Errors
+    /// Any other error of `look`, the timeout, or a signal.
+    pub(super) async fn poll<T>(&mut self, look: impl AsyncFn() -> weft_client::Result<T>) -> Result<T> {
+        loop {
+            match self.poll_once(look()).await {
+                Err(Failure::Error(Exit::Unreachable, message)) => {
+                    self.set_blocked(Some(format!("waiting for the cluster: {message}")));
+                }
+                result => return result,
+            }
+        }
     }
 
-    /// Calls `look` once the next poll is due.
+    /// Runs `look` once the next poll is due.
     ///
     /// # Errors
     /// The error of `look`, the timeout, or a signal.
-    pub(super) async fn poll<T>(&mut self, look: impl AsyncFn() -> weft_client::Result<T>) -> Result<T> {
-        loop {
-            let attempt = async {
-                tokio::time::sleep_until(self.next_poll).await;
-                look().await
-            };
-            let left = self
-                .timeout
-                .map(|timeout| timeout.saturating_sub(self.started.elapsed()));
-            let result = tokio::select! {
-                biased;
-                signal = self.signals.next() => {
-                    let message = format!("interrupted by {signal}; {} continues in the cluster", self.work);
-                    return Err(Failure::Error(Exit::Interrupted, message));
-                }
-                () = tokio::time::sleep(left.unwrap_or(Duration::MAX)) => return Err(self.timed_out()),
-                result = attempt => result,
-            };
-            self.next_poll = Instant::now() + POLL_INTERVAL;
-            match result {
-                Err(error) if self.retries && error.kind() == ErrorKind::Unreachable => {
-                    self.set_blocked(Some(format!("waiting for the cluster: {}", error.message())));
-                }
-                result => return Ok(result?),
+    pub(super) async fn poll_once<T>(
+        &mut self,
+        look: impl Future<Output = weft_client::Result<T>>,
+    ) -> Result<T> {
+        let attempt = async {
+            tokio::time::sleep_until(self.next_poll).await;
+            look.await
+        };
+        let left = self
+            .timeout
+            .map(|timeout| timeout.saturating_sub(self.started.elapsed()));
+        let result = tokio::select! {
+            biased;
+            signal = self.signals.next() => {
+                let message = format!("interrupted by {signal}; {} continues in the cluster", self.work);
+                return Err(Failure::Error(Exit::Interrupted, message));
             }
-        }
+            () = tokio::time::sleep(left.unwrap_or(Duration::MAX)) => return Err(self.timed_out()),
+            result = attempt => result,
+        };
+        self.next_poll = Instant::now() + POLL_INTERVAL;
+        Ok(result?)
     }
 
     fn timed_out(&self) -> Failure {
@@ -150,8 +147,9 @@ impl Wait {
         if line.is_empty() {
             return;
         }
-        if let Some(bar) = &self.bar {
-            bar.set_length(self.meter.done_bytes + self.meter.remaining_bytes);
+        if !self.output.json && std::io::stdout().is_terminal() {
+            let bar = self.bar.get_or_insert_with(progress_bar);
+            bar.set_length((self.meter.done_bytes + self.meter.remaining_bytes).max(1));
             bar.set_position(self.meter.done_bytes);
             bar.set_message(line);
         } else if self
@@ -178,6 +176,11 @@ impl Wait {
         }
         self.blocked = reason;
     }
+}
+
+fn progress_bar() -> ProgressBar {
+    let style = ProgressStyle::with_template("[{bar:20}] {wide_msg}").expect("the template is valid");
+    ProgressBar::with_draw_target(None, ProgressDrawTarget::stdout()).with_style(style.progress_chars("=> "))
 }
 
 impl Drop for Wait {

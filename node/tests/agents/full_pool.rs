@@ -103,7 +103,9 @@ fn a_small_pool_survives_five_times_its_capacity_and_kills_at_80_percent_full() 
     let mut agents = cluster(folder.path(), 7, 72);
     let subnqn = volume(&agents, "v", "1GiB");
     let status = agents.weft_json(&["status"]).unwrap();
-    let usable = status["pools"][0]["usable_bytes"].as_u64().unwrap();
+    // All data shards outside the reserve, which is more than status promises to hosts.
+    let mib = |field: &str| status["pools"][0][field].as_u64().unwrap() >> 20;
+    let usable = ((mib("raw_bytes") / 6 * 6 - mib("reserved_bytes")) << 20) / 6 * 4;
     let chunks = usable * 8 / 10 / (CHUNK_BLOCKS * 4096);
     let total = 5 * usable / (CHUNK_BLOCKS * 4096);
     let written = Cell::new(0);

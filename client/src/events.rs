@@ -1,0 +1,111 @@
+//! The cluster's recent history.
+
+use weft_state::events::{EVENTS_MAX, Event};
+
+use crate::{Client, Error, Result};
+
+/// Selects events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EventQuery {
+    /// Only events about the volume, pool, node or drive of this name, which need not exist any more.
+    pub subject: Option<String>,
+    /// The first events after this sequence number; `None` for the latest events.
+    pub after: Option<u64>,
+    /// The most events to return, from 1 to the number that the cluster keeps.
+    pub limit: usize,
+}
+
+impl EventQuery {
+    /// The latest `limit` events.
+    #[must_use]
+    pub fn latest(limit: usize) -> Self {
+        Self {
+            subject: None,
+            after: None,
+            limit,
+        }
+    }
+}
+
+/// The result of an [`EventQuery`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EventPage {
+    /// The events, oldest first.
+    pub events: Vec<Event>,
+    /// The query for the events that follow.
+    pub next: EventQuery,
+}
+
+impl Client {
+    /// Returns events from the cluster's history.
+    ///
+    /// # Errors
+    /// `Invalid` if the limit is out of range. `Refused` below level 2.
+    pub async fn events(&self, query: &EventQuery) -> Result<EventPage> {
+        if !(1..=EVENTS_MAX).contains(&query.limit) {
+            let limit = query.limit;
+            return Err(Error::invalid(format!(
+                "a limit of {limit} events is invalid: use 1 to {EVENTS_MAX}"
+            )));
+        }
+        // Only the map explains an agent that is in no cluster.
+        if query.after.is_none() {
+            self.map().await?;
+        }
+        let fetched = if query.subject.is_some() {
+            EVENTS_MAX
+        } else {
+            query.limit
+        };
+        let events = self
+            .explain(self.metadata.events(query.after, fetched as u32).await)
+            .await?;
+        Ok(EventPage::new(query, events))
+    }
+}
+
+impl EventPage {
+    pub(crate) fn new(query: &EventQuery, mut events: Vec<Event>) -> Self {
+        let mut seen = events.last().map(|event| event.sequence);
+        events.retain(|event| {
+            query
+                .subject
+                .as_ref()
+                .is_none_or(|subject| *subject == event.subject)
+        });
+        if query.after.is_none() {
+            events.drain(..events.len().saturating_sub(query.limit));
+        } else if events.len() > query.limit {
+            events.truncate(query.limit);
+            seen = events.last().map(|event| event.sequence);
+        }
+        let after = Some(seen.or(query.after).unwrap_or(0));
+        Self {
+            events,
+            next: EventQuery {
+                after,
+                ..query.clone()
+            },
+        }
+    }
+}
+
+/// Returns `user@host` for this process. Under `sudo` the user is the one who ran it.
+pub(crate) fn local_actor() -> String {
+    let variables = ["SUDO_USER", "USER", "LOGNAME"].into_iter();
+    let user = variables
+        .filter_map(|name| std::env::var(name).ok())
+        .find(|user| !user.is_empty());
+    let user = user.or_else(|| {
+        let uid = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata("/proc/self").ok()?);
+        Some(format!("uid {uid}"))
+    });
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
+    format!(
+        "{}@{}",
+        user.as_deref().unwrap_or("unknown"),
+        host.as_deref().map_or("unknown", str::trim)
+    )
+}

@@ -1,0 +1,258 @@
+//! The cluster's health: the leader's assessment, or what each agent knows when there is no leader.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::Serialize;
+use weft_metadata::ClientError;
+use weft_state::health::{Check, ClusterHealth, Code, HealthStatus, Severity};
+use weft_state::redundancy::VolumeHealth;
+use weft_state::{ClusterMap, Refusal};
+
+use crate::agent::{self, AgentState, IN_NO_CLUSTER};
+use crate::{Client, ClusterStatus, Error, Result};
+
+/// Time to search for a leader before the agents are asked one by one.
+const FIRST_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time to search again among the agents that replied. Together with the first search it outlasts an election.
+const SECOND_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The code of the check that fails when no agent of a cluster replies.
+pub const NO_AGENT: &str = "no_agent";
+
+/// The verdict on a cluster, and the findings that lead to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct HealthReport {
+    /// The verdict.
+    pub status: HealthStatus,
+    /// The findings, most severe first.
+    pub checks: Vec<Check>,
+    /// Without a leader: what each agent knows.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub agents: Vec<AgentHealth>,
+}
+
+/// What one agent knows without a leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct AgentHealth {
+    /// Its node's name, or its address if no agent knows the name.
+    pub node: String,
+    /// Its control address.
+    pub address: String,
+    /// `running`, `starting`, `in no cluster` or `unreachable`.
+    pub state: String,
+    /// The health of the volumes that it knows about, by name.
+    pub volumes: BTreeMap<String, VolumeHealth>,
+    /// Its findings. Those about nodes and drives are as old as its last cluster map.
+    pub checks: Vec<Check>,
+}
+
+/// The outcome of [`Client::overview`] when no leader replies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NoLeader {
+    /// The error that other operations end with.
+    pub error: Error,
+    /// What the agents know.
+    pub health: HealthReport,
+}
+
+/// The reply of the agent at each address; `None` if there was none.
+type Survey = BTreeMap<String, Option<AgentState>>;
+
+impl Client {
+    /// Returns the cluster's health within a few seconds. A missing leader or agent is a finding, and not an error.
+    pub async fn health(&self) -> HealthReport {
+        let assess = |client: Self, map| async move { client.assessment(&map).await };
+        match self.ask_leader_briefly(assess).await {
+            Ok(health) => HealthReport::new(health.checks),
+            Err(no_leader) => no_leader.health,
+        }
+    }
+
+    /// Returns [`Client::status`], but gives up on the leader after a few seconds.
+    ///
+    /// # Errors
+    /// What the agents know without a leader.
+    pub async fn overview(&self) -> Result<ClusterStatus, Box<NoLeader>> {
+        self.ask_leader_briefly(|client, map| async move { client.status_of(map).await })
+            .await
+    }
+
+    /// Returns the leader's assessment. If its release makes none, the client makes a coarser one.
+    pub(crate) async fn assessment(&self, map: &ClusterMap) -> Result<ClusterHealth> {
+        match self.metadata.health().await {
+            Err(ClientError::Refused(Refusal::NeedsLevel { .. })) => self.assess_for_old_leader(map).await,
+            result => self.explain(result).await,
+        }
+    }
+
+    async fn ask_leader_briefly<T, F>(&self, ask: impl Fn(Self, ClusterMap) -> F) -> Result<T, Box<NoLeader>>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let ask = &ask;
+        let attempt = |client: Self, search: Duration| async move {
+            let search = client.metadata.clone().with_deadline(search.min(self.timeout));
+            let map = search.map().await.ok()?;
+            let timeout = SECOND_SEARCH_TIMEOUT.min(self.timeout);
+            ask(client.with_timeout(timeout), map).await.ok()
+        };
+        if let Some(reply) = attempt(self.clone(), FIRST_SEARCH_TIMEOUT).await {
+            return Ok(reply);
+        }
+        // Addresses that hang may have used up the first search.
+        let survey = self.survey().await;
+        if let Ok(client) = Self::new(members(&survey))
+            && let Some(reply) = attempt(client, SECOND_SEARCH_TIMEOUT).await
+        {
+            return Ok(reply);
+        }
+        Err(Box::new(NoLeader::new(&self.seeds, &survey)))
+    }
+
+    /// Asks the agents at the given addresses, and then all others that those know.
+    async fn survey(&self) -> Survey {
+        let ask = |address: String| async move {
+            let agent = agent::inspect(&address).await.ok();
+            (address, agent)
+        };
+        let mut survey: Survey = join_all(self.seeds.iter().cloned().map(ask))
+            .await
+            .into_iter()
+            .collect();
+        let others: Vec<String> = names(&survey)
+            .into_keys()
+            .filter(|address| !survey.contains_key(address))
+            .collect();
+        survey.extend(join_all(others.into_iter().map(ask)).await);
+        survey
+    }
+}
+
+/// Returns the addresses of the agents that replied and belong to a cluster.
+fn members(survey: &Survey) -> Vec<String> {
+    let is_member = |agent: &AgentState| agent.state() != Some(IN_NO_CLUSTER);
+    let members = survey
+        .iter()
+        .filter(|(_, agent)| agent.as_ref().is_some_and(is_member));
+    members.map(|(address, _)| address.clone()).collect()
+}
+
+/// Returns the nodes' names by their control addresses.
+fn names(survey: &Survey) -> BTreeMap<String, String> {
+    let nodes = survey.values().flatten().flat_map(AgentState::nodes);
+    nodes.map(|(name, address)| (address, name)).collect()
+}
+
+impl HealthReport {
+    pub(crate) fn new(checks: Vec<Check>) -> Self {
+        Self {
+            status: HealthStatus::of(&checks),
+            checks,
+            agents: Vec::new(),
+        }
+    }
+}
+
+impl NoLeader {
+    pub(crate) fn new(seeds: &[String], survey: &Survey) -> Self {
+        if members(survey).is_empty() {
+            let error = match survey.iter().find(|(_, agent)| agent.is_some()) {
+                Some((address, _)) => Error::in_no_cluster(address),
+                None => Error::no_agent(format!("no agent replies at {}", seeds.join(", "))),
+            };
+            let (message, action) = (error.message(), error.hint().unwrap_or_default());
+            let health = HealthReport::new(vec![check(
+                NO_AGENT,
+                Severity::Error,
+                message,
+                action,
+                seeds.to_vec(),
+            )]);
+            return Self { error, health };
+        }
+        let names = names(survey);
+        // A seed may be another spelling of a node's address.
+        let nodes = survey
+            .iter()
+            .filter(|(address, _)| names.is_empty() || names.contains_key(*address));
+        let agents = nodes.map(|(address, agent)| {
+            AgentHealth::new(names.get(address).unwrap_or(address), address, agent.as_ref())
+        });
+        let mut agents: Vec<AgentHealth> = agents.collect();
+        agents.sort_by(|a, b| a.node.cmp(&b.node));
+        let down: Vec<&AgentHealth> = agents
+            .iter()
+            .filter(|agent| survey[&agent.address].is_none())
+            .collect();
+        let mut checks = vec![Check::no_leader()];
+        let error = if down.is_empty() {
+            Error::unreachable("the cluster has no leader, although all its agents reply")
+                .with_hint("check the network between them, and their logs")
+        } else {
+            let listed: Vec<String> = down
+                .iter()
+                .map(|agent| format!("{} ({})", agent.node, agent.address))
+                .collect();
+            let message = format!("nodes whose agent does not reply: {}", listed.join(", "));
+            let subjects = down.iter().map(|agent| agent.node.clone()).collect();
+            checks.push(check(
+                Code::NodeDown.label(),
+                Severity::Error,
+                &message,
+                "start their agents",
+                subjects,
+            ));
+            Error::too_few_voters(&listed)
+        };
+        let health = HealthReport {
+            agents,
+            ..HealthReport::new(checks)
+        };
+        Self { error, health }
+    }
+}
+
+impl AgentHealth {
+    fn new(node: &str, address: &str, agent: Option<&AgentState>) -> Self {
+        let health = agent.and_then(AgentState::health);
+        let volumes = health
+            .iter()
+            .flat_map(|health| &health.volumes)
+            .map(|(id, status)| {
+                let name = agent.and_then(|agent| agent.volume_name(*id));
+                (name.unwrap_or_else(|| id.to_string()), status.health)
+            });
+        Self {
+            node: node.to_owned(),
+            address: address.to_owned(),
+            state: agent
+                .map_or("unreachable", |agent| agent.state().unwrap_or("running"))
+                .to_owned(),
+            volumes: volumes.collect(),
+            checks: health.map(|health| health.checks).unwrap_or_default(),
+        }
+    }
+}
+
+/// Builds a finding of the client's own.
+pub(crate) fn check(
+    code: &str,
+    severity: Severity,
+    message: &str,
+    action: &str,
+    subjects: Vec<String>,
+) -> Check {
+    Check {
+        code: code.to_owned(),
+        severity,
+        message: message.to_owned(),
+        action: action.to_owned(),
+        count: subjects.len(),
+        subjects,
+    }
+}

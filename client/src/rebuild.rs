@@ -1,0 +1,176 @@
+//! The progress of all work that moves data: rebuilds, drains, re-encoding and rebalancing.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use weft_metadata::Status;
+use weft_state::health::{ClusterHealth, Code, VolumeStatus};
+use weft_state::map::{Drive, DriveHome, Volume};
+use weft_state::redundancy::VolumeHealth;
+use weft_state::report::Blocked;
+use weft_state::{ClusterMap, Level};
+
+use crate::{Client, Result, format_duration, format_names, view};
+
+/// The data that is left to move, in bytes of chunks.
+///
+/// Chunks that have to leave a drive are counted from the cluster's state, and not from the owners' reports. So the
+/// figures are right immediately after a drive is marked out, and after an election.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct RebuildStatus {
+    /// Whether nothing is left to move or to wait for.
+    pub done: bool,
+    /// The sum of the next four fields.
+    pub remaining_bytes: u64,
+    /// On drives that have failed or are out.
+    pub rebuild_bytes: u64,
+    /// On drives that are being drained.
+    pub drain_bytes: u64,
+    /// In bands of another erasure code than their volume's.
+    pub reencode_bytes: u64,
+    /// To be moved from full drives to empty ones. An estimate.
+    pub rebalance_bytes: u64,
+    /// On absent drives that may still return, and are not rebuilt yet.
+    pub waiting_bytes: u64,
+    /// Moved since the volumes last changed their owners.
+    pub done_bytes: u64,
+    /// The rate over the last few seconds.
+    pub bytes_per_second: u64,
+    /// The time that `remaining_bytes` take at that rate; `None` if nothing moves.
+    pub seconds_left: Option<u64>,
+    /// Names of the drives that hold chunks and are not in service.
+    pub missing_drives: Vec<String>,
+    /// What the cluster waits for before it starts, or before it knows what is left.
+    pub waiting: Option<String>,
+    /// Why some data cannot move, and what to do.
+    pub blocked: Option<String>,
+}
+
+impl Client {
+    /// Returns the data that is left to move.
+    pub async fn rebuild_status(&self) -> Result<RebuildStatus> {
+        let map = self.observed_map().await?;
+        let health = self.assessment(&map).await?;
+        Ok(RebuildStatus::new(&map, &self.metadata_status().await?, &health))
+    }
+}
+
+impl RebuildStatus {
+    pub(crate) fn new(map: &ClusterMap, status: &Status, health: &ClusterHealth) -> Self {
+        let reported = health.recovery.progress;
+        let mut left = Self {
+            reencode_bytes: reported.reencode_bytes,
+            rebalance_bytes: reported.rebalance_bytes,
+            done_bytes: reported.done_bytes,
+            bytes_per_second: health.recovery.bytes_per_second,
+            ..Self::default()
+        };
+        let mut awaited = Vec::new();
+        for drive in view::drives(map) {
+            let bytes = crate::drive::data_bytes(status, drive);
+            if bytes == 0 {
+                continue;
+            }
+            let in_service = map.in_service(drive);
+            left.missing_drives
+                .extend((!in_service).then(|| drive.name.clone()));
+            match (drive.is_leaving(), in_service) {
+                (true, true) if drive.out.is_none() => left.drain_bytes += bytes,
+                (true, _) => left.rebuild_bytes += bytes,
+                (false, true) => {}
+                (false, false) => {
+                    left.waiting_bytes += bytes;
+                    awaited.push(drive);
+                }
+            }
+        }
+        left.remaining_bytes =
+            left.rebuild_bytes + left.drain_bytes + left.reencode_bytes + left.rebalance_bytes;
+        let is_moving = left.remaining_bytes > 0 && left.bytes_per_second > 0;
+        left.seconds_left = is_moving.then(|| left.remaining_bytes.div_ceil(left.bytes_per_second));
+        left.waiting = delay(map, &awaited).or_else(|| missing_reports(map, health));
+        left.done = left.remaining_bytes == 0 && left.waiting.is_none();
+        left.blocked = blocked(map, health, |_, _| !left.done);
+        left
+    }
+}
+
+/// Explains why the data of the `awaited` drives is not rebuilt yet.
+fn delay(map: &ClusterMap, awaited: &[&Drive]) -> Option<String> {
+    let first = awaited.first()?;
+    let node = match first.home {
+        DriveHome::Node(node) => map.nodes.get(&node),
+        DriveHome::ThirdParty { .. } => None,
+    };
+    let time = |seconds| format_duration(Duration::from_secs(seconds));
+    let (usual, critical) = (
+        map.policy.rebuild_delay_seconds,
+        map.policy.critical_rebuild_delay_seconds,
+    );
+    let start = match node.filter(|node| node.maintenance_until.is_some()) {
+        _ if map.level < Level::HEALING => "below cluster level 2 no rebuild starts by itself".to_owned(),
+        Some(node) => format!("no rebuild starts while {} is in maintenance", node.name),
+        None if critical < usual && map.volumes.values().any(|volume| volume.geometry.m >= 2) => format!(
+            "the rebuild starts after {} of absence, or {} if no failure is left to spare",
+            time(usual),
+            time(critical)
+        ),
+        None => format!("the rebuild starts after {} of absence", time(usual)),
+    };
+    let command = match node.filter(|node| !view::node_is_up(node)) {
+        Some(node) => format!("weft node out {}", node.name),
+        None => format!("weft drive out {}", first.name),
+    };
+    let names: Vec<&str> = awaited.iter().map(|drive| drive.name.as_str()).collect();
+    Some(format!(
+        "waiting for {} to return: {start}; `{command}` starts it now",
+        format_names(&names)
+    ))
+}
+
+/// Names the volumes whose work the leader does not know yet. Owners of older releases never report.
+fn missing_reports(map: &ClusterMap, health: &ClusterHealth) -> Option<String> {
+    let is_unknown = |volume: &&Volume| {
+        let status = health.volumes.get(&volume.id);
+        status.is_some_and(|status| status.stored_bytes.is_none() || volume.next_geometry.is_some())
+    };
+    let names: Vec<&str> = map
+        .volumes
+        .values()
+        .filter(is_unknown)
+        .map(|volume| volume.name.as_str())
+        .collect();
+    (map.level >= Level::HEALING && !names.is_empty())
+        .then(|| format!("waiting for a report from the owner of {}", format_names(&names)))
+}
+
+/// Explains why the data of a volume that `is_relevant` cannot move, in the words of the health check about it.
+pub(crate) fn blocked(
+    map: &ClusterMap,
+    health: &ClusterHealth,
+    is_relevant: impl Fn(&Volume, &VolumeStatus) -> bool,
+) -> Option<String> {
+    map.volumes.values().find_map(|volume| {
+        let status = health
+            .volumes
+            .get(&volume.id)
+            .filter(|status| is_relevant(volume, status))?;
+        let code = match (status.health, status.recovery.progress.blocked) {
+            (VolumeHealth::Lost, _) => Code::VolumeLost,
+            (VolumeHealth::Unavailable, _) | (_, Some(Blocked::TooManyMissing)) => Code::VolumeUnavailable,
+            (_, Some(Blocked::Damaged)) => Code::DataDamaged,
+            (_, Some(Blocked::NoSpace | Blocked::NoSpareDomain)) => Code::HealingBlocked,
+            (_, None) => return None,
+        };
+        Some(
+            match health.checks.iter().find(|check| check.code == code.label()) {
+                Some(check) => format!("blocked: {}; {}", check.message, check.action),
+                None => format!(
+                    "blocked: the data of volume {} cannot move; see `weft health`",
+                    volume.name
+                ),
+            },
+        )
+    })
+}

@@ -1,0 +1,151 @@
+//! What the client concludes about self-healing from a map, without a cluster.
+
+use std::collections::BTreeSet;
+
+use weft_state::Level;
+use weft_state::events::Event;
+use weft_state::health::HealthStatus;
+use weft_state::map::{DriveState, NodeState, Origin};
+
+use super::*;
+
+fn healing_map() -> ClusterMap {
+    ClusterMap {
+        level: Level::HEALING,
+        ..map()
+    }
+}
+
+fn reported() -> ClusterHealth {
+    health(json!({ "stored_bytes": 0 }))
+}
+
+#[test]
+fn a_rebuild_is_not_done_before_the_owners_have_noticed_it() {
+    let mut map = healing_map();
+    let waiting = RebuildStatus::new(&map, &status(), &reported());
+    assert_eq!(
+        (waiting.done, waiting.waiting_bytes, waiting.remaining_bytes),
+        (false, 1 << 20, 0)
+    );
+    assert_eq!(
+        waiting.waiting.unwrap(),
+        "waiting for a-1 to return: the rebuild starts after 10m of absence; `weft node out a` starts it now"
+    );
+
+    map.drives.get_mut(&DriveId(1)).unwrap().out = Some(Origin::Operator);
+    let out = RebuildStatus::new(&map, &status(), &reported());
+    assert_eq!((out.done, out.rebuild_bytes, out.waiting), (false, 1 << 20, None));
+
+    let mut empty = status();
+    empty.drives.get_mut(&DriveId(1)).unwrap().quarantined_mib = 1;
+    assert!(RebuildStatus::new(&map, &empty, &reported()).done);
+    let after_election = RebuildStatus::new(&map, &empty, &health(json!({})));
+    assert!(!after_election.done);
+}
+
+#[test]
+fn a_drain_is_done_only_when_the_node_owns_nothing_and_the_voters_can_spare_it() {
+    let (mut map, mut status) = (healing_map(), status());
+    let progress = |map: &ClusterMap, status: &Status| {
+        DrainProgress::new(map, status, &Target::Node("b").resolve(map).unwrap())
+    };
+    status.voters = vec![NodeId(1)];
+    map.nodes.get_mut(&NodeId(1)).unwrap().state = NodeState::Up;
+    let owning = progress(&map, &status);
+    assert_eq!((owning.done, owning.volumes), (false, vec!["v".to_owned()]));
+    map.volumes.clear();
+    assert!(progress(&map, &status).done);
+    status.voters = vec![NodeId(2)];
+    let voting = progress(&map, &status);
+    assert!(!voting.done && voting.blocked.unwrap().contains("vote"));
+}
+
+#[test]
+fn voters_that_are_down_or_removed_do_not_count() {
+    let (map, mut status) = (map(), status());
+    let shortfall = |status: &Status| quorum::shortfall(&map, status, &BTreeSet::new());
+    assert_eq!(
+        shortfall(&status).unwrap(),
+        "the Raft group needs 2 of its 2 voters, and would have 1 without a"
+    );
+    status.voters = vec![NodeId(2), NodeId(9)];
+    assert!(shortfall(&status).is_some());
+    status.voters = vec![NodeId(2)];
+    assert_eq!(shortfall(&status), None);
+}
+
+#[test]
+fn a_failure_never_leads_to_the_advice_of_a_narrower_code() {
+    let mut map = map();
+    for id in [2, 3] {
+        let mut drive = map.drives[&DriveId(1)].clone();
+        drive.id = DriveId(id);
+        map.drives.insert(drive.id, drive);
+    }
+    let mut pool = map.pools[&PoolId(1)].clone();
+    pool.domain = DomainLevel::Drive;
+    let advice = |map: &ClusterMap| refusal::unusable_default(map, &pool).unwrap();
+    assert_eq!(
+        advice(&map).hint(),
+        Some("add some, or run `weft pool set default --ec 2+1`")
+    );
+    map.drives.get_mut(&DriveId(3)).unwrap().state = DriveState::Failed;
+    assert_eq!(advice(&map).hint(), Some("add some"));
+}
+
+#[test]
+fn without_a_leader_each_node_is_listed_once() {
+    let agent = json!({
+        "incarnation": "i1", "members": { "a": "127.0.0.1:1", "b": "127.0.0.1:2" },
+        "health": { "status": "ok", "volumes": { "1": { "health": "critical" } } }, "volume_names": { "v1": "disk" },
+    });
+    let agent: AgentState = serde_json::from_value(agent).unwrap();
+    let survey = [
+        ("localhost:1", Some(agent.clone())),
+        ("127.0.0.1:1", Some(agent)),
+        ("127.0.0.1:2", None),
+    ];
+    let survey = survey.map(|(address, agent)| (address.to_owned(), agent)).into();
+    let NoLeader { error, health } = NoLeader::new(&["localhost:1".to_owned()], &survey);
+    assert!(error.message().ends_with("start the agents of b (127.0.0.1:2)"));
+    assert_eq!(
+        (health.status, health.checks[0].code.as_str()),
+        (HealthStatus::Error, "no_leader")
+    );
+    let states: Vec<_> = health
+        .agents
+        .iter()
+        .map(|agent| (agent.node.as_str(), agent.state.as_str()))
+        .collect();
+    assert_eq!(states, [("a", "running"), ("b", "unreachable")]);
+    assert_eq!(to_json(&health.agents[0].volumes), json!({ "disk": "critical" }));
+}
+
+#[test]
+fn pages_of_events_neither_skip_nor_repeat() {
+    let page = |after: Option<u64>, limit| {
+        let event = |sequence: u64| -> Event {
+            let subject = if sequence.is_multiple_of(2) { "even" } else { "odd" };
+            let event =
+                json!({ "sequence": sequence, "time": 0, "kind": "", "subject": subject, "message": "" });
+            serde_json::from_value(event).unwrap()
+        };
+        let subject = Some("even".to_owned());
+        let events = (after.unwrap_or(0) + 1..=7).map(event).collect();
+        let page = EventPage::new(
+            &EventQuery {
+                subject,
+                after,
+                limit,
+            },
+            events,
+        );
+        let sequences: Vec<u64> = page.events.iter().map(|event| event.sequence).collect();
+        (sequences, page.next.after.unwrap())
+    };
+    assert_eq!(page(None, 2), (vec![4, 6], 7));
+    assert_eq!(page(Some(0), 2), (vec![2, 4], 4));
+    assert_eq!(page(Some(4), 2), (vec![6], 7));
+    assert_eq!(page(Some(7), 2), (vec![], 7));
+}

@@ -1,0 +1,48 @@
+//! `weft events`.
+
+use weft_client::EventQuery;
+use weft_state::events::{EVENTS_MAX, Event};
+
+use super::exit::Exit;
+use super::output::{self, timestamp};
+use super::wait::Wait;
+use super::{Failure, Result, Session};
+use crate::args::EventsArgs;
+
+impl Session {
+    pub(super) async fn events(&self, args: EventsArgs) -> Result<()> {
+        let mut query = EventQuery::latest(args.limit);
+        query.subject = args.name;
+        let mut page = self.client.events(&query).await?;
+        if !args.follow {
+            self.output
+                .one(&page.events, |events| match (events.is_empty(), &query.subject) {
+                    (true, Some(name)) => format!("no recent events are about {name}\n"),
+                    _ => events.iter().map(event_line).collect(),
+                });
+            return Ok(());
+        }
+        let mut wait = Wait::start(self.output, "the history", None)?;
+        while !output::is_closed() {
+            for event in &page.events {
+                self.output.one(event, event_line);
+            }
+            page.next.limit = EVENTS_MAX;
+            page = match wait.poll(async || self.client.events(&page.next).await).await {
+                // A signal is the usual way to end it.
+                Err(Failure::Error(Exit::Interrupted, _)) => return Ok(()),
+                next => next?,
+            };
+        }
+        Ok(())
+    }
+}
+
+fn event_line(event: &Event) -> String {
+    let by = match (&event.actor, &event.address) {
+        (Some(actor), Some(address)) => format!(" (by {actor} from {address})"),
+        (Some(actor), None) => format!(" (by {actor})"),
+        (None, _) => String::new(),
+    };
+    format!("{}  {}{by}\n", timestamp(event.time), event.message)
+}

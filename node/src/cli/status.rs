@@ -1,0 +1,164 @@
+//! `weft status`.
+
+use serde::Serialize;
+use weft_client::{ClusterStatus, HealthReport, PoolStatus, format_bytes, format_names};
+use weft_state::redundancy::VolumeHealth;
+use weft_state::report::IoRates;
+
+use super::exit::Exit;
+use super::health::{health_text, summary_text};
+use super::rebuild::recovery_lines;
+use super::{Failure, Result, Session};
+
+/// The JSON of a status without a leader: the usual error, and what the agents know.
+#[derive(Serialize)]
+struct Leaderless<'a> {
+    error: String,
+    #[serde(flatten)]
+    health: &'a HealthReport,
+}
+
+impl Session {
+    pub(super) async fn status(&self) -> Result<()> {
+        let no_leader = match self.client.overview().await {
+            Ok(status) => {
+                self.output.one(&status, status_text);
+                return Ok(());
+            }
+            Err(no_leader) => no_leader,
+        };
+        let (error, health) = (no_leader.error.to_string(), &no_leader.health);
+        self.output.one(&Leaderless { error, health }, |_| {
+            match health.agents.is_empty() {
+                true => String::new(),
+                false => health_text(health),
+            }
+        });
+        eprintln!("weft: {}", no_leader.error);
+        Err(Failure::Verdict(Exit::Unreachable.code()))
+    }
+}
+
+fn status_text(status: &ClusterStatus) -> String {
+    let mut text = summary_text(&status.health);
+    text += &format!(
+        "cluster  {} ({})\n",
+        status.name.as_deref().unwrap_or_default(),
+        status.cluster.map(|id| id.to_string()).unwrap_or_default()
+    );
+    text += &format!(
+        "leader   {} (voters: {})\n",
+        status.leader,
+        status.voters.join(", ")
+    );
+    text += &format!(
+        "nodes    {} of {} up{}\n",
+        status.nodes_up,
+        status.nodes,
+        exceptions("down", &status.nodes_down)
+    );
+    text += &format!(
+        "drives   {} of {} online{}\n",
+        status.drives_online,
+        status.drives,
+        exceptions("offline", &status.drives_down)
+    );
+    text += &volumes_line(status);
+    text.extend(status.pools.iter().map(pool_lines));
+    text.extend(status.io.as_ref().map(io_line));
+    let recovery = recovery_lines(&status.recovery);
+    if !recovery.is_empty() {
+        text += &format!("recovery {}\n", recovery.join("\n         "));
+    }
+    text
+}
+
+/// Formats the unhealthy objects for the end of a status line.
+fn exceptions(state: &str, names: &[String]) -> String {
+    match names {
+        [] => String::new(),
+        _ => format!("; {state}: {}", format_names(names)),
+    }
+}
+
+fn volumes_line(status: &ClusterStatus) -> String {
+    let mut line = format!(
+        "volumes  {} of {} serving",
+        status.volumes - status.volumes_waiting.len(),
+        status.volumes
+    );
+    let counts = status.volumes_by_health.iter().rev();
+    let counts: Vec<String> = counts
+        .map(|(health, count)| format!("{count} {health}"))
+        .collect();
+    if status
+        .volumes_by_health
+        .keys()
+        .any(|health| *health != VolumeHealth::Healthy)
+    {
+        line += &format!(" ({})", counts.join(", "));
+    }
+    line + &exceptions("waiting for drives or an owner", &status.volumes_waiting) + "\n"
+}
+
+fn pool_lines(pool: &PoolStatus) -> String {
+    let mut text = format!(
+        "pool     {} {}: ",
+        pool.name.as_deref().unwrap_or_default(),
+        pool.ec
+    );
+    text.extend(
+        pool.stored_bytes
+            .map(|bytes| format!("{} stored, ", format_bytes(bytes))),
+    );
+    text += &format!(
+        "{} free for hosts, of {}",
+        format_bytes(pool.free_for_hosts_bytes),
+        format_bytes(pool.usable_bytes)
+    );
+    if pool.capacity_ec != pool.ec {
+        text += &format!(" at {}", pool.capacity_ec);
+    }
+    text += &format!(" ({} raw", format_bytes(pool.raw_bytes));
+    // Space is stranded when drives differ in size or are filled unevenly.
+    let stranded = pool.free_bytes - pool.allocatable_bytes;
+    if stranded > pool.raw_bytes / 20 {
+        text += &format!(
+            ", {} of it stranded on too few failure domains",
+            format_bytes(stranded)
+        );
+    }
+    text += ")\n";
+    text.extend(
+        pool.too_few_domains
+            .iter()
+            .map(|advice| format!("         {advice}\n")),
+    );
+    text
+}
+
+fn io_line(io: &IoRates) -> String {
+    let part = |what: &str, commands: u64, bytes: u64, micros: u64| match commands {
+        0 => format!("no {what}"),
+        _ => format!(
+            "{commands} {what}/s, {}/s, {:.2} ms each",
+            format_bytes(bytes),
+            micros as f64 / 1000.0
+        ),
+    };
+    format!(
+        "I/O      {}; {}\n",
+        part(
+            "reads",
+            io.reads_per_second,
+            io.read_bytes_per_second,
+            io.read_latency_micros
+        ),
+        part(
+            "writes",
+            io.writes_per_second,
+            io.write_bytes_per_second,
+            io.write_latency_micros
+        )
+    )
+}
