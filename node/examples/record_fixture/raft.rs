@@ -17,8 +17,9 @@ use weft_node::local_cluster::{Agents, Options};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, DriveClass, Geometry, RootPointer, RootUpdate};
 use weft_proto::id::{DriveUuid, HostId, NodeId, StripeNumber, VolumeId};
 use weft_state::command::{BandProposal, NewDrive, NewNode, NewPool, NewVolume, ReplacementRequest};
-use weft_state::map::{DomainLevel, DriveHome, IncarnationState, Phase, Presentation, Volume};
-use weft_state::{ClusterMap, Command, Reply};
+use weft_state::healing::HealCommand;
+use weft_state::map::{DomainLevel, DriveHome, IncarnationState, Origin, Phase, Presentation, Volume};
+use weft_state::{ClusterMap, Command, Level, Reply};
 
 const NODES: u8 = 7;
 
@@ -121,7 +122,7 @@ impl Driver {
                 control_address: address.to_owned(),
                 nvme_address: address.replace(":7420", ":1"),
                 data_dir: 1,
-                max_level: weft_state::Level::MAX,
+                max_level: Level::MAX,
             };
             let Reply::Node(node) = self.propose(Command::AddNode(new)).await? else {
                 bail!("node {index} was refused");
@@ -179,7 +180,7 @@ impl Driver {
             node,
             host_id: HostId(self.random.random()),
             key: self.random.random_range(1..u64::MAX),
-            max_level: weft_state::Level::MAX,
+            max_level: Level::MAX,
         };
         let Reply::Incarnation(incarnation) = self.propose(start).await? else {
             bail!("node {node} did not start");
@@ -244,9 +245,34 @@ impl Driver {
                 epoch,
                 bands: bands.last().map(|band| band.id).into_iter().collect(),
             },
+            (_, 89..101, _) if map.level >= Level::HEALING => self.heal(&map, volume, node).await?,
             _ => self.grant(&map, volume, BandPurpose::User),
         };
         self.propose(command).await.map(drop)
+    }
+
+    /// Draws a command of level 2. Most marks are taken back soon, so that the pools keep granting.
+    async fn heal(&mut self, map: &ClusterMap, volume: &Volume, node: NodeId) -> anyhow::Result<Command> {
+        let marked = map.drives.values().find(|drive| drive.is_leaving());
+        let drive = marked.or(map.drives.values().choose(&mut self.random)).context("no drive")?.id;
+        let (drives, on, by) = (BTreeSet::from([drive]), marked.is_none(), Origin::Operator);
+        let (id, scrub) = (volume.id, volume.scrub);
+        Ok(match self.random.random_range(0..12) {
+            0..3 => Command::Heal(HealCommand::SetOut { drives, out: on, by }),
+            3..6 => Command::Heal(HealCommand::SetDraining { drives, draining: on, by }),
+            6 => Command::Heal(HealCommand::RecordDriveErrors { drive, total: self.random.random_range(0..60) }),
+            7 => Command::SetPin { volume: id, node: Some(node) },
+            8 => {
+                let k = self.random.random_range(1..=5);
+                Command::SetGeometry { volume: id, geometry: Geometry { k, ..volume.geometry } }
+            }
+            9 => Command::RecordScrub { volume: id, epoch: volume.epoch, pass: scrub.passes, progress: Default::default(), finished: true },
+            _ => {
+                let incarnation = volume.phase.owner().map(|owner| owner.incarnation).or(map.nodes[&node].incarnation).context("no incarnation")?;
+                let chunks = self.client.quarantined(incarnation).await?;
+                Command::Heal(HealCommand::ReleaseQuarantine { incarnation, chunks })
+            }
+        })
     }
 
     fn grant(&mut self, map: &ClusterMap, volume: &Volume, purpose: BandPurpose) -> Command {

@@ -138,7 +138,14 @@ fn a_cluster_of_level_0_opens_and_finishes_its_upgrade_once_every_node_is_up() {
 #[test]
 fn a_cluster_of_level_1_opens() {
     opens_takes_writes_and_restarts(1, |agents| {
+        agents.wait_until("the upgrade is finished", |agents| agents.weft_ok(&["upgrade", "finish"]).is_ok()).unwrap();
+    });
+}
+
+#[test]
+fn a_cluster_of_level_2_opens() {
+    opens_takes_writes_and_restarts(2, |agents| {
         let finished = agents.weft_json(&["upgrade", "finish"]).unwrap();
-        assert_eq!(finished["previous_level"], 1);
+        assert_eq!(finished["previous_level"], 2);
     });
 }
