@@ -1,7 +1,7 @@
 //! Self-healing of the volumes that this incarnation owns (`docs/design/healing.md`).
 //!
 //! ```text
-//!  map, bands ─► plan ──────► tasks ─► most urgent first ─► Engine::rebuild | evacuate ─► checkpoint
+//!  map, bands ─► plan ──────► tasks ─► most urgent first ─► Engine::rebuild | relocate ─► checkpoint
 //!  drive usage ─► rebalance ─┘                                  │ each step
 //!                                                             budget
 //! ```
@@ -45,7 +45,7 @@ use volume::VolumeHealer;
 const TICK_BUSY: Duration = Duration::from_millis(100);
 const TICK_IDLE: Duration = Duration::from_secs(1);
 
-/// Interval between two looks at the cluster's load while there is work or space is low, and otherwise.
+/// Interval between two polls of the cluster's load while there is work or space is low, and otherwise.
 const LOAD_BUSY: Duration = Duration::from_secs(1);
 const LOAD_IDLE: Duration = Duration::from_secs(10);
 
@@ -202,7 +202,7 @@ impl Ownership {
         let has_work = volumes.values().any(VolumeHealer::has_work);
         let is_moving = volumes.values().any(VolumeHealer::is_moving);
         if self.is_load_due(now, map, has_work, is_moving) {
-            self.spawn(Rc::clone(self).look_at_load(is_moving));
+            self.spawn(Rc::clone(self).poll_load(is_moving));
         }
         has_work
     }
@@ -215,7 +215,7 @@ impl Ownership {
                 .rebuild_paced(task.band, column, Rc::clone(budget) as _)
                 .await
                 .map(|_| true),
-            Action::Evacuate => budget.run(task.written_bytes, engine.evacuate(task.band)).await,
+            Action::Relocate => budget.run(task.written_bytes, engine.relocate(task.band)).await,
         };
         drop(step);
         tracing::debug!(%volume, ?task, ?result, "healing task ended");
@@ -224,7 +224,7 @@ impl Ownership {
             .with_volume(volume, &engine, |state| state.task_ended(now, task, &result));
     }
 
-    /// Publishes a root. It frees the evacuated bands, and records the new chunks on the drives themselves.
+    /// Publishes a root. It frees the relocated bands, and records the new chunks on the drives themselves.
     async fn publish(self: Rc<Self>, volume: VolumeId, engine: Engine) {
         let result = engine.checkpoint().await;
         if let Err(error) = &result {
@@ -236,7 +236,7 @@ impl Ownership {
             .with_volume(volume, &engine, |state| state.published(now, result.is_ok()));
     }
 
-    /// Whether to ask for the cluster's load now. If so, [`Self::look_at_load`] has to follow.
+    /// Whether to ask for the cluster's load now. If so, [`Self::poll_load`] has to follow.
     fn is_load_due(&self, now: Timestamp, map: &ClusterMap, has_work: bool, is_moving: bool) -> bool {
         let healer = self.healer();
         let last = healer.load_requested.get();
@@ -265,7 +265,7 @@ impl Ownership {
 
     /// Releases quarantine and plans moves by the cluster's load. `was_moving` means that the drives' usage may not show
     /// all moves of this node.
-    async fn look_at_load(self: Rc<Self>, was_moving: bool) {
+    async fn poll_load(self: Rc<Self>, was_moving: bool) {
         let healer = self.healer();
         let load = self.parts().metadata.load().await;
         if !was_moving {

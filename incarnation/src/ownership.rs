@@ -87,7 +87,7 @@ pub enum Step {
     HandOver,
     /// The volume is deleted.
     Delete,
-    /// A column of a band is rebuilt or moved, or a band is evacuated.
+    /// A column of a band is rebuilt or moved, or a band is relocated.
     Rebuild,
 }
 

@@ -10,7 +10,7 @@ use weft_proto::units::BLOCK_BYTES;
 pub struct BandUsage {
     /// The band, with its present chunks.
     pub band: Rc<Band>,
-    /// It takes no more appends, and all its stripes are closed. Only such a band can be rebuilt or evacuated.
+    /// It takes no more appends, and all its stripes are closed. Only such a band can be rebuilt or relocated.
     pub sealed: bool,
     /// A read or a takeover may need it. A sealed band without data is freed by the next checkpoint.
     pub holds_data: bool,

@@ -38,7 +38,7 @@ pub(crate) struct Limits {
     pub(crate) urgent: bool,
 }
 
-/// Admits the steps of rebuilds, evacuations and scrubs.
+/// Admits the steps of rebuilds, relocations and scrubs.
 pub(crate) struct Budget {
     env: Rc<dyn Env>,
     limits: Cell<Limits>,

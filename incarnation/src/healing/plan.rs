@@ -15,7 +15,7 @@ use weft_volume::usage::BandUsage;
 /// Tasks in one plan. The volume is planned again when they are done.
 const TASKS_MAX: usize = 1024;
 
-/// A band of which less than one part in this many is live is evacuated and not rebuilt.
+/// A band of which less than one part in this many is live is relocated and not rebuilt.
 const SPARSE_DIVISOR: u64 = 3;
 
 /// Why a band is worked on, most urgent first.
@@ -37,7 +37,7 @@ pub(super) enum Action {
     /// Put this column on another drive.
     Replace(u8),
     /// Move its live blocks, so that a checkpoint frees it.
-    Evacuate,
+    Relocate,
 }
 
 /// One piece of work. Tasks sort by urgency.
@@ -61,8 +61,8 @@ pub(super) struct History {
     pub(super) retry_at: Timestamp,
     /// Failures in a row.
     pub(super) failures: u32,
-    /// The last task was an evacuation. The band is still there, so a rebuild gets its turn.
-    pub(super) was_evacuated: bool,
+    /// The last task was a relocation. The band is still there, so a rebuild gets its turn.
+    pub(super) was_relocated: bool,
     /// Why the last task failed, if an operator can do something about it.
     pub(super) blocked: Option<Blocked>,
 }
@@ -226,8 +226,8 @@ impl Planner<'_> {
                 .then_some(Choice::Seal)
                 .ok_or(Blocked::NoSpareDomain);
         }
-        let was_evacuated = history.is_some_and(|history| history.was_evacuated);
-        if !usage.holds_data && !was_evacuated {
+        let was_relocated = history.is_some_and(|history| history.was_relocated);
+        if !usage.holds_data && !was_relocated {
             return Ok(Choice::Free);
         }
         let is_sparse = usage.live_bytes() * SPARSE_DIVISOR < usage.capacity_bytes();
@@ -237,7 +237,7 @@ impl Planner<'_> {
         let reencodes = is_stale && self.has_full_width && !(pool.tight && grows);
         // A band with little live data may go into narrower bands, which gives its data full redundancy without a
         // spare failure domain.
-        let evacuates = reencodes || is_sparse && has_other_band && !leaving.is_empty();
+        let relocates = reencodes || is_sparse && has_other_band && !leaving.is_empty();
         let replace = match leaving.first() {
             None if self.has_full_width => Err(Blocked::NoSpace),
             None => Err(Blocked::NoSpareDomain),
@@ -248,11 +248,11 @@ impl Planner<'_> {
             Some(_) => Err(Blocked::NoSpareDomain),
         };
         // Only a rebuild restores redundancy without waiting for space or for a checkpoint.
-        let prefers_replace = was_evacuated || pool.tight;
+        let prefers_replace = was_relocated || pool.tight;
         match replace {
-            Ok(choice) if !evacuates || prefers_replace => Ok(choice),
-            Err(blocked) if !evacuates || blocked == Blocked::TooManyMissing && was_evacuated => Err(blocked),
-            _ => Ok(Choice::Run(Action::Evacuate)),
+            Ok(choice) if !relocates || prefers_replace => Ok(choice),
+            Err(blocked) if !relocates || blocked == Blocked::TooManyMissing && was_relocated => Err(blocked),
+            _ => Ok(Choice::Run(Action::Relocate)),
         }
     }
 
@@ -284,7 +284,7 @@ impl Planner<'_> {
             bytes,
             written_bytes: match action {
                 Action::Replace(_) => chunk_bytes,
-                Action::Evacuate => usage.live_bytes(),
+                Action::Relocate => usage.live_bytes(),
             },
         }
     }

@@ -18,12 +18,12 @@ use super::plan::{Action, Reason, Task};
 const TOLERANCE: f64 = 0.05;
 
 /// A difference has to last this long, since new bands, which prefer empty drives, often even it out.
-const SETTLE_TIME: Duration = Duration::from_secs(60);
+const IMBALANCE_DELAY: Duration = Duration::from_secs(60);
 
 /// A drive that is less full than this share of the mean is new, and is filled without waiting.
 const NEW_DRIVE_SHARE: f64 = 0.5;
 
-/// Limits of the moves that a node plans from one look at the drives.
+/// Limits of the moves that a node plans from one reading of the drives' usage.
 const BATCH_MIN: usize = 2;
 const BATCH_MAX: usize = 256;
 
@@ -76,7 +76,7 @@ impl Balance {
         self.fills.values().map(deficit).sum()
     }
 
-    /// Returns how many chunks of `chunk_mib` one of `nodes` owners may move before it looks again. All owners together
+    /// Returns how many chunks of `chunk_mib` one of `nodes` owners may move before it polls again. All owners together
     /// then move about half of what is needed, and do not overshoot.
     pub(super) fn batch(&self, chunk_mib: u32, nodes: usize) -> usize {
         let chunks = self.deficit_mib() as usize / chunk_mib.max(1) as usize;
@@ -139,7 +139,7 @@ impl Trigger {
         self.uneven_since = is_uneven.then(|| self.uneven_since.unwrap_or(now));
         let has_lasted = self
             .uneven_since
-            .is_some_and(|since| now.since(since) >= SETTLE_TIME);
+            .is_some_and(|since| now.since(since) >= IMBALANCE_DELAY);
         self.is_running |= has_lasted || balance.shares().any(|share| share < NEW_DRIVE_SHARE);
         self.is_running
     }

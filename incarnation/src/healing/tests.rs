@@ -187,7 +187,7 @@ fn without_a_spare_domain_full_bands_wait_and_the_others_still_leave() {
         },
     ];
     let plan = planned(&map, &bands, false);
-    assert_eq!(tasks(&plan), [(2, Reason::Rebuild, Action::Evacuate)]);
+    assert_eq!(tasks(&plan), [(2, Reason::Rebuild, Action::Relocate)]);
     assert_eq!(
         (plan.to_seal, plan.to_free),
         ([BandId(3)].into(), vec![BandId(4)])
@@ -210,7 +210,7 @@ fn a_band_beyond_repair_does_not_hold_up_the_others() {
 fn bands_of_a_former_geometry_are_re_encoded_at_once_and_narrow_ones_later() {
     let mut map = map(4);
     let narrow = [band(1, &[1, 2, 3])];
-    let reencode = [(1, Reason::Reencode, Action::Evacuate)];
+    let reencode = [(1, Reason::Reencode, Action::Relocate)];
     assert_eq!(tasks(&planned(&map, &narrow, false)), []);
     assert_eq!(tasks(&planned(&map, &narrow, true)), reencode);
     map.volumes.get_mut(&VolumeId(1)).unwrap().geometry_since = Some(Epoch(2));

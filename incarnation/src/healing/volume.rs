@@ -31,7 +31,7 @@ const FAILURES_TOLERATED: u32 = 8;
 /// Time for a checkpoint to free a band that has no live data.
 const FREE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Bands that may be evacuated and not freed yet. The pool's internal reserve holds the copies of so many.
+/// Bands that may be relocated and not freed yet. The pool's internal reserve holds the copies of so many.
 const UNFREED_MAX: u32 = 2;
 
 /// While chunks are being replaced, a root that names their new places is published this often.
@@ -193,7 +193,7 @@ impl VolumeHealer {
         let plan = plan(&situation, &bands);
         self.engine.seal_bands(&plan.to_seal);
         for band in plan.to_free {
-            self.note_evacuated(now, band);
+            self.note_relocated(now, band);
         }
         self.queue = plan.tasks.into();
         self.progress = HealingProgress {
@@ -217,12 +217,12 @@ impl VolumeHealer {
         if now < self.resume_at {
             return None;
         }
-        let is_evacuating = self.running.values().any(|task| task.action == Action::Evacuate);
-        let may_evacuate = !is_evacuating && self.unfreed < UNFREED_MAX && !self.is_publishing;
+        let is_relocating = self.running.values().any(|task| task.action == Action::Relocate);
+        let may_relocate = !is_relocating && self.unfreed < UNFREED_MAX && !self.is_publishing;
         let mut tasks = self.queue.iter().chain(&self.moves);
         tasks
             .find(|task| {
-                !self.running.contains_key(&task.band) && (may_evacuate || task.action != Action::Evacuate)
+                !self.running.contains_key(&task.band) && (may_relocate || task.action != Action::Relocate)
             })
             .copied()
     }
@@ -231,7 +231,7 @@ impl VolumeHealer {
         self.running.insert(task.band, task);
     }
 
-    /// Notes the end of a task. `Ok(false)` means that an evacuation has to be repeated.
+    /// Notes the end of a task. `Ok(false)` means that a relocation has to be repeated.
     pub(super) fn task_ended(&mut self, now: Timestamp, task: Task, result: &Result<bool, VolumeError>) {
         self.running.remove(&task.band);
         self.queue.retain(|queued| queued.band != task.band);
@@ -245,9 +245,9 @@ impl VolumeHealer {
                 self.history.remove(&task.band);
                 self.progress.done_bytes += task.bytes;
                 self.unpublished_since.get_or_insert(now);
-                if task.action == Action::Evacuate {
+                if task.action == Action::Relocate {
                     self.unfreed += 1;
-                    self.note_evacuated(now, task.band);
+                    self.note_relocated(now, task.band);
                 } else if task.reason == Reason::Rebalance {
                     self.progress.rebalance_bytes = self.progress.rebalance_bytes.saturating_sub(task.bytes);
                 }
@@ -261,12 +261,12 @@ impl VolumeHealer {
     }
 
     /// Gives a checkpoint the time to free `band`.
-    fn note_evacuated(&mut self, now: Timestamp, band: BandId) {
+    fn note_relocated(&mut self, now: Timestamp, band: BandId) {
         self.unpublished_since.get_or_insert(now);
         let history = History {
             retry_at: now.after(FREE_TIMEOUT),
             failures: 0,
-            was_evacuated: true,
+            was_relocated: true,
             blocked: None,
         };
         self.history.insert(band, history);
@@ -277,7 +277,7 @@ impl VolumeHealer {
         let history = History {
             retry_at: now.after(backoff(failures)),
             failures: failures + 1,
-            was_evacuated: task.action == Action::Evacuate,
+            was_relocated: task.action == Action::Relocate,
             blocked,
         };
         self.history.insert(task.band, history);

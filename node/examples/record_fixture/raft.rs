@@ -254,21 +254,48 @@ impl Driver {
     /// Draws a command of level 2. Most marks are taken back soon, so that the pools keep granting.
     async fn heal(&mut self, map: &ClusterMap, volume: &Volume, node: NodeId) -> anyhow::Result<Command> {
         let marked = map.drives.values().find(|drive| drive.is_leaving());
-        let drive = marked.or(map.drives.values().choose(&mut self.random)).context("no drive")?.id;
+        let drive = marked
+            .or(map.drives.values().choose(&mut self.random))
+            .context("no drive")?
+            .id;
         let (drives, on, by) = (BTreeSet::from([drive]), marked.is_none(), Origin::Operator);
         let (id, scrub) = (volume.id, volume.scrub);
         Ok(match self.random.random_range(0..12) {
             0..3 => Command::Heal(HealCommand::SetOut { drives, out: on, by }),
-            3..6 => Command::Heal(HealCommand::SetDraining { drives, draining: on, by }),
-            6 => Command::Heal(HealCommand::RecordDriveErrors { drive, total: self.random.random_range(0..60) }),
-            7 => Command::SetPin { volume: id, node: Some(node) },
+            3..6 => Command::Heal(HealCommand::SetDraining {
+                drives,
+                draining: on,
+                by,
+            }),
+            6 => Command::Heal(HealCommand::RecordDriveErrors {
+                drive,
+                total: self.random.random_range(0..60),
+            }),
+            7 => Command::SetPin {
+                volume: id,
+                node: Some(node),
+            },
             8 => {
                 let k = self.random.random_range(1..=5);
-                Command::SetGeometry { volume: id, geometry: Geometry { k, ..volume.geometry } }
+                Command::SetGeometry {
+                    volume: id,
+                    geometry: Geometry { k, ..volume.geometry },
+                }
             }
-            9 => Command::RecordScrub { volume: id, epoch: volume.epoch, pass: scrub.passes, progress: Default::default(), finished: true },
+            9 => Command::RecordScrub {
+                volume: id,
+                epoch: volume.epoch,
+                pass: scrub.passes,
+                progress: Default::default(),
+                finished: true,
+            },
             _ => {
-                let incarnation = volume.phase.owner().map(|owner| owner.incarnation).or(map.nodes[&node].incarnation).context("no incarnation")?;
+                let incarnation = volume
+                    .phase
+                    .owner()
+                    .map(|owner| owner.incarnation)
+                    .or(map.nodes[&node].incarnation)
+                    .context("no incarnation")?;
                 let chunks = self.client.quarantined(incarnation).await?;
                 Command::Heal(HealCommand::ReleaseQuarantine { incarnation, chunks })
             }

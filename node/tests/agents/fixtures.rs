@@ -138,7 +138,11 @@ fn a_cluster_of_level_0_opens_and_finishes_its_upgrade_once_every_node_is_up() {
 #[test]
 fn a_cluster_of_level_1_opens() {
     opens_takes_writes_and_restarts(1, |agents| {
-        agents.wait_until("the upgrade is finished", |agents| agents.weft_ok(&["upgrade", "finish"]).is_ok()).unwrap();
+        agents
+            .wait_until("the upgrade is finished", |agents| {
+                agents.weft_ok(&["upgrade", "finish"]).is_ok()
+            })
+            .unwrap();
     });
 }
 
@@ -148,4 +152,26 @@ fn a_cluster_of_level_2_opens() {
         let finished = agents.weft_json(&["upgrade", "finish"]).unwrap();
         assert_eq!(finished["previous_level"], 2);
     });
+}
+
+#[test]
+fn a_node_that_is_lost_before_the_upgrade_is_finished_can_be_rebuilt_and_removed() {
+    let directory = folder();
+    let mut cluster = Restored::start(directory.path(), 0);
+    cluster.verify_and_write(1);
+    let agents = &mut cluster.agents;
+    agents.kill(4).unwrap();
+    let added = agents.add().unwrap();
+    let address = agents.list[added].config.control_listen.to_string();
+    for command in [
+        &["join", "--agent", &address][..],
+        &["node", "out", "n5"],
+        &["node", "remove", "n5"],
+        &["upgrade", "finish"],
+    ] {
+        agents
+            .wait_until(&command.join(" "), |agents| agents.weft_ok(command).is_ok())
+            .unwrap();
+    }
+    cluster.verify_and_write(2);
 }

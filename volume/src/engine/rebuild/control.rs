@@ -58,7 +58,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`VolumeError::UnknownBand`], [`VolumeError::NotSealed`], or the error of a block that cannot be read.
-    pub fn evacuate(&self, band: BandId) -> LocalBoxFuture<'_, Result<bool, VolumeError>> {
+    pub fn relocate(&self, band: BandId) -> LocalBoxFuture<'_, Result<bool, VolumeError>> {
         async move {
             self.0.check_serving()?;
             let state = self.0.band(band).ok_or(VolumeError::UnknownBand { band })?;
