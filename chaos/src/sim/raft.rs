@@ -22,6 +22,7 @@ use weft_state::command::ReplacementRequest;
 use weft_state::healing::QuarantinedChunk;
 use weft_state::leader::LeaderCore;
 use weft_state::leader::drives::{DECISION_INTERVAL, DrivePolicy};
+use weft_state::leader::owners::OwnerPolicy;
 use weft_state::propose::{BandRequest, propose_bands, propose_replacement};
 use weft_state::report::{AgentReport, REPORT_LIFETIME, Reports};
 use weft_state::{BandPage, ClusterMap, ClusterState, Command, Reply, invariants};
@@ -259,9 +260,9 @@ impl Cluster {
             .collect()
     }
 
-    /// The leader's decisions about drives and scrubs. The simulated clock stands in for the time of day.
+    /// The leader's decisions about drives, scrubs and owners. The simulated clock stands in for the time of day.
     async fn run_policies(self: Rc<Self>, term: u64, agent: Rc<Agent>) {
-        let mut drives = DrivePolicy::default();
+        let (mut drives, mut owners) = (DrivePolicy::default(), OwnerPolicy::default());
         loop {
             agent.process.sleep(DECISION_INTERVAL).await;
             if self.raft.term.get() != term {
@@ -272,7 +273,8 @@ impl Cluster {
             }
             let now = Duration::from_nanos(agent.process.now().0);
             let reports = self.reports();
-            let commands = drives.decide(now, now.as_secs(), &self.raft.state.borrow(), &reports);
+            let mut commands = drives.decide(now, now.as_secs(), &self.raft.state.borrow(), &reports);
+            commands.extend(owners.decide(now, &self.raft.state.borrow().map, &reports));
             if !commands.is_empty() {
                 self.commit(&agent, term, Command::Batch(commands)).await;
             }
