@@ -98,13 +98,11 @@ impl Healer {
     }
 
     /// Returns the node's budget for background I/O.
-    #[allow(dead_code)]
     pub(crate) fn budget(&self) -> &Rc<Budget> {
         &self.budget
     }
 
     /// Whether chunks of `volume` are being rebuilt or moved.
-    #[allow(dead_code)]
     pub(crate) fn is_working_on(&self, volume: VolumeId) -> bool {
         self.volumes
             .borrow()
@@ -126,6 +124,7 @@ impl Healer {
 impl Ownership {
     /// Rebuilds, drains, re-encodes and rebalances the volumes of this incarnation, for as long as it lives.
     pub async fn heal(self: Rc<Self>) {
+        self.spawn(crate::scrub::run(Rc::clone(&self)));
         let mut maps = self.parts().map.subscribe();
         loop {
             let map = maps.borrow_and_update().clone();

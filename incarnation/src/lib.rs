@@ -25,7 +25,7 @@
 //! It does not speak NVMe or gRPC: how a drive is reached is [`reach::Reach`], how the metadata service is asked
 //! [`metadata::Metadata`]. What becomes of volumes is told to an [`ownership::Observer`].
 //!
-//! [`healing`] rebuilds, drains and rebalances the bands of the volumes that it owns.
+//! [`healing`] rebuilds, drains and rebalances the bands of the volumes that it owns, and [`scrub`] verifies them.
 //!
 //! [`forwarding`] decides where a host's command goes: to the local engine, to the owner, or back to the host.
 
@@ -39,5 +39,6 @@ pub mod metadata;
 pub mod ownership;
 pub mod published;
 pub mod reach;
+pub mod scrub;
 pub mod silenced;
 mod time;

@@ -70,8 +70,8 @@ pub enum VolumeError {
         /// The band.
         band: BandId,
     },
-    /// The band was freed or had a column replaced during a rebuild. Nothing was installed.
-    #[error("band {band} was freed or changed during the rebuild; nothing was installed")]
+    /// The band was freed or had a column replaced during a rebuild or a scrub. Nothing was installed.
+    #[error("band {band} was freed or changed while it was being read; nothing was installed")]
     BandChanged {
         /// The band.
         band: BandId,

@@ -32,11 +32,15 @@ weft_proto::metrics! {
     MISMATCHES = "weft_volume_checksum_mismatches_total", Counter, "blocks", [],
         "Blocks read from a drive that did not match their checksum, confirmed by a second read.";
     REPAIRED = "weft_volume_repaired_blocks_total", Counter, "blocks", [],
-        "Blocks that were reconstructed and re-appended after a checksum mismatch.";
+        "Blocks that were reconstructed and re-appended after a checksum mismatch or a medium error.";
     RECONSTRUCTED = "weft_volume_reconstructed_blocks_total", Counter, "blocks", [],
         "Blocks that were reconstructed from the other shards of their stripe.";
     REBUILT = "weft_volume_rebuilt_bytes_total", Counter, "bytes", [],
         "Bytes of chunks that were rebuilt and installed in their bands.";
+    SCRUBBED = "weft_volume_scrubbed_bytes_total", Counter, "bytes", [],
+        "Bytes of shards that scrub found valid, headers and parity included.";
+    SCRUB_DAMAGE = "weft_volume_scrub_damaged_shards_total", Counter, "shards", ["outcome"],
+        "Damaged shards that scrub found, by outcome: repaired or unrepaired.";
     COMPACTED = "weft_volume_compacted_blocks_total", Counter, "blocks", [],
         "Live blocks that compaction relocated.";
     CAPACITY_EXCEEDED = "weft_volume_capacity_exceeded_blocks_total", Counter, "blocks", [],
@@ -127,6 +131,9 @@ pub(crate) struct Counters {
     pub(crate) repaired: Tally,
     pub(crate) reconstructed: Tally,
     pub(crate) rebuilt: Tally,
+    pub(crate) scrubbed: Tally,
+    pub(crate) scrub_repaired: Tally,
+    pub(crate) scrub_unrepaired: Tally,
     pub(crate) compacted: Tally,
     pub(crate) full: Tally,
     pub(crate) checkpoints: Tally,
@@ -169,6 +176,9 @@ impl Default for Counters {
             repaired: tally(REPAIRED),
             reconstructed: tally(RECONSTRUCTED),
             rebuilt: tally(REBUILT),
+            scrubbed: tally(SCRUBBED),
+            scrub_repaired: Tally::new(counter!(SCRUB_DAMAGE, "outcome" => "repaired")),
+            scrub_unrepaired: Tally::new(counter!(SCRUB_DAMAGE, "outcome" => "unrepaired")),
             compacted: tally(COMPACTED),
             full: tally(CAPACITY_EXCEEDED),
             checkpoints: tally(CHECKPOINTS),

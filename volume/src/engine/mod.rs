@@ -3,14 +3,14 @@
 //! ```text
 //!  host ──► device ──► write ──► stripes on n drives ──► map ──► acknowledgement (under the lease)
 //!  host ──► device ──► read ◄── map, drives, reconstruction
-//!  background: checkpoint (map, root) · compaction (space) · rebuild (one column, on request)
+//!  background: checkpoint (map, root) · compaction (space) · on request: rebuild (one column), scrub (one band)
 //!  at open: recovery (scan, replay, re-append), then one takeover command
 //! ```
 //!
 //! The engine runs on one thread, as tasks on [`crate::seams::Env::spawn`]. The tasks share a `Core`, which has the
 //! volume's identity, state, bands and map, and one state struct for each component: `write`, `read`, `checkpoint`,
-//! `compaction`, `recovery` and `rebuild`, and the smaller `health`, `lease` and `space`. The fields of each struct are
-//! private to its module. Other components use what that module's root exports.
+//! `compaction`, `recovery`, `rebuild` and `scrub`, and the smaller `health`, `lease` and `space`. The fields of each
+//! struct are private to its module. Other components use what that module's root exports.
 //!
 //! The engine does not fence other owners, monitor drives or assign volumes. `incarnation` does that, and opens an
 //! engine under an [`EpochGrant`] once the previous owner is fenced. `docs/design/engine.md` has the reasons.
@@ -24,6 +24,7 @@ mod page_store;
 mod read;
 mod rebuild;
 mod recovery;
+mod scrub;
 mod shared;
 mod space;
 mod stats;
@@ -40,7 +41,7 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber};
 
 use crate::error::VolumeError;
-use crate::seams::Seams;
+use crate::seams::{Pace, Seams};
 use crate::settings::{Settings, VolumeIdentity};
 use crate::sync::timeout_at;
 
@@ -50,6 +51,7 @@ use shared::{Core, State};
 pub use device::TRANSFER_BYTES_MAX;
 pub use rebuild::Rebuilt;
 pub use recovery::Opening;
+pub use scrub::Scrubbed;
 pub use stats::{HostIo, Stats};
 
 /// The engine of one volume under one epoch. A cheap handle that does its I/O through [`weft_block::BlockDevice`].
@@ -200,6 +202,35 @@ impl Engine {
     #[must_use]
     pub fn sealed_bands(&self) -> Vec<Band> {
         self.0.sealed_bands()
+    }
+
+    /// Verifies every shard of the closed stripes of a band, headers and parity included, and repairs what is damaged.
+    /// The band may still take appends. The future may be dropped; a repair that has started then goes on.
+    ///
+    /// # Errors
+    /// [`VolumeError::UnknownBand`] if the band has been freed; [`VolumeError::BandChanged`] if it was freed or rebuilt
+    /// meanwhile; [`VolumeError::Map`] if the map cannot be read.
+    pub fn scrub_band(&self, band: BandId) -> LocalBoxFuture<'_, Result<Scrubbed, VolumeError>> {
+        scrub::scrub_band(&self.0, band, None).boxed_local()
+    }
+
+    /// Does [`Self::scrub_band`], and starts each batch of reads only when `pace` allows.
+    pub fn scrub_band_paced(
+        &self,
+        band: BandId,
+        pace: Rc<dyn Pace>,
+    ) -> LocalBoxFuture<'_, Result<Scrubbed, VolumeError>> {
+        scrub::scrub_band(&self.0, band, Some(pace)).boxed_local()
+    }
+
+    /// Whether all drives of `band` are in service for reads. True for a band that has been freed.
+    #[must_use]
+    pub fn is_band_reachable(&self, band: BandId) -> bool {
+        let is_reachable = |chunk: &ChunkAddress| {
+            !self.0.health.is_suspect(chunk.drive) && self.0.deps.drives.device(chunk.drive).is_some()
+        };
+        let band = self.0.band(band);
+        band.is_none_or(|band| band.band.borrow().columns.iter().all(is_reachable))
     }
 
     /// Returns the drives that this engine has found far slower than their peers, and that have not recovered yet.

@@ -16,6 +16,7 @@ use super::lease::LeaseState;
 use super::read::ReadState;
 use super::rebuild::RebuildState;
 use super::recovery::RecoveryState;
+use super::scrub::ScrubState;
 use super::space::Space;
 use super::write::WriteState;
 use crate::band::{BandState, Phase};
@@ -69,6 +70,7 @@ pub(crate) struct Core {
     pub(crate) compaction: CompactionState,
     pub(crate) recovery: RecoveryState,
     pub(crate) rebuild: RebuildState,
+    pub(crate) scrub: ScrubState,
     pub(crate) health: Health,
     pub(crate) lease: LeaseState,
     pub(crate) space: Space,
@@ -91,6 +93,7 @@ impl Core {
             compaction: CompactionState::new(),
             recovery: RecoveryState::new(grant),
             rebuild: RebuildState::default(),
+            scrub: ScrubState::default(),
             health: Health::default(),
             lease: LeaseState::default(),
             space: Space::default(),

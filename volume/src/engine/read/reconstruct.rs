@@ -69,7 +69,9 @@ pub(super) async fn reconstruct(
         });
     }
     let wanted = shape.shard_index(geometry, entry.column);
-    let order = health::read_order(core, band, shape, wanted);
+    let mut order = health::read_order(core, band, shape, wanted);
+    // Without parity the other columns cannot help, so an offline one is no reason to wait.
+    order.retain(|(index, _)| geometry.m > 0 || Some(*index) == wanted);
     let mut present: Vec<(u8, Bytes)> = Vec::new();
     let mut unreachable = 0;
     // Read w other columns first, then all the rest, including the block's own.
@@ -110,13 +112,13 @@ fn decode_block(
     wanted: u8,
     present: &[(u8, Bytes)],
 ) -> Option<Bytes> {
-    let codec = Codec::new(m)?;
     let matches = |block: &[u8]| block_crc(core.volume, lba, entry.sequence, block) == entry.crc;
     if let Some((_, block)) = present.iter().find(|(index, _)| *index == wanted)
         && matches(block)
     {
         return Some(block.clone());
     }
+    let codec = Codec::new(m)?;
     let others: Vec<(u8, &[u8])> = present
         .iter()
         .filter(|(index, _)| *index != wanted)

@@ -48,21 +48,25 @@ impl ScannedStripe {
 
     /// Returns the map entry of the stripe's block `index`.
     pub(crate) fn entry(&self, index: usize) -> Option<MapEntry> {
-        let header = &self.header;
-        let record = header.blocks.get(index)?;
-        let d = usize::from(header.d);
-        let column = header.shape.columns(header.geometry).nth(index / d)?;
-        Some(MapEntry {
-            band: header.band,
-            row: header.row + 1 + (index % d) as u32,
-            column,
-            start: header.shape.start,
-            w: header.shape.w,
-            skipped: header.shape.skipped,
-            sequence: record.sequence,
-            crc: record.crc,
-        })
+        entry_of(&self.header, index)
     }
+}
+
+/// Returns the map entry of block `index` of the stripe with this header.
+pub(crate) fn entry_of(header: &StripeHeader, index: usize) -> Option<MapEntry> {
+    let record = header.blocks.get(index)?;
+    let d = usize::from(header.d);
+    let column = header.shape.columns(header.geometry).nth(index / d)?;
+    Some(MapEntry {
+        band: header.band,
+        row: header.row + 1 + (index % d) as u32,
+        column,
+        start: header.shape.start,
+        w: header.shape.w,
+        skipped: header.shape.skipped,
+        sequence: record.sequence,
+        crc: record.crc,
+    })
 }
 
 /// Parameters of a scan.

@@ -5,6 +5,8 @@ mod group_commit;
 mod lifecycle;
 mod rebuild;
 mod relocation;
+mod scrub;
+mod slow;
 mod space;
 mod versions;
 

@@ -98,6 +98,8 @@ struct State {
     cut: BTreeSet<IncarnationId>,
     /// Multiplies latencies, for a slow drive.
     slowness: u64,
+    /// Multiplies the latencies of writes once more.
+    write_slowness: u32,
     /// Bytes written over its life, for write amplification.
     bytes_written: u64,
     reads: u64,
@@ -167,6 +169,7 @@ impl SimDrive {
                 fencing: Vec::new(),
                 cut: BTreeSet::new(),
                 slowness: 1,
+                write_slowness: 1,
                 bytes_written: 0,
                 in_flight_peak: 0,
                 reads: 0,
@@ -296,6 +299,11 @@ impl SimDrive {
         self.state.borrow_mut().slowness = factor.max(1);
     }
 
+    /// Multiplies the latency of writes only, as a full write cache does.
+    pub fn set_write_slowness(&self, factor: u32) {
+        self.state.borrow_mut().write_slowness = factor.max(1);
+    }
+
     /// Flips one bit of `block` on the medium.
     pub fn flip_bit(&self, block: u64, bit: usize) {
         self.state.borrow_mut().medium.flip_bit(block, bit);
@@ -412,7 +420,10 @@ impl SimDrive {
     fn submit(self: &Rc<Self>, sender: IncarnationId, kind: Kind, reply: Reply) {
         let (id, latency) = {
             let mut state = self.state.borrow_mut();
-            let latency = self.latency(&mut state);
+            let mut latency = self.latency(&mut state);
+            if matches!(kind, Kind::Write { .. }) {
+                latency *= state.write_slowness;
+            }
             let refusal = if state.health == Health::Dead {
                 Some(BlockError::Gone)
             } else if state.cut.contains(&sender) {

@@ -1,0 +1,209 @@
+//! One scrub pass over one volume, as its owner performs it: which band is next, when, and what to record.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use weft_proto::id::BandId;
+use weft_proto::units::MIB;
+use weft_state::map::Origin;
+use weft_state::scrub::{ScrubPass, ScrubProgress};
+use weft_volume::engine::Scrubbed;
+use weft_volume::seams::Timestamp;
+
+/// Share of the period over which a periodic pass is spread. It must end within half, and rebuilds hold it up.
+const SHARE_OF_PERIOD: f64 = 0.4;
+
+/// Lowest rate of a periodic pass, in bytes per second. A small volume is then done in minutes, and idle for days.
+const RATE_MIN: f64 = MIB as f64;
+
+/// Delay before bands that could not be verified are tried again. It doubles with each round that reads anything.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(300);
+
+/// The part of a pass that one epoch performs.
+pub(super) struct Pass {
+    pub(super) number: u64,
+    pub(super) by: Origin,
+    pub(super) progress: ScrubProgress,
+    /// The bands above the cursor, with their sizes.
+    ahead: BTreeMap<BandId, u64>,
+    /// Those of them that have been verified. The cursor waits for the bands before them.
+    verified: BTreeSet<BandId>,
+    queue: VecDeque<BandId>,
+    /// Bands that could not be verified, for example because a drive is offline.
+    deferred: Vec<BandId>,
+    retry_at: Timestamp,
+    retry_delay: Duration,
+    resumed_at: Timestamp,
+    /// Bytes read since `resumed_at`.
+    read_bytes: u64,
+}
+
+impl Pass {
+    /// Resumes `pass` after its cursor. `bands` are the volume's bands and their sizes.
+    pub(super) fn resume(
+        now: Timestamp,
+        pass: &ScrubPass,
+        bands: impl IntoIterator<Item = (BandId, u64)>,
+    ) -> Self {
+        let is_ahead = |(band, _): &(BandId, u64)| Some(*band) > pass.progress.cursor && *band < pass.end;
+        let ahead: BTreeMap<_, _> = bands.into_iter().filter(is_ahead).collect();
+        Self {
+            number: pass.number,
+            by: pass.by,
+            progress: ScrubProgress {
+                remaining_bytes: ahead.values().sum(),
+                ..pass.progress
+            },
+            queue: ahead.keys().copied().collect(),
+            ahead,
+            verified: BTreeSet::new(),
+            deferred: Vec::new(),
+            retry_at: now,
+            retry_delay: RETRY_MIN,
+            resumed_at: now,
+            read_bytes: 0,
+        }
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.ahead.is_empty()
+    }
+
+    /// Returns when the next band is due, or `None` if there is none.
+    pub(super) fn due_at(&self, period_seconds: u64) -> Option<Timestamp> {
+        if self.queue.is_empty() {
+            return (!self.deferred.is_empty()).then_some(self.retry_at);
+        }
+        let total = (self.progress.verified_bytes + self.progress.remaining_bytes) as f64;
+        let rate = match (self.by, period_seconds) {
+            (Origin::Operator, _) => return Some(self.resumed_at),
+            (Origin::Automatic, 0) => RATE_MIN,
+            (Origin::Automatic, period) => (total / (period as f64 * SHARE_OF_PERIOD)).max(RATE_MIN),
+        };
+        Some(
+            self.resumed_at
+                .after(Duration::from_secs_f64(self.read_bytes as f64 / rate)),
+        )
+    }
+
+    /// Takes the band that is due. A band is tried again only once `is_reachable` says that all its drives are back.
+    pub(super) fn next_band(
+        &mut self,
+        now: Timestamp,
+        is_reachable: impl Fn(BandId) -> bool,
+    ) -> Option<BandId> {
+        if self.queue.is_empty() {
+            self.queue
+                .extend(self.deferred.extract_if(.., |band| is_reachable(*band)));
+            self.retry_at = now.after(self.retry_delay);
+            if !self.queue.is_empty() {
+                self.retry_delay = (self.retry_delay * 2).min(RETRY_MAX);
+            }
+        }
+        self.queue.pop_front()
+    }
+
+    /// Records what became of a band from [`Self::next_band`].
+    pub(super) fn band_ended(&mut self, band: BandId, scrubbed: &Scrubbed) {
+        self.read_bytes += scrubbed.read_bytes;
+        self.progress.repaired += scrubbed.repaired;
+        if !scrubbed.is_complete {
+            // Drives that return may make its damage repairable.
+            return self.deferred.push(band);
+        }
+        self.progress.unrepaired += scrubbed.unrepaired;
+        self.verified.insert(band);
+        while let Some(first) = self.ahead.first_entry()
+            && self.verified.remove(first.key())
+        {
+            let (band, bytes) = first.remove_entry();
+            self.progress.cursor = Some(band);
+            self.progress.verified_bytes += bytes;
+            self.progress.remaining_bytes -= bytes;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BAND_BYTES: u64 = 384 * MIB;
+    const WEEK: u64 = 7 * 24 * 3600;
+
+    fn started(by: Origin, bands: u64) -> ScrubPass {
+        ScrubPass {
+            number: 1,
+            started_at: 0,
+            by,
+            end: BandId(bands + 1),
+            progress: ScrubProgress::default(),
+        }
+    }
+
+    /// The volume also has a band that is younger than the pass.
+    fn resume(now: Timestamp, pass: &ScrubPass) -> Pass {
+        Pass::resume(now, pass, (1..=pass.end.0).map(|band| (BandId(band), BAND_BYTES)))
+    }
+
+    fn scrubbed(is_complete: bool) -> Scrubbed {
+        Scrubbed {
+            is_complete,
+            read_bytes: BAND_BYTES,
+            ..Scrubbed::default()
+        }
+    }
+
+    /// Scrubs up to `count` bands, each as soon as it is due, and returns the time of the last.
+    fn run(pass: &mut Pass, count: usize) -> Timestamp {
+        let mut now = Timestamp(0);
+        for _ in 0..count {
+            let Some(due) = pass.due_at(WEEK) else { break };
+            now = due;
+            let band = pass.next_band(now, |_| true).unwrap();
+            pass.band_ended(band, &scrubbed(true));
+        }
+        now
+    }
+
+    #[test]
+    fn a_periodic_pass_is_spread_over_less_than_half_the_period_across_a_takeover() {
+        let mut recorded = started(Origin::Automatic, 10_000);
+        let mut pass = resume(Timestamp(0), &recorded);
+        let takeover = run(&mut pass, 4_000);
+        recorded.progress = pass.progress;
+        assert_eq!(recorded.progress.cursor, Some(BandId(4_000)));
+        let mut pass = resume(takeover, &recorded);
+        let seconds = run(&mut pass, 6_000).since(Timestamp(0)).as_secs();
+        assert!(pass.is_finished());
+        assert!((WEEK / 3..WEEK / 2).contains(&seconds), "{seconds} s");
+        assert_eq!(pass.progress.verified_bytes, 10_000 * BAND_BYTES);
+        assert_eq!(pass.progress.remaining_bytes, 0);
+    }
+
+    #[test]
+    fn an_operators_pass_never_waits_and_a_small_volume_not_for_long() {
+        for (by, seconds) in [(Origin::Operator, 0), (Origin::Automatic, 2 * 384)] {
+            let mut pass = resume(Timestamp(0), &started(by, 3));
+            assert_eq!(run(&mut pass, 9).since(Timestamp(0)).as_secs(), seconds);
+            assert!(pass.is_finished());
+        }
+    }
+
+    #[test]
+    fn the_cursor_waits_for_a_band_with_an_offline_drive_which_is_not_read_again_meanwhile() {
+        let now = Timestamp(0);
+        let mut pass = resume(now, &started(Origin::Operator, 3));
+        for is_complete in [true, false, true] {
+            let band = pass.next_band(now, |_| false).unwrap();
+            pass.band_ended(band, &scrubbed(is_complete));
+        }
+        assert_eq!(pass.progress.cursor, Some(BandId(1)));
+        assert_eq!(pass.next_band(now, |_| false), None);
+        assert!(!pass.is_finished() && pass.due_at(WEEK) > Some(now));
+        run(&mut pass, 1);
+        assert_eq!(pass.progress.cursor, Some(BandId(3)));
+        assert!(pass.is_finished());
+    }
+}

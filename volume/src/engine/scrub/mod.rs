@@ -1,0 +1,164 @@
+//! Scrub: verifies every shard of one band, and repairs what is damaged (`docs/design/scrub.md`).
+//!
+//! ```text
+//! verify ──► is the stripe in use? ──► rebuild the damaged columns ──► verify again ──► relocate the rest ──► checkpoint
+//! ```
+//!
+//! [`rows`] reads, [`verify`] checks shards, and [`findings`] decides what is damage. The caller chooses the band and
+//! the pace.
+
+mod findings;
+mod rows;
+mod verify;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use weft_block::reply::Oneshot;
+use weft_proto::id::{BandId, DriveId, StripeNumber};
+
+use crate::band::BandState;
+use crate::engine::checkpoint::Purpose;
+use crate::engine::shared::Core;
+use crate::engine::{Engine, checkpoint, compaction};
+use crate::entry::ColumnSet;
+use crate::error::VolumeError;
+use crate::seams::Pace;
+
+use findings::{Findings, Usage, inspect};
+
+/// The result of scrubbing one band. Damage is counted in shards of stripes that are in use.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Scrubbed {
+    /// Whether every shard was checked. Otherwise a drive was unreachable or the map was being written, and the band
+    /// needs another scrub.
+    pub is_complete: bool,
+    /// Bytes of the shards that were found valid, headers and parity included.
+    pub verified_bytes: u64,
+    /// Bytes read to verify the band, unused rows included.
+    pub read_bytes: u64,
+    /// Damaged shards, by drive.
+    pub damaged: BTreeMap<DriveId, u64>,
+    /// Damaged shards that were rebuilt, or whose stripe's live blocks were written elsewhere.
+    pub repaired: u64,
+    /// Damaged shards of stripes with a live block that cannot be reconstructed.
+    pub unrepaired: u64,
+}
+
+/// State of scrubbing.
+#[derive(Default)]
+pub(crate) struct ScrubState {
+    /// A scrub has published a checkpoint that covers the stripes up to this one.
+    checkpointed: Cell<Option<StripeNumber>>,
+}
+
+/// Runs [`super::Engine::scrub_band`].
+pub(crate) async fn scrub_band(
+    core: &Rc<Core>,
+    id: BandId,
+    pace: Option<Rc<dyn Pace>>,
+) -> Result<Scrubbed, VolumeError> {
+    core.check_serving()?;
+    let band = core.band(id).ok_or(VolumeError::UnknownBand { band: id })?;
+    let findings = inspect(core, &band, pace.as_deref()).await?;
+    let mut scrubbed = Scrubbed {
+        is_complete: findings.is_complete,
+        verified_bytes: findings.valid_bytes,
+        read_bytes: findings.read_bytes,
+        damaged: record_damage(core, &findings),
+        ..Scrubbed::default()
+    };
+    core.counters.scrubbed.add(scrubbed.verified_bytes);
+    if !findings.damaged.is_empty() || findings.last_unused > core.scrub.checkpointed.get() {
+        let reply = Rc::new(Oneshot::default());
+        let sender = Rc::clone(&reply);
+        // Spawned, because neither a checkpoint nor a rebuild should be cancelled when the caller stops waiting.
+        core.spawn_with(|core| async move { sender.complete(repair(&core, &band, findings, pace).await) });
+        scrubbed.unrepaired = reply.wait().await?;
+        let damaged: u64 = scrubbed.damaged.values().sum();
+        scrubbed.repaired = damaged.saturating_sub(scrubbed.unrepaired);
+        core.counters.scrub_repaired.add(scrubbed.repaired);
+        core.counters.scrub_unrepaired.add(scrubbed.unrepaired);
+    }
+    core.health.damage.scrubbed(id);
+    Ok(scrubbed)
+}
+
+/// Counts and logs the damaged shards, and returns their number by drive.
+fn record_damage(core: &Core, findings: &Findings) -> BTreeMap<DriveId, u64> {
+    let band = &findings.band;
+    let mut by_drive = BTreeMap::new();
+    for (column, chunk) in (0u8..).zip(&band.columns) {
+        let mut shards = 0;
+        for stripe in findings
+            .damaged
+            .iter()
+            .filter(|stripe| stripe.columns.contains(column))
+        {
+            core.health.damage.record(band.id, *chunk, stripe.row);
+            shards += 1;
+        }
+        if shards > 0 {
+            tracing::warn!(volume = %core.volume, drive = %chunk.drive, band = %band.id, column, shards, "scrub found damaged shards; repairing them");
+            *by_drive.entry(chunk.drive).or_default() += shards;
+        }
+    }
+    by_drive
+}
+
+/// Repairs the damage, and returns the number of damaged shards that are still in use afterwards.
+async fn repair(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    mut findings: Findings,
+    pace: Option<Rc<dyn Pace>>,
+) -> Result<u64, VolumeError> {
+    if rebuild_columns(core, band, &findings, pace.as_ref()).await {
+        // The new chunks may be on the same drives, and no better.
+        findings = inspect(core, band, pace.as_deref()).await?;
+        record_damage(core, &findings);
+    }
+    let blocks = findings.damaged.iter().flat_map(|stripe| &stripe.blocks);
+    compaction::salvage(core, blocks.copied().collect()).await?;
+    // A new root replaces a damaged one, names the new chunks, and ends the need to replay an incomplete stripe.
+    core.check_serving()?;
+    let closed_through = core.write.closed_through();
+    checkpoint::run(core, Purpose::Ordinary).await?;
+    core.scrub.checkpointed.set(Some(closed_through));
+    let mut unrepaired = 0;
+    for stripe in &findings.damaged {
+        if stripe.usage(core).await? == Usage::InUse {
+            unrepaired += u64::from(stripe.columns.count());
+        }
+    }
+    if unrepaired > 0 {
+        tracing::error!(volume = %core.volume, band = %band.id, shards = unrepaired, "scrub cannot repair damaged shards; some blocks are unreadable until missing drives return or hosts rewrite them");
+    }
+    Ok(unrepaired)
+}
+
+/// Rebuilds the damaged columns if the other columns are all there and suffice. Returns whether any was rebuilt.
+async fn rebuild_columns(
+    core: &Rc<Core>,
+    band: &BandState,
+    findings: &Findings,
+    pace: Option<&Rc<dyn Pace>>,
+) -> bool {
+    let damaged = findings.damaged.iter();
+    let columns = ColumnSet(damaged.fold(0, |all, stripe| all | stripe.columns.0));
+    let others_suffice = findings.is_complete && columns.count() <= band.geometry.m;
+    if !band.is_closed() || !others_suffice || findings.has_wrong_parity {
+        return false;
+    }
+    let (engine, mut rebuilt) = (Engine(Rc::clone(core)), false);
+    for column in (0..band.geometry.n()).filter(|column| columns.contains(*column)) {
+        let rebuild = match pace {
+            Some(pace) => engine.rebuild_paced(band.id, column, Rc::clone(pace)),
+            None => engine.rebuild(band.id, column),
+        };
+        // Relocation repairs what a failed rebuild leaves.
+        rebuilt |= rebuild.await.is_ok();
+    }
+    rebuilt
+}
