@@ -39,6 +39,22 @@ impl Command {
     /// decode it.
     #[must_use]
     pub fn level(&self) -> Level {
+        // Not recursive: rustc 1.95 turns `inner.level().max(..)` in tail position into a loop with a wrong range of
+        // results, and then folds the callers' comparisons away.
+        let (mut level, mut pending) = (Level::INITIAL, vec![self]);
+        while let Some(command) = pending.pop() {
+            level = level.max(command.own_level());
+            match command {
+                Self::Batch(commands) => pending.extend(commands),
+                Self::Record(record) => pending.push(&record.command),
+                _ => {}
+            }
+        }
+        level
+    }
+
+    /// Returns the level without that of the commands inside this one.
+    fn own_level(&self) -> Level {
         // No `_` arm: each new command has to state its level.
         match self {
             Self::Init(_)
@@ -70,6 +86,7 @@ impl Command {
             | Self::FinishTakeover { .. }
             | Self::RequestMove { .. }
             | Self::Handover { .. }
+            | Self::Batch(_)
             // Only the leader proposes it, once every member is known to decode it.
             | Self::RaiseLevel { .. } => Level::INITIAL,
             Self::SetConstant { .. } => Level::VERSIONED,
@@ -80,9 +97,8 @@ impl Command {
             | Self::SetGeometry { .. }
             | Self::SetPin { .. }
             | Self::StartScrub { .. }
-            | Self::RecordScrub { .. } => Level::HEALING,
-            Self::Record(record) => record.command.level().max(Level::HEALING),
-            Self::Batch(commands) => commands.iter().map(Self::level).max().unwrap_or_default(),
+            | Self::RecordScrub { .. }
+            | Self::Record(_) => Level::HEALING,
         }
     }
 

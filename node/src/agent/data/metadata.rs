@@ -66,7 +66,7 @@ impl Metadata for GrpcMetadata {
                     .map(|(drive, usage)| (*drive, fill(usage)))
                     .collect(),
                 has_quarantine: status.drives.values().any(|usage| usage.quarantined_mib > 0),
-                hosts_active: false,
+                hosts_active: status.hosts_active,
             })
         })
     }
