@@ -58,6 +58,8 @@ pub(super) struct Cluster {
     pub(super) lanes: Cell<u32>,
     /// When each node was last hurt or healed.
     hurt_at: RefCell<BTreeMap<NodeId, u64>>,
+    /// Nodes whose drive is gone for good. The end of an earlier fault does not bring it back.
+    lost: RefCell<BTreeSet<NodeId>>,
     /// How wrong clocks go, in parts in a million.
     pub(super) drift_ppm: Cell<u64>,
 }
@@ -84,6 +86,7 @@ impl Cluster {
             working: Cell::new(true),
             lanes: Cell::new(0),
             hurt_at: RefCell::default(),
+            lost: RefCell::default(),
             drift_ppm: Cell::new(0),
             plan,
         });
@@ -325,9 +328,9 @@ impl Cluster {
         self.servers.borrow().get(&node).is_some_and(|server| server.dark)
     }
 
-    /// Whether a server is gone for good.
+    /// Whether a server or its drive is gone for good.
     pub(super) fn is_lost(&self, node: NodeId) -> bool {
-        self.is_dark(node) && self.local_drive(node).medium.health() == Health::Dead
+        self.lost.borrow().contains(&node)
     }
 
     pub(super) fn local_drive(&self, node: NodeId) -> Rc<LocalDrive> {
@@ -343,7 +346,7 @@ impl Cluster {
 
     pub(super) fn start_agent(self: &Rc<Self>, node: NodeId) {
         let has_one = self.agent(node).is_some();
-        if has_one {
+        if has_one || self.is_lost(node) && self.is_dark(node) {
             return;
         }
         let agent = Agent::start(self, node);
@@ -394,7 +397,15 @@ impl Cluster {
     /// A server loses power and never comes back. It must have an agent.
     pub(super) fn lose_server(self: &Rc<Self>, node: NodeId) {
         self.power_off(node, None);
+        self.lose_drive(node);
+    }
+
+    /// A server's drive dies and never comes back.
+    pub(super) fn lose_drive(&self, node: NodeId) {
+        self.world().note(|| format!("the drive of {node} is gone"));
         self.local_drive(node).medium.set_health(Health::Dead);
+        self.lost.borrow_mut().insert(node);
+        self.note_hurt(node);
     }
 
     fn power_off(self: &Rc<Self>, node: NodeId, restart_ms: Option<(u64, u64)>) {

@@ -9,7 +9,6 @@ use weft_state::healing::HealCommand;
 use weft_state::map::{Origin, Phase};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::{ClusterState, Command, Reply};
-use weft_volume::testing::drive::Health;
 
 use super::cluster::Cluster;
 use super::{HEALED, pass};
@@ -44,7 +43,7 @@ fn undo_interventions(cluster: &Cluster) {
 
 fn is_alive(cluster: &Cluster, drive: DriveId) -> bool {
     let node = NodeId(drive.0);
-    cluster.nodes().contains(&node) && cluster.local_drive(node).medium.health() != Health::Dead
+    cluster.nodes().contains(&node) && !cluster.is_lost(node)
 }
 
 fn nodes_with_drives(cluster: &Cluster) -> Vec<NodeId> {
@@ -147,7 +146,7 @@ pub(super) fn lose_spare_domains(cluster: &Rc<Cluster>) -> Result<bool, String> 
             cluster.lose_server(node);
             has_lost_server = true;
         } else {
-            lose_drive(cluster, node);
+            cluster.lose_drive(node);
         }
         has_lost = true;
         await_whole(cluster, None)?;
@@ -172,13 +171,7 @@ pub(super) fn lose_tolerated_drives(cluster: &Rc<Cluster>) -> usize {
     let lost = (*least).min(nodes.len().saturating_sub(most + 1));
     let first = cluster.draw(0, nodes.len() as u64 - 1) as usize;
     for node in nodes.iter().cycle().skip(first).take(lost) {
-        lose_drive(cluster, *node);
+        cluster.lose_drive(*node);
     }
     lost
-}
-
-fn lose_drive(cluster: &Cluster, node: NodeId) {
-    cluster.world().note(|| format!("the drive of {node} is gone"));
-    cluster.local_drive(node).medium.set_health(Health::Dead);
-    cluster.note_hurt(node);
 }

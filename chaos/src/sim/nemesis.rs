@@ -218,8 +218,10 @@ impl Nemesis {
         let cluster = Rc::clone(&self.cluster);
         let world = self.cluster.world();
         world.at(world.now().after(after), None, move |_| {
-            heal(&cluster);
-            cluster.note_hurt(node);
+            if !cluster.is_lost(node) {
+                heal(&cluster);
+                cluster.note_hurt(node);
+            }
         });
     }
 

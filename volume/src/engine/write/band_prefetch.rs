@@ -150,7 +150,7 @@ fn columns_in_service(core: &Core, band: &BandState) -> u8 {
 
 /// Requests a band on drives that are in service, unless enough are ready. Ready bands may have been granted before the
 /// drives were known to be offline, so they are returned periodically if none is usable.
-fn request_healthier_band(core: &Rc<Core>, stream: &Stream) {
+pub(super) fn request_healthier_band(core: &Rc<Core>, stream: &Stream) {
     if stream.ready.borrow().len() >= READY_MAX {
         if stream
             .ready

@@ -7,7 +7,9 @@ use std::rc::Rc;
 use weft_proto::band::BandPurpose;
 use weft_proto::id::BandId;
 
-use super::band_prefetch::{open_ready_band, request_band, retire_band, return_bands, seal_retired_bands};
+use super::band_prefetch::{
+    open_ready_band, request_band, request_healthier_band, retire_band, return_bands, seal_retired_bands,
+};
 use super::stream::Stream;
 use crate::band::BandState;
 use crate::engine::shared::Core;
@@ -46,7 +48,7 @@ fn try_to_vacate(core: &Rc<Core>) -> bool {
             && core.write.retired.borrow().iter().any(is_listed)
             && !seal_retired_bands(core);
         if (is_open || needs_successor) && !open_ready_band(core, stream, 0) {
-            request_band(core, stream);
+            request_healthier_band(core, stream);
             // A full pool grants hosts nothing, and the internal band carries the lease alone.
             if stream.no_space.get() && stream.purpose == BandPurpose::User {
                 retire_band(core, stream);
