@@ -201,9 +201,21 @@ fn wide() -> Spec {
     Spec::new(4, 2, 7)
 }
 
+fn without_parity() -> Spec {
+    Spec::new(3, 0, 4)
+}
+
+/// [`sweep`] on `spec`, and again with its k and no parity.
+fn sweep_both(name: &str, spec: &Spec, script: Script) {
+    sweep(name, spec, script);
+    let mut spec = spec.clone();
+    spec.geometry.m = 0;
+    sweep(&format!("{name}, {}", spec.geometry), &spec, script);
+}
+
 #[test]
 fn creation() {
-    sweep("creation", &small(), |host| {
+    sweep_both("creation", &small(), |host| {
         Box::pin(async move {
             host.put(3, 1).await;
         })
@@ -212,7 +224,7 @@ fn creation() {
 
 #[test]
 fn single_writes() {
-    for spec in [small(), wide()] {
+    for spec in [small(), wide(), without_parity()] {
         sweep("single writes", &spec, |host| {
             Box::pin(async move {
                 host.mark();
@@ -226,7 +238,7 @@ fn single_writes() {
 
 #[test]
 fn wide_writes() {
-    for spec in [small(), wide()] {
+    for spec in [small(), wide(), without_parity()] {
         sweep("wide writes", &spec, |host| {
             Box::pin(async move {
                 host.mark();
@@ -240,7 +252,7 @@ fn wide_writes() {
 
 #[test]
 fn overlapping_writes() {
-    sweep("overlapping writes", &small(), |host| {
+    sweep_both("overlapping writes", &small(), |host| {
         Box::pin(async move {
             host.put(0, 16).await;
             host.mark();
@@ -259,7 +271,7 @@ fn writes_that_overtake_each_other() {
     spec.drive.latency_us = (5, 5000);
     spec.metadata.window_rows = 16;
     spec.settings.stripes_in_flight_max = 8;
-    sweep("writes that overtake each other", &spec, |host| {
+    sweep_both("writes that overtake each other", &spec, |host| {
         Box::pin(async move {
             host.put(0, 3).await;
             host.mark();
@@ -339,7 +351,7 @@ fn a_band_is_not_freed_under_a_write_in_flight() {
 
 #[test]
 fn trims_and_zeroes() {
-    sweep("trims and zeroes", &small(), |host| {
+    sweep_both("trims and zeroes", &small(), |host| {
         Box::pin(async move {
             host.put(0, 32).await;
             host.mark();
@@ -357,7 +369,7 @@ fn trims_and_zeroes() {
 fn seal_and_the_next_band() {
     let mut spec = small();
     spec.metadata.window_rows = 32;
-    sweep("seal and the next band", &spec, |host| {
+    sweep_both("seal and the next band", &spec, |host| {
         Box::pin(async move {
             // 256 rows of three columns: about 500 blocks fill the first band.
             for round in 0..6 {
@@ -378,7 +390,7 @@ fn checkpoints() {
     let mut slow = small();
     slow.drive.latency_us = (5, 8000);
     for (name, spec) in [("checkpoints", small()), ("checkpoints, slow drives", slow)] {
-        sweep(name, &spec, |host| {
+        sweep_both(name, &spec, |host| {
             Box::pin(async move {
                 host.put(0, 64).await;
                 host.mark();
@@ -430,7 +442,7 @@ fn compaction() {
     // Four bands of data, and two of garbage when it begins.
     spec.blocks = 2048;
     spec.settings.garbage_max = GarbageMax::always(0.2);
-    sweep("compaction", &spec, |host| {
+    sweep_both("compaction", &spec, |host| {
         Box::pin(async move {
             join_all((0..2048).step_by(64).map(|start| host.put(start, 64))).await;
             // Half of every band dies.
@@ -462,7 +474,7 @@ fn rebuild_step() {
     let mut cached = small();
     cached.drive.volatile_write_cache = true;
     cached.drive.tear_bytes = 512;
-    sweep("rebuild step", &cached, |host| rebuilds(host, None));
+    sweep_both("rebuild step", &cached, |host| rebuilds(host, None));
     let broken = DriveId(2);
     sweep_with_broken(
         "rebuild step, dead drive",
@@ -544,7 +556,7 @@ fn move_away(fabric: &Fabric) -> Result<Owner, Stopped> {
 fn planned_moves() {
     let mut points = 0;
     for seed in seeds(0..3) {
-        for spec in [small(), wide()] {
+        for spec in [small(), wide(), without_parity()] {
             let fabric = Fabric::new(seed, spec.clone());
             let Ok(owner) = move_away(&fabric) else {
                 unreachable!("nobody asked to stop");
@@ -578,7 +590,7 @@ fn planned_moves() {
 fn takeovers_during_takeovers() {
     let mut points = 0;
     for seed in seeds(0..2) {
-        for spec in [small(), wide()] {
+        for spec in [small(), wide(), without_parity()] {
             let start = |fabric: &Fabric| {
                 let owner = fabric.open();
                 let host = owner.host.clone();

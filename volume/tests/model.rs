@@ -50,10 +50,15 @@ fn some_time(rng: &mut Rng) -> Duration {
     Duration::from_micros(rng.between(10, 20_000))
 }
 
+/// Each seed with k and m: once 2+1, and once without parity.
+fn cases(default: std::ops::Range<u64>) -> impl Iterator<Item = (u64, u8, u8)> {
+    seeds(default).flat_map(|seed| [(seed, 2, 1), (seed, [1, 2, 4, 7][seed as usize % 4], 0)])
+}
+
 #[test]
 fn random_operations_read_what_was_written() {
-    for seed in seeds(0..6) {
-        let fabric = Fabric::new(seed, Spec::new(2, 1, 4));
+    for (seed, k, m) in cases(0..6) {
+        let fabric = Fabric::new(seed, Spec::new(k, m, u32::from(k + m) + 1));
         let mut rng = Rng::new(seed).fork(99);
         let owner = fabric.open();
         let work = workload(&fabric, &owner, &mut rng, 4, 40);
@@ -94,10 +99,39 @@ fn up_to_m_drives_fail_and_come_back_under_load() {
     }
 }
 
+/// Reads wait for the drive, and stripes that it did not take are written again on the others.
+#[test]
+fn without_parity_a_drive_fails_and_comes_back_under_load() {
+    for seed in seeds(0..8) {
+        let fabric = Fabric::new(seed, Spec::new(3, 0, 4));
+        let mut rng = Rng::new(seed).fork(99);
+        let mut owner = fabric.open();
+        for round in 0..4 {
+            let work = workload(&fabric, &owner, &mut rng, 4, 40);
+            fabric.world.run_for(some_time(&mut rng) / 4).expect("no stop");
+            let drive = fabric.world.drive(DriveId(rng.between(1, 4) as u32));
+            drive.set_health(if rng.chance(1, 2) {
+                Health::Dead
+            } else {
+                Health::Stalled
+            });
+            fabric.world.run_for(some_time(&mut rng) * 200).expect("no stop");
+            drive.set_health(Health::Serving);
+            if round % 2 == 0 {
+                finish(&fabric, &work);
+            } else {
+                fabric.crash(InFlight::Mixed);
+                owner = fabric.open();
+            }
+            fabric.verify(&owner, "with the drive back");
+        }
+    }
+}
+
 #[test]
 fn a_volume_that_was_quiesced_opens_without_a_recovery() {
-    for seed in seeds(0..6) {
-        let fabric = Fabric::new(seed, Spec::new(2, 1, 4));
+    for (seed, k, m) in cases(0..6) {
+        let fabric = Fabric::new(seed, Spec::new(k, m, u32::from(k + m) + 1));
         let mut rng = Rng::new(seed).fork(99);
         for _ in 0..4 {
             let owner = fabric.open();
@@ -120,8 +154,8 @@ fn a_volume_that_was_quiesced_opens_without_a_recovery() {
 
 #[test]
 fn owners_killed_at_any_time_lose_nothing_that_was_acknowledged() {
-    for seed in seeds(0..8) {
-        let (k, m) = if seed % 2 == 0 { (2, 1) } else { (4, 2) };
+    for (seed, k, m) in cases(0..8) {
+        let (k, m) = if m > 0 && seed % 2 == 1 { (4, 2) } else { (k, m) };
         let mut spec = Spec::new(k, m, u32::from(k + m) + 1);
         spec.metadata.unavailable_one_in = 8;
         spec.drive.volatile_write_cache = seed % 3 == 0;
@@ -159,8 +193,8 @@ fn checkpoint(fabric: &Fabric, host: &Host, incarnation: weft_proto::id::Incarna
 
 #[test]
 fn a_stopped_owner_that_wakes_after_its_takeover_changes_and_answers_nothing() {
-    for seed in seeds(0..8) {
-        let fabric = Fabric::new(seed, Spec::new(2, 1, 4));
+    for (seed, k, m) in cases(0..8) {
+        let fabric = Fabric::new(seed, Spec::new(k, m, u32::from(k + m) + 1));
         let mut rng = Rng::new(seed).fork(99);
         let first = fabric.open();
         let _work = workload(&fabric, &first, &mut rng, 4, 1000);
@@ -185,8 +219,8 @@ fn a_stopped_owner_that_wakes_after_its_takeover_changes_and_answers_nothing() {
 /// It has nothing to write, so no drive tells it that it was fenced: only the lease does.
 #[test]
 fn a_stopped_owner_that_only_reads_serves_nothing_stale() {
-    for seed in seeds(0..8) {
-        let fabric = Fabric::new(seed, Spec::new(2, 1, 4));
+    for (seed, k, m) in cases(0..8) {
+        let fabric = Fabric::new(seed, Spec::new(k, m, u32::from(k + m) + 1));
         let mut rng = Rng::new(seed).fork(99);
         let first = fabric.open();
         let host = first.host.clone();
@@ -270,8 +304,8 @@ fn rewrite_all(fabric: &Fabric, owner: &common::Owner) {
 /// A small pool at four fifths, overwritten again and again, with owners killed and space given back on the way.
 #[test]
 fn a_nearly_full_pool_survives_kills() {
-    for seed in seeds(0..2) {
-        let mut spec = Spec::new(2, 1, 4);
+    for (seed, k, m) in seeds(0..2).flat_map(|seed| [(seed, 2, 1), (seed, 3, 0)]) {
+        let mut spec = Spec::new(k, m, 4);
         spec.blocks = 5120;
         spec.metadata.reserve_mib = 3;
         let fabric = Fabric::new(seed, spec);
