@@ -2,6 +2,7 @@
 
 mod erasing;
 mod fence_retry;
+mod no_parity;
 mod replacement;
 mod slow_link;
 

@@ -6,13 +6,15 @@ use std::sync::mpsc as blocking;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use weft_block::memory::MemoryDrive;
+use weft_initiator::Controller;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
+use weft_proto::nvme::reservation::{PersistChange, RegisterAction};
 use weft_target::reservation::ReservedNamespace;
 use weft_target::{AllowedHosts, NamespaceConfig, Registry, RegistryConfig, Source, SubsystemConfig, serve};
 
-use crate::common::{cluster, expect_no_fencing, folder, on_host};
+use crate::common::{cluster, expect_no_fencing, folder, on_host, path_options};
 
 pub(crate) const SUBNQN: &str = "nqn.2026-01.org.example:box";
 
@@ -165,6 +167,64 @@ fn an_external_drive_recovers_from_lost_reservations_without_fencing_an_agent() 
         .wait_until("it is not used", |agents| {
             let shown = agents.weft_json(&["node", "show", "n1"]);
             shown.is_ok_and(|shown| shown["live"]["drives"]["d4"]["reachable"] == false)
+        })
+        .unwrap();
+    expect_no_fencing(&agents.list);
+}
+
+#[test]
+fn an_external_drive_that_is_added_again_loses_its_former_registrants() {
+    const FORMER_KEY: u64 = 0xdead;
+    let folder = folder();
+    let agents = cluster(folder.path(), 3, 128);
+    let address = SocketAddr::new(agents.list[0].config.nvme_listen.ip(), 4430);
+    let _target = ExternalTarget::start(address);
+    let add = || {
+        let address = address.to_string();
+        let added = agents.weft_json(&[
+            "drive",
+            "add",
+            "--nvme-tcp",
+            &address,
+            "--subnqn",
+            SUBNQN,
+            "--nsid",
+            "1",
+        ]);
+        added.unwrap()["name"].as_str().unwrap().to_owned()
+    };
+    let all_are = |state: &'static str| move |agents: &Agents| registration_states(agents) == [state; 3];
+    let host = || Controller::connect(path_options(address, &SUBNQN.parse().unwrap()));
+    let keys = || {
+        let report = on_host(async { host().await.unwrap().reservation_report(1).await.unwrap() });
+        report
+            .registrants
+            .iter()
+            .map(|found| found.key)
+            .collect::<Vec<_>>()
+    };
+    let name = add();
+    agents
+        .wait_until("all are registered", all_are("registered"))
+        .unwrap();
+    agents.weft_ok(&["drive", "remove", &name]).unwrap();
+    agents
+        .wait_until("all have dropped the drive", all_are(""))
+        .unwrap();
+    on_host(async {
+        let (register, keep) = (RegisterAction::Register, PersistChange::Keep);
+        let host = host().await.unwrap();
+        host.reservation_register(1, register, 0, FORMER_KEY, true, keep)
+            .await
+            .unwrap();
+    });
+    assert!(keys().contains(&FORMER_KEY));
+
+    add();
+    assert!(!keys().contains(&FORMER_KEY));
+    agents
+        .wait_until("the cluster and three agents are registered", |_| {
+            keys().len() == 4
         })
         .unwrap();
     expect_no_fencing(&agents.list);

@@ -155,6 +155,10 @@ impl Target {
         let key = cluster.fencing_key;
         own.register(key).await?;
         let report = own.acquire(key).await?;
+        // A removed drive keeps its registrations, and the cluster no longer knows which hosts have writes in doubt.
+        if force || found.is_ok() {
+            own.preempt_others(key, &report).await?;
+        }
         if let Err(error) = verify_fencing(self, &own, key).await {
             // Leave the drive as it was found.
             let _ = own
@@ -221,6 +225,21 @@ impl Connected {
             result => result,
         }
         .context("Reservation Register")
+    }
+
+    /// Fences every registrant of `report` whose key is not `key`.
+    async fn preempt_others(&self, key: u64, report: &ReservationStatus) -> anyhow::Result<()> {
+        for former in report.registrants.iter().filter(|found| found.key != key) {
+            let preempt =
+                self.controller
+                    .reservation_preempt_and_abort(self.nsid, RESERVATION, key, former.key);
+            match preempt.await {
+                // A conflict says that the key has gone with an earlier registrant that shared it.
+                Ok(()) | Err(ReservationError::Conflict) => {}
+                Err(error) => return Err(error).context("Preempt and Abort of a former host"),
+            }
+        }
+        Ok(())
     }
 
     async fn acquire(&self, key: u64) -> anyhow::Result<ReservationStatus> {
