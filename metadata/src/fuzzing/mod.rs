@@ -1,6 +1,7 @@
 //! Doors for the fuzzer, which exist only in its builds (`--cfg fuzzing`): the log's records and everything that comes
 //! in an envelope. `fuzz/` at the top of the repository uses them; each function panics on a finding.
 
+mod healing;
 pub(crate) mod judge;
 
 use std::collections::BTreeSet;
@@ -43,7 +44,7 @@ pub fn raft_log_seeds() -> Vec<(bool, Vec<u8>)> {
 /// to a small cluster, whose invariants must hold afterwards.
 pub fn envelope(kind: u8, bytes: &[u8], sealed: bool) {
     let mut judge = Judge::new(bytes, sealed);
-    match kind % 11 {
+    match kind % 13 {
         kind @ 0..=2 => crate::store::fuzz(kind, &mut judge),
         3 => judge.judge::<DriveChunks>(Kind::PART),
         4 => judge.judge::<VolumeLayout>(Kind::PART),
@@ -59,6 +60,15 @@ pub fn envelope(kind: u8, bytes: &[u8], sealed: bool) {
         7 => judge.judge::<Answer>(Kind::QUERY),
         8 => judge.judge::<ClusterMap>(Kind::MAP),
         9 => judge.judge::<AppendEntriesRequest<TypeConfig>>(Kind::RAFT),
+        11 => {
+            if let Some(report) = judge.open(Kind::REPORT) {
+                STATE.with(|state| healing::use_report(state, report));
+            }
+        }
+        12 => {
+            judge.judge::<weft_state::events::Event>(Kind::PART);
+            judge.judge::<weft_state::events::Head>(Kind::PART);
+        }
         _ => {
             judge.judge::<VoteRequest<TypeConfig>>(Kind::RAFT);
             judge.judge::<(Vote, SnapshotMeta)>(Kind::RAFT);
@@ -243,12 +253,13 @@ pub fn envelope_seeds() -> Vec<(u8, Vec<u8>)> {
             .values()
             .map(|layout| (4, envelope::seal(Kind::PART, layout))),
     );
-    for command in commands() {
+    for command in commands().into_iter().chain(healing::commands()) {
         let proposed = Proposed::Command(Box::new(command));
         seeds.push((5, envelope::seal(Kind::PROPOSAL, &proposed)));
     }
     let batch = Proposed::Command(Box::new(Command::Batch(commands())));
     seeds.push((5, envelope::seal(Kind::PROPOSAL, &batch)));
+    seeds.extend(healing::seeds(&state));
     let query = Query::EpochGrant(VolumeId(1), BandPage::ALL);
     seeds.push((6, envelope::seal(Kind::QUERY, &query)));
     let grant = state.epoch_grant(VolumeId(1), BandPage::ALL);

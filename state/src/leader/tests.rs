@@ -472,3 +472,30 @@ fn a_leaving_node_spreads_its_volumes_over_the_available_nodes_that_present_them
     // The third is on its way already, and the fourth was going to a node that is not available.
     assert_eq!(targets(&cluster, &[2, 3]), [3, 2, 2]);
 }
+
+#[test]
+fn failovers_and_shutdowns_respect_pins_drains_and_maintenance() {
+    // Node 1 leaves. Returns the new owner of its volume, which both ways of leaving must agree on.
+    let successor = |pinned: Option<u32>, draining: &[u32], in_maintenance: &[u32]| {
+        let mut map = map(4);
+        let id = volume(&mut map, 1, Some(1));
+        map.volumes.get_mut(&id).unwrap().pinned = pinned.map(NodeId);
+        for node in map.nodes.values_mut() {
+            node.draining = draining.contains(&node.id.0);
+            node.maintenance_until = in_maintenance.contains(&node.id.0).then_some(1);
+        }
+        let planned = plan_moves(&map, NodeId(1), &map.nodes.keys().copied().collect());
+        let mut core = settled(&map, ms(0));
+        map.incarnations.get_mut(&IncarnationId(1)).unwrap().state = IncarnationState::Dead;
+        let [Command::BeginTakeover { node, .. }] = commands(&core.decide(ms(1), &map))[..] else {
+            panic!("no takeover");
+        };
+        assert_eq!(planned, [(id, node)]);
+        node.0
+    };
+    assert_eq!(successor(None, &[], &[]), 2);
+    assert_eq!(successor(Some(4), &[], &[]), 4);
+    assert_eq!(successor(Some(2), &[2], &[3]), 4);
+    assert_eq!(successor(Some(2), &[4], &[2, 3]), 4);
+    assert_eq!(successor(None, &[], &[2, 3, 4]), 2);
+}

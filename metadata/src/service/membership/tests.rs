@@ -203,3 +203,164 @@ fn a_change_that_a_former_leader_began_is_finished_first() {
     group.members.changing = true;
     assert_eq!(group.next(), Some(Change::Finish));
 }
+
+impl Group {
+    fn node(&mut self, node: u32) -> &mut weft_state::map::Node {
+        self.state.map.nodes.get_mut(&NodeId(node)).unwrap()
+    }
+
+    fn aim_at(&mut self, voters: u8) {
+        self.state.map.cluster.as_mut().unwrap().settings.voters = voters;
+    }
+
+    /// Its server has only just stopped.
+    fn stop(&mut self, node: u64) {
+        self.lose(node);
+        self.members.lost.remove(&node);
+    }
+
+    fn set_racks(&mut self, racks: &str) {
+        for (node, rack) in (1..).zip(racks.chars()) {
+            self.node(node).rack = Some(rack.into());
+        }
+    }
+}
+
+#[test]
+fn voters_go_down_and_up_again_without_a_change_of_leader() {
+    let mut group = Group::new(5, 5, 1..=5);
+    group.members.leader = 5;
+    for (target, voters) in [(3, set([1, 2, 5])), (1, set([5])), (5, set(1..=5))] {
+        group.aim_at(target);
+        assert_eq!(group.settle(), [Change::Voters(voters)]);
+    }
+}
+
+#[test]
+fn voters_that_do_not_answer_are_demoted_first() {
+    let mut group = Group::new(5, 3, 1..=5);
+    group.stop(2);
+    group.stop(3);
+    assert_eq!(group.settle(), [Change::Voters(set([1, 4, 5]))]);
+}
+
+#[test]
+fn voters_are_spread_over_racks() {
+    for before in [set([1]), set([1, 2, 3]), set(1..=5)] {
+        let mut group = Group::new(6, 3, before);
+        group.set_racks("aaabbc");
+        group.settle();
+        assert_eq!(group.members.voters, set([1, 4, 6]));
+    }
+    // With two racks, one of them has two votes, and that is left alone.
+    let mut group = Group::new(4, 3, [1, 2, 3]);
+    group.set_racks("aabb");
+    assert_eq!(group.next(), None);
+}
+
+#[test]
+fn a_learner_that_does_not_catch_up_is_passed_over_whatever_its_rack() {
+    let mut group = Group::new(4, 3, [1]);
+    group.set_racks("aaab");
+    group.members.learners = set([4]);
+    group.members.stalled = set([4]);
+    group.settle();
+    assert_eq!(group.members.voters, set([1, 2, 3]));
+}
+
+#[test]
+fn a_draining_leader_passes_on_its_leadership_and_its_vote() {
+    let mut group = Group::new(4, 3, [1, 2, 3]);
+    group.node(1).draining = true;
+    assert_eq!(
+        group.settle(),
+        [Change::Transfer(2), learner(4), Change::Voters(set([2, 3, 4]))]
+    );
+    // An only voter has nobody to transfer to before the change.
+    let mut group = Group::new(2, 1, [1]);
+    group.node(1).draining = true;
+    assert_eq!(
+        group.settle(),
+        [learner(2), Change::Voters(set([2])), Change::Transfer(2)]
+    );
+}
+
+#[test]
+fn a_draining_voter_without_a_replacement_stays_while_the_others_are_a_majority() {
+    let mut group = Group::new(3, 3, [1, 2, 3]);
+    group.node(3).draining = true;
+    assert_eq!(group.next(), None);
+    group.node(2).draining = true;
+    assert_eq!(group.settle(), [Change::Voters(set([1]))]);
+    group.node(1).draining = true;
+    assert_eq!(group.next(), None);
+}
+
+#[test]
+fn a_node_that_is_down_loses_its_vote_at_once_when_an_operator_marks_it_out() {
+    use weft_state::map::{DriveClass, DriveHome, Origin};
+    let mut group = Group::new(4, 3, [1, 2, 3]);
+    let added = group
+        .state
+        .apply(Command::AddDrive(weft_state::command::NewDrive {
+            uuid: weft_proto::id::DriveUuid([1; 16]),
+            name: "drive".into(),
+            home: DriveHome::Node(NodeId(2)),
+            class: DriveClass::Tlc,
+            start_mib: 1,
+            end_mib: 1025,
+            registrants_max: 16,
+        }));
+    let Reply::Drive(drive) = added else {
+        panic!("{added:?}");
+    };
+    let mark = |group: &mut Group, by| group.state.map.drives.get_mut(&drive).unwrap().out = Some(by);
+    mark(&mut group, Origin::Operator);
+    assert_eq!(group.next(), None, "it is up");
+    group.stop(2);
+    mark(&mut group, Origin::Automatic);
+    assert_eq!(group.next(), None);
+    mark(&mut group, Origin::Operator);
+    assert_eq!(group.settle(), [learner(4), Change::Voters(set([1, 3, 4]))]);
+}
+
+#[test]
+fn a_node_in_maintenance_keeps_its_vote() {
+    let mut group = Group::new(4, 3, [1, 2, 3]);
+    group.node(2).maintenance_until = Some(1);
+    group.lose(2);
+    assert_eq!(group.next(), None);
+    group.node(2).maintenance_until = None;
+    assert_eq!(group.settle(), [learner(4), Change::Voters(set([1, 3, 4]))]);
+}
+
+/// Every combination of four states on five nodes, from and to every number of voters.
+#[test]
+fn every_change_keeps_a_majority_that_answers_and_comes_to_an_end() {
+    for (before, target) in [1, 3, 5]
+        .into_iter()
+        .flat_map(|before| [1, 3, 5].map(|target| (before, target)))
+    {
+        for states in 0..4_u32.pow(5) {
+            let mut group = Group::new(5, target, 1..=before);
+            group.set_racks("aabbc");
+            for node in 1..=5 {
+                match states / 4_u32.pow(node - 1) % 4 {
+                    1 => group.node(node).draining = true,
+                    2 => group.node(node).maintenance_until = Some(1),
+                    3 if node > 1 => group.lose(node.into()),
+                    _ => {}
+                }
+            }
+            for step in group.settle() {
+                if let Change::Voters(voters) = step {
+                    let answering = voters.intersection(&group.members.ready).count();
+                    assert!(
+                        2 * answering > voters.len(),
+                        "{before} to {target}, states {states}"
+                    );
+                }
+            }
+        }
+    }
+}

@@ -8,6 +8,8 @@
     reason = "a test, helpers included, ends at the first thing that goes wrong"
 )]
 
+mod healing;
+
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::net::SocketAddr;
