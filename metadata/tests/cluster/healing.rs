@@ -74,11 +74,12 @@ fn events_name_the_actor_and_survive_elections_and_restarts() {
     cluster.members.iter_mut().for_each(Member::kill);
     cluster.members.iter_mut().for_each(|member| member.start(timing));
     cluster.wait("the restart", all_have_them);
-    cluster.wait("the new leader's event", |cluster| {
+    cluster.pool();
+    assert!(
         cluster.events()[events.len()..]
             .iter()
-            .any(|event| event.kind == "leader_changed")
-    });
+            .any(|event| event.kind == "pool_created")
+    );
     assert!(
         cluster
             .events()
