@@ -1,5 +1,6 @@
 //! Chooses the next change of the Raft membership. Pure.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_state::map::{ClusterMap, DriveHome, DriveState, Node, NodeState, Origin};
@@ -135,6 +136,8 @@ impl<'a> Choice<'a> {
                 node.maintenance_until.is_some(),
                 *member != self.members.leader,
                 self.rack_mates(member),
+                // The oldest of several lost nodes, and otherwise the newest node.
+                self.members.lost.contains(member).then_some(Reverse(node.id)),
                 node.id,
             )
         });
