@@ -315,7 +315,8 @@ async fn an_interrupted_erasure_leaves_the_label_and_can_be_repeated() {
         }
         let (device, faults) = Faulty::wrap(medium.clone());
         for _ in 0..completed {
-            faults.next(Ops::CHANGES, 1, Fault::Delay(std::time::Duration::ZERO));
+            // A rule that changes nothing lets the step pass.
+            faults.next(Ops::CHANGES, 1, Fault::Misdirect(0));
         }
         faults.every(Ops::CHANGES, Fault::Fail(BlockError::Gone));
         let interrupted = erase(&device, found.clone(), |_| {}).await.is_err();
