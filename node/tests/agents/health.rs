@@ -84,15 +84,15 @@ fn truncate_drive(agents: &Agents, index: usize) {
 #[test]
 fn a_volume_goes_from_healthy_to_lost_and_back_as_its_drives_go() {
     let folder = folder();
-    let mut agents = cluster(folder.path(), 4, 128);
-    let subnqn = volume_with(&agents, "v", "64MiB", "2+2");
+    let mut agents = cluster(folder.path(), 5, 128);
+    let subnqn = volume_with(&agents, "v", "64MiB", "3+2");
     agents.weft_ok(&["volume", "move", "v", "--to", "n1"]).unwrap();
     write(&agents, &subnqn, 64);
     wait_until_ok(&agents);
     assert_eq!(redundancy(&agents), ("healthy".into(), Some(2)));
 
-    agents.kill(3).unwrap();
-    wait_for_check(&agents, 1, "node_down", "n4");
+    agents.kill(4).unwrap();
+    wait_for_check(&agents, 1, "node_down", "n5");
     assert_ne!(redundancy(&agents).0, "healthy", "as soon as the node is down");
     wait_for_check(&agents, 1, "volume_degraded", "v");
     agents
@@ -101,13 +101,13 @@ fn a_volume_goes_from_healthy_to_lost_and_back_as_its_drives_go() {
         })
         .unwrap();
 
-    truncate_drive(&agents, 2);
+    truncate_drive(&agents, 3);
     wait_for_check(&agents, 1, "volume_critical", "v");
-    truncate_drive(&agents, 1);
+    truncate_drive(&agents, 2);
     wait_for_check(&agents, 2, "volume_unavailable", "v");
     assert_eq!(redundancy(&agents), ("unavailable".into(), Some(0)));
 
-    agents.weft_ok(&["node", "out", "n4"]).unwrap();
+    agents.weft_ok(&["node", "out", "n5"]).unwrap();
     wait_for_check(&agents, 2, "volume_lost", "v");
     agents
         .wait_until("the metrics say so", |agents| {
@@ -115,8 +115,8 @@ fn a_volume_goes_from_healthy_to_lost_and_back_as_its_drives_go() {
         })
         .unwrap();
 
-    agents.start(3).unwrap();
-    agents.weft_ok(&["node", "in", "n4"]).unwrap();
+    agents.start(4).unwrap();
+    agents.weft_ok(&["node", "in", "n5"]).unwrap();
     wait_for_check(&agents, 1, "volume_critical", "v");
 }
 
@@ -273,7 +273,7 @@ fn the_series_of_a_volume_follow_its_owner_and_end_with_it() {
         .wait_until("only the leader assesses it", is_assessed)
         .unwrap();
 
-    agents.weft_ok(&["volume", "delete", "v"]).unwrap();
+    agents.weft_ok(&["volume", "delete", "v", "--force"]).unwrap();
     let is_gone = |agents: &Agents| {
         ["weft_volume_size_bytes", "weft_volume_failures_to_spare"]
             .iter()
