@@ -46,7 +46,7 @@ pub(super) fn check_agents(map: &ClusterMap, reports: &Reports, found: &mut Find
         };
         if let Some(error) = &agent.raft_error {
             let action = format!(
-                "free space in the data directory of {name} or repair its disk, then restart its agent"
+                "free space in the data directory of {name} or repair its disk; the agent retries by itself"
             );
             found.add(Code::RaftStopped, Severity::Warning, name, error, &action);
         }

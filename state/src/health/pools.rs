@@ -53,7 +53,9 @@ fn check_capacity(pool: &Pool, capacity: &PoolCapacity, found: &mut Findings) {
         );
         found.add(Code::PoolNearlyFull, Severity::Warning, name, &detail, action);
     }
-    if capacity.provisioned_bytes > capacity.total_bytes && capacity.total_bytes > 0 {
+    // With too few domains in service there is no capacity to compare with.
+    let is_writable = capacity.free_bytes > 0 || capacity.used_percent > 0;
+    if is_writable && capacity.provisioned_bytes > capacity.total_bytes {
         let severity = match capacity.used_percent >= OVERCOMMITTED_WARNING_PERCENT {
             true => Severity::Warning,
             false => Severity::Note,

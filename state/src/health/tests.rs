@@ -486,6 +486,8 @@ fn capacity_follows_the_volumes_code_and_the_narrow_bands_of_an_outage() {
     cluster.kill(2);
     let capacity = cluster.capacity();
     assert_eq!((capacity.free_bytes, capacity.full), (0, false));
+    cluster.reported().stored_bytes = MIB;
+    assert!(!cluster.codes().iter().any(|code| code.starts_with("pool_")));
 }
 
 #[test]
