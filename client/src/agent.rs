@@ -112,14 +112,6 @@ impl AgentState {
         })
     }
 
-    /// The name of a volume that [`AgentState::health`] has, if the agent reports it.
-    #[must_use]
-    pub fn volume_name(&self, volume: VolumeId) -> Option<String> {
-        self.0["volume_names"][volume.to_string()]
-            .as_str()
-            .map(str::to_owned)
-    }
-
     /// What the agent knows about the cluster's health without a leader. Older releases do not report it.
     #[must_use]
     pub fn health(&self) -> Option<ClusterHealth> {

@@ -15,6 +15,7 @@ use weft_state::redundancy::VolumeHealth;
 use weft_state::report::IoRates;
 use weft_state::reserve::PoolSpace;
 
+use crate::health::count_by_health;
 use crate::owners::Owners;
 use crate::text::as_display;
 use crate::{
@@ -174,10 +175,6 @@ impl ClusterStatus {
             .volumes
             .values()
             .filter(|volume| !owners.is_readable(volume, health));
-        let mut volumes_by_health = BTreeMap::new();
-        for volume in health.volumes.values() {
-            *volumes_by_health.entry(volume.health).or_default() += 1;
-        }
         let mut volumes = health.volumes.values();
         let knows_io = health.volumes.is_empty() || volumes.any(|volume| volume.stored_bytes.is_some());
         let pools = status.pools.iter();
@@ -201,7 +198,7 @@ impl ClusterStatus {
             pools: pools
                 .map(|(id, space)| PoolStatus::new(map, map.pools.get(id), space, health.pools.get(id)))
                 .collect(),
-            volumes_by_health,
+            volumes_by_health: count_by_health(health),
             health: HealthReport::new(health.checks.clone()),
             recovery: RebuildStatus::new(map, status, health),
             io: knows_io.then_some(health.io),

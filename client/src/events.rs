@@ -1,5 +1,7 @@
 //! The cluster's recent history.
 
+use std::os::unix::fs::MetadataExt as _;
+
 use weft_state::events::{EVENTS_MAX, Event};
 
 use crate::{Client, Error, Result};
@@ -98,14 +100,20 @@ pub(crate) fn local_actor() -> String {
     let user = variables
         .filter_map(|name| std::env::var(name).ok())
         .find(|user| !user.is_empty());
-    let user = user.or_else(|| {
-        let uid = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata("/proc/self").ok()?);
-        Some(format!("uid {uid}"))
-    });
+    let user = user.or_else(user_by_id);
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
     format!(
         "{}@{}",
         user.as_deref().unwrap_or("unknown"),
         host.as_deref().map_or("unknown", str::trim)
     )
+}
+
+/// Returns the name or else the number of this process's user. Services and containers often set no `USER`.
+fn user_by_id() -> Option<String> {
+    let uid = std::fs::metadata("/proc/self").ok()?.uid().to_string();
+    let accounts = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let account = accounts.lines().find(|line| line.split(':').nth(2) == Some(&uid));
+    let name = account.and_then(|line| line.split(':').next());
+    Some(name.map_or(uid, str::to_owned))
 }

@@ -44,8 +44,8 @@ pub struct AgentHealth {
     pub address: String,
     /// `running`, `starting`, `in no cluster` or `unreachable`.
     pub state: String,
-    /// The health of the volumes that it knows about, by name.
-    pub volumes: BTreeMap<String, VolumeHealth>,
+    /// Number of the volumes that it knows about, for each health that occurs.
+    pub volumes_by_health: BTreeMap<VolumeHealth, usize>,
     /// Its findings. Those about nodes and drives are as old as its last cluster map.
     pub checks: Vec<Check>,
 }
@@ -105,32 +105,35 @@ impl Client {
             return Ok(reply);
         }
         // Addresses that hang may have used up the first search.
-        let survey = self.survey().await;
+        let mut survey = self.survey().await;
         if let Ok(client) = Self::new(members(&survey))
             && let Some(reply) = attempt(client, SECOND_SEARCH_TIMEOUT).await
         {
             return Ok(reply);
         }
+        // The agents have had a few seconds more to notice what is missing.
+        survey.extend(inspect_all(members(&survey)).await);
         Err(Box::new(NoLeader::new(&self.seeds, &survey)))
     }
 
     /// Asks the agents at the given addresses, and then all others that those know.
     async fn survey(&self) -> Survey {
-        let ask = |address: String| async move {
-            let agent = agent::inspect(&address).await.ok();
-            (address, agent)
-        };
-        let mut survey: Survey = join_all(self.seeds.iter().cloned().map(ask))
-            .await
-            .into_iter()
-            .collect();
+        let mut survey = inspect_all(self.seeds.clone()).await;
         let others: Vec<String> = names(&survey)
             .into_keys()
             .filter(|address| !survey.contains_key(address))
             .collect();
-        survey.extend(join_all(others.into_iter().map(ask)).await);
+        survey.extend(inspect_all(others).await);
         survey
     }
+}
+
+async fn inspect_all(addresses: Vec<String>) -> Survey {
+    let replies = addresses.into_iter().map(|address| async move {
+        let agent = agent::inspect(&address).await.ok();
+        (address, agent)
+    });
+    join_all(replies).await.into_iter().collect()
 }
 
 /// Returns the addresses of the agents that replied and belong to a cluster.
@@ -220,23 +223,24 @@ impl NoLeader {
 impl AgentHealth {
     fn new(node: &str, address: &str, agent: Option<&AgentState>) -> Self {
         let health = agent.and_then(AgentState::health);
-        let volumes = health
-            .iter()
-            .flat_map(|health| &health.volumes)
-            .map(|(id, status)| {
-                let name = agent.and_then(|agent| agent.volume_name(*id));
-                (name.unwrap_or_else(|| id.to_string()), status.health)
-            });
         Self {
             node: node.to_owned(),
             address: address.to_owned(),
             state: agent
                 .map_or("unreachable", |agent| agent.state().unwrap_or("running"))
                 .to_owned(),
-            volumes: volumes.collect(),
+            volumes_by_health: health.as_ref().map(count_by_health).unwrap_or_default(),
             checks: health.map(|health| health.checks).unwrap_or_default(),
         }
     }
+}
+
+pub(crate) fn count_by_health(health: &ClusterHealth) -> BTreeMap<VolumeHealth, usize> {
+    let mut counts = BTreeMap::new();
+    for volume in health.volumes.values() {
+        *counts.entry(volume.health).or_default() += 1;
+    }
+    counts
 }
 
 /// Builds a finding of the client's own.

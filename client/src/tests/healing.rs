@@ -98,7 +98,7 @@ fn a_failure_never_leads_to_the_advice_of_a_narrower_code() {
 fn without_a_leader_each_node_is_listed_once() {
     let agent = json!({
         "incarnation": "i1", "members": { "a": "127.0.0.1:1", "b": "127.0.0.1:2" },
-        "health": { "status": "ok", "volumes": { "1": { "health": "critical" } } }, "volume_names": { "v1": "disk" },
+        "health": { "status": "ok", "volumes": { "1": { "health": "critical" } } },
     });
     let agent: AgentState = serde_json::from_value(agent).unwrap();
     let survey = [
@@ -119,7 +119,10 @@ fn without_a_leader_each_node_is_listed_once() {
         .map(|agent| (agent.node.as_str(), agent.state.as_str()))
         .collect();
     assert_eq!(states, [("a", "running"), ("b", "unreachable")]);
-    assert_eq!(to_json(&health.agents[0].volumes), json!({ "disk": "critical" }));
+    assert_eq!(
+        to_json(&health.agents[0].volumes_by_health),
+        json!({ "critical": 1 })
+    );
 }
 
 #[test]

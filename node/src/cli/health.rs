@@ -1,7 +1,10 @@
 //! `weft health`.
 
+use std::collections::BTreeMap;
+
 use weft_client::{AgentHealth, HealthReport, format_count};
 use weft_state::health::{Check, HealthStatus, Severity};
+use weft_state::redundancy::VolumeHealth;
 
 use super::{Failure, Result, Session};
 
@@ -51,6 +54,16 @@ pub(super) fn summary_text(health: &HealthReport) -> String {
     text
 }
 
+/// Formats numbers of volumes, worst first, such as `1 critical, 5 healthy`.
+pub(super) fn counts_text(counts: &BTreeMap<VolumeHealth, usize>) -> String {
+    let counts: Vec<String> = counts
+        .iter()
+        .rev()
+        .map(|(health, count)| format!("{count} {health}"))
+        .collect();
+    counts.join(", ")
+}
+
 fn check_text(check: &Check, indent: &str) -> String {
     let (
         severity,
@@ -66,12 +79,12 @@ fn check_text(check: &Check, indent: &str) -> String {
 
 fn agent_text(agent: &AgentHealth) -> String {
     let mut text = format!("\nagent    {} ({}): {}\n", agent.node, agent.address, agent.state);
-    text.extend(
-        agent
-            .volumes
-            .iter()
-            .map(|(name, health)| format!("         volume {name}: {health}\n")),
-    );
+    if !agent.volumes_by_health.is_empty() {
+        text += &format!(
+            "         volumes as far as it knows: {}\n",
+            counts_text(&agent.volumes_by_health)
+        );
+    }
     text.extend(agent.checks.iter().map(|check| check_text(check, "         ")));
     text
 }

@@ -6,7 +6,7 @@ use weft_state::redundancy::VolumeHealth;
 use weft_state::report::IoRates;
 
 use super::exit::Exit;
-use super::health::{health_text, summary_text};
+use super::health::{counts_text, health_text, summary_text};
 use super::rebuild::recovery_lines;
 use super::{Failure, Result, Session};
 
@@ -87,16 +87,12 @@ fn volumes_line(status: &ClusterStatus) -> String {
         status.volumes - status.volumes_waiting.len(),
         status.volumes
     );
-    let counts = status.volumes_by_health.iter().rev();
-    let counts: Vec<String> = counts
-        .map(|(health, count)| format!("{count} {health}"))
-        .collect();
     if status
         .volumes_by_health
         .keys()
         .any(|health| *health != VolumeHealth::Healthy)
     {
-        line += &format!(" ({})", counts.join(", "));
+        line += &format!(" ({})", counts_text(&status.volumes_by_health));
     }
     line + &exceptions("waiting for drives or an owner", &status.volumes_waiting) + "\n"
 }

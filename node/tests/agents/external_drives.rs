@@ -169,6 +169,12 @@ fn an_external_drive_recovers_from_lost_reservations_without_fencing_an_agent() 
             shown.is_ok_and(|shown| shown["live"]["drives"]["d4"]["reachable"] == false)
         })
         .unwrap();
+    agents
+        .wait_until("it is listed as unreachable", |agents| {
+            let drives = agents.weft_json(&["drive", "list"]);
+            drives.is_ok_and(|drives| drives[3]["state"] == "unreachable")
+        })
+        .unwrap();
     expect_no_fencing(&agents.list);
 }
 

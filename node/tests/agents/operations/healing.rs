@@ -1,0 +1,164 @@
+//! A cluster with spare failure domains shrinks by a lost node, a drained drive and a drained node.
+
+use std::fs;
+
+use weft_node::local_cluster::Agents;
+
+use super::{Follower, eventually, expect, json, verify_data, write_data};
+use crate::common::{agents, folder, volume_with};
+
+#[test]
+fn nodes_are_drained_and_lost_and_the_volume_is_reencoded() {
+    let folder = folder();
+    let mut agents = agents(folder.path(), 6, 128);
+    agents.form(5).unwrap();
+    let subnqn = volume_with(&agents, "v", "64MiB", "2+2");
+    write_data(&agents, &subnqn);
+
+    lose_the_leader_for_good(&mut agents);
+    drain_and_erase_a_drive(&agents);
+
+    let changed = expect(
+        &agents,
+        "volume set v --ec 2+1 --wait --timeout 2m",
+        0,
+        "is encoded as 2+1",
+    );
+    assert!(changed.contains("survive 1 failure instead of 2"), "{changed}");
+    assert_eq!(json(&agents, "volume show v")["geometry"]["m"], 1);
+
+    drain_the_only_voter(&agents);
+
+    let scrubbed = json(&agents, "scrub start --wait --timeout 2m");
+    let progress = &scrubbed[0]["last"]["progress"];
+    assert!(
+        progress["verified_bytes"].as_u64() > Some(16 << 20) && progress["unrepaired"] == 0,
+        "{scrubbed}"
+    );
+    expect(&agents, "scrub status v", 0, "LAST PASS STARTED");
+    verify_data(&agents, &subnqn);
+}
+
+fn name(agents: &Agents, index: usize) -> String {
+    agents.list[index].config.name.clone()
+}
+
+/// Returns a node that is up and has a drive, other than the leader.
+fn follower_with_drive(agents: &Agents) -> usize {
+    let (drives, leader) = (json(agents, "drive list"), agents.leader().unwrap());
+    let homes = drives
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|drive| drive["state"] == "online");
+    let mut homes = homes.map(|drive| agents.index_of(drive["domain"].as_str().unwrap()).unwrap());
+    homes.find(|index| *index != leader).unwrap()
+}
+
+/// The watch runs through a change of leader, the delay and the rebuild.
+fn lose_the_leader_for_good(agents: &mut Agents) {
+    // A node that is down and in maintenance keeps the watch from ending before the leader dies.
+    let absent = follower_with_drive(agents);
+    expect(
+        agents,
+        &format!("node maintenance start {}", name(agents, absent)),
+        0,
+        "maintenance",
+    );
+    agents.kill(absent).unwrap();
+    eventually(agents, "rebuild status", 0, "is in maintenance");
+    let mut watch = Follower::start(agents, "--json rebuild watch");
+    watch.line_with("is in maintenance");
+
+    let leader = agents.leader().unwrap();
+    let lost = name(agents, leader);
+    agents.kill(leader).unwrap();
+    watch.line_with(&format!("\"{lost}-drive1\""));
+    agents.start(absent).unwrap();
+    expect(
+        agents,
+        &format!("node remove {lost}"),
+        4,
+        &format!("weft node out {lost}"),
+    );
+    expect(agents, &format!("node out {lost}"), 0, "is out");
+    expect(agents, "node list", 0, "down, out");
+    watch.line_with("\"done\":true");
+    assert_eq!(watch.finish().0, Some(0));
+    expect(agents, &format!("node remove {lost}"), 0, "removed");
+    expect(
+        agents,
+        &format!("node maintenance stop {}", name(agents, absent)),
+        0,
+        "has ended",
+    );
+    eventually(agents, "health", 0, "health   ok");
+    assert_eq!(json(agents, "volume list")[0]["failures_to_spare"], 2);
+}
+
+fn drain_and_erase_a_drive(agents: &Agents) {
+    let node = follower_with_drive(agents);
+    let drive = format!("{}-drive1", name(agents, node));
+    expect(agents, &format!("drive drain {drive}"), 0, "draining");
+    expect(
+        agents,
+        &format!("drive drain {drive} --cancel"),
+        0,
+        "is cancelled",
+    );
+    expect(
+        agents,
+        &format!("drive drain {drive} --cancel"),
+        0,
+        "is not being drained",
+    );
+    expect(agents, &format!("drive out {drive}"), 0, "is out");
+    expect(agents, "drive list", 0, "online, out");
+    assert_eq!(json(agents, &format!("drive in {drive}"))["changed"], true);
+
+    let drained = json(agents, &format!("drive drain {drive} --wait --timeout 2m"));
+    assert_eq!(drained["done"], true, "{drained}");
+    expect(agents, "drive list", 0, "online, drained");
+    // The second command finds the drive removed.
+    for _ in 0..2 {
+        expect(
+            agents,
+            &format!("drive remove {drive} --erase"),
+            0,
+            "128 MiB erased",
+        );
+    }
+    let contents = fs::read(&agents.list[node].config.drives[0].path).unwrap();
+    assert!(contents.len() == 128 << 20 && contents.iter().all(|byte| *byte == 0));
+}
+
+/// The node also owns the volume, which is pinned to it.
+fn drain_the_only_voter(agents: &Agents) {
+    expect(agents, "cluster set --voters 1", 0, "With one voter");
+    let voters = |agents: &Agents| json(agents, "cluster show")["voting_nodes"].clone();
+    let has_one = |agents: &Agents| voters(agents).as_array().is_some_and(|voters| voters.len() == 1);
+    agents.wait_until("one voter is left", has_one).unwrap();
+    let voter = voters(agents)[0].as_str().unwrap().to_owned();
+    expect(agents, &format!("volume move v --to {voter}"), 0, "pinned");
+    expect(agents, &format!("node ok-to-stop {voter}"), 1, "voters");
+    expect(
+        agents,
+        &format!("node remove {voter}"),
+        4,
+        &format!("weft node drain {voter} --wait"),
+    );
+    expect(
+        agents,
+        &format!("node drain {voter} --wait --timeout 2m"),
+        0,
+        "is drained",
+    );
+    expect(
+        agents,
+        &format!("volume move v --to {voter}"),
+        4,
+        "is being drained",
+    );
+    expect(agents, &format!("node remove {voter}"), 0, "removed");
+    eventually(agents, "health", 0, "health   ok");
+}
