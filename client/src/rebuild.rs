@@ -89,7 +89,8 @@ impl RebuildStatus {
             left.rebuild_bytes + left.drain_bytes + left.reencode_bytes + left.rebalance_bytes;
         let is_moving = left.remaining_bytes > 0 && left.bytes_per_second > 0;
         left.seconds_left = is_moving.then(|| left.remaining_bytes.div_ceil(left.bytes_per_second));
-        left.waiting = delay(map, &awaited).or_else(|| missing_reports(map, health));
+        left.waiting =
+            delay(map, &awaited).or_else(|| missing_reports(map, health, left.remaining_bytes > 0));
         left.done = left.remaining_bytes == 0 && left.waiting.is_none();
         left.blocked = blocked(map, health, |_, _| !left.done);
         left
@@ -130,7 +131,7 @@ fn delay(map: &ClusterMap, awaited: &[&Drive]) -> Option<String> {
 }
 
 /// Names the volumes whose work the leader does not know yet. Owners of older releases never report.
-fn missing_reports(map: &ClusterMap, health: &ClusterHealth) -> Option<String> {
+fn missing_reports(map: &ClusterMap, health: &ClusterHealth, has_work: bool) -> Option<String> {
     let is_unknown = |volume: &&Volume| {
         let status = health.volumes.get(&volume.id);
         status.is_some_and(|status| status.stored_bytes.is_none() || volume.next_geometry.is_some())
@@ -141,8 +142,14 @@ fn missing_reports(map: &ClusterMap, health: &ClusterHealth) -> Option<String> {
         .filter(is_unknown)
         .map(|volume| volume.name.as_str())
         .collect();
-    (map.level >= Level::HEALING && !names.is_empty())
-        .then(|| format!("waiting for a report from the owner of {}", format_names(&names)))
+    if names.is_empty() {
+        return None;
+    }
+    let waiting = format!("waiting for a report from the owner of {}", format_names(&names));
+    if map.level >= Level::HEALING {
+        return Some(waiting);
+    }
+    has_work.then(|| format!("{waiting}; an owner that runs an older release rebuilds nothing"))
 }
 
 /// Explains why the data of a volume that `is_relevant` cannot move, in the words of the health check about it.

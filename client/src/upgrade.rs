@@ -87,7 +87,8 @@ impl Client {
                 status.level,
                 status.obstacles().join(", ")
             );
-            let hint = "run the new release on every node, or remove an unused node with `weft node remove`";
+            let hint = "run the new release on every node; remove a node that is gone for good with `weft node out` and \
+                        `weft node remove`";
             return Err(Error::refused(message).with_hint(hint));
         }
         let start = Instant::now();
