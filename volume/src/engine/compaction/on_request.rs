@@ -35,10 +35,12 @@ pub(crate) async fn empty_band(core: &Rc<Core>, band: &Rc<BandState>) -> Result<
 }
 
 /// Relocates those of `candidates` that are live and can be read or reconstructed. Unlike compaction, it goes on after
-/// a block that cannot. The blocks may lie in a band that still takes appends.
-pub(crate) async fn salvage(core: &Rc<Core>, candidates: Vec<(Lba, MapEntry)>) -> Result<(), VolumeError> {
+/// a block that cannot. The blocks may lie in a band that still takes appends. Returns whether any block is lost,
+/// as opposed to waiting for offline drives.
+pub(crate) async fn salvage(core: &Rc<Core>, candidates: Vec<(Lba, MapEntry)>) -> Result<bool, VolumeError> {
     core.check_serving()?;
     run_detached(core, |core| async move {
+        let mut any_lost = false;
         for batch in candidates.chunks(core.settings.compaction_blocks.max(1)) {
             if relocate_candidates(&core, batch).await.is_ok() {
                 continue;
@@ -46,11 +48,12 @@ pub(crate) async fn salvage(core: &Rc<Core>, candidates: Vec<(Lba, MapEntry)>) -
             for block in batch.chunks(1) {
                 if let Err(error) = relocate_candidates(&core, block).await {
                     core.check_serving()?;
+                    any_lost |= !error.waits_for_drives();
                     tracing::debug!(volume = %core.volume, lba = %block[0].0, %error, "block not relocated");
                 }
             }
         }
-        Ok(())
+        Ok(any_lost)
     })
     .await
 }

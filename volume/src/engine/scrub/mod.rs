@@ -31,8 +31,8 @@ use findings::{Findings, Usage, inspect};
 /// The result of scrubbing one band. Damage is counted in shards of stripes that are in use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scrubbed {
-    /// Whether every shard was checked. Otherwise a drive was unreachable or the map was being written, and the band
-    /// needs another scrub.
+    /// Whether every shard was checked, and every possible repair made. Otherwise a drive was unreachable or the map
+    /// was being written, and the band needs another scrub.
     pub is_complete: bool,
     /// Bytes of the shards that were found valid, headers and parity included.
     pub verified_bytes: u64,
@@ -44,6 +44,14 @@ pub struct Scrubbed {
     pub repaired: u64,
     /// Damaged shards of stripes with a live block that cannot be reconstructed.
     pub unrepaired: u64,
+}
+
+/// The damage that is left after a repair.
+struct Left {
+    /// Damaged shards that are still in use.
+    shards: u64,
+    /// A block cannot be reconstructed. Otherwise only an offline drive or a merge of the map was in the way.
+    any_lost: bool,
 }
 
 /// State of scrubbing.
@@ -75,9 +83,13 @@ pub(crate) async fn scrub_band(
         let sender = Rc::clone(&reply);
         // Spawned, because neither a checkpoint nor a rebuild should be cancelled when the caller stops waiting.
         core.spawn_with(|core| async move { sender.complete(repair(&core, &band, findings, pace).await) });
-        scrubbed.unrepaired = reply.wait().await?;
+        let left = reply.wait().await?;
+        match left.any_lost {
+            true => scrubbed.unrepaired = left.shards,
+            false => scrubbed.is_complete &= left.shards == 0,
+        }
         let damaged: u64 = scrubbed.damaged.values().sum();
-        scrubbed.repaired = damaged.saturating_sub(scrubbed.unrepaired);
+        scrubbed.repaired = damaged.saturating_sub(left.shards);
         core.counters.scrub_repaired.add(scrubbed.repaired);
         core.counters.scrub_unrepaired.add(scrubbed.unrepaired);
     }
@@ -107,35 +119,35 @@ fn record_damage(core: &Core, findings: &Findings) -> BTreeMap<DriveId, u64> {
     by_drive
 }
 
-/// Repairs the damage, and returns the number of damaged shards that are still in use afterwards.
+/// Repairs the damage as far as possible.
 async fn repair(
     core: &Rc<Core>,
     band: &Rc<BandState>,
     mut findings: Findings,
     pace: Option<Rc<dyn Pace>>,
-) -> Result<u64, VolumeError> {
+) -> Result<Left, VolumeError> {
     if rebuild_columns(core, band, &findings, pace.as_ref()).await {
         // The new chunks may be on the same drives, and no better.
         findings = inspect(core, band, pace.as_deref()).await?;
         record_damage(core, &findings);
     }
     let blocks = findings.damaged.iter().flat_map(|stripe| &stripe.blocks);
-    compaction::salvage(core, blocks.copied().collect()).await?;
+    let any_lost = compaction::salvage(core, blocks.copied().collect()).await?;
     // A new root replaces a damaged one, names the new chunks, and ends the need to replay an incomplete stripe.
     core.check_serving()?;
     let closed_through = core.write.closed_through();
     checkpoint::run(core, Purpose::Ordinary).await?;
     core.scrub.checkpointed.set(Some(closed_through));
-    let mut unrepaired = 0;
+    let mut shards = 0;
     for stripe in &findings.damaged {
         if stripe.usage(core).await? == Usage::InUse {
-            unrepaired += u64::from(stripe.columns.count());
+            shards += u64::from(stripe.columns.count());
         }
     }
-    if unrepaired > 0 {
-        tracing::error!(volume = %core.volume, band = %band.id, shards = unrepaired, "scrub cannot repair damaged shards; some blocks are unreadable until missing drives return or hosts rewrite them");
+    if shards > 0 && any_lost {
+        tracing::error!(volume = %core.volume, band = %band.id, shards, "scrub cannot repair damaged shards; some blocks are unreadable until hosts write them again");
     }
-    Ok(unrepaired)
+    Ok(Left { shards, any_lost })
 }
 
 /// Rebuilds the damaged columns if the other columns are all there and suffice. Returns whether any was rebuilt.

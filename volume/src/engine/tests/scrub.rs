@@ -286,6 +286,27 @@ fn lost_blocks_are_reported_until_a_host_rewrites_them_and_their_neighbours_are_
 }
 
 #[test]
+fn damage_that_offline_drives_could_repair_is_not_reported_as_lost() {
+    let fixture = filled(6);
+    let entry = fixture.entry_of(SEALED);
+    flip(&fixture, &entry, 0, entry.row);
+    let parity = [4, 5].map(|index| fixture.locate(&entry, index, entry.row).0);
+    parity.iter().for_each(|drive| drive.set_health(Health::Dead));
+    let scrubbed = fixture.scrub(entry.band);
+    assert_eq!(
+        (scrubbed.is_complete, scrubbed.repaired, scrubbed.unrepaired),
+        (false, 0, 0)
+    );
+    parity.iter().for_each(|drive| drive.set_health(Health::Serving));
+    let scrubbed = fixture.scrub(entry.band);
+    assert_eq!(
+        (scrubbed.is_complete, scrubbed.repaired, scrubbed.unrepaired),
+        (true, 1, 0)
+    );
+    fixture.check_without_any_two(6);
+}
+
+#[test]
 fn abandoned_stripes_and_offline_drives_are_no_damage() {
     let mut fixture = filled(6);
     fixture
