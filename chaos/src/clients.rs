@@ -9,23 +9,29 @@
 //! - **Plain hosts** have one path, to one node, and do not retry: each write is sent once and may end Unknown. They
 //!   write to the *contested* blocks at the end, all at once and without any lock.
 
+pub(crate) mod bulk;
+mod host;
+pub mod timeline;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use weft_block::{BlockDevice, BlockError, Durability, Io};
 use weft_buffer::Bytes;
-use weft_initiator::{ConnectOptions, Controller, HostIdentity, Multipath, MultipathOptions, Namespace};
+use weft_initiator::{ConnectOptions, Controller, HostIdentity, Namespace};
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::{Lba, LbaRange};
 
+use self::host::Host;
+use self::timeline::Timeline;
 use crate::history::{Action, BLOCK_BYTES, Block, Outcome, Record, Value, observe, stamp};
 use crate::mirror::Mirror;
 
@@ -77,9 +83,47 @@ pub struct Watch {
     pub answered: AtomicU64,
     /// What the locked blocks hold, as the answers to their writes say.
     pub mirror: Mirror,
+    /// While this is set, the clients submit no commands.
+    pub paused: AtomicBool,
+    /// The NVMe/TCP addresses of the cluster's present nodes, which the hosts follow. Empty if nodes never change.
+    pub paths: Mutex<Vec<SocketAddr>>,
+    /// The latency of every command of the multipath hosts.
+    pub timeline: Timeline,
 }
 
 impl Watch {
+    /// Returns the state of a run that started at `began`.
+    ///
+    /// # Errors
+    /// The mirror file cannot be created.
+    pub fn new(began: Instant) -> std::io::Result<Self> {
+        Ok(Self {
+            began,
+            stop: AtomicBool::new(false),
+            answered: AtomicU64::new(0),
+            mirror: Mirror::new(VOLUME_BYTES)?,
+            paused: AtomicBool::new(false),
+            paths: Mutex::default(),
+            timeline: Timeline::new(began),
+        })
+    }
+
+    pub(crate) fn paths(&self) -> Vec<SocketAddr> {
+        self.paths.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_paths(&self, paths: Vec<SocketAddr>) {
+        *self.paths.lock().unwrap_or_else(PoisonError::into_inner) = paths;
+    }
+
+    /// Waits while the clients are paused, and returns whether they go on.
+    async fn may_submit(&self) -> bool {
+        while self.paused.load(Ordering::Relaxed) && !self.stopped() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        !self.stopped()
+    }
+
     fn now_ns(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).expect("a run is shorter than centuries")
     }
@@ -166,12 +210,7 @@ pub fn run(
                 }
             };
             for host in numbers.by_ref().take(HOSTS.into()) {
-                let options = connect_options(host, nodes[0], &volume.subnqn);
-                let path = Multipath::connect(MultipathOptions {
-                    retry_timeout: RETRY_TIMEOUT,
-                    ..MultipathOptions::new(options, nodes.to_vec(), 1)
-                })
-                .await?;
+                let path = Rc::new(Host::connect(host, volume, nodes).await?);
                 for _ in 0..TASKS {
                     tasks.push(tokio::task::spawn_local(
                         client(Through::Multipath(path.clone())).work(think_max),
@@ -191,7 +230,7 @@ pub fn run(
             task.await.map_err(|error| anyhow::anyhow!("a client: {error}"))?;
         }
         let mut harvest = harvest.take();
-        harvest.retries = paths.iter().map(Multipath::host_retries).sum();
+        harvest.retries = paths.iter().map(|host| host.retries()).sum();
         let answered = harvest
             .history
             .iter()
@@ -209,6 +248,7 @@ pub fn run(
 const READ_BACK: u16 = 0;
 
 /// Reads every block of every volume through each of the nodes by itself, as hosts that were not there before.
+/// Stops at the first I/O error.
 ///
 /// # Errors
 /// A node does not connect.
@@ -218,12 +258,7 @@ pub fn read_back(volumes: &[Volume], nodes: &[SocketAddr], watch: &Arc<Watch>) -
         for volume in volumes {
             let host = hosts(volume.index).last().expect("a volume has hosts");
             for node in nodes {
-                let options = connect_options(host, *node, &volume.subnqn);
-                let path = Multipath::connect(MultipathOptions {
-                    retry_timeout: RETRY_TIMEOUT,
-                    ..MultipathOptions::new(options, vec![*node], 1)
-                })
-                .await?;
+                let path = Rc::new(Host::connect(host, volume, &[*node]).await?);
                 let mut reader = Client {
                     id: READ_BACK,
                     through: Through::Multipath(path),
@@ -237,6 +272,10 @@ pub fn read_back(volumes: &[Volume], nodes: &[SocketAddr], watch: &Arc<Watch>) -
                 let blocks = u32::try_from(VOLUME_BYTES / BLOCK_BYTES as u64).expect("a small volume");
                 for lba in (0..blocks).step_by(COMMAND_BLOCKS_MAX as usize) {
                     reader.command(Action::Read, lba, COMMAND_BLOCKS_MAX).await;
+                    // Each further command might wait for its whole timeout.
+                    if !harvest.borrow().io_errors.is_empty() {
+                        return Ok(harvest.take());
+                    }
                 }
             }
         }
@@ -251,7 +290,7 @@ fn on_this_thread<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::R
 
 /// How a client reaches its volume.
 enum Through {
-    Multipath(Multipath),
+    Multipath(Rc<Host>),
     Plain(Plain),
 }
 
@@ -269,13 +308,18 @@ impl Plain {
         }
     }
 
-    /// What is connected, if the node answers now.
-    async fn namespace(&self) -> Option<Rc<Namespace>> {
+    /// What is connected, if the node answers now. Another node takes the place of one that has left the cluster.
+    async fn namespace(&self, watch: &Watch) -> Option<Rc<Namespace>> {
         let known = self.namespace.borrow().clone();
         if let Some(known) = known.filter(|known| known.controller().closed_reason().is_none()) {
             return Some(known);
         }
-        let controller = Controller::connect(self.options.clone()).await.ok()?;
+        let mut options = self.options.clone();
+        let paths = watch.paths();
+        if !paths.contains(&options.address) {
+            options.address = paths.last().copied().unwrap_or(options.address);
+        }
+        let controller = Controller::connect(options).await.ok()?;
         let namespace = controller.namespace(1).await.ok()?;
         *self.namespace.borrow_mut() = Some(namespace.clone());
         Some(namespace)
@@ -297,7 +341,10 @@ struct Client {
 
 impl Client {
     async fn work(mut self, think_max: Duration) {
-        while !self.watch.stopped() {
+        while self.watch.may_submit().await {
+            if let Through::Multipath(host) = &self.through {
+                host.follow(&self.watch).await;
+            }
             let action = match self.random.random_range(0..100) {
                 0..40 => Action::Read,
                 40..85 => Action::Write,
@@ -354,17 +401,23 @@ impl Client {
     /// Sends one command and records what became of each of its blocks.
     async fn command(&mut self, action: Action, start: u32, count: u32) {
         let device: Rc<dyn BlockDevice> = match &self.through {
-            Through::Multipath(path) => Rc::new(path.clone()),
-            Through::Plain(plain) => match plain.namespace().await {
+            Through::Multipath(host) => Rc::new(host.device()),
+            Through::Plain(plain) => match plain.namespace(&self.watch).await {
                 Some(namespace) => namespace,
                 None => return tokio::time::sleep(Duration::from_millis(200)).await,
             },
         };
         self.version += 1;
         let invoked_ns = self.watch.now_ns();
+        let is_timed = matches!(self.through, Through::Multipath(_)) && self.id != READ_BACK;
+        let timeline = &self.watch.timeline;
+        let ticket = is_timed.then(|| timeline.submit(self.volume, action == Action::Write));
         let answer = self.submit(&*device, action, start, count);
         let answer = tokio::time::timeout(STUCK, answer).await;
         let completed_ns = self.watch.now_ns();
+        if let Some(ticket) = ticket {
+            timeline.complete(ticket, matches!(answer, Ok(Ok(_))));
+        }
         self.watch.answered.fetch_add(1, Ordering::Relaxed);
         let waited = Duration::from_nanos(completed_ns - invoked_ns);
         let (outcome, data) = self.judge(answer.ok(), (action, start, count), waited, invoked_ns);

@@ -3,7 +3,8 @@
 //! - `guest` (`src/bin/guest`): the Linux kernel as a host of a volume, and its nvmet as a third-party drive, in
 //!   QEMU guests ([`guest`]).
 //! - `chaos` (`src/bin/chaos.rs`): real agents under a seeded [`nemesis`], [`clients`] that record a [`history`], and a
-//!   [`checker`] that says whether any correct volume could have answered so.
+//!   [`checker`] that says whether any correct volume could have answered so. A [`scenario`] replaces the nemesis with
+//!   permanent losses or planned changes, and measures how the cluster heals.
 //! - `sim` (`src/bin/sim.rs`): a whole cluster in simulated time under every kind of fault, by seed ([`sim`], which
 //!   says exactly what is real and what stands in).
 //!
@@ -38,6 +39,8 @@ pub mod isolation;
 pub mod mirror;
 #[cfg(feature = "agents")]
 pub mod nemesis;
+#[cfg(feature = "agents")]
+pub mod scenario;
 pub mod sim;
 #[cfg(feature = "agents")]
 pub mod upgrade;

@@ -224,6 +224,35 @@ impl Agents {
         Ok(())
     }
 
+    /// Loses a node for good: kills its agent, and deletes its data directory and its configured drives. The log stays.
+    ///
+    /// # Errors
+    /// The agent does not run, or a file cannot be deleted.
+    pub fn destroy(&mut self, index: usize) -> anyhow::Result<()> {
+        self.kill(index)?;
+        let config = &self.list[index].config;
+        for drive in &config.drives {
+            fs::remove_file(&drive.path).with_context(|| format!("delete {}", drive.path.display()))?;
+        }
+        fs::remove_dir_all(&config.data_dir).with_context(|| format!("delete {}", config.data_dir.display()))
+    }
+
+    /// Returns the lines in which agents have logged a panic. A process may outlive the task that panicked.
+    ///
+    /// # Errors
+    /// A log cannot be read.
+    pub fn panics(&self) -> anyhow::Result<Vec<String>> {
+        let mut panics = Vec::new();
+        for agent in &self.list {
+            let path = agent.log_path();
+            let log = fs::read(path).with_context(|| format!("read {}", path.display()))?;
+            let log = String::from_utf8_lossy(&log);
+            let lines = log.lines().filter(|line| line.contains("panicked at"));
+            panics.extend(lines.map(|line| format!("agent {}: {line}", agent.config.name)));
+        }
+        Ok(panics)
+    }
+
     /// Sends SIGTERM to these agents at once, and waits until they have exited.
     ///
     /// # Errors

@@ -6,7 +6,9 @@
 //! the whole history has to be one that a correct volume could have given. The last line says how it went; the exit
 //! status is non-zero if anything failed, and then the folder with logs and history is kept.
 //!
-//! With `--upgrade-from`, a rolling upgrade takes the place of the faults ([`weft_chaos::upgrade`]).
+//! With `--upgrade-from`, a rolling upgrade takes the place of the faults ([`weft_chaos::upgrade`]), and with
+//! `--scenario` a series of permanent losses or planned changes ([`weft_chaos::scenario`]). With `--cluster` the load runs
+//! against a cluster that exists.
 //!
 //! The program is also the agent that it starts, so that both are always of one build.
 
@@ -15,18 +17,18 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use clap::Parser;
+use clap::{ArgGroup, Parser};
 use serde_json::json;
 use weft_chaos::checker::{self, Violation};
 use weft_chaos::clients::{self, Harvest, VOLUME_BYTES, Volume, Watch};
 use weft_chaos::history;
 use weft_chaos::isolation::{Networks, SmallFileSystem, Throttle};
-use weft_chaos::mirror::Mirror;
 use weft_chaos::nemesis::{Nemesis, Tools};
+use weft_chaos::scenario::{self, LoadSettings, Scenario, existing};
 use weft_chaos::upgrade::Upgrade;
 use weft_node::config::EngineConfig;
 use weft_node::local_cluster::{Agents, Options};
@@ -39,11 +41,14 @@ const VOTERS: u32 = 5;
 const DRIVE_BYTES: u64 = 768 << 20;
 /// Volumes.
 const VOLUMES: u16 = 2;
+/// Default of `--data`.
+const DATA_BYTES: u64 = 256 << 20;
 /// Blocks whose violations are printed whole.
 const SHOWN: usize = 4;
 
 #[derive(Parser)]
 #[command(about = "Hurts a cluster of real agents and checks every answer its hosts got")]
+#[command(group(ArgGroup::new("healing").conflicts_with_all(["minutes", "upgrade_from"])))]
 struct Args {
     /// How long faults are injected, in minutes.
     #[arg(long, default_value_t = 2.0)]
@@ -69,18 +74,76 @@ struct Args {
     /// Instead of random faults, run a rolling upgrade from this older `weft` binary: forward, back and forward again.
     #[arg(long, value_name = "WEFT", conflicts_with_all = ["weft", "minutes"])]
     upgrade_from: Option<PathBuf>,
+    /// Instead of random faults, run this scenario on seven agents with two drives each. Each scenario ends by losing two
+    /// more nodes or their drives, and reading everything back.
+    #[arg(long, group = "healing")]
+    scenario: Option<Scenario>,
+    /// Rounds of the scenario, 1 to 32. Default: one of each of its variants, and for rolling-restart one for each node.
+    #[arg(long, requires = "scenario", conflicts_with = "cluster", value_parser = clap::value_parser!(u8).range(1..=32))]
+    rounds: Option<u8>,
+    /// Data that is written before a scenario or the load of --cluster starts, up to 1TiB. Default: 256MiB.
+    #[arg(long, value_name = "SIZE", requires = "healing", value_parser = parse_data)]
+    data: Option<u64>,
+    /// Start no agents and inject no faults. Run the load on two scratch volumes of the cluster with these control
+    /// addresses, separated by commas, and delete them at the end.
+    #[arg(
+        long,
+        value_name = "HOST:PORT",
+        value_delimiter = ',',
+        group = "healing",
+        requires = "duration"
+    )]
+    #[arg(conflicts_with_all = ["weft", "loopback"])]
+    cluster: Vec<String>,
+    /// How long the load of --cluster runs, such as 90s or 10m; up to 1h.
+    #[arg(long, requires = "cluster", conflicts_with = "scenario", value_parser = parse_duration)]
+    duration: Option<Duration>,
+    /// The pool of the scratch volumes of --cluster. Default: default.
+    #[arg(long, requires = "cluster", conflicts_with = "scenario")]
+    pool: Option<String>,
+}
+
+fn parse_data(text: &str) -> Result<u64, String> {
+    match weft_client::parse::size(text)? {
+        bytes if bytes > scenario::DATA_BYTES_MAX => {
+            Err(format!("`{text}` is too much; the maximum is 1TiB"))
+        }
+        bytes => Ok(bytes),
+    }
+}
+
+fn parse_duration(text: &str) -> Result<Duration, String> {
+    let duration = weft_client::parse::duration(text)?;
+    if (Duration::from_secs(1)..=existing::DURATION_MAX).contains(&duration) {
+        Ok(duration)
+    } else {
+        Err(format!("`{text}` is out of range; use 1s to 1h"))
+    }
+}
+
+/// Whether this process is to act as `weft`: as an agent, or for `--cluster ADDRESSES [--json] COMMAND`.
+fn acts_as_weft() -> bool {
+    let mut arguments = std::env::args_os().skip(1);
+    match arguments.next() {
+        Some(first) if first == "--cluster" => {
+            let command = arguments.skip(1).find(|argument| argument != "--json");
+            command.is_some_and(|command| !command.as_encoded_bytes().starts_with(b"-"))
+        }
+        first => first.is_some_and(|first| first == "agent"),
+    }
 }
 
 fn main() -> ExitCode {
-    // An agent, or a command of the cluster's.
-    if std::env::args_os()
-        .nth(1)
-        .is_some_and(|first| first == "agent" || first == "--cluster")
-    {
+    if acts_as_weft() {
         return weft_node::main();
     }
     let args = Args::parse();
-    match run(&args) {
+    let passed = match (args.scenario, args.duration) {
+        (Some(scenario), _) => run_scenario(&args, scenario),
+        (None, Some(duration)) => run_on_existing_cluster(&args, duration),
+        (None, None) => run(&args),
+    };
+    match passed {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -116,14 +179,78 @@ fn run(args: &Args) -> anyhow::Result<bool> {
     let report = torment(args, folder.path(), began)?;
     let passed = report.passed();
     if !passed {
-        let path = folder.path().join("history.txt");
-        let mut file = std::io::BufWriter::new(std::fs::File::create(&path)?);
-        history::write_text(&report.harvest.history, &mut file)?;
-        file.flush()?;
+        write_history(&report.harvest, folder.path())?;
     }
     folder.disable_cleanup(args.keep || !passed);
     print(args, &report, folder.path());
     Ok(passed)
+}
+
+fn run_scenario(args: &Args, scenario: Scenario) -> anyhow::Result<bool> {
+    let settings = scenario::Settings {
+        scenario,
+        rounds: args.rounds.map_or(scenario.default_rounds(), usize::from),
+        program: program(args)?,
+        load: load_settings(args),
+    };
+    let mut folder = tempfile::Builder::new().prefix("weft-chaos-").tempdir()?;
+    eprintln!("cluster in {}, seed {}", folder.path().display(), args.seed);
+    let outcome = scenario::run(&settings, folder.path());
+    folder.disable_cleanup(
+        args.keep
+            || outcome
+                .as_ref()
+                .is_err_and(|error| !scenario::is_interruption(error)),
+    );
+    conclude(args, &outcome?, folder)
+}
+
+fn run_on_existing_cluster(args: &Args, duration: Duration) -> anyhow::Result<bool> {
+    let settings = existing::Settings {
+        addresses: args.cluster.clone(),
+        pool: args.pool.clone().unwrap_or_else(|| "default".to_owned()),
+        duration,
+        load: load_settings(args),
+    };
+    let report = existing::run(&settings)?;
+    conclude(
+        args,
+        &report,
+        tempfile::Builder::new().prefix("weft-chaos-").tempdir()?,
+    )
+}
+
+fn load_settings(args: &Args) -> LoadSettings {
+    LoadSettings {
+        data_bytes: args.data.unwrap_or(DATA_BYTES),
+        seed: args.seed,
+        think_max: Duration::from_millis(args.think_ms),
+    }
+}
+
+/// Prints the report, keeps `folder` with the history if the run failed or is to be kept, and returns whether it passed.
+fn conclude(args: &Args, report: &scenario::Report, mut folder: tempfile::TempDir) -> anyhow::Result<bool> {
+    print_findings(&report.violations, &report.harvest, &report.failures);
+    let kept = (args.keep || !report.passed()).then(|| folder.path().display().to_string());
+    if let Some(kept) = &kept {
+        folder.disable_cleanup(true);
+        write_history(&report.harvest, folder.path())?;
+        eprintln!("kept: {kept}");
+    }
+    if args.json {
+        let mut summary = report.to_json();
+        summary["folder"] = json!(kept);
+        println!("{summary}");
+    } else {
+        print!("\n{}", report.to_text());
+    }
+    Ok(report.passed())
+}
+
+fn write_history(harvest: &Harvest, folder: &std::path::Path) -> std::io::Result<()> {
+    let mut file = std::io::BufWriter::new(std::fs::File::create(folder.join("history.txt"))?);
+    history::write_text(&harvest.history, &mut file)?;
+    file.flush()
 }
 
 /// Forms the cluster, hurts it under load, heals it, reads everything back and checks.
@@ -131,12 +258,7 @@ fn torment(args: &Args, folder: &std::path::Path, began: Instant) -> anyhow::Res
     let tools = tools(args, folder);
     let agents = form(args, folder, &tools)?;
     let volumes = create_volumes(&agents)?;
-    let watch = Arc::new(Watch {
-        began,
-        stop: AtomicBool::new(false),
-        answered: AtomicU64::new(0),
-        mirror: Mirror::new(VOLUME_BYTES)?,
-    });
+    let watch = Arc::new(Watch::new(began)?);
     let until = Instant::now() + Duration::from_secs_f64(args.minutes * 60.0);
     let mut nemesis = Nemesis::new(agents, &volumes, args.seed, began, until, tools);
     let nodes = nemesis.nvme_addresses();
@@ -219,13 +341,17 @@ fn tools(args: &Args, folder: &std::path::Path) -> Tools {
     }
 }
 
+/// The binary that the first agents run.
+fn program(args: &Args) -> anyhow::Result<PathBuf> {
+    match args.weft.as_ref().or(args.upgrade_from.as_ref()) {
+        Some(path) => Ok(path.clone()),
+        None => std::env::current_exe().context("find this program"),
+    }
+}
+
 fn form(args: &Args, folder: &std::path::Path, tools: &Tools) -> anyhow::Result<Agents> {
-    let program = match args.weft.as_ref().or(args.upgrade_from.as_ref()) {
-        Some(path) => path.clone(),
-        None => std::env::current_exe().context("find this program")?,
-    };
     let options = Options {
-        program,
+        program: program(args)?,
         keep: false,
         drives: 1,
         drive_bytes: DRIVE_BYTES,
@@ -268,17 +394,21 @@ fn create_volumes(agents: &Agents) -> anyhow::Result<Vec<Volume>> {
     Ok(volumes)
 }
 
-fn print(args: &Args, report: &Report, folder: &std::path::Path) {
-    let harvest = &report.harvest;
-    for violation in report.violations.iter().take(SHOWN) {
+fn print_findings(violations: &[Violation], harvest: &Harvest, failures: &[String]) {
+    for violation in violations.iter().take(SHOWN) {
         eprintln!("\nviolation: {violation}");
     }
     for sentence in harvest.io_errors.iter().take(20) {
         eprintln!("i/o error: {sentence}");
     }
-    for sentence in &report.failures {
+    for sentence in failures {
         eprintln!("failure: {sentence}");
     }
+}
+
+fn print(args: &Args, report: &Report, folder: &std::path::Path) {
+    let harvest = &report.harvest;
+    print_findings(&report.violations, harvest, &report.failures);
     let kept = (args.keep || !report.passed()).then(|| folder.display().to_string());
     if let Some(kept) = &kept {
         eprintln!("kept: {kept}");

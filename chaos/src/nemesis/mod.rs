@@ -3,7 +3,7 @@
 //!
 //! A node is *hurt* from the moment it is killed or stopped until the cluster shows it up, its drive online and its
 //! incarnation registered everywhere again. A node whose drive has rotted or vanished is *scarred*: it stays hurt for
-//! the rest of the run, since nothing rebuilds what the drive held yet. At most `m` nodes are hurt at once.
+//! the rest of the run, however soon its data is rebuilt. At most `m` nodes are hurt at once.
 //!
 //! The seed decides which fault comes next, on whom, for how long and after which pause; when a node has healed is for
 //! the cluster to say, so two runs of one seed differ in time.
@@ -478,15 +478,7 @@ impl Nemesis {
     /// # Errors
     /// A log cannot be read.
     pub fn panics(&self) -> anyhow::Result<Vec<String>> {
-        let mut panics = Vec::new();
-        for agent in &self.agents.list {
-            let path = agent.log_path();
-            let log = fs::read(path).with_context(|| format!("read {}", path.display()))?;
-            let log = String::from_utf8_lossy(&log);
-            let said = log.lines().filter(|line| line.contains("panicked at"));
-            panics.extend(said.map(|line| format!("agent {}: {line}", agent.config.name)));
-        }
-        Ok(panics)
+        self.agents.panics()
     }
 
     fn hurt(&self) -> usize {

@@ -35,7 +35,8 @@ pub(super) struct Host {
 impl Host {
     /// Discovers all paths of the volume and connects them.
     pub(super) async fn connect(volume: &Volume, agents: &Agents) -> anyhow::Result<Self> {
-        let first = agents.list.first().context("no agents")?;
+        let first = agents.list.iter().find(|agent| agent.runs());
+        let first = first.context("no agent runs")?;
         let host = HostIdentity {
             hostnqn: host_nqn(),
             hostid: HostId(*b"weft-demo-host-1"),

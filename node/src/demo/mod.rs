@@ -2,11 +2,13 @@
 //!
 //! A cluster of agents on loopback addresses, a 4+2 volume, and a plain NVMe/TCP host with multipath that reaches
 //! data only through sockets. While its reads and writes are outstanding a storage node and then the owner get
-//! SIGKILL; the volume moves; a node is added; all agents are killed at once and restarted. Every byte is compared.
+//! SIGKILL; the volume moves; a node is added; all agents are killed at once and restarted. Then a node is lost
+//! for good and rebuilt, and m more are lost. Every byte is compared.
 
 mod host;
 mod input;
 mod load;
+mod loss;
 mod report;
 mod scrape;
 
@@ -19,6 +21,7 @@ use anyhow::{Context as _, bail, ensure};
 use futures_util::future::join_all;
 use indicatif::{ProgressBar, ProgressStyle};
 use weft_client::{Client, VolumeSpec, connect_lines, view};
+use weft_metadata::MetadataClient;
 use weft_proto::units::Lba;
 use weft_state::ClusterMap;
 use weft_state::map::{DriveHome, Phase, Volume};
@@ -35,7 +38,7 @@ use load::{Load, Probe};
 use report::Report;
 use scrape::Samples;
 
-/// Number of Raft voters in the metadata service.
+/// Number of Raft voters in the metadata service: enough to lose m of them.
 const VOTERS: u32 = 5;
 
 /// The volume's name.
@@ -86,6 +89,8 @@ pub(crate) async fn run(args: DemoArgs, json: bool) -> u8 {
 struct Demo<'a> {
     agents: Agents,
     client: Client,
+    /// For the drives' usage and the volume's health, which are polled.
+    metadata: MetadataClient,
     host: Host,
     load: Rc<Load>,
     bar: ProgressBar,
@@ -169,6 +174,7 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
     let load = Load::new(host.device(), input);
     let tasks = load.start();
     let mut demo = Demo {
+        metadata: MetadataClient::new(agents.control_addresses()).with_deadline(STEP_TIMEOUT),
         agents,
         client,
         host,
@@ -177,7 +183,7 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
         report,
         probe_block,
     };
-    let outcome = signals.interrupt(demo.run_steps(json)).await;
+    let outcome = signals.interrupt(demo.run_steps(json, args.keep)).await;
     demo.load.stop();
     let drain_timeout = match &outcome {
         Ok(()) => COMMAND_TIMEOUT,
@@ -198,7 +204,7 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
 
 impl Demo<'_> {
     /// Runs the steps in order.
-    async fn run_steps(&mut self, json: bool) -> anyhow::Result<()> {
+    async fn run_steps(&mut self, json: bool, keep: bool) -> anyhow::Result<()> {
         self.load.write_up_to(10).await;
         self.check()?;
 
@@ -250,15 +256,39 @@ impl Demo<'_> {
         .await?;
 
         say(json, "read everything back through a new connection");
-        self.read_back().await?;
+        self.report.sha256_written = self.load.sha256_written();
+        self.report.sha256_read = self.read_back().await?;
         self.scrape_all().await?;
         self.report.nodes = self.agents.list.len();
-        self.check()
+        self.check()?;
+
+        self.lose_for_good(json).await?;
+        if keep {
+            self.replace_lost_nodes(json).await?;
+        }
+        Ok(())
     }
 
-    /// Fails as soon as the host saw an error, a difference or a command that took too long.
+    /// Updates the progress bar, and fails if anything has gone wrong so far.
     fn check(&mut self) -> anyhow::Result<()> {
         self.bar.set_position(self.load.written_bytes());
+        let Report {
+            sha256_written,
+            sha256_read,
+            loss,
+            ..
+        } = &*self.report;
+        ensure!(
+            [sha256_read, &loss.sha256_read]
+                .iter()
+                .all(|read| read.is_empty() || *read == sha256_written),
+            "the data read back differs from the data written"
+        );
+        self.check_host_and_agents()
+    }
+
+    /// Fails as soon as the host saw an error, a difference or a command that took too long, or an agent has ended.
+    fn check_host_and_agents(&mut self) -> anyhow::Result<()> {
         if let Some(message) = self.load.failure() {
             bail!(message);
         }
@@ -388,21 +418,7 @@ impl Demo<'_> {
     /// Retries `weft join` until the agent listens, without blocking the host's commands.
     async fn join(&self, index: usize) -> anyhow::Result<()> {
         let agent = self.agents.list[index].config.control_listen.to_string();
-        let deadline = Instant::now() + STEP_TIMEOUT;
-        loop {
-            let mut join = self.agents.command(&["join", "--agent", &agent]);
-            let joined = tokio::task::spawn_blocking(move || join.output()).await??;
-            if joined.status.success() {
-                return Ok(());
-            }
-            let reason = String::from_utf8_lossy(&joined.stderr);
-            ensure!(
-                Instant::now() < deadline,
-                "the agent at {agent} could not join: {}",
-                reason.trim()
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        self.insist(&["join", "--agent", &agent]).await
     }
 
     async fn usable_bytes(&self) -> anyhow::Result<u64> {
@@ -438,7 +454,8 @@ impl Demo<'_> {
         Ok(())
     }
 
-    async fn read_back(&mut self) -> anyhow::Result<()> {
+    /// Reads the whole input back through a new connection, and returns its SHA-256.
+    async fn read_back(&mut self) -> anyhow::Result<String> {
         let (_, volume) = self.volume().await?;
         let deadline = Instant::now() + STEP_TIMEOUT;
         let fresh = loop {
@@ -449,17 +466,12 @@ impl Demo<'_> {
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             }
         };
-        self.report.sha256_written = self.load.sha256_written();
         self.bar.set_position(0);
         let device = fresh.device();
         let read = self.load.read_all(&device, |at| self.bar.set_position(at));
-        self.report.sha256_read = read.await.context("read everything back")?;
+        let sha256 = read.await.context("read everything back")?;
         self.report.host_retries += fresh.retries();
-        ensure!(
-            self.report.sha256_read == self.report.sha256_written,
-            "the data read back differs from the data written"
-        );
-        Ok(())
+        Ok(sha256)
     }
 
     async fn scrape_all(&mut self) -> anyhow::Result<()> {
@@ -560,7 +572,8 @@ impl Directory {
 
 async fn print_keep(demo: &Demo<'_>, volume: &Volume, directory: PathBuf) -> anyhow::Result<()> {
     let (map, _) = demo.volume().await?;
-    let cluster = demo.agents.control_addresses().join(",");
+    let addresses = map.nodes.values().map(|node| node.control_address.as_str());
+    let cluster = addresses.collect::<Vec<_>>().join(",");
     eprintln!("\nthe cluster keeps running in {}", directory.display());
     let program = std::env::current_exe()?;
     let weft = format!("{} --cluster {cluster}", program.display());

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use weft_state::redundancy::VolumeHealth;
 
 /// One single-line JSON object with `--json`; also on failure, with `error`.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -14,6 +15,7 @@ pub(crate) struct Report {
     pub(crate) input_bytes: u64,
     pub(crate) sha256_written: String,
     pub(crate) sha256_read: String,
+    /// Nodes after one was added, and before any was lost for good.
     pub(crate) nodes: usize,
     /// Names of the nodes whose agent got SIGKILL while commands were outstanding.
     pub(crate) killed: Vec<String>,
@@ -43,6 +45,43 @@ pub(crate) struct Report {
     /// Distinct series over all agents.
     pub(crate) metrics_series: usize,
     pub(crate) seconds: f64,
+    pub(crate) loss: Loss,
+}
+
+/// The steps in which nodes are lost for good.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct Loss {
+    /// Names of the nodes. The first was rebuilt before the others were lost.
+    pub(crate) lost: Vec<String>,
+    /// Size of the chunks that the first node held, as far as they were rebuilt.
+    pub(crate) rebuilt_bytes: u64,
+    /// From `weft node out` until the rebuild ended.
+    pub(crate) rebuild_seconds: f64,
+    /// The volume's health between the steps.
+    pub(crate) health: Vec<HealthAt>,
+    /// Checksum of the data that was read after the last loss.
+    pub(crate) sha256_read: String,
+    /// The steps that were left out, and why.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) skipped: Option<String>,
+}
+
+/// The volume's health at one step.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct HealthAt {
+    pub(crate) when: &'static str,
+    pub(crate) health: VolumeHealth,
+    pub(crate) failures_to_spare: u8,
+}
+
+impl std::fmt::Display for HealthAt {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{}, failures to spare: {}",
+            self.health, self.failures_to_spare
+        )
+    }
 }
 
 impl Report {
@@ -66,6 +105,7 @@ impl Report {
         line("input", format!("{} ({})", self.input, mib(self.input_bytes)));
         line("SHA-256 written", self.sha256_written.clone());
         line("SHA-256 read back", self.sha256_read.clone());
+        line("SHA-256 after losses", self.loss.sha256_read.clone());
         line("nodes", self.nodes.to_string());
         line(
             "killed under I/O",
@@ -103,6 +143,20 @@ impl Report {
                 mib(self.capacity_after_bytes)
             ),
         );
+        line("lost for good", self.loss.lost.join(", "));
+        line(
+            "rebuild",
+            format!(
+                "{} in {:.1} s",
+                mib(self.loss.rebuilt_bytes),
+                self.loss.rebuild_seconds
+            ),
+        );
+        let health = self.loss.health.iter().map(|at| at.health.label());
+        line("volume health", health.collect::<Vec<_>>().join(" → "));
+        if let Some(skipped) = &self.loss.skipped {
+            line("skipped", skipped.clone());
+        }
         line("metric series", self.metrics_series.to_string());
         line("time", format!("{:.1} s", self.seconds));
         text
