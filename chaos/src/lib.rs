@@ -16,9 +16,8 @@
 //! know no other one. The kernel never sets it: not when an operator or an NTP daemon sets the time of day, not at a
 //! leap second.
 //!
-//! The time of day does jump, and there is no such fault here, because nothing could tell it from none: no crate of
-//! Weft reads `CLOCK_REALTIME`. That is a lint, not a habit: `clippy.toml` forbids `SystemTime::now` and `elapsed` in
-//! the whole workspace. What dates a line of the log is a library's, and is only printed.
+//! The time of day does jump, and there is no such fault here, because no safety rests on it. It dates events, scrub
+//! passes and the end of a maintenance. `clippy.toml` forbids `SystemTime::now` and `elapsed` everywhere else.
 //!
 //! What does break a lease that is counted by `CLOCK_MONOTONIC`, and is not simulated because no promise is made for
 //! it:

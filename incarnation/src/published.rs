@@ -2,6 +2,7 @@
 //! wait: tokio's `watch` wakes them at random, and a simulated run would not be replayed poll by poll.
 
 use std::cell::{Cell, Ref, RefCell};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
@@ -10,7 +11,9 @@ use std::task::{Poll, Waker};
 pub struct Published<T> {
     value: RefCell<T>,
     version: Cell<u64>,
-    waiting: RefCell<Vec<Waker>>,
+    /// By the number of the wait.
+    waiting: RefCell<BTreeMap<u64, Waker>>,
+    waits: Cell<u64>,
 }
 
 /// One who follows the value.
@@ -27,6 +30,7 @@ impl<T> Published<T> {
             value: RefCell::new(value),
             version: Cell::new(0),
             waiting: RefCell::default(),
+            waits: Cell::new(0),
         })
     }
 
@@ -39,7 +43,7 @@ impl<T> Published<T> {
     pub fn replace(&self, value: T) {
         drop(self.value.replace(value));
         self.version.set(self.version.get() + 1);
-        for waker in self.waiting.take() {
+        for waker in self.waiting.take().into_values() {
             waker.wake();
         }
     }
@@ -63,22 +67,34 @@ impl<T> Subscriber<T> {
 
     /// Waits for a version that was not looked at.
     pub async fn changed(&self) {
-        let mut known: Option<Waker> = None;
+        let published = &*self.published;
+        published.waits.update(|waits| waits + 1);
+        let wait = Wait {
+            waiting: &published.waiting,
+            number: published.waits.get(),
+        };
         poll_fn(|context| {
-            if self.published.version.get() != self.seen {
+            if published.version.get() != self.seen {
                 return Poll::Ready(());
             }
-            // Whoever waits for something else beside this comes by here each time that happens.
-            if !known
-                .as_ref()
-                .is_some_and(|known| known.will_wake(context.waker()))
-            {
-                self.published.waiting.borrow_mut().push(context.waker().clone());
-                known = Some(context.waker().clone());
-            }
+            let waker = context.waker().clone();
+            wait.waiting.borrow_mut().insert(wait.number, waker);
             Poll::Pending
         })
         .await;
+    }
+}
+
+/// Removes a wait that is dropped. A loop that also waits for a timer would otherwise grow the list until the next version.
+struct Wait<'a> {
+    waiting: &'a RefCell<BTreeMap<u64, Waker>>,
+    number: u64,
+}
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        // Dropped after the borrow has ended, since a waker may own a task.
+        let _waker = self.waiting.borrow_mut().remove(&self.number);
     }
 }
 
@@ -100,7 +116,12 @@ mod tests {
         for _ in 0..100 {
             assert!(waits.as_mut().poll(&mut context).is_pending());
         }
-        assert_eq!(published.waiting.borrow().len(), 1);
+        assert!(pin!(subscriber.changed()).poll(&mut context).is_pending());
+        assert_eq!(
+            published.waiting.borrow().len(),
+            1,
+            "a dropped wait is not listed"
+        );
         published.replace(2);
         assert!(waits.as_mut().poll(&mut context).is_ready());
     }
