@@ -2,7 +2,7 @@
 //!
 //! While the cluster's hosts are idle, only latency limits it: the window of steps in flight shrinks when they take long,
 //! so that a slow link or drive is not flooded until commands time out. While hosts are busy, one step runs at a time
-//! with a pause after it, except where that would fall below the minimum rate.
+//! with a pause after it. Where that falls below the minimum rate, the pause goes first, and then the window grows slowly.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -28,6 +28,9 @@ const PAUSE_FACTOR: u32 = 4;
 /// A rate that has fallen behind catches up by at most this much time.
 const CATCH_UP: Duration = Duration::from_millis(20);
 
+/// While hosts are busy, one more step may be in flight for each such time that the rate has been below its minimum.
+const RAMP_INTERVAL: Duration = Duration::from_millis(500);
+
 /// What the budget has to respect.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Limits {
@@ -49,6 +52,8 @@ pub(crate) struct Budget {
     paused_until: Cell<Timestamp>,
     /// When the minimum rate needs the next step.
     due_at: Cell<Timestamp>,
+    /// Since when steps have followed each other without reaching the minimum rate.
+    behind_since: Cell<Timestamp>,
     /// When the maximum rate allows the next step.
     allowed_at: Cell<Timestamp>,
     step_ended: Notify,
@@ -65,6 +70,7 @@ impl Budget {
             halved_at: never(),
             paused_until: never(),
             due_at: never(),
+            behind_since: never(),
             allowed_at: never(),
             step_ended: Notify::new(),
         }
@@ -89,6 +95,10 @@ impl Budget {
             let (now, due_at) = (self.env.now(), self.due_at.get());
             let yields = self.limits.get().hosts_active && now < due_at;
             let mut start_at = self.allowed_at.get();
+            let was_idle = self.in_flight.get() == 0 && now.since(self.paused_until.get()) > RAMP_INTERVAL;
+            if now < due_at || was_idle {
+                self.behind_since.set(now);
+            }
             if yields {
                 let is_alone = self.in_flight.get() == 0;
                 start_at = start_at.max(if is_alone {
@@ -101,12 +111,20 @@ impl Budget {
                 // The limits may change meanwhile.
                 let recheck_at = start_at.min(now.after(Duration::from_secs(1)));
                 select(step_ended, self.env.sleep_until(recheck_at)).await;
-            } else if self.in_flight.get() >= self.window.get() {
+            } else if self.in_flight.get() >= self.steps_allowed(now) {
                 step_ended.await;
             } else {
                 return now;
             }
         }
+    }
+
+    fn steps_allowed(&self, now: Timestamp) -> u32 {
+        if !self.limits.get().hosts_active {
+            return self.window.get();
+        }
+        let ramp = now.since(self.behind_since.get()).div_duration_f32(RAMP_INTERVAL) as u32;
+        self.window.get().min(ramp.saturating_add(1))
     }
 
     fn charge(&self, started: Timestamp, bytes: u64) {

@@ -67,9 +67,11 @@ fn a_rebuild_waits_for_a_spare_node_and_then_frees_the_lost_one_while_the_volume
     let name = agents.list[lost].config.name.clone();
     agents.kill(lost).unwrap();
     let is_blocked = |agents: &Agents| {
-        agents
-            .weft_json(&["rebuild", "status"])
-            .is_ok_and(|status| status["blocked"] == "no_spare_domain")
+        agents.weft_json(&["rebuild", "status"]).is_ok_and(|status| {
+            status["blocked"]
+                .as_str()
+                .is_some_and(|why| why.contains("needs 4 failure domains"))
+        })
     };
     agents.wait_until("the rebuild is blocked", is_blocked).unwrap();
     wait_for_health(&agents, "critical", 0);

@@ -222,7 +222,8 @@ impl Assessed<'_> {
 
     fn way_to_redundancy(&self) -> String {
         if self.map.level < Level::HEALING {
-            return "bring the missing drives back; rebuilds start only after `weft upgrade finish`"
+            return "bring the missing drives back, or rebuild them with `weft drive out` or `weft node out`; \
+                    automatic rebuilds need `weft upgrade finish`"
                 .to_owned();
         }
         let Some(drive) = self.awaited_drive() else {
