@@ -73,8 +73,6 @@ pub enum Bug {
     GivenUpChunkIsFree,
     /// Routing treats a command of unknown outcome as one that was never submitted.
     UnknownAsNotReady,
-    /// A chunk leaves quarantine although the write of a rebuild to it has not completed.
-    ReleaseUnderLateWrite,
     /// A chunk leaves quarantine without the proof that writes of unknown outcome have ended.
     ReleaseWithoutProof,
     /// Bands that take appends stay on a lost drive.
@@ -117,7 +115,6 @@ impl Bug {
         Self::ReplacedChunkIsFree,
         Self::GivenUpChunkIsFree,
         Self::UnknownAsNotReady,
-        Self::ReleaseUnderLateWrite,
         Self::ReleaseWithoutProof,
         Self::OpenBandsStay,
     ];

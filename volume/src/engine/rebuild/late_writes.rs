@@ -5,7 +5,6 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use weft_proto::band::ChunkAddress;
-use weft_proto::deliberate::{Bug, planted};
 
 use crate::band::{BandState, Phase};
 use crate::engine::shared::Core;
@@ -63,7 +62,7 @@ pub(super) fn may_write(core: &Core, chunk: ChunkAddress) -> bool {
         let is_open = band.phase.get() != Phase::Sealed && !core.is_stopped();
         (is_open || !band.sent.is_drained()) && band.band.borrow().columns.contains(&chunk)
     };
-    late.attempts.borrow().iter().any(is_attempt) && !planted(Bug::ReleaseUnderLateWrite)
+    late.attempts.borrow().iter().any(is_attempt)
         || late.replaced.borrow().iter().any(|(old, ..)| *old == chunk)
         || core.bands.borrow().values().any(is_in_band)
 }
