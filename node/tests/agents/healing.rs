@@ -82,14 +82,21 @@ fn a_rebuild_waits_for_a_spare_node_and_then_frees_the_lost_one_while_the_volume
     wait_until_accepted(&agents, &["join", "--agent", &address]);
     wait_for_health(&agents, "healthy", 1);
     wait_until_accepted(&agents, &["node", "remove", &name]);
+    // The removed node is listed as a voter until another one has its vote.
     let has_three_voters = |agents: &Agents| {
-        agents.weft_json(&["status"]).is_ok_and(|status| {
-            status["voters"]
-                .as_array()
-                .is_some_and(|voters| voters.len() == 3)
-        })
+        let status = agents.weft_json(&["status"]).unwrap_or_default();
+        let voters = status["voters"].as_array().into_iter().flatten();
+        let runs = |name: &&serde_json::Value| {
+            agents
+                .list
+                .iter()
+                .any(|agent| agent.runs() && **name == agent.config.name)
+        };
+        voters.filter(runs).count() == 3
     };
-    agents.wait_until("three nodes vote", has_three_voters).unwrap();
+    agents
+        .wait_until("three running nodes vote", has_three_voters)
+        .unwrap();
     // A takeover needs all but m drives of every band of the epoch, including those that were never filled.
     agents.kill(agents.owner("v").unwrap()).unwrap();
     expect_all(&agents, &subnqn, 1);
