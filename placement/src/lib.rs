@@ -12,9 +12,8 @@
 //! - **Minimal movement**: a band's columns stay where they are. A changed topology changes where later bands go; a
 //!   replacement moves one column and leaves the others.
 //!
-//! It commits nothing and remembers nothing: the metadata service checks a proposal again when it is applied. Moving
-//! sealed bands when drives are filled unevenly is not decided here yet; it will be a function beside these, from a
-//! topology and the bands on it to a list of columns worth a [`propose_replacement`].
+//! It commits nothing and remembers nothing: the metadata service checks a proposal again when it is applied. Which
+//! columns move when drives are filled unevenly is decided by their owners (`docs/design/healing.md`).
 //!
 //! The reasons are in `docs/design/placement.md`.
 
