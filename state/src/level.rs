@@ -24,8 +24,11 @@ impl Level {
     pub const VERSIONED: Self = Self(1);
     /// The cluster heals itself: drives go out and drain, quarantine is released, volumes are scrubbed and re-encoded.
     pub const HEALING: Self = Self(2);
+    /// The drives hold enough to notice outdated metadata and to recover without it. Drives move and grow, and volumes
+    /// are renamed.
+    pub const RECOVERY: Self = Self(3);
     /// The highest level that this release supports.
-    pub const MAX: Self = Self::HEALING;
+    pub const MAX: Self = Self::RECOVERY;
 }
 
 impl fmt::Display for Level {
