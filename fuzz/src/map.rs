@@ -297,6 +297,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         ended: vec![(Epoch(13), StripeNumber(7))],
         bands: (11..14).map(band).collect(),
         map: map.snapshot(),
+        first_of_epoch: false,
+        extensions: Default::default(),
     };
     let blocks: Vec<Bytes> = drives
         .appended
@@ -306,6 +308,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         .collect();
     let small = Root {
         map: MapRoot::default(),
+        first_of_epoch: true,
+        extensions: [(Root::VOLUME_RECORD, b"{}".to_vec())].into(),
         ..root.clone()
     };
     let mut seeds = Vec::new();

@@ -207,6 +207,9 @@ pub struct Replacement {
     pub version: u64,
     /// Where the column shall lie.
     pub chunk: ChunkAddress,
+    /// The grant's serial number, from the counter that numbers bands. 0 below cluster level 3.
+    #[serde(default)]
+    pub serial: u64,
 }
 
 /// Rows in flight per band where the grant says nothing else (`docs/design/overview.md`, "The volume engine").
@@ -247,6 +250,50 @@ pub struct RootUpdate {
     pub unsettled: Vec<ChunkAddress>,
 }
 
+/// What a scan of a drive has found of one column of one band, at one place.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundChunk {
+    /// The band's volume.
+    pub volume: VolumeId,
+    /// The band's layer.
+    pub layer: LayerId,
+    /// The epoch that wrote the band.
+    pub epoch: Epoch,
+    /// The band.
+    pub band: BandId,
+    /// The band's geometry.
+    pub geometry: Geometry,
+    /// The column.
+    pub column: u8,
+    /// Where the chunk begins on the drive.
+    pub offset_mib: u32,
+    /// Shards whose payload is intact. The other fields count every authentic header.
+    pub shards: u32,
+    /// The end of the last shard, in rows.
+    pub rows: u32,
+    /// The columns on which its stripes have shards, bit c for column c.
+    pub columns_used: u32,
+    /// The lowest stripe number.
+    pub first_stripe: StripeNumber,
+    /// The highest number of a stripe that is not a root, or 0.
+    pub last_plain_stripe: StripeNumber,
+    /// The highest closed-stripe watermark.
+    pub closed_through: StripeNumber,
+    /// The end of the highest host block, in blocks.
+    pub host_blocks_end: u64,
+    /// The stripes that are roots, and whether this chunk's shard of each is intact.
+    pub roots: Vec<(RootPointer, bool)>,
+}
+
+/// What a drive remembers of the grants on it (`docs/design/recovery.md`). Later marks compare as greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct GrantMark {
+    /// The cluster generation that made the grant.
+    pub generation: u64,
+    /// The grant's serial number: a band's ID, or [`Replacement::serial`].
+    pub serial: u64,
+}
+
 /// What Raft answers to the grant of a new epoch: everything the new owner needs, as of one log index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochGrant {
@@ -273,6 +320,10 @@ pub struct EpochGrant {
     /// Where each earlier epoch ended: nothing of it above this stripe number is valid. An epoch that was handed over
     /// cleanly ends at its last stripe.
     pub ended: Vec<(Epoch, StripeNumber)>,
+    /// The root was found on the drives by a recovery, and may never have been published. It then does not prove that
+    /// the stripes before its own are closed.
+    #[serde(default)]
+    pub from_drives: bool,
 }
 
 impl EpochGrant {
@@ -290,6 +341,7 @@ impl EpochGrant {
             root: None,
             bands: Vec::new(),
             ended: Vec::new(),
+            from_drives: false,
         }
     }
 }

@@ -77,6 +77,10 @@ pub enum Bug {
     ReleaseWithoutProof,
     /// Bands that take appends stay on a lost drive.
     OpenBandsStay,
+    /// A grant mark that is newer than the metadata is ignored.
+    TrustOutdatedMetadata,
+    /// A recovery from the drives leaves out the bands that were granted after the newest root.
+    RecoverListedBandsOnly,
 }
 
 impl Bug {
@@ -117,6 +121,8 @@ impl Bug {
         Self::UnknownAsNotReady,
         Self::ReleaseWithoutProof,
         Self::OpenBandsStay,
+        Self::TrustOutdatedMetadata,
+        Self::RecoverListedBandsOnly,
     ];
 }
 

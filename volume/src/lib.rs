@@ -24,6 +24,7 @@ pub mod seams;
 pub mod settings;
 mod stripes;
 pub mod sub_block;
+pub mod survey;
 mod sync;
 #[cfg(all(feature = "testing", not(fuzzing)))]
 pub mod testing;

@@ -20,6 +20,16 @@ pub struct VolumeIdentity {
     pub name: String,
 }
 
+/// What roots say of a volume, so that it can be recovered from the drives alone. An engine that has one writes roots of
+/// version 4, which needs cluster level 3.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Description {
+    /// The volume's present name.
+    pub name: String,
+    /// The rest of what the metadata service knows of the volume. The engine does not interpret it.
+    pub record: Vec<u8>,
+}
+
 /// Limits and times of one engine.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {

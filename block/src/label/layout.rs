@@ -20,12 +20,16 @@ pub(super) const COPY_BYTES: usize = MIB as usize;
 /// Opens every label.
 pub(super) const MAGIC: [u8; 8] = *b"WEFTLABL";
 
-/// A version of the layout. 1: the first.
+/// The most that header and body may take in version 2. The grant marks follow.
+pub(super) const LENGTH_MAX_2: usize = COPY_BYTES / 2;
+
+/// A version of the layout. 1: the first. 2: the cluster generation, required features, and room for grant marks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Version(pub(super) u32);
 
 impl Version {
-    pub(super) const CURRENT: Self = Self(1);
+    const FIRST: Self = Self(1);
+    pub(super) const CURRENT: Self = Self(2);
 }
 
 /// In place of a drive or node number: none.
@@ -67,7 +71,11 @@ struct Header {
     chunks_end_mib: U32,
     rsvd92: [u8; 4],
     key: [u8; 32],
-    rsvd128: [u8; 3968],
+    /// 0 in version 1.
+    cluster_generation: U64,
+    /// Features that a reader must know. This release knows none. 0 in version 1.
+    required_features: U64,
+    rsvd144: [u8; 3952],
 }
 
 const _: () = assert!(size_of::<Header>() == HEADER_BYTES);
@@ -76,7 +84,7 @@ const _: () = assert!(std::mem::offset_of!(Header, generation) == 24);
 const _: () = assert!(std::mem::offset_of!(Header, drive) == 64);
 const _: () = assert!(std::mem::offset_of!(Header, size_mib) == 80);
 const _: () = assert!(std::mem::offset_of!(Header, key) == 96);
-const _: () = assert!(std::mem::offset_of!(Header, rsvd128) == 128);
+const _: () = assert!(std::mem::offset_of!(Header, cluster_generation) == 128);
 
 /// What is wrong with one copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +95,8 @@ pub(super) enum Invalid {
     Damaged,
     /// Written by a later version.
     Version(u32),
+    /// Needs these features, which this release does not know.
+    Features(u64),
 }
 
 /// A copy whose header checks. Its body is `body_bytes` long and still to be checked.
@@ -104,7 +114,12 @@ pub(super) fn encode(label: &Label, generation: u64, place: CopyPlace) -> Vec<u8
     let body = &label.body;
     let mut header = Header {
         magic: MAGIC,
-        version: U32::new(Version::CURRENT.0),
+        version: U32::new(
+            label
+                .cluster_generation
+                .map_or(Version::FIRST, |_| Version::CURRENT)
+                .0,
+        ),
         length: U32::new((HEADER_BYTES + body.len()) as u32),
         header_crc: U32::ZERO,
         body_crc: U32::new(crc_fast::crc32_iscsi(body)),
@@ -128,7 +143,9 @@ pub(super) fn encode(label: &Label, generation: u64, place: CopyPlace) -> Vec<u8
         chunks_end_mib: U32::new(label.chunks_end_mib),
         rsvd92: [0; 4],
         key: label.key.0,
-        rsvd128: [0; 3968],
+        cluster_generation: U64::new(label.cluster_generation.unwrap_or(0)),
+        required_features: U64::ZERO,
+        rsvd144: [0; 3952],
     };
     header.header_crc = U32::new(crc_fast::crc32_iscsi(header.as_bytes()));
     let mut bytes = header.as_bytes().to_vec();
@@ -151,15 +168,19 @@ pub(super) fn decode_header(block: &[u8], place: CopyPlace) -> Result<DecodedHea
     if crc_fast::crc32_iscsi(&unsummed) != header.header_crc.get() {
         return Err(Invalid::Damaged);
     }
-    if header.version.get() != Version::CURRENT.0 {
-        return Err(Invalid::Version(header.version.get()));
-    }
+    let (cluster_generation, length_max) =
+        match (Version(header.version.get()), header.required_features.get()) {
+            (Version::FIRST, _) => (None, COPY_BYTES),
+            (Version::CURRENT, 0) => (Some(header.cluster_generation.get()), LENGTH_MAX_2),
+            (Version::CURRENT, features) => return Err(Invalid::Features(features)),
+            (Version(version), _) => return Err(Invalid::Version(version)),
+        };
     let length = header.length.get() as usize;
     let expected_place = match place {
         CopyPlace::First => 0,
         CopyPlace::Last => 1,
     };
-    if !(HEADER_BYTES..=COPY_BYTES).contains(&length) || header.place != expected_place {
+    if !(HEADER_BYTES..=length_max).contains(&length) || header.place != expected_place {
         return Err(Invalid::Damaged);
     }
     let class = match header.class {
@@ -180,6 +201,7 @@ pub(super) fn decode_header(block: &[u8], place: CopyPlace) -> Result<DecodedHea
         chunks_end_mib: header.chunks_end_mib.get(),
         key: AuthenticationKey(header.key),
         body: Vec::new(),
+        cluster_generation,
     };
     let ordered = 0 < label.chunks_start_mib
         && label.chunks_start_mib < label.chunks_end_mib
@@ -239,6 +261,7 @@ mod tests {
             chunks_end_mib: 1023,
             key: AuthenticationKey([0xa5; 32]),
             body: b"weft".to_vec(),
+            cluster_generation: None,
         }
     }
 
@@ -303,7 +326,41 @@ mod tests {
 
     #[test]
     fn a_later_version_is_told_apart_from_damage() {
-        assert_eq!(changed(8, &[2, 0, 0, 0]), Err(Invalid::Version(2)));
+        assert_eq!(changed(8, &[3, 0, 0, 0]), Err(Invalid::Version(3)));
+    }
+
+    /// Returns the example in version 2, with `bytes` from offset 128 on.
+    fn second_version(bytes: &[u8]) -> Vec<u8> {
+        let mut copy = example();
+        copy[8] = 2;
+        copy[128..128 + bytes.len()].copy_from_slice(bytes);
+        copy[16..20].fill(0);
+        let crc = crc_fast::crc32_iscsi(&copy[..HEADER_BYTES]);
+        copy[16..20].copy_from_slice(U32::new(crc).as_bytes());
+        copy
+    }
+
+    #[test]
+    fn the_second_version_has_the_cluster_generation() {
+        let label = Label {
+            cluster_generation: Some(0x0105),
+            ..example_label()
+        };
+        let bytes = second_version(&[5, 1]);
+        assert!(encode(&label, 258, CopyPlace::Last) == bytes);
+        assert_eq!(decode(&bytes, CopyPlace::Last), Ok((label, 258)));
+    }
+
+    #[test]
+    fn an_unknown_required_feature_is_refused_and_an_unknown_field_is_not() {
+        let mut bytes = [0; 17];
+        bytes[16] = 7;
+        assert!(decode(&second_version(&bytes), CopyPlace::Last).is_ok());
+        bytes[8] = 4;
+        assert_eq!(
+            decode(&second_version(&bytes), CopyPlace::Last),
+            Err(Invalid::Features(4))
+        );
     }
 
     #[test]

@@ -20,6 +20,7 @@
 
 mod erase;
 mod layout;
+pub mod marks;
 
 use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::band::DriveClass;
@@ -63,6 +64,8 @@ pub struct Label {
     pub key: AuthenticationKey,
     /// Opaque here, at most [`BODY_BYTES_MAX`]: room for a copy of the metadata's snapshot.
     pub body: Vec<u8>,
+    /// The cluster's generation. `None` in a label of version 1, as clusters below level 3 write them.
+    pub cluster_generation: Option<u64>,
 }
 
 impl Label {
@@ -96,6 +99,7 @@ impl Label {
             chunks_end_mib: size_mib - 1,
             key,
             body: Vec::new(),
+            cluster_generation: None,
         })
     }
 
@@ -172,6 +176,11 @@ pub enum LabelError {
         /// The latest known.
         known: u32,
     },
+    /// Written by a later release, with required features that this one does not know.
+    #[error(
+        "the drive's label needs features {0:#x}, which this version of weft does not support; upgrade weft"
+    )]
+    UnknownFeatures(u64),
     /// The drive belongs to another cluster.
     #[error("the drive belongs to cluster {found}, not to {expected}")]
     OtherCluster {
@@ -278,6 +287,9 @@ fn choose(first: ReadCopy, last: ReadCopy) -> Result<Found, LabelError> {
     // A later version in either copy: the other one is older, and acting on it could undo what a later
     // program did.
     for copy in [&first, &last] {
+        if let Err(Invalid::Features(features)) = copy {
+            return Err(LabelError::UnknownFeatures(*features));
+        }
         if let Err(Invalid::Version(version)) = copy {
             return Err(LabelError::FutureVersion {
                 version: *version,
@@ -418,10 +430,13 @@ fn generation_after(found: &Found) -> Result<u64, LabelError> {
 }
 
 fn check_body(label: &Label) -> Result<(), LabelError> {
-    if label.body.len() > BODY_BYTES_MAX {
+    let maximum = label
+        .cluster_generation
+        .map_or(BODY_BYTES_MAX, |_| layout::LENGTH_MAX_2 - HEADER_BYTES);
+    if label.body.len() > maximum {
         return Err(LabelError::BodyTooLong {
             bytes: label.body.len(),
-            maximum: BODY_BYTES_MAX,
+            maximum,
         });
     }
     Ok(())

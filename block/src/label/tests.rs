@@ -237,7 +237,7 @@ async fn a_later_version_is_not_overwritten_by_an_older_program() {
         count: 1,
     };
     let mut block = device.read(range).await.unwrap().to_vec();
-    block[8] = 2;
+    block[8] = 3;
     block[16..20].fill(0);
     let crc = crc_fast::crc32_iscsi(&block);
     block[16] = (crc & 0xff) as u8;
@@ -246,7 +246,7 @@ async fn a_later_version_is_not_overwritten_by_an_older_program() {
     block[19] = (crc >> 24) as u8;
     let written = device.write(LAST_BLOCK, &[block.into()], Durability::Durable);
     written.await.unwrap();
-    let expected = LabelError::FutureVersion { version: 2, known: 1 };
+    let expected = LabelError::FutureVersion { version: 3, known: 2 };
     assert_eq!(read(&device).await, Err(expected.clone()));
     assert_eq!(open(&device, cluster(1)).await, Err(expected));
 }

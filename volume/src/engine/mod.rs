@@ -42,7 +42,7 @@ use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber};
 
 use crate::error::VolumeError;
 use crate::seams::{Pace, Seams};
-use crate::settings::{Settings, VolumeIdentity};
+use crate::settings::{Description, Settings, VolumeIdentity};
 use crate::sync::timeout_at;
 
 use checkpoint::Purpose;
@@ -50,7 +50,7 @@ use shared::{Core, State};
 
 pub use device::TRANSFER_BYTES_MAX;
 pub use rebuild::Rebuilt;
-pub use recovery::Opening;
+pub use recovery::{Opening, RootReader};
 pub use scrub::Scrubbed;
 pub use stats::{HostIo, Stats};
 
@@ -279,7 +279,17 @@ impl Engine {
 
     /// Grows the volume to `size_bytes`. A smaller size is ignored.
     pub fn grow(&self, size_bytes: u64) {
-        self.0.size_bytes.set(self.0.size_bytes.get().max(size_bytes));
+        if size_bytes > self.0.size_bytes.get() {
+            self.0.size_bytes.set(size_bytes);
+            if self.0.checkpoint.has_extensions() {
+                checkpoint::request(&self.0);
+            }
+        }
+    }
+
+    /// Sets what roots say of the volume. A change is published in the background.
+    pub fn describe(&self, description: Description) {
+        checkpoint::describe(&self.0, description);
     }
 
     /// Returns the current statistics.

@@ -18,7 +18,7 @@ use std::fmt;
 
 use crc_fast::{CrcAlgorithm, checksum};
 use weft_buffer::{Bytes, BytesMut, List};
-use weft_proto::band::{Band, Geometry};
+use weft_proto::band::{Band, ChunkSize, Geometry};
 use weft_proto::id::{BandId, ClusterId, Epoch, LayerId, Sequence, StripeNumber, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use zerocopy::little_endian::{U16, U32, U64};
@@ -408,6 +408,33 @@ impl StripeHeader {
             zeroes: parse_zeroes(zeroes)?,
         };
         Ok((header, raw.shard_part()))
+    }
+
+    /// Parses a block whose band is not known, as a scan of a whole drive must. Nothing confirms that the header lies
+    /// where it says.
+    pub fn parse_anywhere(
+        block: &[u8],
+        key: &HeaderKey,
+        cluster: ClusterId,
+    ) -> Result<(Self, ShardPart), HeaderError> {
+        let (raw, _) = RawHeader::ref_from_prefix(block).map_err(|_| HeaderError::NoMagic)?;
+        if raw.magic != MAGIC {
+            return Err(HeaderError::NoMagic);
+        }
+        // In a header of an unknown version these bytes may mean something else, so they must not hide it.
+        let geometry = Geometry::with_optional_parity(raw.k, raw.m).unwrap_or(Geometry { k: 1, m: 0 });
+        let band = Band {
+            id: BandId(raw.band.get()),
+            volume: VolumeId(raw.volume.get()),
+            layer: LayerId(raw.layer.get()),
+            epoch: Epoch(raw.epoch.get()),
+            geometry,
+            chunk_size: ChunkSize::Mib64,
+            window_rows: 0,
+            version: 0,
+            columns: Vec::new(),
+        };
+        Self::parse(block, key, cluster, &band, raw.row.get(), raw.column)
     }
 
     /// Whether `block` names this place as its own, authentic or not. If [`Self::parse`] does not take it, it is a

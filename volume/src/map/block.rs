@@ -42,6 +42,9 @@ pub enum FormatError {
     /// Written by a version that this one does not know.
     #[error("unknown version {0}")]
     Version(u16),
+    /// A root has a required extension section that this release does not know.
+    #[error("required section {0} is unknown to this release; run the newer release that wrote it")]
+    RequiredSection(u16),
     /// The header's checksum does not match.
     #[error("header checksum mismatch")]
     HeaderChecksum,

@@ -3,6 +3,8 @@
 //! This module is the meaning; [`super::root_format`] is the layout, and [`super::root_stripe`] takes it to a stripe
 //! and back.
 
+use std::collections::BTreeMap;
+
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::{BandId, ClusterId, Epoch, LayerId, StripeNumber, VolumeId};
 
@@ -58,7 +60,7 @@ pub struct Root {
     pub root_version: u64,
     /// No block of this epoch in the root has this counter or a higher one.
     pub counter_next: u64,
-    /// No stripe of this epoch in the root has this number or a higher one.
+    /// The number of the first stripe after the capture. Roots of version 3 may state a lower one.
     pub stripe_next: StripeNumber,
     /// H: every stripe of this epoch up to it was complete or completely re-appended.
     pub complete: StripeNumber,
@@ -68,9 +70,18 @@ pub struct Root {
     pub bands: Vec<RootBand>,
     /// The page map's runs.
     pub map: MapRoot,
+    /// The root is written by a takeover, before its epoch is committed. Always false in version 3.
+    pub first_of_epoch: bool,
+    /// Extension sections by tag. A reader refuses an odd tag that it does not know, and ignores an even one.
+    pub extensions: BTreeMap<u16, Vec<u8>>,
 }
 
 impl Root {
+    /// The tag of the volume's record, which is opaque to the engine.
+    pub const VOLUME_RECORD: u16 = 2;
+    /// The odd tags that this release knows.
+    pub(crate) const REQUIRED_TAGS: &[u16] = &[];
+
     /// What it says of a band.
     pub(crate) fn listed(&self, band: BandId) -> Option<&RootBand> {
         let index = self.bands.binary_search_by_key(&band, |listed| listed.band.id);

@@ -2,6 +2,8 @@
 //!
 //! Every count that comes from a drive is bounded by the bytes that are there before it sizes anything.
 
+use std::collections::BTreeMap;
+
 use weft_proto::band::{Band, ChunkAddress, ChunkSize, DATA_SHARDS_MAX, Geometry, PARITY_SHARDS_MAX};
 use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, LayerId, Sequence, StripeNumber, VolumeId};
 use weft_proto::units::Lba;
@@ -22,8 +24,13 @@ use super::{MapRoot, RunRoot};
 /// First bytes of every root.
 pub(crate) const ROOT_MAGIC: [u8; 8] = *b"WEFTROOT";
 /// Versions of the root's layout. 1: the first. 2: the same, over map blocks of their second version. 3: bands and
-/// counts as packed tables.
-pub(crate) const ROOT_VERSION: u16 = 3;
+/// counts as packed tables. 4: flags and extension sections.
+pub(crate) const ROOT_VERSION: u16 = 4;
+/// Written for a root that has neither, so that a cluster below level 3 can go back to its former release.
+const ROOT_VERSION_PLAIN: u16 = 3;
+
+/// [`Root::first_of_epoch`]. Unknown flags are ignored.
+const FLAG_FIRST_OF_EPOCH: u32 = 1;
 
 /// The first 144 bytes of a root.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -60,7 +67,9 @@ struct RootHeader {
     body_bytes: U32,
     /// crc32c of the body.
     body_crc: U32,
-    rsvd120: [u8; 20],
+    /// 0 in version 3.
+    flags: U32,
+    rsvd124: [u8; 16],
     /// crc32c of bytes 0 … 139.
     header_crc: U32,
 }
@@ -111,6 +120,14 @@ pub(crate) struct Head {
     pub(crate) inline: Vec<u8>,
 }
 
+fn version_of(root: &Root) -> u16 {
+    if root.first_of_epoch || !root.extensions.is_empty() {
+        ROOT_VERSION
+    } else {
+        ROOT_VERSION_PLAIN
+    }
+}
+
 /// Lays out header and what follows it: the body, or where it lies.
 pub(crate) fn encode_head(root: &Root, body: &[u8], spilled: Option<&Spilled>) -> Vec<u8> {
     let mut inline = Vec::new();
@@ -125,7 +142,7 @@ pub(crate) fn encode_head(root: &Root, body: &[u8], spilled: Option<&Spilled>) -
     }
     let mut header = RootHeader {
         magic: ROOT_MAGIC,
-        version: ROOT_VERSION.into(),
+        version: version_of(root).into(),
         k: root.geometry.k,
         m: root.geometry.m,
         table_blocks: length(spilled.map_or(0, |spilled| spilled.places.len())),
@@ -144,7 +161,8 @@ pub(crate) fn encode_head(root: &Root, body: &[u8], spilled: Option<&Spilled>) -
         inline_crc: crc32c(&inline).into(),
         body_bytes: length(body.len()),
         body_crc: crc32c(body).into(),
-        rsvd120: [0; 20],
+        flags: (u32::from(root.first_of_epoch) * FLAG_FIRST_OF_EPOCH).into(),
+        rsvd124: [0; 16],
         header_crc: 0.into(),
     };
     header.header_crc = crc32c(&header.as_bytes()[..140]).into();
@@ -181,6 +199,14 @@ pub(crate) fn encode_body(root: &Root) -> Vec<u8> {
         put(&mut body, &Child::new(lba.0, *place));
     }
     encode_counts(&mut body, &root.map.record_counts);
+    if version_of(root) != ROOT_VERSION_PLAIN {
+        put(&mut body, &length(root.extensions.len()));
+        for (tag, section) in &root.extensions {
+            put(&mut body, &U16::new(*tag));
+            put(&mut body, &length(section.len()));
+            body.extend_from_slice(section);
+        }
+    }
     body
 }
 
@@ -302,6 +328,10 @@ fn length(length: usize) -> U32 {
 }
 
 impl Head {
+    pub(crate) fn is_first_of_epoch(&self) -> bool {
+        self.header.version.get() != ROOT_VERSION_PLAIN && self.header.flags.get() & FLAG_FIRST_OF_EPOCH != 0
+    }
+
     /// The one place where a root is believed. `payload` may have padding behind it.
     pub(crate) fn read(payload: &[u8]) -> Result<Self, FormatError> {
         let (header, rest) = RootHeader::read_from_prefix(payload).map_err(|_| FormatError::Length {
@@ -314,7 +344,7 @@ impl Head {
         if header.header_crc.get() != crc32c(&payload[..140]) {
             return Err(FormatError::HeaderChecksum);
         }
-        if header.version.get() != ROOT_VERSION {
+        if ![ROOT_VERSION, ROOT_VERSION_PLAIN].contains(&header.version.get()) {
             return Err(FormatError::Version(header.version.get()));
         }
         let inline_bytes = header.inline_bytes.get() as usize;
@@ -400,6 +430,10 @@ pub(crate) fn decode_body(head: &Head, body: &[u8]) -> Result<Root, FormatError>
         moved.push(input.place()?);
     }
     let record_counts = input.counts(BAND_BLOCKS_MAX * u64::from(RUNS))?;
+    let extensions = match header.version.get() {
+        ROOT_VERSION_PLAIN => BTreeMap::new(),
+        _ => input.extensions()?,
+    };
     input.end()?;
     if header.run_next.get() >= RUNS {
         return Err(FormatError::Field("run_next"));
@@ -425,6 +459,8 @@ pub(crate) fn decode_body(head: &Head, body: &[u8]) -> Result<Root, FormatError>
             record_counts,
             run_next: header.run_next.get(),
         },
+        first_of_epoch: head.is_first_of_epoch(),
+        extensions,
     })
 }
 
@@ -467,6 +503,23 @@ impl<'a> Input<'a> {
                 found: rest.len(),
             }),
         }
+    }
+
+    /// Reads the extension sections, whose tags ascend.
+    fn extensions(&mut self) -> Result<BTreeMap<u16, Vec<u8>>, FormatError> {
+        let mut sections = BTreeMap::new();
+        for _ in 0..self.count(size_of::<U16>() + size_of::<U32>())? {
+            let tag = self.take::<U16>()?.get();
+            if sections.last_key_value().is_some_and(|(last, _)| *last >= tag) {
+                return Err(FormatError::Field("tag"));
+            }
+            if tag % 2 == 1 && !Root::REQUIRED_TAGS.contains(&tag) {
+                return Err(FormatError::RequiredSection(tag));
+            }
+            let bytes = self.count(1)?;
+            sections.insert(tag, self.bytes(bytes)?.to_vec());
+        }
+        Ok(sections)
     }
 
     fn place(&mut self) -> Result<(Lba, MapEntry), FormatError> {

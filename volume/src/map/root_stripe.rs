@@ -111,6 +111,12 @@ impl RootHead {
         self.head.identity
     }
 
+    /// Returns [`Root::first_of_epoch`] without reading the body.
+    #[must_use]
+    pub fn is_first_of_epoch(&self) -> bool {
+        self.head.is_first_of_epoch()
+    }
+
     /// The bands one has to know to read the body: empty when the stripe holds it all. A band granted after the
     /// root was captured is missing here, and known to the metadata service.
     #[must_use]

@@ -18,7 +18,7 @@
 mod merge;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use weft_block::BlockError;
@@ -32,6 +32,7 @@ use crate::engine::write;
 use crate::error::VolumeError;
 use crate::map::{MapError, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, Root, RootBand, RootBandState};
 use crate::seams::{DirectoryError, Timestamp};
+use crate::settings::Description;
 
 pub(super) use merge::{merge_runs, merge_whole_map};
 
@@ -63,6 +64,9 @@ pub(crate) struct CheckpointState {
     merges_due: Cell<bool>,
     /// First run number of the published root's table blocks, if it has any.
     tables_from: Cell<u32>,
+    description: RefCell<Option<Description>>,
+    /// The published root lacks the latest description or size.
+    is_due: Cell<bool>,
 }
 
 impl CheckpointState {
@@ -84,7 +88,14 @@ impl CheckpointState {
             merge_floor: Cell::new(none),
             merges_due: Cell::new(false),
             tables_from: Cell::new(0),
+            description: RefCell::new(None),
+            is_due: Cell::new(false),
         }
+    }
+
+    /// Whether roots are written in version 4, which has extension sections.
+    pub(crate) fn has_extensions(&self) -> bool {
+        self.description.borrow().is_some()
     }
 
     /// Returns the bytes written to drives since the last capture.
@@ -116,6 +127,20 @@ impl CheckpointState {
     pub(crate) fn zero_record_queued(&self, sequence: Sequence) {
         self.zeroes_pending.borrow_mut().insert(sequence);
     }
+}
+
+/// Sets what roots say of the volume, and has a root published if that is a change.
+pub(crate) fn describe(core: &Core, description: Description) {
+    if core.checkpoint.description.borrow().as_ref() != Some(&description) {
+        core.checkpoint.description.replace(Some(description));
+        request(core);
+    }
+}
+
+/// Has a root published soon, without waiting for the log budget.
+pub(crate) fn request(core: &Core) {
+    core.checkpoint.is_due.set(true);
+    core.changed.notify();
 }
 
 /// Counts `bytes` towards the log budget, and wakes the checkpoint loop when they use it up.
@@ -150,11 +175,14 @@ pub(crate) enum Purpose {
         recovered: Option<Epoch>,
         ended_at: StripeNumber,
     },
+    /// The second checkpoint of an epoch that recovered another. It shows on the drives that the epoch was committed.
+    Confirm,
 }
 
 /// State that is captured atomically with freezing the map.
 struct Capture {
     closed_through: StripeNumber,
+    last_stripe: StripeNumber,
     counter_next: u64,
     bands: Vec<RootBand>,
     /// Bands that were sealed and had no open stripe.
@@ -168,7 +196,7 @@ pub(crate) async fn checkpoint_loop(core: &Rc<Core>) {
         if core.state() != State::Serving {
             return;
         }
-        if core.checkpoint.log_bytes() >= core.settings.log_budget_bytes {
+        if core.checkpoint.log_bytes() >= core.settings.log_budget_bytes || core.checkpoint.is_due.get() {
             if let Err(error) = run(core, Purpose::Ordinary).await {
                 tracing::warn!(volume = %core.volume, %error, "checkpoint failed; retrying, and no space is freed until it succeeds");
                 core.sleep(core.settings.retry * 10).await;
@@ -223,21 +251,38 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     core.check_running()?;
     // There must be no await between the snapshot and the choice of bands to free.
     let snapshot = map.snapshot();
-    let freed = unreferenced_bands(core, &capture);
+    let mut freed = unreferenced_bands(core, &capture);
+    let (description, size_bytes) = (
+        core.checkpoint.description.borrow().clone(),
+        core.size_bytes.get(),
+    );
+    let first_of_epoch = description.is_some() && matches!(purpose, Purpose::Takeover { .. });
+    // The drives do not show whether a first root was published. Until they do, a recovery goes back to the epoch
+    // before, and needs all its bands.
+    let defers_freeing = first_of_epoch && !std::mem::take(&mut freed).is_empty();
+    let mut extensions = BTreeMap::new();
+    extensions.extend(
+        description
+            .as_ref()
+            .map(|known| (Root::VOLUME_RECORD, known.record.clone())),
+    );
     let unsettled = in_doubt_chunks_of(core, &freed);
     let (expected_version, _) = core.checkpoint.root.get();
     let root = Root {
         cluster: core.identity.cluster,
         volume: core.volume,
-        name: core.identity.name.clone(),
-        size_bytes: core.size_bytes.get(),
+        name: description
+            .as_ref()
+            .map_or(&core.identity.name, |known| &known.name)
+            .clone(),
+        size_bytes,
         layer: core.layer,
         layers: vec![core.layer],
         geometry: core.geometry,
         epoch: core.epoch,
         root_version: expected_version + 1,
         counter_next: capture.counter_next,
-        stripe_next: StripeNumber(capture.closed_through.0 + 1),
+        stripe_next: StripeNumber(capture.last_stripe.0 + 1),
         complete: capture.closed_through,
         ended: core.recovery.ended_epochs(),
         bands: capture
@@ -246,6 +291,8 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
             .filter(|band| freed.binary_search(&band.band.id).is_err())
             .collect(),
         map: snapshot,
+        first_of_epoch,
+        extensions,
     };
     let tables_from = map.next_run_number();
     let blocks = root.write(&map, ROOT_INLINE_MAX, ROOT_BLOCKS_MAX).await?;
@@ -262,6 +309,9 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     let version = commit_root(core, update, purpose).await?;
     core.checkpoint.root.set((version, Some(pointer)));
     core.checkpoint.tables_from.set(tables_from);
+    let is_current =
+        *core.checkpoint.description.borrow() == description && core.size_bytes.get() == size_bytes;
+    core.checkpoint.is_due.set(defers_freeing || !is_current);
     for band in &freed {
         core.bands.borrow_mut().remove(band);
         map.forget(*band);
@@ -335,6 +385,7 @@ fn capture_state(core: &Core, purpose: Purpose) -> Capture {
         .collect();
     Capture {
         closed_through,
+        last_stripe: core.write.last_stripe(),
         counter_next: write::last_sequence(core).counter + 1,
         bands,
         closed,
@@ -371,7 +422,9 @@ async fn write_frozen(core: &Rc<Core>, purpose: Purpose) -> Result<(), VolumeErr
         let written = match purpose {
             Purpose::Ordinary => core.map().write_frozen().await,
             // A host is waiting, so skip the garbage survey. The checkpoint after next surveys again.
-            Purpose::Final | Purpose::Takeover { .. } => core.map().write_frozen_unsurveyed().await,
+            Purpose::Final | Purpose::Takeover { .. } | Purpose::Confirm => {
+                core.map().write_frozen_unsurveyed().await
+            }
         };
         match written {
             Ok(()) => return Ok(()),
@@ -389,7 +442,9 @@ async fn commit_root(core: &Core, update: RootUpdate, purpose: Purpose) -> Resul
     loop {
         core.check_running()?;
         let result = match purpose {
-            Purpose::Ordinary | Purpose::Final => directory.publish_root(update.clone()).await,
+            Purpose::Ordinary | Purpose::Final | Purpose::Confirm => {
+                directory.publish_root(update.clone()).await
+            }
             Purpose::Takeover { recovered, ended_at } => {
                 directory
                     .finish_takeover(update.clone(), recovered, ended_at)

@@ -13,6 +13,7 @@
 //! Nothing of the new epoch counts before that command is committed, so after a crash in here E is recovered again.
 
 mod opening;
+mod root_reader;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -37,6 +38,7 @@ use crate::format::header::{StripeHeader, ZeroRecord};
 use crate::map::{HOST_LBA_END, MapError, MapIdentity, Mapping, PageMap, Root, RootBandState, RootHead};
 
 pub use opening::Opening;
+pub use root_reader::RootReader;
 
 /// Bands that recovery scans at once. Each scan has about a megabyte of reads in flight. With all bands at once, reads
 /// queue for longer than the stall timeout, healthy drives become suspect, and recovery restarts forever. Guessed:
@@ -86,7 +88,8 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     core.spawn_with(write::append_loop);
     let mut ended_at = StripeNumber(0);
     if let Some(epoch) = grant.recover {
-        ended_at = recover(core, epoch, grant.root, root.as_ref()).await?;
+        let published = grant.root.filter(|_| !grant.from_drives);
+        ended_at = recover(core, epoch, published, root.as_ref()).await?;
         core.recovery.ended.borrow_mut().push((epoch, ended_at));
     }
     checkpoint::run(
@@ -98,6 +101,11 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     )
     .await?;
     write::prefetch_band(core, BandPurpose::User);
+    // This epoch has decided the outcome of the writes that were in flight. Once a host has read them, a recovery from
+    // the drives must not decide again.
+    if grant.recover.is_some() && core.checkpoint.has_extensions() {
+        checkpoint::run(core, Purpose::Confirm).await?;
+    }
     Ok(())
 }
 
@@ -119,6 +127,12 @@ fn restore_band_order(core: &Core, root: &Root) {
 
 /// Reads the root that the directory names.
 async fn load_root(core: &Rc<Core>, pointer: RootPointer) -> Result<Root, VolumeError> {
+    let head = read_root_head(core, pointer).await?;
+    Ok(head.load(&*page_store::for_engine(core)).await?)
+}
+
+/// Reads the stripe of a root.
+async fn read_root_head(core: &Rc<Core>, pointer: RootPointer) -> Result<RootHead, VolumeError> {
     let band = core
         .band(pointer.band)
         .ok_or(VolumeError::UnknownBand { band: pointer.band })?;
@@ -139,8 +153,7 @@ async fn load_root(core: &Rc<Core>, pointer: RootPointer) -> Result<Root, Volume
         volume: core.volume,
         layer: core.layer,
     };
-    let head = RootHead::read(&payload, Some(identity))?;
-    Ok(head.load(&*page_store::for_engine(core)).await?)
+    Ok(RootHead::read(&payload, Some(identity))?)
 }
 
 /// Reads the header of the root's stripe from any column that has it.
@@ -188,7 +201,7 @@ async fn recover(
     stripes.retain(|number, _| *number > replayed);
     let published = pointer
         .filter(|_| root.is_some_and(|root| root.epoch == epoch))
-        .map_or(StripeNumber(0), |pointer| pointer.stripe);
+        .map_or(replayed, |pointer| pointer.stripe);
     let claimed = stripes.values().map(|found| found.header.closed_through).max();
     let ended_at = published.max(claimed.unwrap_or(StripeNumber(0)));
     let mut above = stripes.split_off(&StripeNumber(ended_at.0 + 1));

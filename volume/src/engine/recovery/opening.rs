@@ -13,7 +13,7 @@ use crate::engine::shared::{Core, State};
 use crate::engine::{Engine, checkpoint, compaction};
 use crate::error::VolumeError;
 use crate::seams::Seams;
-use crate::settings::{Settings, VolumeIdentity};
+use crate::settings::{Description, Settings, VolumeIdentity};
 
 /// One attempt of [`Engine::open`]. The future of [`Self::open`] may be dropped at any time; this handle still knows
 /// which writes it submitted.
@@ -32,6 +32,11 @@ impl Opening {
             engine: Engine(core),
             grant,
         }
+    }
+
+    /// Does [`Engine::describe`] before the first root is written.
+    pub fn describe(&self, description: Description) {
+        self.engine.describe(description);
     }
 
     /// Opens the volume as [`Engine::open`] describes. Call it at most once.

@@ -138,6 +138,8 @@ fn example_root() -> Root {
             record_counts: vec![(BandId(5), 1)],
             run_next: 10,
         },
+        first_of_epoch: false,
+        extensions: Default::default(),
     }
 }
 

@@ -136,6 +136,8 @@ pub(crate) fn root(map: &PageMap) -> Root {
         ended: Vec::new(),
         bands: Vec::new(),
         map: map.snapshot(),
+        first_of_epoch: false,
+        extensions: Default::default(),
     }
 }
 

@@ -80,6 +80,7 @@ impl World {
             root,
             bands: metadata.listed(id, false),
             ended,
+            from_drives: false,
         }
     }
 

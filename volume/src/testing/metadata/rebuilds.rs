@@ -122,6 +122,7 @@ impl Metadata {
             column,
             version,
             chunk,
+            serial: 0,
         };
         self.attempts.push(Attempt {
             replacement,
