@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, join_all};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate};
 use weft_proto::id::{BandId, Epoch, StripeNumber, VolumeId};
 use weft_state::Command;
@@ -14,6 +14,8 @@ use weft_state::command::{Refusal, ReplacementRequest, Reply};
 use weft_state::propose::BandRequest;
 use weft_volume::seams::{Directory, DirectoryError, Env, Timestamp};
 
+use crate::fabric::Fabric;
+use crate::marks::note_grant;
 use crate::metadata::{Metadata, MetadataError, RETRY, insist};
 use crate::time::sleep;
 
@@ -28,6 +30,8 @@ pub struct RaftDirectory {
     env: Rc<dyn Env>,
     /// Until when narrower bands are taken at once.
     impatient_until: Rc<Cell<Option<Timestamp>>>,
+    /// The drives on which grants are noted before the engine gets them.
+    fabric: Option<Rc<Fabric>>,
 }
 
 impl RaftDirectory {
@@ -38,6 +42,15 @@ impl RaftDirectory {
             metadata,
             env,
             impatient_until: Rc::default(),
+            fabric: None,
+        }
+    }
+
+    /// Has every grant noted on the drives of `fabric`.
+    pub(crate) fn with_marks(self, fabric: Rc<Fabric>) -> Self {
+        Self {
+            fabric: Some(fabric),
+            ..self
         }
     }
 
@@ -62,7 +75,7 @@ impl Directory for RaftDirectory {
         purpose: BandPurpose,
     ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
         let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
-        let impatient_until = Rc::clone(&self.impatient_until);
+        let (impatient_until, fabric) = (Rc::clone(&self.impatient_until), self.fabric.clone());
         let mut request = BandRequest {
             volume,
             epoch,
@@ -77,7 +90,12 @@ impl Directory for RaftDirectory {
             loop {
                 request.patient = impatient_until.get().is_none_or(|until| env.now() >= until);
                 match metadata.grant_bands(request).await {
-                    Ok(bands) => return Ok(bands),
+                    Ok(bands) => {
+                        if let Some(fabric) = &fabric {
+                            join_all(bands.iter().map(|band| note_band(fabric, band))).await;
+                        }
+                        return Ok(bands);
+                    }
                     Err(MetadataError::Refused(refusal @ Refusal::AwaitsRegistration { .. })) => {
                         if env.now() >= asked.after(PATIENCE) {
                             tracing::warn!(
@@ -151,10 +169,16 @@ impl Directory for RaftDirectory {
             column,
             version,
         };
+        let fabric = self.fabric.clone();
         async move {
             loop {
                 match insist(&*env, || metadata.grant_replacement(request)).await {
-                    Ok(replacement) => return Ok(replacement),
+                    Ok(replacement) => {
+                        if let Some(fabric) = &fabric {
+                            note_grant(fabric, replacement.serial, &[replacement.chunk.drive], 1).await;
+                        }
+                        return Ok(replacement);
+                    }
                     // The state moved on between the proposal and its commit.
                     Err(Refusal::ProposalConflict { .. }) => sleep(&*env, RETRY).await,
                     Err(refusal) => return Err(replacement_error(band, refusal)),
@@ -215,6 +239,12 @@ impl Directory for RaftDirectory {
         let reply = self.propose(Command::ReturnBands { volume, epoch, bands });
         async move { reply.await.map(drop) }.boxed_local()
     }
+}
+
+/// Notes a band on its drives, of which m + 1 are enough to survive the failures that its data survives.
+async fn note_band(fabric: &Rc<Fabric>, band: &Band) {
+    let drives: Vec<_> = band.columns.iter().map(|chunk| chunk.drive).collect();
+    note_grant(fabric, band.id.0, &drives, usize::from(band.geometry.m) + 1).await;
 }
 
 fn root_version(reply: Reply) -> Result<u64, DirectoryError> {

@@ -19,9 +19,10 @@ use tokio::sync::Notify;
 use weft_block::Device;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{DriveId, HostId, IncarnationId};
-use weft_state::{Command, Refusal};
+use weft_state::{ClusterMap, Command, Refusal};
 use weft_volume::seams::{Drives, Env, LEASE, Lease, Timestamp};
 
+use crate::marks::Marks;
 use crate::metadata::{Metadata, insist};
 use crate::reach::{FenceError, Reach, ReservationKey};
 use crate::time::{sleep, within};
@@ -88,6 +89,8 @@ struct Entry {
     reach: Rc<dyn Reach>,
     standing: Cell<Standing>,
     confirmed_at: Cell<Option<Timestamp>>,
+    /// Its grant mark has been read, or need not be. Only then is the registration committed, which allows grants.
+    is_admitted: Cell<bool>,
 }
 
 /// All drives. Cheap to share on its thread.
@@ -101,6 +104,7 @@ pub struct Fabric {
     record: Notify,
     fenced: Notify,
     is_fenced: Cell<bool>,
+    pub(crate) marks: Marks,
 }
 
 impl Fabric {
@@ -109,6 +113,7 @@ impl Fabric {
         Rc::new(Self {
             identity,
             began: env.now(),
+            marks: Marks::new(Rc::clone(&env)),
             env,
             entries: RefCell::default(),
             to_record: RefCell::default(),
@@ -134,6 +139,7 @@ impl Fabric {
             reach,
             standing: Cell::new(Standing::Unregistered),
             confirmed_at: Cell::new(None),
+            is_admitted: Cell::new(false),
         });
         let attendant = Self::attend(Rc::downgrade(self), drive, Rc::downgrade(&entry));
         self.entries.borrow_mut().insert(drive, entry);
@@ -161,6 +167,7 @@ impl Fabric {
         };
         loop {
             let drives = self.registrations_to_record().await;
+            self.marks.check(&*metadata, &drives).await;
             if record(drives.clone()).await.is_ok() {
                 continue;
             }
@@ -269,6 +276,7 @@ impl Fabric {
                 return;
             };
             this.check(drive, &entry).await;
+            this.admit(drive, &entry).await;
             // All drives at once: an idle thread wakes once for all of them.
             let next = this.env.sleep_until(this.next_check());
             drop((this, entry));
@@ -366,8 +374,40 @@ impl Fabric {
     /// Has it recorded that this incarnation is registered with a drive.
     fn registered(&self, drive: DriveId, entry: &Entry, standing: impl FnOnce(Timestamp) -> Standing) {
         entry.standing.set(standing(self.env.now()));
-        self.to_record.borrow_mut().insert(drive);
-        self.record.notify_one();
+        if !self.marks.are_used() {
+            entry.is_admitted.set(true);
+        }
+        if entry.is_admitted.get() {
+            self.to_record.borrow_mut().insert(drive);
+            self.record.notify_one();
+        }
+    }
+
+    /// Reads the grant mark of a drive that this incarnation has registered with, and then has the registration
+    /// committed.
+    async fn admit(&self, drive: DriveId, entry: &Rc<Entry>) {
+        if entry.is_admitted.get() || entry.standing.get() == Standing::Unregistered {
+            return;
+        }
+        let Some(device) = entry.reach.device() else {
+            return;
+        };
+        let read = within(&*self.env, FENCE_TIMEOUT, self.marks.read(drive, &device)).await;
+        if read == Some(true) && self.is_current(drive, entry) {
+            entry.is_admitted.set(true);
+            self.to_record.borrow_mut().insert(drive);
+            self.record.notify_one();
+        }
+    }
+
+    /// Whether the grant marks of all drives that respond have shown that `map` is not outdated.
+    pub fn has_checked_metadata(&self, map: &ClusterMap) -> bool {
+        self.marks.trust(map, |unchecked| unchecked.is_empty())
+    }
+
+    /// Whether `drive` is still one of the cluster's.
+    pub(crate) fn knows(&self, drive: DriveId) -> bool {
+        self.entry(drive).is_some()
     }
 
     fn entry(&self, drive: DriveId) -> Option<Rc<Entry>> {

@@ -27,6 +27,8 @@
 //!
 //! [`healing`] rebuilds, drains and rebalances the bands of the volumes that it owns, and [`scrub`] verifies them.
 //!
+//! [`recovery`] works out the metadata from the drives alone.
+//!
 //! [`forwarding`] decides where a host's command goes: to the local engine, to the owner, or back to the host.
 
 pub mod bounds;
@@ -35,10 +37,12 @@ pub mod fabric;
 pub mod forwarding;
 pub mod healing;
 pub mod local_drive;
+mod marks;
 pub mod metadata;
 pub mod ownership;
 pub mod published;
 pub mod reach;
+pub mod recovery;
 pub mod scrub;
 pub mod silenced;
 mod time;

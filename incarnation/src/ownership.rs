@@ -23,11 +23,12 @@ use futures_util::future::{Either, select};
 use weft_proto::band::ChunkAddress;
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
 use weft_state::map::{Cluster, ClusterMap, NodeState, Owner, Phase, Volume};
-use weft_state::{Command, Refusal, Reply};
+use weft_state::recovery::VolumeRecord;
+use weft_state::{Command, Level, Refusal, Reply};
 use weft_volume::engine::{Engine, Opening};
 use weft_volume::error::VolumeError;
 use weft_volume::seams::{Env, LEASE, LEASE_DRIFT, Seams};
-use weft_volume::settings::Settings;
+use weft_volume::settings::{Description, Settings};
 
 use crate::bounds::Bounds;
 use crate::directory::RaftDirectory;
@@ -126,6 +127,7 @@ impl Ownership {
     /// Owns nothing yet.
     #[must_use]
     pub fn new(parts: Parts) -> Rc<Self> {
+        parts.fabric.marks.follow(&parts.map.borrow(), parts.node);
         Rc::new(Self {
             healer: Healer::new(Rc::clone(&parts.env)),
             parts,
@@ -136,6 +138,7 @@ impl Ownership {
 
     /// Starts a task for every epoch that the map gives to this incarnation and that has none.
     pub fn follow(self: &Rc<Self>, map: &ClusterMap) {
+        self.parts.fabric.marks.follow(map, self.parts.node);
         let own = self.parts.fabric.identity().incarnation;
         for (id, volume) in &map.volumes {
             let Some(owner) = volume.phase.owner().filter(|owner| owner.incarnation == own) else {
@@ -281,7 +284,15 @@ impl Ownership {
         loop {
             let (found, tight) = {
                 let map = map.borrow_and_update();
-                let found = map.volumes.get(&volume).cloned();
+                // Outdated metadata has no say over what the volume holds.
+                let found = map
+                    .volumes
+                    .get(&volume)
+                    .filter(|_| map.outdated.is_none())
+                    .cloned();
+                if let Some(description) = found.as_ref().and_then(|found| describe(&map, found)) {
+                    engine.describe(description);
+                }
                 let pool = found.as_ref().and_then(|found| map.pools.get(&found.pool));
                 let tight = pool.is_some_and(|pool| pool.tight);
                 (found, tight)
@@ -457,7 +468,17 @@ impl Ownership {
             env: Rc::clone(env),
             drives: fabric.clone(),
             lease: fabric.clone(),
-            directory: Rc::new(RaftDirectory::new(Rc::clone(metadata), Rc::clone(env))),
+            directory: Rc::new(
+                RaftDirectory::new(Rc::clone(metadata), Rc::clone(env)).with_marks(Rc::clone(fabric)),
+            ),
         }
     }
+}
+
+/// Returns what the roots of `volume` should say of it, or `None` while the cluster's level has no room for that.
+fn describe(map: &ClusterMap, volume: &Volume) -> Option<Description> {
+    (map.level >= Level::RECOVERY).then(|| Description {
+        name: volume.name.clone(),
+        record: serde_json::to_vec(&VolumeRecord::of(volume)).expect("a record has only strings and numbers"),
+    })
 }

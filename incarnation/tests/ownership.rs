@@ -191,6 +191,7 @@ fn cluster(service: &Service) {
         authentication_key: [2; 32],
         fencing_host_id: HostId([3; 16]),
         fencing_key: 4,
+        generation: 0,
         settings: ClusterSettings::default(),
     }));
     for number in 1..=NODES {

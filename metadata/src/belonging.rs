@@ -13,6 +13,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::{Code, Request, Status};
 use weft_proto::id::ClusterId;
+use weft_state::map::Cluster;
 
 use crate::store::Shared;
 
@@ -53,7 +54,15 @@ pub(crate) struct Own {
 impl Own {
     /// `None` until a first member has begun one.
     pub(crate) fn id(&self) -> Option<ClusterId> {
-        let by_map = || self.shared.read(|state| Some(state.map.cluster.as_ref()?.id));
+        let by_map = || {
+            self.shared.read(|state| {
+                state
+                    .map
+                    .cluster
+                    .as_ref()
+                    .map(|cluster| Cluster::group_id(cluster.id, cluster.generation))
+            })
+        };
         self.recorded.or_else(by_map)
     }
 }
@@ -64,10 +73,18 @@ impl Interceptor for Own {
             && wanted.as_bytes() != own.to_string().as_bytes()
         {
             let wanted = wanted.to_str().unwrap_or("another");
-            return Err(Status::new(
-                REFUSED,
-                format!("a member of cluster {own} is here, and none of {wanted}"),
-            ));
+            // The generations of one cluster differ only in the second half of the ID.
+            let is_same_cluster = wanted
+                .parse::<ClusterId>()
+                .is_ok_and(|wanted| wanted.0[..8] == own.0[..8]);
+            let message = if is_same_cluster {
+                "`weft recover` has separated this member from the sender; stop the agent that was left out, move its \
+                 data_dir away, start it and run `weft join`"
+                    .to_owned()
+            } else {
+                format!("a member of cluster {own} is here, and none of {wanted}")
+            };
+            return Err(Status::new(REFUSED, message));
         }
         Ok(request)
     }

@@ -419,7 +419,10 @@ impl MetadataClient {
         }
         peers.version = Some(map.version);
         peers.level = peers.level.max(map.level);
-        peers.cluster = peers.cluster.or(map.cluster.as_ref().map(|cluster| cluster.id));
+        peers.cluster = peers.cluster.or(map
+            .cluster
+            .as_ref()
+            .map(|cluster| weft_state::map::Cluster::group_id(cluster.id, cluster.generation)));
         let nodes = map
             .nodes
             .values()

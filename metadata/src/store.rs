@@ -350,6 +350,7 @@ mod tests {
             authentication_key: [2; 32],
             fencing_host_id: weft_proto::id::HostId([3; 16]),
             fencing_key: 4,
+            generation: 0,
             settings: weft_state::map::Settings::default(),
         };
         let raise = weft_state::Command::RaiseLevel {

@@ -126,6 +126,9 @@ impl ClusterState {
                 columns,
             };
             self.next.band += 1;
+            for chunk in &band.columns {
+                self.note_grant(chunk.drive);
+            }
             granted.push(band);
         }
         // The next band's number is kept with the map.
@@ -296,6 +299,7 @@ impl ClusterState {
             return Err(Refusal::NoSuchBand(*unknown));
         }
         layout.root = Some(update.root);
+        layout.root_from_drives = false;
         layout.root_version += 1;
         let version = layout.root_version;
         for band in &update.freed {

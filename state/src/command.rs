@@ -21,6 +21,7 @@ use super::level::Level;
 use super::map::{
     Cluster, DomainLevel, DriveClass, DriveHome, DriveState, NODES_MAX, Origin, Presentation, Settings,
 };
+use super::recovery::RecoveryCommand;
 use super::scrub::ScrubProgress;
 
 /// Everything that changes the state.
@@ -306,6 +307,8 @@ pub enum Command {
     },
     /// A command whose effects enter the history. Only the leader proposes it, and never within a batch.
     Record(Box<Record>),
+    /// Checks the state against the drives, or restores it from them.
+    Recovery(RecoveryCommand),
 }
 
 /// A server as the operator names it.

@@ -79,6 +79,7 @@ impl ClusterState {
             DriveChunks {
                 space: DriveSpace::new(start_mib, end_mib),
                 quarantine: BTreeMap::new(),
+                last_serial: self.last_serial(),
             },
         );
         self.touched.drives.insert(id);

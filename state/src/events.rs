@@ -258,6 +258,7 @@ impl Command {
             | Self::RequestMove { to: None, .. }
             | Self::Handover { .. }
             | Self::Heal(_) => Some(Sender::Cluster),
+            Self::Recovery(command) => command.sender(),
             Self::Batch(commands) => commands.iter().filter_map(Self::sender).max(),
             _ => Some(Sender::Operator),
         }

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, NodeId, PoolId, VolumeId};
 
 use crate::capacity::PoolCapacity;
+use crate::recovery::Outdated;
 use crate::redundancy::VolumeHealth;
 use crate::report::{AgentReport, HealingProgress, IoRates, Reports};
 use crate::{ClusterMap, ClusterState};
@@ -146,6 +147,7 @@ pub struct RaftView {
 pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now: u64) -> ClusterHealth {
     let map = &state.map;
     let mut found = Findings::default();
+    check_current(map, &mut found);
     let volumes = volumes::assess_all(state, reports, unix_now, &mut found);
     drives::check(map, reports, |drive| Some(state.used_mib(drive)), &mut found);
     nodes::check_nodes(map, unix_now, &mut found);
@@ -162,11 +164,24 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
 pub fn assess_agent(map: &ClusterMap, node: NodeId, report: &AgentReport, unix_now: u64) -> ClusterHealth {
     let reports = Reports::from([(node, report.clone())]);
     let mut found = Findings::default();
+    check_current(map, &mut found);
     let volumes = volumes::assess_reported(map, &reports, unix_now, &mut found);
     drives::check(map, &reports, |_| None, &mut found);
     nodes::check_nodes(map, unix_now, &mut found);
     nodes::check_agents(map, &reports, &mut found);
     ClusterHealth::new(found, volumes, BTreeMap::new())
+}
+
+fn check_current(map: &ClusterMap, found: &mut Findings) {
+    if let Some(outdated) = &map.outdated {
+        found.add(
+            Code::MetadataOutdated,
+            Severity::Error,
+            &outdated.drive,
+            "",
+            Outdated::REMEDY,
+        );
+    }
 }
 
 impl ClusterHealth {

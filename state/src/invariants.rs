@@ -32,6 +32,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         level_0_has_the_initial_constants,
         healing_starts_at_level_2,
         quarantine_tickets_are_unique,
+        drives_know_their_grants,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(state))
@@ -47,6 +48,7 @@ pub fn violations_between(before: &ClusterState, after: &ClusterState) -> Vec<Vi
         the_fenced_never_come_back,
         identifiers_are_never_reused,
         the_level_never_falls,
+        outdated_metadata_changes_no_layout,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(before, after))
@@ -81,6 +83,26 @@ pub fn healing_starts_at_level_2(state: &ClusterState) -> Vec<Violation> {
             .values()
             .any(|volume| volume.geometry.m == 0 || volume.next_geometry.is_some());
     Vec::from_iter(is_used.then(|| format!("level {} has state of level 2", map.level)))
+}
+
+/// No drive's last serial number is one to come, and below level 3 there are none.
+#[must_use]
+pub fn drives_know_their_grants(state: &ClusterState) -> Vec<Violation> {
+    let ahead = state
+        .chunks
+        .iter()
+        .filter(|(_, chunks)| chunks.last_serial > state.last_serial());
+    ahead
+        .map(|(drive, chunks)| format!("{drive} has serial number {} before its time", chunks.last_serial))
+        .collect()
+}
+
+/// Once the state is known to be outdated it stays so, and no band or root changes.
+#[must_use]
+pub fn outdated_metadata_changes_no_layout(before: &ClusterState, after: &ClusterState) -> Vec<Violation> {
+    let has_changed = before.map.outdated.is_some()
+        && (before.map.outdated != after.map.outdated || before.layouts != after.layouts);
+    Vec::from_iter(has_changed.then(|| "outdated metadata has changed its layouts".to_owned()))
 }
 
 /// A ticket names one stay in quarantine, and is never given again.

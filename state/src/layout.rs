@@ -28,6 +28,9 @@ pub struct VolumeLayout {
     /// Fresh chunks granted to rebuilds of the current epoch and not installed yet; at most one for each column.
     #[serde(default)]
     pub replacements: Vec<GrantedReplacement>,
+    /// `root` was found on the drives by a recovery, and no owner has published one since.
+    #[serde(default)]
+    pub root_from_drives: bool,
 }
 
 /// A fresh chunk that an attempt to rebuild a column may write to.
@@ -96,6 +99,9 @@ pub struct DriveChunks {
     pub space: DriveSpace,
     /// Freed chunks that wait for the fencing of their writer, by offset in MiB.
     pub quarantine: BTreeMap<u32, Quarantined>,
+    /// No grant on this drive has a higher serial number. Counts from level 3 on.
+    #[serde(default)]
+    pub last_serial: u64,
 }
 
 /// A freed chunk that must not be reused yet.

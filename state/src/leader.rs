@@ -386,6 +386,7 @@ fn candidates(
 /// Whether nobody lives who owns the volume, or is to.
 fn is_orphan(volume: &Volume, map: &ClusterMap, dead: &BTreeSet<IncarnationId>) -> bool {
     match volume.phase {
+        _ if map.outdated.is_some() => false,
         Phase::Unowned => true,
         Phase::Recovering { owner, .. } | Phase::Serving { owner } => {
             !map.is_live(owner.incarnation) || dead.contains(&owner.incarnation)

@@ -102,6 +102,7 @@ impl Command {
             | Self::StartScrub { .. }
             | Self::RecordScrub { .. }
             | Self::Record(_) => Level::HEALING,
+            Self::Recovery(_) => Level::RECOVERY,
         }
     }
 

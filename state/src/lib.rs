@@ -10,6 +10,7 @@
 //! - [`level`], [`constants`]: what keeps `apply` the same across releases;
 //! - [`healing`], [`scrub`]: the state of self-healing; [`redundancy`]: how many failures a volume can still take;
 //! - [`report`]: what agents tell the leader outside the log; [`health`], [`capacity`]: what operators are told;
+//! - [`recovery`]: noticing that the state is older than the drives, and restoring it from them;
 //! - [`events`]: the cluster's recent history;
 //! - [`reserve`]: the space that host writes never get;
 //! - [`invariants`]: what is true after every command, each as one function;
@@ -32,6 +33,7 @@ pub mod leader;
 pub mod level;
 pub mod map;
 pub mod propose;
+pub mod recovery;
 pub mod redundancy;
 pub mod report;
 pub mod reserve;
@@ -180,6 +182,7 @@ impl ClusterState {
 
     fn dispatch(&mut self, command: Command) -> Result<Reply, Refusal> {
         self.map.require_level(command.level())?;
+        self.map.require_current(&command)?;
         match command {
             Command::Init(cluster) => self.init(cluster),
             Command::SetSettings(settings) => self.set_settings(settings),
@@ -268,6 +271,7 @@ impl ClusterState {
                 progress,
                 finished,
             } => self.record_scrub(volume, epoch, pass, progress, finished),
+            Command::Recovery(command) => self.recovery(command),
             Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }
     }

@@ -17,6 +17,7 @@ use weft_proto::nqn::Nqn;
 use crate::constants::Constants;
 use crate::healing::Policy;
 use crate::level::Level;
+use crate::recovery::Outdated;
 use crate::scrub::ScrubState;
 
 pub use weft_placement::{Domain, DomainLevel, DriveClass, Home};
@@ -47,6 +48,9 @@ pub struct ClusterMap {
     /// When and how fast the cluster heals.
     #[serde(default)]
     pub policy: Policy,
+    /// Set once a drive has shown that this state is older than the drives. Nothing is served, granted or freed then.
+    #[serde(default)]
+    pub outdated: Option<Outdated>,
 }
 
 impl Default for ClusterMap {
@@ -62,6 +66,7 @@ impl Default for ClusterMap {
             level: Level::INITIAL,
             constants: Constants::INITIAL,
             policy: Policy::default(),
+            outdated: None,
         }
     }
 }
@@ -81,6 +86,18 @@ pub struct Cluster {
     pub fencing_key: u64,
     /// What an operator may change.
     pub settings: Settings,
+    /// Counts recoveries from the drives.
+    #[serde(default)]
+    pub generation: u64,
+}
+
+impl Cluster {
+    /// Returns the ID by which Raft members and agents tell that they belong together. It differs between the
+    /// generations of one cluster, so that a voter from before a recovery is refused like one of another cluster.
+    #[must_use]
+    pub fn group_id(id: ClusterId, generation: u64) -> ClusterId {
+        ClusterId((u128::from_be_bytes(id.0) ^ u128::from(generation)).to_be_bytes())
+    }
 }
 
 impl std::fmt::Debug for Cluster {

@@ -268,6 +268,7 @@ impl ClusterState {
             root: layout.root,
             bands: page.of(layout, |band| band.epoch != owner.epoch),
             ended: layout.ended.clone(),
+            from_drives: layout.root_from_drives,
         })
     }
 }

@@ -70,12 +70,18 @@ impl ClusterState {
         let is_earlier = |other: &Replacement| other.band == band && other.column == column;
         self.remember_aborted(id, is_earlier);
         self.give_up_replacements(id, is_earlier);
+        if self.map.level >= Level::RECOVERY {
+            self.next.band += 1;
+            self.touched.map = true;
+            self.note_grant(drive);
+        }
         let replacement = Replacement {
             request,
             band,
             column,
             version,
             chunk,
+            serial: self.last_serial(),
         };
         self.layout_mut(id).replacements.push(GrantedReplacement {
             replacement,

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use weft_proto::band::ChunkSize;
 
 /// MiB of a slab: the largest chunk.
-const SLAB_MIB: u32 = 64;
+pub const SLAB_MIB: u32 = 64;
 
 /// Which chunks of a drive are taken. Chunks in quarantine are taken too; who waits for what is kept elsewhere.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,6 +129,21 @@ impl DriveSpace {
         self.replace(index, Some(slab));
         self.allocated_mib += u64::from(size.mib());
         Some(self.start_mib + index * SLAB_MIB + slot * size.mib())
+    }
+
+    /// Takes the chunk at `offset_mib`. `false` if it is not a free chunk of this size, and nothing is changed.
+    pub fn take(&mut self, offset_mib: u32, size: ChunkSize) -> bool {
+        let Some((index, slot)) = self.locate(offset_mib, size) else {
+            return false;
+        };
+        let mut slab = self.slabs.get(&index).copied().unwrap_or(Slab { size, taken: 0 });
+        if slab.size != size || slab.taken & (1 << slot) != 0 {
+            return false;
+        }
+        slab.taken |= 1 << slot;
+        self.replace(index, Some(slab));
+        self.allocated_mib += u64::from(size.mib());
+        true
     }
 
     /// Whether the chunk at `offset_mib` is taken, with this size.

@@ -116,6 +116,7 @@ impl Cluster {
             authentication_key: [9; 32],
             fencing_host_id: HostId([0xfe; 16]),
             fencing_key: 0xfe,
+            generation: 0,
             settings: ClusterSettings::default(),
         }));
         // As in a new cluster of the product.

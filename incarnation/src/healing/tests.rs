@@ -36,6 +36,7 @@ fn map(nodes: u32) -> ClusterMap {
         authentication_key: [2; 32],
         fencing_host_id: HostId([3; 16]),
         fencing_key: 4,
+        generation: 0,
         settings: Default::default(),
     }));
     for node in (1..=nodes).map(NodeId) {

@@ -17,7 +17,7 @@ use weft_volume::format::header::HeaderKey;
 use weft_volume::seams::Timestamp;
 use weft_volume::settings::VolumeIdentity;
 
-use super::{LEASE_AND_DRIFT, Ownership, Parts, Step};
+use super::{LEASE_AND_DRIFT, Ownership, Parts, Step, describe};
 use crate::metadata::RETRY;
 use crate::reach::ReservationKey;
 
@@ -33,6 +33,8 @@ const THIRD_PARTIES_LOOK: Duration = Duration::from_secs(3);
 /// Why a takeover cannot go on yet.
 #[derive(Debug, thiserror::Error)]
 enum NotFenced {
+    #[error("the metadata has not been checked against enough drives, or is older than they are")]
+    NotChecked,
     #[error("the metadata service has not committed the fences")]
     NotRecorded,
     #[error(
@@ -99,22 +101,34 @@ impl Ownership {
         let takes_over = grant.recover.is_some();
         let mut waiting = Waiting::new(parts.env.now());
         while self.is_current(volume, owner) {
+            if !parts
+                .fabric
+                .marks
+                .allow_opening(&self.map(), &self.volume(volume)?)
+            {
+                self.wait(&mut waiting, volume, owner, &NotFenced::NotChecked)
+                    .await;
+                continue;
+            }
             if takes_over && let Err(error) = self.fence(&grant).await {
                 self.wait(&mut waiting, volume, owner, &error).await;
                 continue;
             }
             let fenced_at = parts.env.now();
-            let name = self.volume(volume)?.name;
+            let found = self.volume(volume)?;
             let attempt = Opening::new(
                 self.seams(),
                 parts.settings.clone(),
                 VolumeIdentity {
                     cluster: parts.cluster.id,
                     key: HeaderKey(parts.cluster.authentication_key),
-                    name,
+                    name: found.name.clone(),
                 },
                 grant.clone(),
             );
+            if let Some(description) = describe(&self.map(), &found) {
+                attempt.describe(description);
+            }
             *opening.borrow_mut() = Some(attempt.clone());
             self.healer.track_writes(attempt.clone());
             let opened = {
@@ -317,6 +331,7 @@ mod tests {
             root: None,
             bands: vec![band(1, 1, [1, 2, 3]), band(2, 2, [2, 4, 5])],
             ended: Vec::new(),
+            from_drives: false,
         };
         let check = |away: &[u32]| check_fenced(&grant, &away.iter().copied().map(DriveId).collect());
         assert!(check(&[]).is_ok());

@@ -94,6 +94,7 @@ fn commands() -> Vec<Command> {
         authentication_key: [2; 32],
         fencing_host_id: HostId([3; 16]),
         fencing_key: 4,
+        generation: 0,
         settings: Settings::default(),
     })];
     for index in 1..=3 {
@@ -205,6 +206,7 @@ fn commands() -> Vec<Command> {
             volume: VolumeId(1),
             epoch: Epoch(1),
             replacement: Replacement {
+                serial: 0,
                 request: 2,
                 band: BandId(1),
                 column: 2,
@@ -221,6 +223,7 @@ fn commands() -> Vec<Command> {
         volume: VolumeId(1),
         epoch: Epoch(1),
         replacement: Replacement {
+            serial: 0,
             request: 4,
             band: BandId(1),
             column: 1,

@@ -280,6 +280,7 @@ fn identity(id: ClusterId, voters: u8) -> ClusterIdentity {
         authentication_key: [2; 32],
         fencing_host_id: HostId([3; 16]),
         fencing_key: 4,
+        generation: 0,
         settings: Settings {
             voters,
             ..Settings::default()

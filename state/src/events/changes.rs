@@ -95,6 +95,18 @@ impl Changes<'_> {
             return;
         };
         let mut cluster = self.subject("cluster", &new.name);
+        if let (None, Some(outdated)) = (&before.outdated, &after.outdated) {
+            cluster.add(
+                "metadata_outdated",
+                format!("has metadata that is older than drive {}", outdated.drive),
+            );
+        }
+        if new.generation > 0 && before.drives.is_empty() && !after.drives.is_empty() {
+            cluster.add(
+                "cluster_recovered",
+                format!("was recovered from its drives as generation {}", new.generation),
+            );
+        }
         macro_rules! compare {
             ($kind:literal, $old:expr, $new:expr, $($field:ident),+) => {
                 $(cluster.compare($kind, stringify!($field), $old.$field, $new.$field);)+

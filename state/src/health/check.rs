@@ -101,6 +101,7 @@ macro_rules! codes {
 
 codes! {
     NoLeader = "no_leader", "the cluster has no leader, so volumes can neither fail over nor get more space";
+    MetadataOutdated = "metadata_outdated", "the metadata is older than the drives, so no volume is served; newer data was found on";
     VolumeLost = "volume_lost", "volumes with lost data";
     VolumeUnavailable = "volume_unavailable", "unavailable volumes";
     DataDamaged = "data_damaged", "volumes with damage that could not be repaired";

@@ -1,0 +1,212 @@
+//! Grant marks, by which the cluster notices that its metadata is older than its drives (`docs/design/recovery.md`).
+//!
+//! An owner notes each grant on its drives before it writes there. Each incarnation has the metadata service compare a
+//! drive's mark with its state before it uses the drive.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use weft_block::Device;
+use weft_block::label::marks::{self, Slot};
+use weft_proto::band::GrantMark;
+use weft_proto::id::{ClusterId, DriveId, NodeId};
+use weft_state::map::{Drive, Volume};
+use weft_state::recovery::RecoveryCommand;
+use weft_state::{ClusterMap, Command, Level, Reply};
+use weft_volume::seams::{Drives as _, Env, Timestamp};
+
+use crate::fabric::Fabric;
+use crate::metadata::{Metadata, insist};
+use crate::time::{sleep, within};
+
+/// How long a new incarnation waits for drives that are away before it opens volumes without having checked them.
+const CHECK_WAIT: Duration = Duration::from_secs(10);
+
+/// How long a grant waits for its marks. Drives that take longer are skipped by stripes too.
+const WRITE_WAIT: Duration = Duration::from_millis(300);
+
+/// The pause before a mark is written again.
+const WRITE_RETRY: Duration = Duration::from_millis(100);
+
+/// Whose marks this incarnation writes, and where.
+#[derive(Clone, Copy)]
+struct Writer {
+    cluster: ClusterId,
+    generation: u64,
+    slot: Slot,
+}
+
+/// The serial numbers of one drive's mark. One write is in flight at a time, so that the mark never goes back.
+#[derive(Clone, Copy, Default)]
+struct Progress {
+    wanted: u64,
+    durable: u64,
+}
+
+/// The marks of all drives, as one incarnation reads and writes them.
+pub(crate) struct Marks {
+    env: Rc<dyn Env>,
+    began: Timestamp,
+    /// `None` below level 3.
+    writer: Cell<Option<Writer>>,
+    /// Read, and not yet compared.
+    found: RefCell<BTreeMap<DriveId, GrantMark>>,
+    /// Drives that have shown nothing that the metadata lacks.
+    checked: RefCell<BTreeSet<DriveId>>,
+    is_outdated: Cell<bool>,
+    progress: RefCell<BTreeMap<DriveId, Progress>>,
+    written: Notify,
+}
+
+impl Marks {
+    pub(crate) fn new(env: Rc<dyn Env>) -> Self {
+        Self {
+            began: env.now(),
+            env,
+            writer: Cell::new(None),
+            found: RefCell::default(),
+            checked: RefCell::default(),
+            is_outdated: Cell::new(false),
+            progress: RefCell::default(),
+            written: Notify::new(),
+        }
+    }
+
+    /// Starts to use marks once the cluster has reached their level.
+    pub(crate) fn follow(&self, map: &ClusterMap, node: NodeId) {
+        if let Some(cluster) = map.cluster.as_ref().filter(|_| map.level >= Level::RECOVERY) {
+            self.writer.set(Some(Writer {
+                cluster: cluster.id,
+                generation: cluster.generation,
+                slot: Slot::of(node),
+            }));
+        }
+    }
+
+    pub(crate) fn are_used(&self) -> bool {
+        self.writer.get().is_some()
+    }
+
+    /// Reads a drive's mark for [`Self::check`]. Returns whether it could.
+    pub(crate) async fn read(&self, drive: DriveId, device: &Device) -> bool {
+        let Some(writer) = self.writer.get() else {
+            return true;
+        };
+        let read = marks::read(device, writer.cluster).await;
+        if let Ok(Some(mark)) = read {
+            self.found.borrow_mut().insert(drive, mark);
+        }
+        read.is_ok()
+    }
+
+    /// Has the metadata service compare the marks that were read from `drives`.
+    pub(crate) async fn check(&self, metadata: &dyn Metadata, drives: &BTreeSet<DriveId>) {
+        let found: BTreeMap<DriveId, GrantMark> = self
+            .found
+            .borrow_mut()
+            .extract_if(.., |drive, _| drives.contains(drive))
+            .collect();
+        if !found.is_empty() {
+            let check = Command::Recovery(RecoveryCommand::CheckMarks(found));
+            if insist(&*self.env, || metadata.propose(check.clone())).await != Ok(Reply::Unchanged) {
+                self.is_outdated.set(true);
+            }
+        }
+        self.checked.borrow_mut().extend(drives);
+    }
+
+    /// Whether `volume` may be opened. A grant that the metadata lacks has left marks in m + 1 failure domains, so m may
+    /// be unchecked.
+    pub(crate) fn allow_opening(&self, map: &ClusterMap, volume: &Volume) -> bool {
+        self.trust(map, |unchecked| {
+            map.pools.get(&volume.pool).is_none_or(|pool| {
+                let unchecked = unchecked
+                    .into_iter()
+                    .filter(|drive| pool.classes.contains(&drive.class));
+                map.count_domains(pool, unchecked) <= usize::from(volume.geometry.m)
+            })
+        })
+    }
+
+    /// Whether the metadata may be taken for current: no drive has shown otherwise, and either the drives that are still
+    /// unchecked are `few_enough` or they have had their time.
+    pub(crate) fn trust(&self, map: &ClusterMap, few_enough: impl FnOnce(Vec<&Drive>) -> bool) -> bool {
+        if self.is_outdated.get() || map.outdated.is_some() {
+            return false;
+        }
+        if !self.are_used() || self.env.now() >= self.began.after(CHECK_WAIT) {
+            return true;
+        }
+        let checked = self.checked.borrow();
+        few_enough(
+            map.drives
+                .values()
+                .filter(|drive| !drive.is_leaving() && !checked.contains(&drive.id))
+                .collect(),
+        )
+    }
+}
+
+/// Notes the grant `serial` on `drives`. Returns when `needed` of them have it, or after [`WRITE_WAIT`]. The other writes
+/// go on until they succeed.
+pub(crate) async fn note_grant(fabric: &Rc<Fabric>, serial: u64, drives: &[DriveId], needed: usize) {
+    let marks = &fabric.marks;
+    let Some(writer) = marks.writer.get() else {
+        return;
+    };
+    for drive in drives {
+        let mut all = marks.progress.borrow_mut();
+        let progress = all.entry(*drive).or_default();
+        let is_idle = progress.wanted == progress.durable;
+        progress.wanted = progress.wanted.max(serial);
+        if is_idle && progress.wanted > progress.durable {
+            marks
+                .env
+                .spawn(Box::pin(write_marks(Rc::clone(fabric), writer, *drive)));
+        }
+    }
+    let enough = async {
+        loop {
+            let written = marks.written.notified();
+            let has_it = |drive: &&DriveId| marks.progress.borrow()[*drive].durable >= serial;
+            if drives.iter().filter(has_it).count() >= needed {
+                return;
+            }
+            written.await;
+        }
+    };
+    within(&*marks.env, WRITE_WAIT, enough).await;
+}
+
+/// Writes the mark of `drive` until it is the latest.
+async fn write_marks(fabric: Rc<Fabric>, writer: Writer, drive: DriveId) {
+    let this = &fabric.marks;
+    while fabric.knows(drive) {
+        let Progress { wanted, durable } = this.progress.borrow()[&drive];
+        if wanted == durable {
+            return;
+        }
+        let mark = GrantMark {
+            generation: writer.generation,
+            serial: wanted,
+        };
+        match fabric.device(drive) {
+            Some(device)
+                if marks::write(&device, writer.cluster, writer.slot, mark)
+                    .await
+                    .is_ok() =>
+            {
+                this.progress.borrow_mut().entry(drive).or_default().durable = wanted;
+                this.written.notify_waiters();
+            }
+            _ => sleep(&*this.env, WRITE_RETRY).await,
+        }
+    }
+    // The drive may be added again.
+    if let Some(progress) = this.progress.borrow_mut().get_mut(&drive) {
+        progress.wanted = progress.durable;
+    }
+}

@@ -1,0 +1,387 @@
+//! Works out a cluster's metadata from what its drives hold (`docs/design/recovery.md`). It only reads.
+//!
+//! ```text
+//!  labels, surviving maps ─► topology: nodes, drives, pools
+//!  scanned chunks ─► roots: the newest of each volume, and its bands ─► placing: one chunk for each column ─► commands
+//! ```
+
+mod placing;
+mod roots;
+mod topology;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+use weft_block::Device;
+use weft_proto::band::{Band, DriveClass, FoundChunk, Geometry};
+use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, VolumeId};
+use weft_proto::nqn::Nqn;
+use weft_state::map::{Cluster, ClusterMap, DriveHome};
+use weft_state::recovery::{
+    Catalog, CatalogNode, RecoveryCommand, RestoredCluster, RestoredVolume, VolumeRecord,
+};
+use weft_state::{Command, NextIds};
+use weft_volume::format::header::HeaderKey;
+use weft_volume::map::Root;
+use weft_volume::seams::Env;
+
+use placing::Draft;
+use roots::{Newest, Scanned};
+use topology::Topology;
+
+/// How far above the highest that was found the new identifiers and epochs begin. Those in between may have been used
+/// on drives that are missing.
+const ID_GAP: u64 = 1 << 24;
+
+/// Bands in one command, which is then about 1 MB.
+const BANDS_PER_COMMAND: usize = 2048;
+
+/// A drive that was scanned.
+pub struct FoundDrive {
+    /// Where it is now: the name of a server of [`Survey::servers`], or an external target.
+    pub place: Place,
+    /// The name that it gets unless a catalog has one.
+    pub name: String,
+    /// From its label.
+    pub uuid: DriveUuid,
+    /// From its label, if that has one.
+    pub id: Option<DriveId>,
+    /// From its label.
+    pub class: DriveClass,
+    /// The chunk area, from its label.
+    pub area_mib: std::ops::Range<u32>,
+    /// The highest cluster generation in its label and its marks.
+    pub generation: u64,
+    /// From its label, if that has one.
+    pub catalog: Option<Catalog>,
+    /// Reads the drive.
+    pub device: Device,
+    /// What the scan has found.
+    pub chunks: Vec<FoundChunk>,
+}
+
+/// Where a [`FoundDrive`] is.
+#[derive(Clone, Debug)]
+pub enum Place {
+    /// In the server of this name.
+    Server(String),
+    /// At an external target.
+    External(DriveHome),
+}
+
+/// Everything that a recovery has to go by.
+pub struct Survey {
+    /// From the labels.
+    pub cluster: ClusterId,
+    /// From the labels.
+    pub key: HeaderKey,
+    /// The servers that take part. Their IDs are ignored. The first one becomes node 1.
+    pub servers: Vec<CatalogNode>,
+    /// Their drives.
+    pub drives: Vec<FoundDrive>,
+    /// The maps of surviving members. They may be outdated, so they only fill in what the drives do not say.
+    pub hints: Vec<ClusterMap>,
+}
+
+/// What the operator has decided.
+#[derive(Clone)]
+pub struct Choices {
+    /// Volumes to leave out, by name or ID.
+    pub without: BTreeSet<String>,
+    /// Block sizes of volumes whose roots have none, by name. The empty name stands for all others.
+    pub block_bytes: BTreeMap<String, u32>,
+    /// Returns the NQN of a volume whose root has none.
+    pub nqn_of: fn(ClusterId, &str) -> Nqn,
+}
+
+/// What can be done for a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// It returns with every acknowledged write.
+    Complete,
+    /// It can return, but acknowledged writes may be missing.
+    Doubtful,
+    /// It can return once the operator states its block size.
+    NeedsBlockSize,
+    /// It cannot return.
+    Lost,
+    /// The operator has left it out.
+    LeftOut,
+}
+
+/// What was found of one volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// Its ID.
+    pub id: VolumeId,
+    /// Its name, or its ID if the name is unknown.
+    pub name: String,
+    /// Its size and geometry, if a root could be read.
+    pub shape: Option<(u64, Geometry)>,
+    /// What can be done.
+    pub verdict: Verdict,
+    /// The reasons for the verdict, and what else the operator should know.
+    pub notes: Vec<String>,
+}
+
+/// The result of [`plan`].
+pub struct Plan {
+    /// The new generation of the cluster, for [`Command::Init`].
+    pub cluster: Cluster,
+    /// Each volume that was found or is expected.
+    pub findings: Vec<Finding>,
+    /// Volumes of which stripes are left, and that the catalog knows to be deleted.
+    pub deleted: BTreeSet<VolumeId>,
+    /// The names of the drives that the cluster had and that were not found.
+    pub missing_drives: Vec<String>,
+    /// The ID of each drive that was found.
+    pub drive_ids: BTreeMap<DriveUuid, DriveId>,
+    /// The commands that restore the complete and the doubtful volumes. They follow `Init` and the raise of the level.
+    pub commands: Vec<Command>,
+}
+
+/// A volume that is going to be restored, before its bands are placed.
+struct Chosen {
+    name: String,
+    record: VolumeRecord,
+    size_bytes: u64,
+    newest: Newest,
+}
+
+/// Works out the metadata. It reads only roots. If a read fails, the volume is reported as lost, so the caller has to
+/// discard the plan after any error of a device that is not a medium error.
+pub fn plan(env: Rc<dyn Env>, survey: Survey, choices: Choices) -> LocalBoxFuture<'static, Plan> {
+    async move {
+        let mut topology = Topology::new(&*env, &survey);
+        let scanned = roots::by_volume(&survey, &topology);
+        let mut next = topology.next_ids();
+        raise_above(&mut next, &scanned);
+        let (mut findings, mut deleted) = (Vec::new(), BTreeSet::new());
+        let mut chosen: BTreeMap<VolumeId, Chosen> = BTreeMap::new();
+        let mut drafts = Vec::new();
+        let ids: BTreeSet<VolumeId> = scanned.keys().chain(&topology.catalog.volumes).copied().collect();
+        // Newest first: of two volumes with one name, the older was deleted.
+        for id in ids.into_iter().rev() {
+            if topology.catalog.has_deleted(id) {
+                deleted.insert(id);
+                continue;
+            }
+            let hint = topology.hint.as_ref().and_then(|map| map.volumes.get(&id));
+            let mut finding = Finding {
+                id,
+                name: hint.map_or_else(|| id.to_string(), |volume| volume.name.clone()),
+                shape: None,
+                verdict: Verdict::Complete,
+                notes: Vec::new(),
+            };
+            let newest = roots::newest(&env, &survey, &topology, scanned.get(&id)).await;
+            let found = match newest {
+                Ok(newest) => examine(&*env, &topology, &choices, &chosen, newest, &mut finding),
+                Err(reason) => {
+                    finding.worsen(Verdict::Lost, reason);
+                    None
+                }
+            };
+            if !topology.catalog.volumes.contains(&id) {
+                finding
+                    .notes
+                    .push("no record says that it still existed, so it may be a deleted volume".into());
+            }
+            if choices.without.contains(&finding.name) || choices.without.contains(&id.to_string()) {
+                finding.verdict = Verdict::LeftOut;
+            } else if let Some(mut found) = found {
+                topology.note_listed_drives(&*env, &found.newest.bands);
+                drafts.append(&mut found.newest.bands);
+                chosen.insert(id, found);
+            }
+            findings.push(finding);
+        }
+        findings.reverse();
+        for finding in &mut findings {
+            if let Some(found) = chosen.get(&finding.id) {
+                check_missing(&topology, found, &drafts, finding);
+            }
+        }
+        let bands = placing::place(&*env, &mut topology, drafts);
+        finish(topology, next, findings, deleted, chosen, bands)
+    }
+    .boxed_local()
+}
+
+impl Finding {
+    fn worsen(&mut self, verdict: Verdict, note: String) {
+        self.verdict = self.verdict.max(verdict);
+        self.notes.push(note);
+    }
+}
+
+fn raise_above(next: &mut NextIds, scanned: &BTreeMap<VolumeId, Scanned<'_>>) {
+    for (_, chunk) in scanned.values().flat_map(|bands| bands.values().flatten()) {
+        next.volume = next.volume.max(chunk.volume.0);
+        next.layer = next.layer.max(chunk.layer.0);
+        next.band = next.band.max(chunk.band.0);
+    }
+    next.volume += ID_GAP;
+    next.layer += ID_GAP;
+    next.band += ID_GAP;
+}
+
+/// Completes the finding of a volume whose root was read. Returns the volume unless it cannot be restored.
+fn examine(
+    env: &dyn Env,
+    topology: &Topology,
+    choices: &Choices,
+    newer: &BTreeMap<VolumeId, Chosen>,
+    newest: Newest,
+    finding: &mut Finding,
+) -> Option<Chosen> {
+    let root = &newest.root;
+    let hint = topology
+        .hint
+        .as_ref()
+        .and_then(|map| map.volumes.get(&root.volume));
+    // Hosts may have written beyond the root's size before the root of a resize was durable.
+    let size_bytes = root
+        .size_bytes
+        .max(newest.written_bytes)
+        .max(hint.map_or(0, |volume| volume.size_bytes));
+    finding.shape = Some((size_bytes, root.geometry));
+    finding.name.clone_from(&root.name);
+    if newer.values().any(|other| other.name == root.name) {
+        finding.name = format!("recovered-{}", root.volume);
+        finding
+            .notes
+            .push(format!("it was called {}, as a newer volume is", root.name));
+    }
+    for doubt in &newest.doubts {
+        finding.worsen(Verdict::Doubtful, doubt.clone());
+    }
+    let stored = root.extensions.get(&Root::VOLUME_RECORD);
+    let stored = stored.and_then(|bytes| serde_json::from_slice::<VolumeRecord>(bytes).ok());
+    let derived_nqn = || (choices.nqn_of)(root.cluster, &format!("recovered-{}", root.volume));
+    let mut record = match stored.or_else(|| hint.map(VolumeRecord::of)) {
+        Some(record) => record,
+        None => {
+            let stated = choices
+                .block_bytes
+                .get(&finding.name)
+                .or(choices.block_bytes.get(""));
+            let Some(&block_bytes) = stated else {
+                let note = format!(
+                    "its root is from before level 3; add `--block-size {}=4096` or `=512`",
+                    finding.name
+                );
+                finding.worsen(Verdict::NeedsBlockSize, note);
+                return None;
+            };
+            finding
+                .notes
+                .push("its root is from before level 3, so it gets a new UUID and no allowed hosts".into());
+            VolumeRecord {
+                uuid: topology::random_uuid(env),
+                subnqn: (choices.nqn_of)(root.cluster, &finding.name),
+                block_bytes,
+                pool: topology.catalog.pools[0].id,
+                allowed_hosts: BTreeSet::new(),
+            }
+        }
+    };
+    if newer.values().any(|other| other.record.subnqn == record.subnqn) {
+        record.subnqn = derived_nqn();
+    }
+    if topology.pool(record.pool).is_none() {
+        let pool = &topology.catalog.pools[0];
+        finding
+            .notes
+            .push(format!("its pool is unknown, so it goes into {}", pool.name));
+        record.pool = pool.id;
+    }
+    Some(Chosen {
+        name: finding.name.clone(),
+        record,
+        size_bytes,
+        newest,
+    })
+}
+
+/// Missing drives may hide whole stripes, and newer roots, if they span more failure domains than a band has parity.
+fn check_missing(topology: &Topology, volume: &Chosen, drafts: &[Draft], finding: &mut Finding) {
+    let own = drafts.iter().filter(|draft| draft.band.volume == finding.id);
+    let parity = own
+        .map(|draft| draft.band.geometry.m)
+        .fold(volume.newest.root.geometry.m, u8::min);
+    let missing = topology.missing_domains(volume.record.pool);
+    if missing > usize::from(parity) {
+        let note = format!(
+            "drives are missing in {missing} failure domains and it tolerates {parity}, so blocks may be unreadable or \
+             have older contents"
+        );
+        finding.worsen(Verdict::Doubtful, note);
+    }
+}
+
+fn finish(
+    topology: Topology,
+    mut next: NextIds,
+    findings: Vec<Finding>,
+    deleted: BTreeSet<VolumeId>,
+    chosen: BTreeMap<VolumeId, Chosen>,
+    bands: Vec<Band>,
+) -> Plan {
+    let topological = topology.next_ids();
+    (next.node, next.drive) = (topological.node, topological.drive);
+    let Topology {
+        catalog,
+        missing,
+        ids,
+        ..
+    } = topology;
+    let names = catalog.drives.iter().filter(|drive| missing.contains(&drive.id));
+    let missing_drives = names.map(|drive| drive.name.clone()).collect();
+    let cluster = catalog.cluster.clone();
+    let mut commands = vec![RecoveryCommand::RestoreCluster(Box::new(RestoredCluster {
+        catalog,
+        missing,
+        next,
+    }))];
+    let mut bands: BTreeMap<_, Band> = bands.into_iter().map(|band| (band.id, band)).collect();
+    for (id, volume) in chosen {
+        let Newest {
+            root,
+            pointer,
+            last_epoch,
+            ..
+        } = volume.newest;
+        commands.push(RecoveryCommand::RestoreVolume(Box::new(RestoredVolume {
+            id,
+            name: volume.name,
+            size_bytes: volume.size_bytes,
+            geometry: root.geometry,
+            layer: root.layer,
+            record: volume.record,
+            epoch: Epoch(last_epoch.0 + ID_GAP),
+            root: pointer,
+            root_band: bands
+                .remove(&pointer.band)
+                .expect("a root's own band is always kept"),
+            root_version: root.root_version,
+            ended: root.ended,
+        })));
+    }
+    let bands: Vec<Band> = bands.into_values().collect();
+    commands.extend(
+        bands
+            .chunks(BANDS_PER_COMMAND)
+            .map(|page| RecoveryCommand::RestoreBands(page.to_vec())),
+    );
+    Plan {
+        cluster,
+        findings,
+        deleted,
+        missing_drives,
+        drive_ids: ids,
+        commands: commands.into_iter().map(Command::Recovery).collect(),
+    }
+}

@@ -1,0 +1,287 @@
+//! The nodes, drives and pools of a recovered cluster: the newest catalog, corrected by what is there now.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_proto::band::{DriveClass, Geometry};
+use weft_proto::id::{DriveId, DriveUuid, HostId, MapVersion, NodeId, PoolId, VolumeId};
+use weft_state::NextIds;
+use weft_state::constants::Constants;
+use weft_state::healing::Policy;
+use weft_state::map::{Cluster, ClusterMap, Domain, DomainLevel, DriveHome, Home, Node, Pool, Settings};
+use weft_state::recovery::{Catalog, CatalogDrive, CatalogNode};
+use weft_volume::seams::Env;
+
+use super::placing::Draft;
+use super::{Place, Survey};
+
+/// The node that begins a Raft group has this ID.
+const FIRST_NODE: NodeId = NodeId(1);
+
+/// How far above the highest known ID new drives begin. Roots may name drives that no catalog has.
+const DRIVE_ID_GAP: u32 = 1 << 12;
+
+/// Registrants of a drive that no catalog describes, as for an agent's drive.
+const REGISTRANTS_MAX: u32 = 1000;
+
+/// The node of missing drives whose server is unknown.
+const UNKNOWN_NODE: &str = "unknown";
+
+pub(super) struct Topology {
+    pub(super) catalog: Catalog,
+    /// The newest map of a surviving member.
+    pub(super) hint: Option<ClusterMap>,
+    pub(super) missing: BTreeSet<DriveId>,
+    /// The drives that were found.
+    pub(super) ids: BTreeMap<DriveUuid, DriveId>,
+    /// The catalog came from a label or a map, and so lists the drives that are missing.
+    is_known: bool,
+}
+
+pub(super) fn random_uuid(env: &dyn Env) -> [u8; 16] {
+    (u128::from(env.random_u64()) << 64 | u128::from(env.random_u64())).to_le_bytes()
+}
+
+impl Topology {
+    pub(super) fn new(env: &dyn Env, survey: &Survey) -> Self {
+        let generation_of = |map: &ClusterMap| map.cluster.as_ref().map_or(0, |cluster| cluster.generation);
+        let hint = survey
+            .hints
+            .iter()
+            .max_by_key(|map| (generation_of(map), map.version))
+            .cloned();
+        let labelled = survey.drives.iter().filter_map(|drive| drive.catalog.as_ref());
+        // A label goes before a map: outdated metadata keeps counting versions, and never writes to a label.
+        let known = labelled
+            .max_by_key(|catalog| (catalog.cluster.generation, catalog.version))
+            .cloned();
+        let known = known.or_else(|| Catalog::of(hint.as_ref()?, None));
+        let mut this = Self {
+            is_known: known.is_some(),
+            catalog: known.unwrap_or_else(|| blank_catalog(env, survey)),
+            hint,
+            missing: BTreeSet::new(),
+            ids: BTreeMap::new(),
+        };
+        let generations = survey.drives.iter().map(|drive| drive.generation);
+        let generations = generations.chain(survey.hints.iter().map(generation_of));
+        this.catalog.cluster.generation = generations.fold(this.catalog.cluster.generation, u64::max) + 1;
+        if this.catalog.pools.is_empty() {
+            this.catalog.pools.push(default_pool());
+        }
+        this.add_servers(&survey.servers);
+        this.add_drives(env, survey);
+        this
+    }
+
+    fn add_servers(&mut self, servers: &[CatalogNode]) {
+        for server in servers {
+            let id = self.node_named(&server.name);
+            self.catalog.nodes.retain(|node| node.id != id);
+            self.catalog.nodes.push(CatalogNode { id, ..server.clone() });
+        }
+        let Some(first) = servers.first().map(|server| self.node_named(&server.name)) else {
+            return;
+        };
+        // Whichever node has the place of the first one takes the other's ID.
+        let renumber = |id: &mut NodeId| {
+            if *id == first {
+                *id = FIRST_NODE;
+            } else if Node::place(*id) == Node::place(FIRST_NODE) {
+                *id = first;
+            }
+        };
+        self.catalog
+            .nodes
+            .iter_mut()
+            .for_each(|node| renumber(&mut node.id));
+        for drive in &mut self.catalog.drives {
+            if let DriveHome::Node(node) = &mut drive.home {
+                renumber(node);
+            }
+        }
+    }
+
+    /// Returns the ID of the node called `name`, which is added if it is new.
+    fn node_named(&mut self, name: &str) -> NodeId {
+        if let Some(node) = self.catalog.nodes.iter().find(|node| node.name == name) {
+            return node.id;
+        }
+        let first = self.next_ids().node;
+        let is_free = |id: &NodeId| {
+            self.catalog
+                .nodes
+                .iter()
+                .all(|node| Node::place(node.id) != Node::place(*id))
+        };
+        // With every place taken, the restoring command is refused.
+        let id = (first..first + 127)
+            .map(NodeId)
+            .find(is_free)
+            .unwrap_or(NodeId(first));
+        self.catalog.nodes.push(CatalogNode {
+            id,
+            name: name.to_owned(),
+            rack: None,
+            control_address: "127.0.0.1:0".into(),
+            nvme_address: "127.0.0.1:0".into(),
+        });
+        id
+    }
+
+    fn add_drives(&mut self, env: &dyn Env, survey: &Survey) {
+        let labelled = survey.drives.iter().filter_map(|drive| drive.id);
+        let highest = labelled
+            .chain(self.catalog.drives.iter().map(|drive| drive.id))
+            .max();
+        let mut fresh = highest.map_or(0, |id| id.0) + DRIVE_ID_GAP;
+        for found in &survey.drives {
+            let home = match &found.place {
+                Place::Server(name) => DriveHome::Node(self.node_named(name)),
+                Place::External(home) => home.clone(),
+            };
+            let drives = &self.catalog.drives;
+            let index = drives.iter().position(|drive| drive.uuid == found.uuid);
+            let known = index.map(|index| self.catalog.drives.remove(index));
+            let unclaimed = found.id.filter(|id| self.drive(*id).is_none());
+            let id = known
+                .as_ref()
+                .map(|drive| drive.id)
+                .or(unclaimed)
+                .unwrap_or_else(|| {
+                    fresh += 1;
+                    DriveId(fresh)
+                });
+            self.ids.insert(found.uuid, id);
+            self.catalog.drives.push(CatalogDrive {
+                id,
+                uuid: found.uuid,
+                name: self.unused_name(known.as_ref().map_or(&found.name, |drive| &drive.name)),
+                home,
+                class: found.class,
+                start_mib: found.area_mib.start,
+                end_mib: found.area_mib.end,
+                registrants_max: known.map_or(REGISTRANTS_MAX, |drive| drive.registrants_max),
+            });
+        }
+        for drive in &mut self.catalog.drives {
+            if !self.ids.contains_key(&drive.uuid) {
+                self.missing.insert(drive.id);
+                // Its chunks are not where the restored bands have them, so it may only come back as a new drive.
+                drive.uuid = DriveUuid(random_uuid(env));
+            }
+        }
+    }
+
+    fn unused_name(&self, plain: &str) -> String {
+        let numbered = (2..).map(|number| format!("{plain}-{number}"));
+        let mut names = std::iter::once(plain.to_owned()).chain(numbered);
+        let unused = names.find(|name| self.catalog.drives.iter().all(|drive| drive.name != *name));
+        unused.expect("the numbers never end")
+    }
+
+    /// Without a catalog, only the roots tell which drives are missing.
+    pub(super) fn note_listed_drives(&mut self, env: &dyn Env, drafts: &[Draft]) {
+        if self.is_known {
+            return;
+        }
+        for drive in drafts.iter().flat_map(Draft::drives_not_found) {
+            if self.drive(drive).is_none() {
+                self.add_missing(env, drive);
+            }
+        }
+    }
+
+    /// Adds a missing drive of which nothing is known, as large as the largest drive.
+    pub(super) fn add_missing(&mut self, env: &dyn Env, id: DriveId) {
+        let home = DriveHome::Node(self.node_named(UNKNOWN_NODE));
+        let largest = self.catalog.drives.iter().max_by_key(|drive| drive.end_mib);
+        let drive = CatalogDrive {
+            id,
+            uuid: DriveUuid(random_uuid(env)),
+            name: self.unused_name(&format!("{UNKNOWN_NODE}-{id}")),
+            home,
+            ..largest.expect("a band was found on a drive").clone()
+        };
+        self.catalog.drives.push(drive);
+        self.missing.insert(id);
+    }
+
+    pub(super) fn drive(&self, id: DriveId) -> Option<&CatalogDrive> {
+        self.catalog.drives.iter().find(|drive| drive.id == id)
+    }
+
+    pub(super) fn pool(&self, id: PoolId) -> Option<&Pool> {
+        self.catalog.pools.iter().find(|pool| pool.id == id)
+    }
+
+    /// Returns the failure domain of `drive`. One whose server is unknown is a domain of its own.
+    pub(super) fn domain(&self, drive: &CatalogDrive, level: DomainLevel) -> Domain {
+        let node = match &drive.home {
+            _ if level == DomainLevel::Drive => None,
+            DriveHome::ThirdParty { box_name, .. } => return Domain::Home(Home::Box(box_name.clone())),
+            DriveHome::Node(id) => self.catalog.nodes.iter().find(|node| node.id == *id),
+        };
+        match node.filter(|node| node.name != UNKNOWN_NODE) {
+            None => Domain::Drive(drive.id),
+            Some(CatalogNode { rack: Some(rack), .. }) if level == DomainLevel::Rack => {
+                Domain::Rack(rack.clone())
+            }
+            Some(node) => Domain::Home(Home::Node(node.id)),
+        }
+    }
+
+    /// Counts the failure domains of `pool` in which a drive is missing.
+    pub(super) fn missing_domains(&self, pool: PoolId) -> usize {
+        let pool = self.pool(pool).expect("a volume's pool was checked");
+        let missing = self.missing.iter().filter_map(|id| self.drive(*id));
+        let missing = missing.filter(|drive| pool.classes.contains(&drive.class));
+        let domains: BTreeSet<Domain> = missing.map(|drive| self.domain(drive, pool.domain)).collect();
+        domains.len()
+    }
+
+    /// Returns the identifiers after those in the catalog.
+    pub(super) fn next_ids(&self) -> NextIds {
+        let catalog = &self.catalog;
+        NextIds {
+            node: catalog.nodes.iter().map(|node| node.id.0).max().unwrap_or(0) + 1,
+            drive: catalog.drives.iter().map(|drive| drive.id.0).max().unwrap_or(0) + 1,
+            pool: catalog.pools.iter().map(|pool| pool.id.0).max().unwrap_or(0) + 1,
+            volume: catalog.last_volume.0 + 1,
+            ..NextIds::default()
+        }
+    }
+}
+
+/// Returns the catalog of a cluster that has left none.
+fn blank_catalog(env: &dyn Env, survey: &Survey) -> Catalog {
+    Catalog {
+        version: MapVersion(0),
+        cluster: Cluster {
+            id: survey.cluster,
+            name: "recovered".into(),
+            authentication_key: survey.key.0,
+            fencing_host_id: HostId(random_uuid(env)),
+            fencing_key: env.random_u64() | 1,
+            settings: Settings::default(),
+            generation: 0,
+        },
+        nodes: Vec::new(),
+        drives: Vec::new(),
+        pools: Vec::new(),
+        policy: Policy::default(),
+        constants: Constants::INITIAL,
+        volumes: BTreeSet::new(),
+        last_volume: VolumeId(0),
+    }
+}
+
+fn default_pool() -> Pool {
+    Pool {
+        id: PoolId(1),
+        name: "default".into(),
+        geometry: Geometry { k: 4, m: 2 },
+        domain: DomainLevel::Node,
+        classes: DriveClass::ALL.into(),
+        tight: false,
+    }
+}

@@ -1,0 +1,133 @@
+//! Noticing that the state is older than the drives, and restoring it from them (`docs/design/recovery.md`).
+
+mod catalog;
+mod restore;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::band::{Band, GrantMark};
+use weft_proto::deliberate::{Bug, planted};
+use weft_proto::id::DriveId;
+
+use crate::events::Sender;
+use crate::{ClusterMap, ClusterState, Command, Level, Refusal, Reply, invalid};
+
+pub use catalog::{Catalog, CatalogDrive, CatalogNode, VolumeRecord};
+pub use restore::{RestoredCluster, RestoredVolume};
+
+/// The commands of this module. The restoring ones are accepted only by a new generation in which no agent has started.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RecoveryCommand {
+    /// Compares the marks that an agent has read from drives with the grants on record. Replies [`Reply::Unchanged`] if
+    /// the state knows of all of them.
+    CheckMarks(BTreeMap<DriveId, GrantMark>),
+    /// Restores nodes, drives and pools.
+    RestoreCluster(Box<RestoredCluster>),
+    /// Restores a volume, with the band of its root.
+    RestoreVolume(Box<RestoredVolume>),
+    /// Restores further bands of restored volumes.
+    RestoreBands(Vec<Band>),
+}
+
+impl RecoveryCommand {
+    pub(crate) fn sender(&self) -> Option<Sender> {
+        match self {
+            Self::CheckMarks(_) => Some(Sender::Cluster),
+            Self::RestoreCluster(_) | Self::RestoreVolume(_) => Some(Sender::Operator),
+            Self::RestoreBands(_) => None,
+        }
+    }
+}
+
+/// The evidence that the state is outdated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outdated {
+    /// The name of the drive.
+    pub drive: String,
+    /// The mark on the drive.
+    pub found: GrantMark,
+    /// The last grant on it that the state knows.
+    pub known: GrantMark,
+}
+
+impl Outdated {
+    /// What an operator should do.
+    pub const REMEDY: &str = "put the newest data directories back, or run `weft recover --dry-run` to see what the \
+                              drives hold and then `weft recover`";
+}
+
+impl ClusterMap {
+    /// Refuses all but the commands by which agents start and report, once the state is known to be outdated.
+    pub(crate) fn require_current(&self, command: &Command) -> Result<(), Refusal> {
+        let is_harmless = matches!(
+            command,
+            Command::AddNode(_)
+                | Command::UpdateNode { .. }
+                | Command::StartIncarnation { .. }
+                | Command::MarkDead { .. }
+                | Command::SetDriveState { .. }
+                | Command::RecordRegistrations { .. }
+                | Command::RecordFenced { .. }
+        );
+        match &self.outdated {
+            Some(outdated) if !is_harmless => {
+                let reason = format!("it is older than drive {}; {}", outdated.drive, Outdated::REMEDY);
+                Err(invalid("metadata", &reason))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl ClusterState {
+    pub(super) fn recovery(&mut self, command: RecoveryCommand) -> Result<Reply, Refusal> {
+        match command {
+            RecoveryCommand::CheckMarks(marks) => Ok(self.check_marks(&marks)),
+            RecoveryCommand::RestoreCluster(cluster) => self.restore_cluster(*cluster),
+            RecoveryCommand::RestoreVolume(volume) => self.restore_volume(*volume),
+            RecoveryCommand::RestoreBands(bands) => self.restore_bands(bands),
+        }
+    }
+
+    fn generation(&self) -> u64 {
+        self.map.cluster.as_ref().map_or(0, |cluster| cluster.generation)
+    }
+
+    /// Compares drive by drive. The cluster's counter would not do: it could pass the mark of a drive that comes late.
+    fn check_marks(&mut self, marks: &BTreeMap<DriveId, GrantMark>) -> Reply {
+        self.map.outdated = marks.iter().find_map(|(id, found)| {
+            let known = GrantMark {
+                generation: self.generation(),
+                serial: self.chunks.get(id)?.last_serial,
+            };
+            let drive = self.map.drives.get(id)?.name.clone();
+            let is_newer = *found > known && !planted(Bug::TrustOutdatedMetadata);
+            is_newer.then_some(Outdated {
+                drive,
+                found: *found,
+                known,
+            })
+        });
+        self.reply_to_change(self.map.outdated.is_some())
+    }
+
+    /// Returns the serial number of the latest grant, or 0 below level 3.
+    pub(super) fn last_serial(&self) -> u64 {
+        if self.map.level >= Level::RECOVERY {
+            self.next.band - 1
+        } else {
+            0
+        }
+    }
+
+    /// Records that the latest grant has a chunk on `drive`.
+    pub(super) fn note_grant(&mut self, drive: DriveId) {
+        let serial = self.last_serial();
+        if let Some(chunks) = self.chunks_mut(drive) {
+            chunks.last_serial = serial;
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! What the drives hold of the cluster map, as JSON: a catalog in each label, and a record in each root.
+//!
+//! A later release may add fields, which this one ignores. It must not remove or redefine any.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{DriveId, DriveUuid, MapVersion, NodeId, PoolId, VolumeId};
+use weft_proto::nqn::Nqn;
+
+use crate::constants::Constants;
+use crate::healing::Policy;
+use crate::map::{Cluster, ClusterMap, DriveClass, DriveHome, DriveState, Phase, Pool, Volume};
+
+/// The part of the map that describes the cluster and seldom changes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Catalog {
+    /// The version of the map from which it was taken.
+    pub version: MapVersion,
+    /// Identity, keys and settings.
+    pub cluster: Cluster,
+    /// The servers.
+    pub nodes: Vec<CatalogNode>,
+    /// The drives that are not removed.
+    pub drives: Vec<CatalogDrive>,
+    /// The pools.
+    pub pools: Vec<Pool>,
+    /// The healing policy.
+    pub policy: Policy,
+    /// The constants of `apply`.
+    pub constants: Constants,
+    /// The volumes that exist.
+    pub volumes: BTreeSet<VolumeId>,
+    /// The highest volume that is known to have existed. Those up to it that are not in `volumes` were deleted.
+    pub last_volume: VolumeId,
+}
+
+/// A server in a [`Catalog`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "as in `Node`")]
+pub struct CatalogNode {
+    pub id: NodeId,
+    pub name: String,
+    pub rack: Option<String>,
+    pub control_address: String,
+    pub nvme_address: String,
+}
+
+/// A drive in a [`Catalog`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "as in `Drive`")]
+pub struct CatalogDrive {
+    pub id: DriveId,
+    pub uuid: DriveUuid,
+    pub name: String,
+    pub home: DriveHome,
+    pub class: DriveClass,
+    pub start_mib: u32,
+    pub end_mib: u32,
+    pub registrants_max: u32,
+}
+
+impl Catalog {
+    /// Returns the catalog of `map`, or `None` before `Init`. `last_volume` is that of an earlier catalog, if any.
+    #[must_use]
+    pub fn of(map: &ClusterMap, last_volume: Option<VolumeId>) -> Option<Self> {
+        let nodes = map.nodes.values().map(|node| CatalogNode {
+            id: node.id,
+            name: node.name.clone(),
+            rack: node.rack.clone(),
+            control_address: node.control_address.clone(),
+            nvme_address: node.nvme_address.clone(),
+        });
+        let drives = map
+            .drives
+            .values()
+            .filter(|drive| drive.state != DriveState::Removed);
+        let drives = drives.map(|drive| CatalogDrive {
+            id: drive.id,
+            uuid: drive.uuid,
+            name: drive.name.clone(),
+            home: drive.home.clone(),
+            class: drive.class,
+            start_mib: drive.start_mib,
+            end_mib: drive.end_mib,
+            registrants_max: drive.registrants_max,
+        });
+        let pools = map.pools.values().map(|pool| Pool {
+            tight: false,
+            ..pool.clone()
+        });
+        let existing = map
+            .volumes
+            .values()
+            .filter(|volume| !matches!(volume.phase, Phase::Deleting { .. }));
+        Some(Self {
+            version: map.version,
+            cluster: map.cluster.clone()?,
+            nodes: nodes.collect(),
+            drives: drives.collect(),
+            pools: pools.collect(),
+            policy: map.policy,
+            constants: map.constants,
+            volumes: existing.map(|volume| volume.id).collect(),
+            last_volume: map
+                .volumes
+                .keys()
+                .copied()
+                .chain(last_volume)
+                .max()
+                .unwrap_or(VolumeId(0)),
+        })
+    }
+
+    /// Whether the two differ in nothing but their versions.
+    #[must_use]
+    pub fn says_the_same(&self, other: &Self) -> bool {
+        *self
+            == Self {
+                version: self.version,
+                ..other.clone()
+            }
+    }
+
+    /// Whether `volume` was deleted before this catalog was taken.
+    #[must_use]
+    pub fn has_deleted(&self, volume: VolumeId) -> bool {
+        volume <= self.last_volume && !self.volumes.contains(&volume)
+    }
+}
+
+/// What a root holds of its volume besides name, size and geometry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "as in `Volume`")]
+pub struct VolumeRecord {
+    pub uuid: [u8; 16],
+    pub subnqn: Nqn,
+    pub block_bytes: u32,
+    pub pool: PoolId,
+    pub allowed_hosts: BTreeSet<Nqn>,
+}
+
+impl VolumeRecord {
+    /// Returns the record of `volume`.
+    #[must_use]
+    pub fn of(volume: &Volume) -> Self {
+        Self {
+            uuid: volume.uuid,
+            subnqn: volume.subnqn.clone(),
+            block_bytes: volume.block_bytes,
+            pool: volume.pool,
+            allowed_hosts: volume.allowed_hosts.clone(),
+        }
+    }
+}
