@@ -5,6 +5,7 @@ mod drive;
 mod healing;
 mod node;
 mod pool;
+mod recover;
 mod values;
 mod volume;
 
@@ -19,6 +20,7 @@ pub(crate) use drive::{DriveAddArgs, DriveCommand};
 pub(crate) use healing::{DrainArgs, RebuildCommand, ScrubCommand, WaitArgs};
 pub(crate) use node::{MaintenanceCommand, NodeCommand};
 pub(crate) use pool::PoolCommand;
+pub(crate) use recover::RecoverArgs;
 use values::{one_of, parse_address, parse_size};
 pub(crate) use volume::{AttachArgs, AttachmentArgs, VolumeCommand, VolumeSetArgs};
 
@@ -130,6 +132,9 @@ pub(crate) enum Command {
     /// Follow and finish a rolling upgrade.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
+    /// Restore lost or outdated metadata from the drives. It uses the agents in --cluster, and finds the others if their
+    /// addresses have not changed. It prints what it has found and asks before it changes anything.
+    Recover(RecoverArgs),
     /// Describe the Prometheus metrics.
     #[command(subcommand)]
     Metrics(MetricsCommand),

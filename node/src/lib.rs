@@ -19,6 +19,7 @@ pub mod config;
 mod demo;
 pub mod local_cluster;
 pub mod metrics;
+mod recover;
 mod signals;
 
 use std::io::IsTerminal as _;

@@ -14,6 +14,7 @@ mod node;
 pub(crate) mod output;
 mod pool;
 mod rebuild;
+mod recover;
 #[cfg(test)]
 mod reference;
 mod scrub;
@@ -32,9 +33,10 @@ use output::Output;
 /// Runs one client command and returns the process's exit code.
 pub(crate) async fn run(cli: Cli) -> u8 {
     let output = Output { json: cli.json };
-    let result = match Client::new(cli.cluster) {
-        Ok(client) => Session { client, output }.run(cli.command).await,
-        Err(error) => Err(error.into()),
+    let result = match (Client::new(&cli.cluster), cli.command) {
+        (Ok(_), Command::Recover(args)) => recover::run(output, &cli.cluster, args).await,
+        (Ok(client), command) => Session { client, output }.run(command).await,
+        (Err(error), _) => Err(error.into()),
     };
     let (exit, message) = match result {
         Ok(()) => return Exit::Success.code(),
@@ -99,6 +101,7 @@ impl Session {
                 Ok(())
             }
             Command::Agent { .. }
+            | Command::Recover(_)
             | Command::Bench(_)
             | Command::BenchPeer { .. }
             | Command::BenchMap(_)

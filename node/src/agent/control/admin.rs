@@ -7,7 +7,7 @@ use weft_proto::grpc::admin::admin_server::Admin;
 use weft_proto::grpc::admin::{
     AddDriveReply, AddDriveRequest, AttachGuestReply, AttachGuestRequest, DetachGuestReply,
     DetachGuestRequest, EraseDriveReply, EraseDriveRequest, InitReply, InitRequest, InspectReply,
-    InspectRequest, JoinReply, JoinRequest,
+    InspectRequest, JoinReply, JoinRequest, RecoverReply, RecoverRequest,
 };
 
 use super::inspector::Inspector;
@@ -20,6 +20,7 @@ pub(crate) enum AdminRequest {
     EraseDrive(EraseDriveRequest, ReplySender<EraseDriveReply>),
     AttachGuest(AttachGuestRequest, ReplySender<AttachGuestReply>),
     DetachGuest(DetachGuestRequest, ReplySender<DetachGuestReply>),
+    Recover(RecoverRequest, ReplySender<RecoverReply>),
 }
 
 /// The channel for the reply to an [`AdminRequest`].
@@ -109,6 +110,11 @@ impl Admin for AdminService {
         request: Request<DetachGuestRequest>,
     ) -> Result<Response<DetachGuestReply>, Status> {
         self.submit(|reply| AdminRequest::DetachGuest(request.into_inner(), reply))
+            .await
+    }
+
+    async fn recover(&self, request: Request<RecoverRequest>) -> Result<Response<RecoverReply>, Status> {
+        self.submit(|reply| AdminRequest::Recover(request.into_inner(), reply))
             .await
     }
 

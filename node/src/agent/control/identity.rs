@@ -19,6 +19,16 @@ pub(crate) struct NodeIdentity {
     pub(crate) data_dir: u32,
     /// Seeds for finding the leader: the control addresses that were known when the identity was written.
     pub(crate) members: Vec<String>,
+    /// The cluster's generation.
+    #[serde(default)]
+    pub(crate) generation: u64,
+}
+
+impl NodeIdentity {
+    /// Returns the ID that this node's requests name, and that it expects in others'.
+    pub(crate) fn group(&self) -> ClusterId {
+        weft_state::map::Cluster::group_id(self.cluster, self.generation)
+    }
 }
 
 /// A data directory, locked exclusively for as long as this value exists.
@@ -97,6 +107,7 @@ mod tests {
             node: NodeId(3),
             data_dir: 7,
             members: vec!["127.0.0.1:7420".into()],
+            generation: 2,
         };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(data_dir.write_identity(&identity)).unwrap();

@@ -17,7 +17,7 @@ use super::{ControlPlane, LEADER_TIMEOUT, METADATA_DIR, Membership, propose};
 use crate::agent::data::random_reservation_key;
 
 /// The ID of the node that creates a cluster.
-const FIRST_NODE: NodeId = NodeId(1);
+pub(super) const FIRST_NODE: NodeId = NodeId(1);
 
 /// The pool that is created with every cluster.
 const DEFAULT_POOL: &str = "default";
@@ -106,6 +106,7 @@ impl ControlPlane {
             node: FIRST_NODE,
             data_dir: 0,
             members: vec![self.control_address()],
+            generation: cluster.generation,
         };
         let client = self.client(&identity, Some(service));
         let geometry = Geometry::new(4, 2).expect("a supported geometry");
@@ -173,6 +174,7 @@ impl ControlPlane {
             node,
             data_dir,
             members,
+            generation: cluster.generation,
         };
         self.data_dir.write_identity(&identity).await?;
         self.start_cluster_services(identity).await?;
@@ -209,6 +211,7 @@ fn new_cluster(name: String, voters: u8) -> Cluster {
         authentication_key: rand::random(),
         fencing_host_id: HostId(rand::random()),
         fencing_key: random_reservation_key().0,
+        generation: 0,
         settings: Settings {
             voters,
             ..Settings::default()

@@ -6,6 +6,7 @@ mod identity;
 mod incarnation;
 mod inspector;
 mod membership;
+mod recovery;
 
 use std::net::TcpListener;
 use std::rc::Rc;
@@ -35,6 +36,7 @@ use admin::{AdminError, AdminRequest, AdminService};
 use identity::{DataDir, NodeIdentity};
 use incarnation::IncarnationStart;
 use inspector::Inspector;
+use recovery::Recovery;
 
 /// The metadata service's subdirectory of the data directory.
 const METADATA_DIR: &str = "metadata";
@@ -122,6 +124,7 @@ pub(super) struct ControlPlane {
     server: Option<tokio::sync::oneshot::Sender<()>>,
     pub(super) membership: Option<Membership>,
     pub(super) erasures: Erasures,
+    recovery: Recovery,
     /// Reports the end of the incarnation: `Ok` if it was fenced, or the error that keeps it from serving.
     ended: mpsc::Sender<anyhow::Result<()>>,
 }
@@ -155,6 +158,7 @@ impl ControlPlane {
         let (admin, requests) = AdminService::new(inspector.clone());
         let (ended, has_ended) = mpsc::channel(1);
         let mut control_plane = Self {
+            recovery: Recovery::load(&data_dir)?,
             config,
             data_dir,
             data,
@@ -170,6 +174,7 @@ impl ControlPlane {
         };
         control_plane.open_drives().await?;
         match control_plane.data_dir.identity()? {
+            _ if control_plane.recovery.is_under_way() => control_plane.wait_for_recovery()?,
             Some(identity) => {
                 let identity = control_plane.renew_if_log_lost(identity).await?;
                 control_plane.start_cluster_services(identity).await?;
@@ -258,12 +263,19 @@ impl ControlPlane {
     async fn handle(&mut self, request: AdminRequest) {
         // The client may have disconnected. The request's effects stay even if the reply cannot be sent.
         match request {
+            AdminRequest::Init(_, reply) if self.recovery.is_under_way() => {
+                let _ = reply.send(Err(Recovery::refusal()));
+            }
+            AdminRequest::Join(_, reply) if !self.recovery.allows_join() => {
+                let _ = reply.send(Err(Recovery::refusal()));
+            }
             AdminRequest::Init(request, reply) => {
                 let _ = reply.send(self.init(request).await.map_err(admin_error));
             }
             AdminRequest::Join(request, reply) => {
                 let _ = reply.send(self.join(request).await.map_err(admin_error));
             }
+            AdminRequest::Recover(request, reply) => self.recover(request, reply).await,
             AdminRequest::AddDrive(request, reply) => {
                 let _ = reply.send(self.add_drive(request).await.map_err(admin_error));
             }
@@ -324,7 +336,7 @@ impl ControlPlane {
     /// served without it, and it is retried every [`METADATA_POLL_INTERVAL`].
     async fn start_cluster_services(&mut self, identity: NodeIdentity) -> anyhow::Result<()> {
         let service = self
-            .start_metadata(Some(identity.cluster), identity.node, identity.data_dir)
+            .start_metadata(Some(identity.group()), identity.node, identity.data_dir)
             .await;
         let service = service
             .inspect_err(|error| {
@@ -374,12 +386,8 @@ impl ControlPlane {
             service::has_log(&self.data_dir.join(METADATA_DIR)),
             "the Raft log is missing; restart the agent to rejoin as a new Raft member"
         );
-        let NodeIdentity {
-            cluster,
-            node,
-            data_dir,
-            ..
-        } = membership.identity;
+        let NodeIdentity { node, data_dir, .. } = membership.identity;
+        let cluster = membership.identity.group();
         let service = self.start_metadata(Some(cluster), node, data_dir).await?;
         if let Err(error) = self.serve_control(Some(&service)) {
             service.shutdown().await;
@@ -414,7 +422,7 @@ impl ControlPlane {
     fn client(&self, identity: &NodeIdentity, service: Option<&MetadataService>) -> MetadataClient {
         // Any node's address may have changed since the identity was written, including this node's.
         let members = identity.members.iter().cloned().chain([self.control_address()]);
-        let client = MetadataClient::new(members).for_cluster(identity.cluster);
+        let client = MetadataClient::new(members).for_cluster(identity.group());
         if let Some(service) = service {
             client.learn(&service.local_map().borrow());
         }
@@ -424,6 +432,7 @@ impl ControlPlane {
     /// Starts the incarnation in the background. It needs a leader, and admin requests are handled while it waits for
     /// one.
     async fn start_incarnation(&mut self, membership: Membership) -> anyhow::Result<()> {
+        self.recovery.finish(&self.data_dir)?;
         if let Some(service) = &membership.service {
             service.set_guide(&membership.client);
         }

@@ -36,6 +36,7 @@ use weft_volume::seams::Env;
 use super::drives::lifecycle::{ActiveDrive, FailedDrive};
 use super::drives::local::{LocalDrive, OpenDrives};
 use super::drives::remote_transport::RemoteTransport;
+use super::drives::survey::SurveyedExternal;
 use crate::config::EngineConfig;
 use env::TokioEnv;
 use guests::Guests;
@@ -58,6 +59,8 @@ const MIN_UPTIME_BEFORE_PANIC_RESTART: Duration = Duration::from_secs(600);
 pub(crate) struct DataThreadState {
     pub(super) drives: OpenDrives,
     pub(super) data_plane: RefCell<Option<Rc<DataPlane>>>,
+    /// The external drives that `weft recover` is reading.
+    pub(super) surveyed: RefCell<Vec<SurveyedExternal>>,
 }
 
 impl DataThreadState {
@@ -205,6 +208,7 @@ impl DataPlane {
         tokio::task::spawn_local(data_plane.ownership.clone().watch_leases());
         tokio::task::spawn_local(data_plane.ownership.clone().heal());
         tokio::task::spawn_local(data_plane.ownership.clone().fence_on_third_parties());
+        tokio::task::spawn_local(data_plane.clone().keep_catalogs());
         data_plane.guests.restore();
         Ok(data_plane)
     }

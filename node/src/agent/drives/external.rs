@@ -112,6 +112,31 @@ pub(crate) async fn restore_reservation(
     Ok(())
 }
 
+/// Connects to an external drive for `weft recover`: to read it, or with `cluster` to take it from all its registrants.
+///
+/// # Errors
+/// The target is unreachable or fails a command, or the namespace holds another drive than `uuid`.
+pub(super) async fn open_for_recovery(
+    target: &Target,
+    uuid: DriveUuid,
+    cluster: Option<&Cluster>,
+) -> anyhow::Result<(Rc<Controller>, Device)> {
+    let own = target
+        .connect(cluster.map_or_else(|| HostId(rand::random()), |cluster| cluster.fencing_host_id))
+        .await?;
+    let found = label::read(&own.device).await?.label.drive_uuid;
+    ensure!(
+        found == uuid,
+        "the namespace now holds another drive, with label {found}"
+    );
+    if let Some(cluster) = cluster {
+        own.register(cluster.fencing_key).await?;
+        let report = own.acquire(cluster.fencing_key).await?;
+        own.preempt_others(cluster.fencing_key, &report).await?;
+    }
+    Ok((own.controller, own.device))
+}
+
 /// One host's connection to the namespace.
 struct Connected {
     controller: Rc<Controller>,

@@ -175,6 +175,7 @@ impl DataPlane {
             })?
             .clone();
         local.expect_unique_label(&self.open_drives)?;
+        local.expect_level(map.level)?;
         let reservations = self.data_dir.join("reservations");
         std::fs::create_dir_all(&reservations)
             .with_context(|| format!("create {}", reservations.display()))?;

@@ -27,6 +27,8 @@ pub(crate) struct LocalDrive {
     pub(crate) drive: Drive,
     /// The drive's label, or the reason why it has none.
     pub(crate) label: RefCell<Result<Found, LabelError>>,
+    /// Held while the label is being changed.
+    label_lock: tokio::sync::Mutex<()>,
 }
 
 /// All open local drives, in service or not.
@@ -53,6 +55,7 @@ impl LocalDrive {
             class: config.class,
             drive,
             label: RefCell::new(label),
+            label_lock: tokio::sync::Mutex::default(),
         }))
     }
 
@@ -152,6 +155,36 @@ impl LocalDrive {
             .with_context(|| format!("drive {}", self.path.display()))?;
         *self.label.borrow_mut() = Ok(found);
         Ok(())
+    }
+
+    /// Changes the label by `change`, and writes it if that makes a difference.
+    ///
+    /// # Errors
+    /// The drive has no label, or the write fails.
+    pub(crate) async fn change_label(&self, change: impl FnOnce(&mut Label)) -> anyhow::Result<()> {
+        let context = || format!("drive {}", self.path.display());
+        let _changing = self.label_lock.lock().await;
+        let mut found = self.label.borrow().clone().with_context(context)?;
+        let mut label = found.label.clone();
+        change(&mut label);
+        if label == found.label {
+            return Ok(());
+        }
+        let device = self.device();
+        let written = label::update(&device, &mut found, label).await;
+        // The next change must know which copy a failed write has left whole.
+        if written.is_err()
+            && let Ok(read) = label::read(&device).await
+        {
+            found = read;
+        }
+        *self.label.borrow_mut() = Ok(found);
+        written.with_context(context)
+    }
+
+    /// Whether a change of the label is under way.
+    pub(crate) fn is_label_changing(&self) -> bool {
+        self.label_lock.try_lock().is_err()
     }
 
     /// The UUID in the drive's label, if it has one.

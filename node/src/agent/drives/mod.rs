@@ -10,6 +10,7 @@
 //! - [`in_doubt`]: notices writes of unknown outcome to an external drive;
 //! - [`external`]: the fencing test that an external namespace must pass.
 
+mod catalog;
 pub(super) mod erasing;
 mod external;
 mod in_doubt;
@@ -19,3 +20,4 @@ mod locations;
 mod persisted_drives;
 mod provisioning;
 pub(super) mod remote_transport;
+pub(super) mod survey;

@@ -1,0 +1,88 @@
+//! Keeps a catalog of the cluster in the label of each local drive, for `weft recover` (`docs/design/recovery.md`).
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use futures_util::future::join_all;
+use weft_block::label::Label;
+use weft_state::recovery::Catalog;
+use weft_state::{ClusterMap, Level};
+
+use super::local::LocalDrive;
+use crate::agent::data::DataPlane;
+
+/// The least time between two changes of a label. A burst of new volumes then costs one write.
+const WRITE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long one round waits for its drives. The write of a hung drive goes on, and the drive is skipped meanwhile.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the catalog in `label`, if it has one that can be read.
+pub(crate) fn catalog_in(label: &Label) -> Option<Catalog> {
+    label.cluster_generation?;
+    serde_json::from_slice(&label.body).ok()
+}
+
+impl DataPlane {
+    /// Writes the catalog to the local drives whenever it changes, for as long as the incarnation lives.
+    pub(crate) async fn keep_catalogs(self: Rc<Self>) {
+        let mut receiver = self.map.clone();
+        loop {
+            let map = receiver.borrow_and_update().clone();
+            // Outdated metadata must not replace a newer catalog.
+            let is_waiting = map.outdated.is_none() && !self.fabric.has_checked_metadata(&map);
+            if map.level >= Level::RECOVERY && map.outdated.is_none() && !is_waiting {
+                let open = self.open_drives.borrow().clone();
+                let serving = open
+                    .into_iter()
+                    .filter(|drive| self.serves_drive(&drive.path) && !drive.is_label_changing());
+                let writes = serving.map(|drive| {
+                    let map = map.clone();
+                    tokio::task::spawn_local(async move {
+                        if let Err(error) = drive.change_label(|label| write_catalog(label, &map)).await {
+                            tracing::warn!("cannot update the label's catalog; `weft recover` would use another drive's: {error:#}");
+                        }
+                    })
+                });
+                let _ = tokio::time::timeout(WRITE_TIMEOUT, join_all(writes)).await;
+            }
+            tokio::time::sleep(WRITE_INTERVAL).await;
+            if !is_waiting && receiver.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+fn write_catalog(label: &mut Label, map: &ClusterMap) {
+    let generation = map.cluster.as_ref().map(|cluster| cluster.generation);
+    let old = catalog_in(label);
+    // A label from a history that this map does not continue may know volumes that this map will number anew.
+    let is_continued =
+        |old: &&Catalog| Some(old.cluster.generation) < generation || old.version <= map.version;
+    let last_volume = old.as_ref().filter(is_continued).map(|old| old.last_volume);
+    let Some(new) = Catalog::of(map, last_volume) else {
+        return;
+    };
+    if label.cluster_generation <= generation && old.is_none_or(|old| !old.says_the_same(&new)) {
+        label.cluster_generation = generation;
+        label.body = serde_json::to_vec(&new).expect("a catalog has only strings and numbers");
+    }
+}
+
+impl LocalDrive {
+    /// Refuses a drive that was in use at a higher level than the metadata has. Such metadata reads no grant marks.
+    pub(super) fn expect_level(&self, level: Level) -> anyhow::Result<()> {
+        let label = self.label.borrow();
+        let is_newer = label
+            .as_ref()
+            .is_ok_and(|found| found.label.cluster_generation.is_some());
+        ensure!(
+            !is_newer || level >= Level::RECOVERY,
+            "its label is of cluster level 3 and the metadata of level {level}, so the metadata is outdated; put the \
+             newest data directories back, or stop the agents, move their data directories away and run `weft recover`"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,163 @@
+//! What `weft recover` does with drives, on the data thread: describes, scans and reads them, and stamps them with the new
+//! generation.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use anyhow::{Context as _, bail};
+use weft_block::Device;
+use weft_block::label::marks::{self, Slot};
+use weft_block::label::{self, Label};
+use weft_initiator::Controller;
+use weft_proto::band::GrantMark;
+use weft_proto::id::{DriveId, DriveUuid};
+use weft_state::map::{Cluster, DriveHome};
+use weft_state::recovery::CatalogDrive;
+
+use super::catalog::catalog_in;
+use super::external::{self, Target};
+use super::local::{cluster_name, short_name};
+use crate::agent::data::DataThreadState;
+use crate::recover::protocol::{DriveReport, LabelReport};
+use crate::view;
+
+/// An external drive that is open for reading.
+pub(crate) struct SurveyedExternal {
+    label: Label,
+    device: Device,
+    target: Target,
+    _controller: Rc<Controller>,
+}
+
+impl DataThreadState {
+    /// Describes the local drives of the node called `node`.
+    pub(crate) async fn describe_drives(&self, node: &str) -> Vec<DriveReport> {
+        let mut reports = Vec::new();
+        let drives = self.drives.borrow().clone();
+        for drive in drives {
+            let label = match label::read(&drive.device()).await {
+                Ok(found) => describe(&drive.device(), &found.label).await,
+                Err(error) => Err(error.into()),
+            };
+            reports.push(DriveReport {
+                location: drive.path.display().to_string(),
+                name: cluster_name(node, &short_name(&drive.path)),
+                label: label.map_err(|error| format!("{error:#}")),
+            });
+        }
+        reports
+    }
+
+    /// Opens an external drive for reading, with the host NQN of the node called `node`.
+    pub(crate) async fn open_external(
+        &self,
+        drive: &CatalogDrive,
+        cluster: &Cluster,
+        node: &str,
+    ) -> anyhow::Result<LabelReport> {
+        let DriveHome::ThirdParty {
+            address,
+            subnqn,
+            nsid,
+            ..
+        } = &drive.home
+        else {
+            bail!("drive {} is not external", drive.name);
+        };
+        let target = Target {
+            address: address
+                .parse()
+                .with_context(|| format!("`{address}` is not HOST:PORT"))?,
+            subnqn: subnqn.clone(),
+            nsid: *nsid,
+            hostnqn: view::node_host_nqn(cluster.id, node),
+        };
+        let (controller, device) = external::open_for_recovery(&target, drive.uuid, None).await?;
+        let label = label::read(&device).await?.label;
+        let report = describe(&device, &label).await?;
+        let mut surveyed = self.surveyed.borrow_mut();
+        surveyed.retain(|known| known.label.drive_uuid != drive.uuid);
+        surveyed.push(SurveyedExternal {
+            label,
+            device,
+            target,
+            _controller: controller,
+        });
+        Ok(report)
+    }
+
+    /// Returns the open drive `uuid`, local or external, and its label.
+    pub(crate) fn surveyed_drive(&self, uuid: DriveUuid) -> anyhow::Result<(Device, Label)> {
+        let drives = self.drives.borrow();
+        let local = drives
+            .iter()
+            .filter_map(|drive| Some((drive.device(), drive.label.borrow().clone().ok()?.label)));
+        let surveyed = self.surveyed.borrow();
+        let external = surveyed
+            .iter()
+            .map(|drive| (drive.device.clone(), drive.label.clone()));
+        let found = local.chain(external).find(|(_, label)| label.drive_uuid == uuid);
+        found.with_context(|| format!("drive {uuid} is no longer open"))
+    }
+
+    /// Stamps those of the drives `ids` that are open here with the generation of `cluster`, so that older metadata
+    /// notices that it is outdated. Every host of an external drive is fenced first.
+    pub(crate) async fn stamp_drives(
+        &self,
+        cluster: &Cluster,
+        ids: &BTreeMap<DriveUuid, DriveId>,
+    ) -> anyhow::Result<()> {
+        let mark = GrantMark {
+            generation: cluster.generation,
+            serial: 0,
+        };
+        let drives = self.drives.borrow().clone();
+        for drive in drives {
+            let Some(id) = drive.uuid().and_then(|uuid| ids.get(&uuid)) else {
+                continue;
+            };
+            let stamp = |label: &mut Label| {
+                label.cluster_generation = Some(cluster.generation);
+                label.drive = Some(*id);
+            };
+            drive.change_label(stamp).await?;
+            let written = marks::write(&drive.device(), cluster.id, Slot::RECOVERY, mark).await;
+            written.with_context(|| format!("drive {}", drive.path.display()))?;
+        }
+        for drive in self.surveyed.take() {
+            let uuid = drive.label.drive_uuid;
+            if !ids.contains_key(&uuid) {
+                continue;
+            }
+            let context = || format!("external drive at {}", drive.target.address);
+            let opened = external::open_for_recovery(&drive.target, uuid, Some(cluster)).await;
+            let (controller, device) = opened.with_context(context)?;
+            marks::write(&device, cluster.id, Slot::RECOVERY, mark)
+                .await
+                .with_context(context)?;
+            controller.disconnect().await;
+        }
+        Ok(())
+    }
+}
+
+async fn describe(device: &Device, label: &Label) -> anyhow::Result<LabelReport> {
+    let mark = marks::read(device, label.cluster).await?;
+    let info = device.info();
+    Ok(LabelReport {
+        cluster: label.cluster,
+        key: label.key.0,
+        uuid: label.drive_uuid,
+        id: label.drive,
+        class: label.class,
+        area_mib: label.chunks_start_mib..label.chunks_end_mib,
+        generation: label
+            .cluster_generation
+            .max(mark.map(|mark| mark.generation))
+            .unwrap_or(0),
+        catalog: catalog_in(label),
+        block_bytes: info.block_bytes,
+        blocks: info.blocks,
+        transfer_bytes_max: info.transfer_bytes_max,
+    })
+}

@@ -1,0 +1,269 @@
+//! `weft recover`.
+
+use std::io::IsTerminal as _;
+
+use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
+use weft_incarnation::recovery::{Choices, Finding, Plan, Verdict};
+
+use super::exit::Exit;
+use super::output::{Output, or_dash, table};
+use super::{Failure, Result};
+use crate::args::RecoverArgs;
+use crate::recover::{self, Site};
+use crate::view;
+
+impl From<recover::Error> for Failure {
+    fn from(error: recover::Error) -> Self {
+        match error {
+            recover::Error::Refused(message) => Self::Error(Exit::Refused, message),
+            recover::Error::Unreachable(message) => Self::Error(Exit::Unreachable, message),
+            recover::Error::Client(error) => error.into(),
+        }
+    }
+}
+
+/// What was found, and what was done.
+#[derive(Serialize)]
+struct Report {
+    cluster: String,
+    cluster_id: String,
+    generation: u64,
+    nodes: Vec<String>,
+    drives_found: usize,
+    missing_drives: Vec<String>,
+    skipped: Vec<String>,
+    volumes: Vec<VolumeReport>,
+    deleted_volumes: Vec<String>,
+    /// Why the recovery cannot go on as it is.
+    obstacle: Option<String>,
+    recovered: bool,
+    /// Restored volumes that are not served yet.
+    not_serving: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct VolumeReport {
+    id: String,
+    name: String,
+    size_bytes: Option<u64>,
+    ec: Option<String>,
+    result: &'static str,
+    notes: Vec<String>,
+}
+
+pub(super) async fn run(output: Output, addresses: &[String], args: RecoverArgs) -> Result<()> {
+    if !args.dry_run && !args.yes && (output.json || !std::io::stdin().is_terminal()) {
+        let message =
+            "there is no terminal to ask for confirmation on; add --dry-run to look, or --yes to recover";
+        return Err(Failure::Error(Exit::Usage, message.into()));
+    }
+    let mut site = Site::find(addresses).await?;
+    if let Some(working) = site.working_agent() {
+        return finish_interrupted(output, &site, working, args.dry_run).await;
+    }
+    site.open_drives().await?;
+    let choices = Choices {
+        without: args.without.iter().cloned().collect(),
+        block_bytes: args.block_size.iter().cloned().collect(),
+        nqn_of: view::volume_subnqn,
+    };
+    let bar = ProgressBar::new(0).with_style(
+        ProgressStyle::with_template(
+            "scanning drives {wide_bar} {binary_bytes}/{binary_total_bytes}, {eta} left",
+        )
+        .expect("a valid template"),
+    );
+    let mut plan = site.plan(&choices, &bar).await?;
+    check_names(&args, &plan)?;
+    let mut report = Report::new(&site, &plan, args.accept_loss);
+    if args.dry_run || report.obstacle.is_some() {
+        output.one(&report, Report::text);
+        return report
+            .obstacle
+            .map_or(Ok(()), |_| Err(Failure::Verdict(Exit::Refused.code())));
+    }
+    output.note(&report.text());
+    if !args.yes && !confirm() {
+        return Err(Failure::Error(
+            Exit::Refused,
+            "not confirmed; nothing was changed".into(),
+        ));
+    }
+    let resumable = |error: recover::Error| match Failure::from(error) {
+        Failure::Error(exit, message) => Failure::Error(
+            exit,
+            format!("{message}; no data is lost: run `weft recover` again"),
+        ),
+        verdict => verdict,
+    };
+    let drives = site.drive_uuids();
+    if site.stop_agents().await.map_err(resumable)? || site.drive_uuids() != drives {
+        let again = site.plan(&choices, &bar).await.map_err(resumable)?;
+        if again.findings != plan.findings || again.missing_drives != plan.missing_drives {
+            return Err(resumable(recover::Error::Refused(
+                "volumes or drives changed before the agents had stopped".into(),
+            )));
+        }
+        plan = again;
+    }
+    let client = site.restore(&plan).await.map_err(resumable)?;
+    report.recovered = true;
+    report.not_serving = recover::wait_until_served(&client).await?;
+    output.one(&report, |report| match &report.not_serving[..] {
+        [] => "\nThe cluster is recovered and serves its volumes. A scrub verifies them now; `weft health` shows the rest.\n".into(),
+        names => format!("\nThe metadata is recovered, but these are not served yet: {}. `weft health` says why.\n", names.join(", ")),
+    });
+    match report.not_serving.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::Verdict(Exit::Refused.code())),
+    }
+}
+
+/// A working cluster needs no recovery, but one that was interrupted may still have agents to join.
+async fn finish_interrupted(output: Output, site: &Site, working: &str, dry_run: bool) -> Result<()> {
+    let joined = match dry_run {
+        true => Vec::new(),
+        false => site.join_prepared(working).await?,
+    };
+    if joined.is_empty() {
+        let message = format!(
+            "the cluster at {working} has a leader and current metadata, so it needs no recovery; a server that has lost \
+             its data directory comes back with `weft join`"
+        );
+        return Err(Failure::Error(Exit::Refused, message));
+    }
+    let result = serde_json::json!({ "recovered": true, "joined": joined });
+    output.one(&result, |_| {
+        format!("finished an interrupted recovery: {} joined\n", joined.join(", "))
+    });
+    Ok(())
+}
+
+/// A misspelt name would restore a volume that was to be left out, or give one the wrong block size.
+fn check_names(args: &RecoverArgs, plan: &Plan) -> Result<()> {
+    let sized = args
+        .block_size
+        .iter()
+        .map(|(name, _)| name)
+        .filter(|name| !name.is_empty());
+    let is_found = |name: &&String| plan.findings.iter().any(|finding| finding.name == **name);
+    let is_id = |name: &&String| {
+        plan.findings
+            .iter()
+            .any(|finding| finding.id.to_string() == **name)
+    };
+    match args
+        .without
+        .iter()
+        .filter(|name| !is_id(name))
+        .chain(sized)
+        .find(|name| !is_found(name))
+    {
+        None => Ok(()),
+        Some(name) => Err(Failure::Error(
+            Exit::NotFound,
+            format!("no volume {name:?} was found on the drives; `weft recover --dry-run` lists them"),
+        )),
+    }
+}
+
+fn confirm() -> bool {
+    eprint!("\nThis stops all these agents and replaces their metadata. Type `yes` to go on: ");
+    let mut line = String::new();
+    std::io::stdin().read_line(&mut line).is_ok() && line.trim().eq_ignore_ascii_case("yes")
+}
+
+impl Report {
+    fn new(site: &Site, plan: &Plan, accepts_loss: bool) -> Self {
+        let has = |verdict| plan.findings.iter().any(|finding| finding.verdict == verdict);
+        let obstacle = if has(Verdict::NeedsBlockSize) {
+            Some("state the block sizes with --block-size")
+        } else if (has(Verdict::Doubtful) || has(Verdict::Lost)) && !accepts_loss {
+            Some(
+                "not every acknowledged write can be returned; bring missing agents and drives back, leave deleted volumes \
+                 out with --without, or add --accept-loss",
+            )
+        } else {
+            None
+        };
+        Self {
+            cluster: plan.cluster.name.clone(),
+            cluster_id: plan.cluster.id.to_string(),
+            generation: plan.cluster.generation,
+            nodes: site.node_names(),
+            drives_found: plan.drive_ids.len(),
+            missing_drives: plan.missing_drives.clone(),
+            skipped: site.skipped.clone(),
+            volumes: plan.findings.iter().map(VolumeReport::new).collect(),
+            deleted_volumes: plan.deleted.iter().map(ToString::to_string).collect(),
+            obstacle: obstacle.map(str::to_owned),
+            recovered: false,
+            not_serving: Vec::new(),
+        }
+    }
+
+    fn text(&self) -> String {
+        let mut text = format!(
+            "cluster {} ({}): {} drives found on {}\n",
+            self.cluster,
+            self.cluster_id,
+            self.drives_found,
+            self.nodes.join(", ")
+        );
+        for reason in &self.skipped {
+            text += &format!("skipped {reason}\n");
+        }
+        if !self.missing_drives.is_empty() {
+            text += &format!(
+                "missing drives: {}. After the recovery they can only be added as empty drives.\n",
+                self.missing_drives.join(", ")
+            );
+        }
+        let row = |volume: &VolumeReport| {
+            let size = or_dash(volume.size_bytes.map(weft_proto::units::format_bytes));
+            vec![
+                volume.name.clone(),
+                size,
+                or_dash(volume.ec.as_ref()),
+                volume.result.replace('_', " "),
+            ]
+        };
+        let rows: Vec<_> = self.volumes.iter().map(row).collect();
+        text += &format!("\n{}", table(&["VOLUME", "SIZE", "EC", "RESULT"], &rows));
+        for volume in &self.volumes {
+            for note in &volume.notes {
+                text += &format!("{}: {note}\n", volume.name);
+            }
+        }
+        if !self.deleted_volumes.is_empty() {
+            text += &format!(
+                "the remains of {} deleted volumes are ignored\n",
+                self.deleted_volumes.len()
+            );
+        }
+        if let Some(obstacle) = &self.obstacle {
+            text += &format!("\nCannot go on: {obstacle}.\n");
+        }
+        text
+    }
+}
+
+impl VolumeReport {
+    fn new(finding: &Finding) -> Self {
+        Self {
+            id: finding.id.to_string(),
+            name: finding.name.clone(),
+            size_bytes: finding.shape.map(|(size_bytes, _)| size_bytes),
+            ec: finding.shape.map(|(_, geometry)| geometry.to_string()),
+            result: match finding.verdict {
+                Verdict::Complete => "complete",
+                Verdict::Doubtful => "doubtful",
+                Verdict::NeedsBlockSize => "needs_block_size",
+                Verdict::Lost => "lost",
+                Verdict::LeftOut => "left_out",
+            },
+            notes: finding.notes.clone(),
+        }
+    }
+}

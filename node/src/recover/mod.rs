@@ -1,0 +1,160 @@
+//! `weft recover`: restores a cluster's metadata from its drives (`docs/design/recovery.md`).
+//!
+//! [`survey`] only reads. This module has the steps that change something. Each of them may be interrupted, and the
+//! command is then run again.
+
+pub(crate) mod protocol;
+mod remote;
+mod survey;
+
+use std::time::{Duration, Instant, SystemTime};
+
+use futures_util::future::try_join_all;
+use weft_client::Client;
+use weft_incarnation::recovery::{Plan, Verdict};
+use weft_metadata::client::MetadataClient;
+use weft_state::Command;
+use weft_state::map::{Origin, Phase};
+
+use protocol::{Progress, Step};
+pub(crate) use survey::Site;
+
+/// How long an agent may take to restart.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long the new leader may take for one command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long the command waits for the volumes to be served, after the last one that was.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Why a recovery has stopped.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("{0}")]
+    Refused(String),
+    #[error("{0}")]
+    Unreachable(String),
+    #[error(transparent)]
+    Client(#[from] weft_client::Error),
+}
+
+impl Site {
+    /// Returns the address of an agent whose cluster works, if there is one.
+    pub(crate) fn working_agent(&self) -> Option<&str> {
+        let working = self.agents.iter().find(|(_, report)| report.is_working);
+        working.map(|(agent, _)| agent.address.as_str())
+    }
+
+    /// Joins the agents that an interrupted recovery has prepared to the generation that it has begun at `working`.
+    /// Returns their names.
+    pub(crate) async fn join_prepared(&self, working: &str) -> Result<Vec<String>, Error> {
+        let maps = self
+            .agents
+            .iter()
+            .filter(|(_, report)| report.is_working)
+            .filter_map(|(_, report)| report.hint.as_ref());
+        let generation = maps
+            .filter_map(|map| Some(map.cluster.as_ref()?.generation))
+            .max();
+        let client = Client::new([working])?;
+        let mut joined = Vec::new();
+        for (agent, report) in &self.agents {
+            if Some(report.progress) == generation.map(Progress::Prepared) {
+                client.join(&agent.address, false).await?;
+                joined.push(report.node.name.clone());
+            }
+        }
+        Ok(joined)
+    }
+
+    /// Takes all agents out of service. Returns whether any was serving, so that the drives have to be scanned again.
+    pub(crate) async fn stop_agents(&mut self) -> Result<bool, Error> {
+        let stops = self
+            .agents
+            .iter()
+            .map(|(agent, _)| agent.perform::<bool>(&Step::Stop));
+        let was_serving = try_join_all(stops).await?.contains(&true);
+        let deadline = Instant::now() + RESTART_TIMEOUT;
+        let stopped = self.agents.iter().map(async |(agent, _)| {
+            loop {
+                match survey::survey_agent(agent.clone()).await {
+                    Ok(surveyed) if surveyed.1.progress == Progress::Stopped => return Ok(surveyed),
+                    Err(error) if Instant::now() >= deadline => return Err(error),
+                    Ok(_) if Instant::now() >= deadline => {
+                        return Err(Error::Refused(format!(
+                            "agent {} has not stopped; restart it",
+                            agent.address
+                        )));
+                    }
+                    _ => tokio::time::sleep(POLL_INTERVAL).await,
+                }
+            }
+        });
+        self.agents = try_join_all(stopped).await?;
+        self.open_drives().await?;
+        Ok(was_serving)
+    }
+
+    /// Begins the new generation with the state of `plan`, and joins all agents to it. They must be stopped.
+    pub(crate) async fn restore(&self, plan: &Plan) -> Result<Client, Error> {
+        let cluster = || Box::new(plan.cluster.clone());
+        let prepare = Step::Prepare {
+            cluster: cluster(),
+            ids: plan.drive_ids.clone().into_iter().collect(),
+        };
+        try_join_all(self.agents.iter().map(|(agent, _)| agent.perform::<()>(&prepare))).await?;
+        let first = &self.agents[0].0;
+        first.perform::<()>(&Step::Begin(cluster())).await?;
+        // A column that was not found may read as empty, and only a scrub tells.
+        let at = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .map_or(0, |since| since.as_secs());
+        let restored = plan
+            .findings
+            .iter()
+            .filter(|finding| finding.verdict <= Verdict::Doubtful);
+        let scrubs = restored.map(|finding| Command::StartScrub {
+            volume: finding.id,
+            pass: 1,
+            at,
+            by: Origin::Operator,
+        });
+        let leader = MetadataClient::new([first.address.clone()]).with_deadline(COMMAND_TIMEOUT);
+        for command in plan.commands.iter().cloned().chain(scrubs) {
+            let proposed = leader.propose(command).await;
+            proposed.map_err(|error| Error::Refused(format!("cannot restore the metadata: {error}")))?;
+        }
+        first.perform::<()>(&Step::Start).await?;
+        let client = Client::new([&first.address])?;
+        try_join_all(
+            self.agents[1..]
+                .iter()
+                .map(|(agent, _)| client.join(&agent.address, false)),
+        )
+        .await?;
+        Ok(client)
+    }
+}
+
+/// Waits until every volume is served. Returns the names of those that are not.
+pub(crate) async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
+    let (mut fewest, mut deadline) = (usize::MAX, Instant::now());
+    loop {
+        let map = client.map().await?;
+        let waiting = map
+            .volumes
+            .values()
+            .filter(|volume| !matches!(volume.phase, Phase::Serving { .. }));
+        let waiting: Vec<String> = waiting.map(|volume| volume.name.clone()).collect();
+        if waiting.len() < fewest {
+            (fewest, deadline) = (waiting.len(), Instant::now() + OPEN_TIMEOUT);
+        }
+        if waiting.is_empty() || Instant::now() >= deadline {
+            return Ok(waiting);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,299 @@
+//! Finds the agents and drives of a cluster that has lost its metadata, and scans the drives. Changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use futures_util::future::{join_all, try_join_all};
+use indicatif::ProgressBar;
+use weft_incarnation::recovery::{self, Choices, FoundDrive, Place, Plan};
+use weft_proto::band::FoundChunk;
+use weft_proto::id::ClusterId;
+use weft_proto::units::MIB;
+use weft_state::map::DriveHome;
+use weft_state::recovery::Catalog;
+use weft_volume::format::header::HeaderKey;
+
+use super::Error;
+use super::protocol::{AgentReport, LabelReport, SCAN_MIB_MAX, Step};
+use super::remote::{Agent, RemoteDrive};
+use crate::agent::data::env::TokioEnv;
+
+/// A drive of the cluster that an agent can read.
+struct Drive {
+    agent: Agent,
+    place: Place,
+    location: String,
+    name: String,
+    label: LabelReport,
+}
+
+/// The agents that take part, the first of which begins the new generation, and their drives.
+pub(crate) struct Site {
+    pub(super) agents: Vec<(Agent, AgentReport)>,
+    drives: Vec<Drive>,
+    /// Agents and drives that cannot take part, and why.
+    pub(crate) skipped: Vec<String>,
+}
+
+impl AgentReport {
+    fn labels(&self) -> impl Iterator<Item = &LabelReport> {
+        self.drives.iter().filter_map(|drive| drive.label.as_ref().ok())
+    }
+
+    fn clusters(&self) -> impl Iterator<Item = ClusterId> {
+        let hinted = self.hint.iter().filter_map(|map| Some(map.cluster.as_ref()?.id));
+        self.labels().map(|label| label.cluster).chain(hinted)
+    }
+}
+
+pub(super) async fn survey_agent(agent: Agent) -> Result<(Agent, AgentReport), Error> {
+    let report: AgentReport = agent.perform(&Step::Survey).await?;
+    if report.version != crate::VERSION {
+        return Err(Error::Refused(format!(
+            "agent {} runs {} and this command is {}; use one release for all",
+            agent.address,
+            report.version,
+            crate::VERSION
+        )));
+    }
+    Ok((agent, report))
+}
+
+impl Site {
+    /// Surveys the agents at `addresses`, which must all respond, and the others that they know of.
+    pub(crate) async fn find(addresses: &[String]) -> Result<Self, Error> {
+        let agents = addresses
+            .iter()
+            .map(|address| Agent::new(address))
+            .collect::<Result<Vec<_>, _>>()?;
+        let mut site = Self {
+            agents: Vec::new(),
+            drives: Vec::new(),
+            skipped: Vec::new(),
+        };
+        for surveyed in try_join_all(agents.into_iter().map(survey_agent)).await? {
+            site.add(surveyed)?;
+        }
+        let cluster = site.cluster()?;
+        let mut others = site.catalog().map_or_else(Vec::new, |catalog| catalog.nodes);
+        others.retain(|node| {
+            site.agents
+                .iter()
+                .all(|(_, report)| report.node.name != node.name)
+        });
+        let surveys = others
+            .iter()
+            .map(async |node| survey_agent(Agent::new(&node.control_address)?).await);
+        for (node, surveyed) in others.iter().zip(join_all(surveys).await) {
+            match surveyed {
+                // An address outlives its server.
+                Ok((_, report))
+                    if report.node.name != node.name || report.clusters().any(|id| id != cluster) =>
+                {
+                    site.skipped.push(format!(
+                        "node {}: another agent runs at {}",
+                        node.name, node.control_address
+                    ));
+                }
+                Ok(surveyed) => site.add(surveyed)?,
+                Err(Error::Unreachable(reason)) => site.skipped.push(format!("node {}: {reason}", node.name)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(site)
+    }
+
+    fn add(&mut self, (agent, report): (Agent, AgentReport)) -> Result<(), Error> {
+        match self
+            .agents
+            .iter()
+            .find(|(_, known)| known.node.name == report.node.name)
+        {
+            None => self.agents.push((agent, report)),
+            Some((_, known)) if known.node == report.node => {}
+            Some((other, _)) => {
+                return Err(Error::Refused(format!(
+                    "the agents at {} and {} are both called {}; stop the copy, or give it another name",
+                    other.address, agent.address, report.node.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the one cluster that all agents and drives belong to.
+    fn cluster(&self) -> Result<ClusterId, Error> {
+        let found: BTreeMap<ClusterId, &str> = self
+            .agents
+            .iter()
+            .flat_map(|(agent, report)| report.clusters().map(|id| (id, agent.address.as_str())))
+            .collect();
+        let listed: Vec<String> = found
+            .iter()
+            .map(|(id, address)| format!("{id} at {address}"))
+            .collect();
+        match found.keys().collect::<Vec<_>>()[..] {
+            [id] => Ok(*id),
+            [] => Err(Error::Refused(
+                "no drive with a Weft label was found; name the drives in each agent's configuration, also those that \
+                 were added with `weft drive add`, and give the agents' addresses with --cluster"
+                    .into(),
+            )),
+            _ => Err(Error::Refused(format!(
+                "there are several clusters: {}; leave the other clusters' agents and drives out",
+                listed.join(", ")
+            ))),
+        }
+    }
+
+    /// Returns the newest catalog of a label, or else of a map.
+    fn catalog(&self) -> Option<Catalog> {
+        let reports = || self.agents.iter().map(|(_, report)| report);
+        let age = |catalog: &Catalog| (catalog.cluster.generation, catalog.version);
+        let labelled = reports()
+            .flat_map(AgentReport::labels)
+            .filter_map(|label| label.catalog.clone());
+        let hinted = reports().filter_map(|report| Catalog::of(report.hint.as_ref()?, None));
+        labelled.max_by_key(age).or_else(|| hinted.max_by_key(age))
+    }
+
+    /// Lists the agents' drives, and has the first agent open the external ones.
+    pub(crate) async fn open_drives(&mut self) -> Result<(), Error> {
+        self.drives.clear();
+        let mut skipped = BTreeSet::new();
+        for (agent, report) in &self.agents {
+            for drive in &report.drives {
+                let location = format!("{} of {}", drive.location, report.node.name);
+                match &drive.label {
+                    Ok(label) => self.drives.push(Drive {
+                        agent: agent.clone(),
+                        place: Place::Server(report.node.name.clone()),
+                        location,
+                        name: drive.name.clone(),
+                        label: label.clone(),
+                    }),
+                    Err(reason) => drop(skipped.insert(format!("drive {location}: {reason}"))),
+                }
+            }
+        }
+        if let Some(catalog) = self.catalog() {
+            let agent = &self.agents[0].0;
+            let externals = catalog
+                .drives
+                .iter()
+                .filter(|drive| matches!(drive.home, DriveHome::ThirdParty { .. }));
+            for drive in externals {
+                let step = Step::OpenExternal {
+                    drive: Box::new(drive.clone()),
+                    cluster: Box::new(catalog.cluster.clone()),
+                };
+                match agent.perform(&step).await {
+                    Ok(label) => self.drives.push(Drive {
+                        agent: agent.clone(),
+                        place: Place::External(drive.home.clone()),
+                        location: drive.name.clone(),
+                        name: drive.name.clone(),
+                        label,
+                    }),
+                    Err(Error::Refused(reason)) => {
+                        drop(skipped.insert(format!("drive {}: {reason}", drive.name)))
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        skipped.retain(|reason| !self.skipped.contains(reason));
+        self.skipped.extend(skipped);
+        let mut seen = BTreeMap::new();
+        for drive in &self.drives {
+            if let Some(first) = seen.insert(drive.label.uuid, &drive.location) {
+                return Err(Error::Refused(format!(
+                    "{first} and {} have the same label; leave the copy out of its agent's configuration",
+                    drive.location
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the drives that take part.
+    pub(crate) fn drive_uuids(&self) -> BTreeSet<weft_proto::id::DriveUuid> {
+        self.drives.iter().map(|drive| drive.label.uuid).collect()
+    }
+
+    /// Returns the names of the agents that take part.
+    pub(crate) fn node_names(&self) -> Vec<String> {
+        self.agents
+            .iter()
+            .map(|(_, report)| report.node.name.clone())
+            .collect()
+    }
+
+    /// Scans all drives at once, and works out the metadata.
+    pub(crate) async fn plan(&self, choices: &Choices, bar: &ProgressBar) -> Result<Plan, Error> {
+        let first = &self
+            .drives
+            .first()
+            .ok_or_else(|| Error::Refused("no drive of the cluster was found".into()))?
+            .label;
+        bar.reset();
+        bar.set_length(
+            self.drives
+                .iter()
+                .map(|drive| drive.label.area_mib.len() as u64 * MIB)
+                .sum(),
+        );
+        let scans = try_join_all(self.drives.iter().map(|drive| scan(drive, bar))).await;
+        bar.finish_and_clear();
+        let failure = Rc::default();
+        let drives = self.drives.iter().zip(scans?).map(|(drive, chunks)| FoundDrive {
+            place: drive.place.clone(),
+            name: drive.name.clone(),
+            uuid: drive.label.uuid,
+            id: drive.label.id,
+            class: drive.label.class,
+            area_mib: drive.label.area_mib.clone(),
+            generation: drive.label.generation,
+            catalog: drive.label.catalog.clone(),
+            device: Rc::new(RemoteDrive {
+                agent: drive.agent.clone(),
+                label: drive.label.clone(),
+                failure: Rc::clone(&failure),
+            }),
+            chunks,
+        });
+        let reports = self.agents.iter().map(|(_, report)| report);
+        let survey = recovery::Survey {
+            cluster: first.cluster,
+            key: HeaderKey(first.key),
+            servers: reports.clone().map(|report| report.node.clone()).collect(),
+            drives: drives.collect(),
+            hints: reports.filter_map(|report| report.hint.clone()).collect(),
+        };
+        let plan = recovery::plan(Rc::new(TokioEnv::new()), survey, choices.clone()).await;
+        failure.take().map_or(Ok(plan), Err)
+    }
+}
+
+async fn scan(drive: &Drive, bar: &ProgressBar) -> Result<Vec<FoundChunk>, Error> {
+    let area = &drive.label.area_mib;
+    let mut chunks = Vec::new();
+    for start in area.clone().step_by(SCAN_MIB_MAX as usize) {
+        let mib = start..area.end.min(start.saturating_add(SCAN_MIB_MAX));
+        let bytes = mib.len() as u64 * MIB;
+        let step = Step::Scan {
+            drive: drive.label.uuid,
+            mib,
+        };
+        let found: Vec<FoundChunk> = drive.agent.perform(&step).await.map_err(|error| match error {
+            Error::Refused(reason) => Error::Refused(format!(
+                "cannot scan {}: {reason}; repair it, or leave it out of its agent's configuration",
+                drive.location
+            )),
+            other => other,
+        })?;
+        chunks.extend(found);
+        bar.inc(bytes);
+    }
+    Ok(chunks)
+}
