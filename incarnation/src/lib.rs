@@ -45,4 +45,5 @@ pub mod reach;
 pub mod recovery;
 pub mod scrub;
 pub mod silenced;
+mod strays;
 mod time;

@@ -645,3 +645,40 @@ fn a_volume_that_waits_for_its_drives_does_not_delay_the_checkpoints_of_others()
     scene.pass();
     assert!(waiting.log_bytes() <= NODE_LOG_BYTES);
 }
+
+/// Found by the simulator (seed 26215081): a late copy of a refused request was granted a band that stayed for ever.
+#[test]
+fn a_band_that_the_owner_never_heard_of_does_not_keep_a_drive_in_use() {
+    let scene = Scene::new();
+    let service = &scene.service;
+    take_over(service);
+    scene.follow();
+    let env = scene.world.env(scene.world.incarnation());
+    env.spawn(Box::pin(Rc::clone(&scene.ownership).heal()));
+    let late_copy = service.grant_bands(BandRequest {
+        volume: VOLUME,
+        epoch: Epoch(1),
+        request: 26_215_081,
+        purpose: weft_proto::band::BandPurpose::Internal,
+        chunk_size: weft_proto::band::ChunkSize::Mib1,
+        count: 1,
+        patient: false,
+    });
+    let stray = late_copy
+        .now_or_never()
+        .expect("ready")
+        .expect("granted")
+        .remove(0);
+    let is_listed = || {
+        service.state.borrow().layouts[&VOLUME]
+            .bands
+            .contains_key(&stray.id)
+    };
+    assert!(is_listed());
+
+    let (drive, state) = (stray.columns[1].drive, DriveState::Failed);
+    service.must(Command::SetDriveState { drive, state });
+    scene.pass();
+    assert!(!is_listed());
+    assert!(scene.engine(VOLUME).is_leased());
+}

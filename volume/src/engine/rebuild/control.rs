@@ -8,7 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use weft_proto::band::ChunkAddress;
 use weft_proto::id::{BandId, DriveId};
 
-use super::{Rebuilt, late_writes, rebuild_column_paced};
+use super::{Rebuilt, end_stray_attempts, late_writes, rebuild_column_paced};
 use crate::band::{BandState, Phase};
 use crate::engine::{Engine, compaction, write};
 use crate::error::VolumeError;
@@ -38,6 +38,20 @@ impl Engine {
     /// another band is open. It tries for some seconds, so call it again while one of them is not sealed.
     pub fn seal_bands(&self, bands: &BTreeSet<BandId>) {
         write::vacate(&self.0, bands);
+    }
+
+    /// Gives back the bands and chunks that late copies of this engine's requests were granted, and returns the number
+    /// of such bands. They hold no data, but keep their drives from being removed. It lists all bands, so call it seldom.
+    ///
+    /// # Errors
+    /// The engine has stopped serving, or the metadata service has not listed the bands.
+    pub fn return_stray_grants(&self) -> LocalBoxFuture<'_, Result<usize, VolumeError>> {
+        async move {
+            self.0.check_serving()?;
+            end_stray_attempts(&self.0).await;
+            write::return_stray_bands(&self.0).await
+        }
+        .boxed_local()
     }
 
     /// Does [`Self::rebuild`], and starts each step only when `pace` allows.

@@ -23,7 +23,7 @@ mod late_writes;
 mod shard;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use weft_block::reply::Oneshot;
@@ -44,6 +44,8 @@ use late_writes::{AttemptWrites, LateWrites};
 pub(crate) struct RebuildState {
     steps: RefCell<BTreeMap<BandId, Step>>,
     late_writes: LateWrites,
+    /// Columns for which a chunk was refused, and none granted since. A late copy of the request may have got one.
+    refused: RefCell<BTreeSet<(BandId, u8)>>,
 }
 
 /// How far the rebuild of a band's column is.
@@ -202,9 +204,34 @@ async fn request_replacement(
             .grant_replacement(core.volume, core.epoch, band.id, column, version)
             .await;
         match result {
-            Ok(replacement) => return Ok(replacement),
+            Ok(replacement) => {
+                core.rebuild.refused.borrow_mut().remove(&(band.id, column));
+                return Ok(replacement);
+            }
             Err(DirectoryError::Unavailable) => core.sleep(core.settings.retry * 5).await,
-            Err(error) => return Err(map_refusal(core, error).await),
+            Err(error) => {
+                core.rebuild.refused.borrow_mut().insert((band.id, column));
+                return Err(map_refusal(core, error).await);
+            }
+        }
+    }
+}
+
+/// Ends the attempts that late copies of refused requests may have started. The directory lists none of them, but a new
+/// grant for a column ends the earlier one, and so does freeing the band.
+async fn end_stray_attempts(core: &Rc<Core>) {
+    for (id, column) in core.rebuild.refused.take() {
+        let Some(band) = core.band(id) else { continue };
+        let Some(_lock) = BandLock::acquire(core, id) else {
+            core.rebuild.refused.borrow_mut().insert((id, column));
+            continue;
+        };
+        if let Ok(replacement) = request_replacement(core, &band, column).await {
+            let directory = &core.deps.directory;
+            let returned = directory.return_replacement(core.volume, core.epoch, replacement, true);
+            if let Err(error) = returned.await {
+                core.check_epoch_ended(&error);
+            }
         }
     }
 }

@@ -291,11 +291,14 @@ async fn run_band_request(core: &Rc<Core>, purpose: BandPurpose) {
             return;
         }
         let freed = core.space.freed();
+        stream.grant_calls.update(|calls| calls + 1);
+        stream.pending_grant.set(Some(stream.grant_calls.get()));
         let result = core
             .deps
             .directory
             .grant_bands(core.volume, core.epoch, size, 1, purpose)
             .await;
+        stream.pending_grant.set(None);
         match result {
             Ok(bands) => {
                 for band in bands {

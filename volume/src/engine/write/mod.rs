@@ -11,6 +11,7 @@ mod group_commit;
 mod host;
 mod in_flight;
 mod root;
+mod strays;
 mod stream;
 mod vacate;
 mod work;
@@ -38,6 +39,7 @@ pub(super) use band_prefetch::return_unused_bands;
 pub(super) use host::{Part, submit};
 pub(super) use in_flight::write_rows;
 pub(super) use root::{wait_closed, write_root};
+pub(super) use strays::return_stray_bands;
 pub(super) use vacate::vacate;
 pub(super) use work::{BlockWork, Op, PageAppend, Target, Work, ZeroWork};
 

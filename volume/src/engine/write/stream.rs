@@ -23,6 +23,10 @@ pub(super) struct Stream {
     pub(super) ready: RefCell<VecDeque<Rc<BandState>>>,
     /// A band request to the directory is in flight.
     pub(super) requesting: Cell<bool>,
+    /// Number of calls for a grant so far.
+    pub(super) grant_calls: Cell<u64>,
+    /// The number of the call that has no reply yet. `None` also while a refused request waits to be repeated.
+    pub(super) pending_grant: Cell<Option<u64>>,
     /// A timer is running that wakes the append loop to check whether drives are back.
     pub(super) recheck_scheduled: Cell<bool>,
     /// The directory refused the last request for lack of space.
@@ -49,6 +53,8 @@ impl Stream {
             current: RefCell::default(),
             ready: RefCell::default(),
             requesting: Cell::new(false),
+            grant_calls: Cell::new(0),
+            pending_grant: Cell::new(None),
             recheck_scheduled: Cell::new(false),
             no_space: Cell::new(false),
             starved_since: Cell::new(None),

@@ -1,0 +1,50 @@
+//! Has the engines give back stray grants while a drive is leaving (`docs/design/healing.md`, "Stray grants").
+//!
+//! The planner sees only the bands that an engine knows. A stray one would keep its drive in use until the epoch ends.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use weft_proto::id::DriveId;
+use weft_state::map::DriveState;
+
+use crate::ownership::Ownership;
+use crate::time::sleep;
+
+/// Delay between a drive starting to leave and the first check. It doubles with each check, since a failed drive may
+/// stay in the cluster for weeks, and a check lists all bands of all volumes.
+const INTERVAL_MIN: Duration = Duration::from_secs(2);
+const INTERVAL_MAX: Duration = Duration::from_secs(3600);
+
+/// Runs for as long as the incarnation lives.
+pub(crate) async fn run(ownership: Rc<Ownership>) {
+    let env = Rc::clone(&ownership.parts().env);
+    let mut known: BTreeSet<DriveId> = BTreeSet::new();
+    let (mut interval, mut due) = (INTERVAL_MIN, env.now());
+    loop {
+        sleep(&*env, INTERVAL_MIN).await;
+        let map = ownership.map();
+        let drives = map.drives.values();
+        let leaving = drives.filter(|drive| drive.is_leaving() && drive.state != DriveState::Removed);
+        let leaving: BTreeSet<DriveId> = leaving.map(|drive| drive.id).collect();
+        if !leaving.is_subset(&known) {
+            (interval, due) = (INTERVAL_MIN, env.now());
+        }
+        known = leaving;
+        if known.is_empty() || env.now() < due {
+            continue;
+        }
+        for (volume, engine) in ownership.engines() {
+            match engine.return_stray_grants().await {
+                Ok(0) => {}
+                Ok(bands) => tracing::debug!(%volume, bands, "stray bands returned to the pool"),
+                Err(error) => {
+                    tracing::debug!(%volume, %error, "cannot check for stray bands; retrying later")
+                }
+            }
+        }
+        interval = (interval * 2).min(INTERVAL_MAX);
+        due = env.now().after(interval);
+    }
+}
