@@ -125,6 +125,7 @@ impl Ownership {
     /// Rebuilds, drains, re-encodes and rebalances the volumes of this incarnation, for as long as it lives.
     pub async fn heal(self: Rc<Self>) {
         self.spawn(crate::scrub::run(Rc::clone(&self)));
+        self.spawn(crate::strays::run(Rc::clone(&self)));
         let mut maps = self.parts().map.subscribe();
         loop {
             let map = maps.borrow_and_update().clone();
