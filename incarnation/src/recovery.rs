@@ -18,7 +18,7 @@ use weft_block::Device;
 use weft_proto::band::{Band, DriveClass, FoundChunk, Geometry};
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, VolumeId};
 use weft_proto::nqn::Nqn;
-use weft_state::map::{Cluster, ClusterMap, DriveHome};
+use weft_state::map::{Cluster, ClusterMap, DriveHome, Origin};
 use weft_state::recovery::{
     Catalog, CatalogNode, RecoveryCommand, RestoredCluster, RestoredVolume, VolumeRecord,
 };
@@ -83,6 +83,8 @@ pub struct Survey {
     pub drives: Vec<FoundDrive>,
     /// The maps of surviving members. They may be outdated, so they only fill in what the drives do not say.
     pub hints: Vec<ClusterMap>,
+    /// The time, in seconds since 1970.
+    pub unix_now: u64,
 }
 
 /// What the operator has decided.
@@ -205,7 +207,7 @@ pub fn plan(env: Rc<dyn Env>, survey: Survey, choices: Choices) -> LocalBoxFutur
             }
         }
         let bands = placing::place(&*env, &mut topology, drafts);
-        finish(topology, next, findings, deleted, chosen, bands)
+        finish(topology, next, findings, deleted, chosen, bands, survey.unix_now)
     }
     .boxed_local()
 }
@@ -329,6 +331,7 @@ fn finish(
     deleted: BTreeSet<VolumeId>,
     chosen: BTreeMap<VolumeId, Chosen>,
     bands: Vec<Band>,
+    unix_now: u64,
 ) -> Plan {
     let topological = topology.next_ids();
     (next.node, next.drive) = (topological.node, topological.drive);
@@ -346,6 +349,14 @@ fn finish(
         missing,
         next,
     }))];
+    // A column that was not found may read as empty, and only a scrub tells.
+    let scrub = |volume: &VolumeId| Command::StartScrub {
+        volume: *volume,
+        pass: 1,
+        at: unix_now,
+        by: Origin::Operator,
+    };
+    let scrubs: Vec<Command> = chosen.keys().map(scrub).collect();
     let mut bands: BTreeMap<_, Band> = bands.into_iter().map(|band| (band.id, band)).collect();
     for (id, volume) in chosen {
         let Newest {
@@ -382,6 +393,10 @@ fn finish(
         deleted,
         missing_drives,
         drive_ids: ids,
-        commands: commands.into_iter().map(Command::Recovery).collect(),
+        commands: commands
+            .into_iter()
+            .map(Command::Recovery)
+            .chain(scrubs)
+            .collect(),
     }
 }

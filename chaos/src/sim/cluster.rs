@@ -60,6 +60,8 @@ pub(super) struct Cluster {
     hurt_at: RefCell<BTreeMap<NodeId, u64>>,
     /// Nodes whose drive is gone for good. The end of an earlier fault does not bring it back.
     lost: RefCell<BTreeSet<NodeId>>,
+    /// No agent may start.
+    pub(super) is_halted: Cell<bool>,
     /// How wrong clocks go, in parts in a million.
     pub(super) drift_ppm: Cell<u64>,
 }
@@ -87,6 +89,7 @@ impl Cluster {
             lanes: Cell::new(0),
             hurt_at: RefCell::default(),
             lost: RefCell::default(),
+            is_halted: Cell::new(false),
             drift_ppm: Cell::new(0),
             plan,
         });
@@ -124,14 +127,7 @@ impl Cluster {
             level: Level::MAX,
             supported_by: BTreeSet::new(),
         });
-        for (setting, value) in [
-            (PolicySetting::RebuildDelaySeconds, plan.rebuild_delay_seconds),
-            (PolicySetting::CriticalRebuildDelaySeconds, 1),
-            (PolicySetting::ScrubPeriodSeconds, plan.scrub_period_seconds),
-        ] {
-            self.must(Command::Heal(HealCommand::SetPolicy { setting, value }));
-        }
-        self.raft.set_window_rows(plan.window_rows);
+        self.apply_settings();
         for node in 1..=plan.nodes {
             self.must(self.new_node(NodeId(node)));
             self.must(self.new_drive(NodeId(node)));
@@ -146,6 +142,18 @@ impl Cluster {
         for volume in 1..=plan.volumes {
             self.must(self.new_volume(volume));
         }
+    }
+
+    pub(super) fn apply_settings(&self) {
+        let plan = &self.plan;
+        for (setting, value) in [
+            (PolicySetting::RebuildDelaySeconds, plan.rebuild_delay_seconds),
+            (PolicySetting::CriticalRebuildDelaySeconds, 1),
+            (PolicySetting::ScrubPeriodSeconds, plan.scrub_period_seconds),
+        ] {
+            self.must(Command::Heal(HealCommand::SetPolicy { setting, value }));
+        }
+        self.raft.set_window_rows(plan.window_rows);
     }
 
     pub(super) fn must(&self, command: Command) {
@@ -347,7 +355,7 @@ impl Cluster {
 
     pub(super) fn start_agent(self: &Rc<Self>, node: NodeId) {
         let has_one = self.agent(node).is_some();
-        if has_one || self.is_lost(node) && self.is_dark(node) {
+        if has_one || self.is_halted.get() || self.is_lost(node) && self.is_dark(node) {
             return;
         }
         let agent = Agent::start(self, node);
@@ -419,6 +427,13 @@ impl Cluster {
         self.take_agent(node, process);
         self.restart_drive(node, true);
         self.restart_agent(node, restart_ms);
+    }
+
+    /// Gives a server's drive an empty reservation table.
+    pub(super) fn clear_reservations(&self, node: NodeId) {
+        if let Some(server) = self.servers.borrow_mut().get_mut(&node) {
+            server.drive = Rc::new(LocalDrive::new(Rc::clone(&server.drive.medium)));
+        }
     }
 
     /// Nobody serves the drive of a server any more.

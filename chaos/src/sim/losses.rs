@@ -52,6 +52,20 @@ fn nodes_with_drives(cluster: &Cluster) -> Vec<NodeId> {
     nodes
 }
 
+/// Whether enough drives are left for bands of full width.
+pub(super) fn can_become_whole(cluster: &Cluster) -> bool {
+    let drives = nodes_with_drives(cluster).len();
+    let has_all = drives == cluster.nodes().len();
+    has_all
+        || cluster.raft.inspect(|state| {
+            state
+                .map
+                .volumes
+                .values()
+                .all(|volume| usize::from(volume.geometry.n()) <= drives)
+        })
+}
+
 /// Returns what keeps the cluster from being whole without the drive `without`, if anything does.
 fn defect(cluster: &Cluster, state: &ClusterState, without: Option<DriveId>) -> Option<String> {
     let is_usable = |drive: DriveId| is_alive(cluster, drive) && Some(drive) != without;

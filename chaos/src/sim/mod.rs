@@ -29,7 +29,7 @@
 //!
 //! [`watch`] says what is checked all the time; [`run`] checks the rest at the end: that everything is served again
 //! once the faults are over, that every block can be read through several nodes, and that the history is linearizable.
-//! [`losses`] then takes drives away for good, and checks that every band becomes whole.
+//! [`recovery`] takes all metadata away before that. [`losses`] then takes drives away for good, and checks that every band becomes whole.
 
 mod agent;
 mod association;
@@ -48,6 +48,7 @@ mod plan;
 mod process;
 mod raft;
 mod reach;
+mod recovery;
 mod route;
 mod steps;
 mod watch;
@@ -119,11 +120,15 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
     }
     Nemesis::new(&cluster).schedule(&hosts[0]);
     let length = cluster.plan.length + Duration::from_millis(200);
+    let backup = recovery::Backup::schedule(&cluster, length);
     pass(&world, length);
     cluster.stop_working();
+    let mut failures = Vec::new();
+    if let Some(backup) = backup {
+        failures.extend(recovery::lose_metadata(&cluster, &backup).err());
+    }
     heal_all(&cluster);
     world.note(|| "all faults are over".to_owned());
-    let mut failures = Vec::new();
     await_answers(&cluster, &mut failures);
     settle(&cluster, &hosts[0], &mut failures);
     if cluster.plan.restart_all && failures.is_empty() {
@@ -133,7 +138,7 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
         }
         settle(&cluster, &hosts[0], &mut failures);
     }
-    if cluster.plan.damaged.is_none() && failures.is_empty() {
+    if cluster.plan.damaged.is_none() && failures.is_empty() && losses::can_become_whole(&cluster) {
         match losses::lose_spare_domains(&cluster) {
             Ok(has_lost) => {
                 if losses::lose_tolerated_drives(&cluster) > 0 || has_lost {

@@ -521,7 +521,9 @@ pub(super) fn heal_all(cluster: &Rc<Cluster>) {
     for node in cluster.nodes() {
         cluster.note_hurt(node);
         let medium = &cluster.local_drive(node).medium;
-        medium.set_health(Health::Serving);
+        if !cluster.is_lost(node) {
+            medium.set_health(Health::Serving);
+        }
         medium.set_slowness(1);
         medium.refuse_writes(None);
         medium.set_astray(Astray::Lost, 0);

@@ -61,6 +61,8 @@ pub(super) struct Plan {
     pub(super) window_rows: u32,
     /// Of the page map. An agent always does; maps as small as these would then hardly ever be read from drives.
     pub(super) caches_written: bool,
+    /// Whether all metadata is lost or goes back to a backup, in the middle of the last faults.
+    pub(super) loses_metadata: bool,
 }
 
 /// Blocks that one task of a host with several paths has for itself in each volume.
@@ -123,6 +125,7 @@ impl Plan {
             rebuild_delay_seconds: [1, 3, 5][rng.index(3)],
             scrub_period_seconds: [0, 0, 8, 30][rng.index(4)],
             interventions: [0, 1, 3][rng.index(3)],
+            loses_metadata: rng.chance(1, 3) && damaged.is_none(),
         }
     }
 

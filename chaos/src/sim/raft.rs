@@ -122,6 +122,16 @@ impl Raft {
         cluster.settings.window_rows = rows;
     }
 
+    /// Replaces the committed state, while no agent runs. Incarnations keep counting, since the checks tell them apart
+    /// by number.
+    pub(super) fn replace_state(&self, cluster: &Cluster, mut state: ClusterState) {
+        state.next.incarnation = self.state.borrow().next.incarnation;
+        *self.map.borrow_mut() = Arc::new(state.map.clone());
+        cluster.watch.state_replaced();
+        cluster.watch.applied(&state);
+        self.state.replace(state);
+    }
+
     /// Commands applied.
     pub(super) fn applied(&self) -> u64 {
         self.applied.get()

@@ -248,6 +248,13 @@ impl Watch {
         }
     }
 
+    /// The metadata has been replaced. An epoch that only the former state knew may be granted again, but not served.
+    pub(super) fn state_replaced(&self) {
+        self.stale.set(true);
+        self.granted.take();
+        self.parities.take();
+    }
+
     fn refresh(&self, state: &ClusterState) {
         if !self.stale.replace(false) {
             return;
@@ -323,6 +330,16 @@ impl Watch {
             return Err(format!("{sender} was fenced there, and that was complete"));
         }
         let mib = (start / BLOCKS_PER_MIB) as u32;
+        if mib == 0 {
+            let is_mark = |block: &Option<Bytes>| {
+                let (block, cluster) = (block.as_ref()?, state.map.cluster.as_ref()?);
+                weft_block::label::marks::decode(block, cluster.id)
+            };
+            let are_marks = !landed.whole || blocks.iter().all(|block| is_mark(block).is_some());
+            return are_marks
+                .then_some(())
+                .ok_or_else(|| "it is no grant mark".to_owned());
+        }
         let holders = self.holders.borrow();
         let found = holders.range((drive, 0)..=(drive, mib)).next_back();
         let ((_, offset_mib), holder) = found

@@ -7,14 +7,13 @@ pub(crate) mod protocol;
 mod remote;
 mod survey;
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use weft_client::Client;
-use weft_incarnation::recovery::{Plan, Verdict};
+use weft_incarnation::recovery::Plan;
 use weft_metadata::client::MetadataClient;
-use weft_state::Command;
-use weft_state::map::{Origin, Phase};
+use weft_state::map::Phase;
 
 use protocol::{Progress, Step};
 pub(crate) use survey::Site;
@@ -108,22 +107,8 @@ impl Site {
         try_join_all(self.agents.iter().map(|(agent, _)| agent.perform::<()>(&prepare))).await?;
         let first = &self.agents[0].0;
         first.perform::<()>(&Step::Begin(cluster())).await?;
-        // A column that was not found may read as empty, and only a scrub tells.
-        let at = SystemTime::UNIX_EPOCH
-            .elapsed()
-            .map_or(0, |since| since.as_secs());
-        let restored = plan
-            .findings
-            .iter()
-            .filter(|finding| finding.verdict <= Verdict::Doubtful);
-        let scrubs = restored.map(|finding| Command::StartScrub {
-            volume: finding.id,
-            pass: 1,
-            at,
-            by: Origin::Operator,
-        });
         let leader = MetadataClient::new([first.address.clone()]).with_deadline(COMMAND_TIMEOUT);
-        for command in plan.commands.iter().cloned().chain(scrubs) {
+        for command in plan.commands.iter().cloned() {
             let proposed = leader.propose(command).await;
             proposed.map_err(|error| Error::Refused(format!("cannot restore the metadata: {error}")))?;
         }

@@ -269,6 +269,7 @@ impl Site {
             servers: reports.clone().map(|report| report.node.clone()).collect(),
             drives: drives.collect(),
             hints: reports.filter_map(|report| report.hint.clone()).collect(),
+            unix_now: std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs()),
         };
         let plan = recovery::plan(Rc::new(TokioEnv::new()), survey, choices.clone()).await;
         failure.take().map_or(Ok(plan), Err)

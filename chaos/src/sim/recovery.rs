@@ -1,0 +1,256 @@
+//! All agents stop at once, in the middle of whatever they do, and the metadata is lost or goes back to a backup.
+//!
+//! A backup must be noticed, or else be harmless, which the checker judges. The metadata is then worked out from the
+//! drives by the product's code, with up to m of them gone. This module stands in for `node/src/recover`.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use weft_incarnation::recovery::{self, Choices, FoundDrive, Place, Plan, Survey, Verdict};
+use weft_proto::band::{DriveClass, WINDOW_ROWS_DEFAULT};
+use weft_proto::id::{DriveId, DriveUuid, NodeId};
+use weft_state::map::Phase;
+use weft_state::recovery::{Catalog, CatalogNode};
+use weft_state::{ClusterState, Command, Level, Reply, invariants};
+use weft_volume::format::header::HeaderKey;
+use weft_volume::survey::scan;
+
+use super::cluster::Cluster;
+use super::nemesis::heal_all;
+use super::pass;
+use super::process::Process;
+
+/// Long enough for every fault to end, and every delayed message to arrive.
+const HALT: Duration = Duration::from_secs(30);
+
+/// How long agents run on a backup before it counts as unnoticed.
+const NOTICE: Duration = Duration::from_secs(5);
+
+/// The state as it was at some moment of the run.
+pub(super) struct Backup(Rc<RefCell<ClusterState>>);
+
+impl Backup {
+    /// Arranges for a backup within `length`, if the run is to lose its metadata. Half are taken in the last second.
+    pub(super) fn schedule(cluster: &Rc<Cluster>, length: Duration) -> Option<Self> {
+        if !cluster.plan.loses_metadata {
+            return None;
+        }
+        let last_ms = length.as_millis() as u64 - 1;
+        let first_ms = [0, last_ms - 1000][cluster.draw(0, 1) as usize];
+        let (state, world) = (Rc::<RefCell<ClusterState>>::default(), cluster.world());
+        let (taken, cluster) = (Rc::clone(&state), Rc::clone(cluster));
+        let at = world
+            .now()
+            .after(Duration::from_millis(cluster.draw(first_ms, last_ms)));
+        world.at(at, None, move |_| {
+            drop(taken.replace(cluster.raft.inspect(Clone::clone)))
+        });
+        Some(Self(state))
+    }
+}
+
+/// Leaves the cluster with restored or recovered metadata. Its agents may start again.
+pub(super) fn lose_metadata(cluster: &Rc<Cluster>, backup: &Backup) -> Result<(), String> {
+    halt(cluster);
+    let (lost, backup) = (cluster.raft.inspect(Clone::clone), backup.0.take());
+    let has_root = |number| {
+        lost.layouts
+            .values()
+            .nth(number)
+            .is_some_and(|layout| layout.root.is_some())
+    };
+    let has_all_servers = |state: &ClusterState| state.map.drives.len() == cluster.nodes().len();
+    // The end of the run needs every volume and every server.
+    let result = if !(0..usize::from(cluster.plan.volumes)).all(has_root) || !has_all_servers(&lost) {
+        Ok(())
+    } else if has_all_servers(&backup) && cluster.draw(0, 1) == 0 && !is_noticed(cluster, backup.clone()) {
+        return Ok(());
+    } else {
+        recover(cluster, &lost, &backup)
+    };
+    cluster.is_halted.set(false);
+    result
+}
+
+fn halt(cluster: &Rc<Cluster>) {
+    let world = cluster.world();
+    world.note(|| "all agents stop".to_owned());
+    cluster.is_halted.set(true);
+    let loses_power = cluster.draw(0, 1) == 0;
+    for node in cluster.nodes() {
+        match cluster.agent(node) {
+            Some(_) if loses_power => cluster.lose_power(node, (0, 0)),
+            Some(agent) => cluster.end_agent(node, agent.process.id, None),
+            None => {}
+        }
+    }
+    pass(&world, HALT);
+    heal_all(cluster);
+    pass(&world, Duration::from_secs(1));
+}
+
+/// Runs the agents on `backup`. If they notice that it is outdated, they are halted again.
+fn is_noticed(cluster: &Rc<Cluster>, backup: ClusterState) -> bool {
+    cluster
+        .world()
+        .note(|| "the metadata goes back to a backup".to_owned());
+    cluster.raft.replace_state(cluster, backup);
+    cluster.is_halted.set(false);
+    heal_all(cluster);
+    pass(&cluster.world(), NOTICE);
+    let is_noticed = cluster.raft.inspect(|state| state.map.outdated.is_some());
+    if is_noticed {
+        halt(cluster);
+    }
+    is_noticed
+}
+
+/// Takes up to m drives away for good, as long as 1 + m are left. Returns how many.
+fn lose_drives(cluster: &Cluster, lost: &ClusterState) -> u64 {
+    let bands = lost
+        .layouts
+        .values()
+        .flat_map(|layout| layout.bands.values())
+        .map(|record| record.band.geometry);
+    let volumes = lost
+        .map
+        .volumes
+        .values()
+        .flat_map(|volume| [Some(volume.geometry), volume.next_geometry]);
+    let parities: BTreeSet<u64> = bands
+        .chain(volumes.flatten())
+        .map(|geometry| geometry.m.into())
+        .collect();
+    let nodes = cluster.nodes();
+    let spare = (nodes.len() as u64).saturating_sub(parities.last().unwrap_or(&0) + 1);
+    let count = cluster.draw(0, 2).min(spare).min(*parities.first().unwrap_or(&0));
+    let first = cluster.draw(0, nodes.len() as u64 - 1) as usize;
+    for node in nodes.iter().cycle().skip(first).take(count as usize) {
+        cluster.lose_drive(*node);
+    }
+    count
+}
+
+fn recover(cluster: &Rc<Cluster>, lost: &ClusterState, backup: &ClusterState) -> Result<(), String> {
+    let missing = lose_drives(cluster, lost);
+    // Labels may lag. Without a catalog a missing drive's server is unknown, which the simulator cannot connect to.
+    let catalog = match cluster.draw(0, 2) {
+        0 if missing == 0 => None,
+        1 if backup.map.drives.len() == lost.map.drives.len() => Catalog::of(&backup.map, None),
+        _ => Catalog::of(&lost.map, None),
+    };
+    let plan = plan(cluster, lost, catalog)?;
+    cluster
+        .world()
+        .note(|| format!("recovery finds {:?}", plan.findings));
+    let expected =
+        (1..=u64::from(cluster.plan.volumes)).map(|id| plan.findings.iter().find(|found| found.id.0 == id));
+    for finding in expected {
+        // A root that was abandoned just before the crash cannot be told from a damaged one.
+        let is_harmless =
+            |note: &String| note.contains("root is incomplete") || note.contains("may be a deleted volume");
+        if finding
+            .is_none_or(|found| found.verdict > Verdict::Doubtful || !found.notes.iter().all(is_harmless))
+        {
+            return Err(format!(
+                "with {missing} drives missing, recovery finds {:?}",
+                plan.findings
+            ));
+        }
+    }
+    let state = restore(plan)?;
+    for node in cluster.nodes() {
+        cluster.clear_reservations(node);
+    }
+    cluster.raft.replace_state(cluster, state);
+    cluster.apply_settings();
+    Ok(())
+}
+
+fn plan(cluster: &Rc<Cluster>, lost: &ClusterState, catalog: Option<Catalog>) -> Result<Plan, String> {
+    let world = cluster.world();
+    let process = Process::start(&world, NodeId(1));
+    let identity = lost.map.cluster.as_ref().expect("a cluster with an identity");
+    let key = HeaderKey(identity.authentication_key);
+    let mut drives = Vec::new();
+    for node in cluster.nodes().into_iter().filter(|node| !cluster.is_lost(*node)) {
+        let (device, area_mib) = (
+            cluster.local_drive(node).medium.handle(process.id),
+            1..cluster.plan.drive_mib,
+        );
+        let scanned = world.block_on(
+            process.id,
+            scan(device.clone(), identity.id, key, area_mib.clone()),
+        );
+        drives.push(FoundDrive {
+            place: Place::Server(lost.map.nodes[&node].name.clone()),
+            name: format!("drive-{}", node.0),
+            uuid: DriveUuid([node.0 as u8; 16]),
+            id: Some(DriveId(node.0)),
+            class: DriveClass::Tlc,
+            area_mib,
+            generation: 0,
+            catalog: catalog.clone(),
+            device,
+            chunks: scanned
+                .expect("nobody asks the world to stop")
+                .map_err(|error| error.to_string())?,
+        });
+    }
+    let servers: Vec<CatalogNode> = Catalog::of(&lost.map, None)
+        .expect("a cluster with an identity")
+        .nodes;
+    let survey = Survey {
+        cluster: identity.id,
+        key,
+        servers,
+        drives,
+        hints: Vec::new(),
+        unix_now: world.now().0 / 1_000_000_000,
+    };
+    // The operator knows which volumes were deleted, or never opened.
+    let is_kept = |id: &u64| {
+        let mut volumes = lost.map.volumes.values();
+        volumes.any(|volume| volume.id.0 == *id && !matches!(volume.phase, Phase::Deleting { .. }))
+    };
+    let choices = Choices {
+        without: (1..lost.next.volume)
+            .filter(|id| !is_kept(id))
+            .map(|id| format!("v{id}"))
+            .collect(),
+        block_bytes: Default::default(),
+        nqn_of: |_, name| {
+            format!("nqn.2026-01.org.example:{name}")
+                .parse()
+                .expect("a valid NQN")
+        },
+    };
+    let plan = world.block_on(process.id, recovery::plan(process.env(), survey, choices));
+    world.kill(process.id);
+    Ok(plan.expect("nobody asks the world to stop"))
+}
+
+/// Returns the state that the plan's commands make.
+fn restore(mut plan: Plan) -> Result<ClusterState, String> {
+    plan.cluster.settings.window_rows = WINDOW_ROWS_DEFAULT;
+    let raise = Command::RaiseLevel {
+        level: Level::MAX,
+        supported_by: BTreeSet::new(),
+    };
+    let mut state = ClusterState::default();
+    for command in [Command::Init(plan.cluster.clone()), raise]
+        .into_iter()
+        .chain(plan.commands)
+    {
+        let reply = state.apply(command.clone());
+        let violations = invariants::violations(&state);
+        if matches!(reply, Reply::Refused(_)) || !violations.is_empty() {
+            return Err(format!(
+                "recovery's {command:?} gets {reply:?} and leaves {violations:?}"
+            ));
+        }
+    }
+    Ok(state)
+}
