@@ -261,6 +261,17 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'weft_health_check{instance="a", code="metadata_outdated", severity="error", subject="d1"}', values: '_ 1x1' }
+    alert_rule_test:
+      - { alertname: WeftMetadataOutdated, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftMetadataOutdated
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { subject: d1, severity: critical }
+            exp_annotations: { summary: "the metadata is older than drive d1, and no volume is served", runbook: "docs/operating/alerts.md#weftmetadataoutdated" }
+
+  - interval: 1m
+    input_series:
       - { series: 'weft_health_check{instance="a", code="volume_lost", severity="error", subject="v1"}', values: '_ 1x1' }
     alert_rule_test:
       - { alertname: WeftVolumeLost, eval_time: 0m, exp_alerts: [] }
