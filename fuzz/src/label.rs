@@ -16,7 +16,7 @@ use crate::input::Input;
 use crate::memory::bounded;
 
 /// What a copy's header block says, as `docs/format/label.md` has it, before its reserved end.
-const USED: usize = 128;
+const USED: usize = 144;
 const HEADER: usize = 4096;
 const DRIVE_MIB: u64 = 70;
 
@@ -74,6 +74,7 @@ pub fn run(data: &[u8]) {
             last
         };
         put(last_mib, last);
+        let _ = label::marks::decode(&first, ClusterId([1; 16]));
         put(0, first);
         check(&drive);
     });
@@ -115,6 +116,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for body in [&b""[..], b"a copy of the metadata's snapshot"] {
         label.body = body.to_vec();
+        label.cluster_generation = (!body.is_empty()).then_some(1);
         now(label::format(&drive, &label, label::Overwrite::Forced)).expect("a drive in memory");
         let read = |mib: u64| {
             let range = LbaRange {

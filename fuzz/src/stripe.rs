@@ -130,9 +130,11 @@ pub fn run(data: &[u8]) {
             let tag = blake3::keyed_hash(&KEY.0, &block[..COMMON_TAG]);
             assert_eq!(block[COMMON_TAG..COMMON_TAG + 16], tag.as_bytes()[..16]);
         }
+        let anywhere = StripeHeader::parse_anywhere(&block, &KEY, CLUSTER);
         let Ok((header, part)) = parsed else {
             return;
         };
+        assert_eq!(anywhere, Ok((header.clone(), part)));
         let columns: Vec<u8> = header.shape.columns(header.geometry).collect();
         assert_eq!(columns.len(), usize::from(header.shape.w + band.geometry.m));
         assert_eq!(columns[usize::from(part.index)], column);

@@ -540,8 +540,11 @@ impl MetadataClient {
                     Ok(Err(status)) => {
                         last = format!("{address} {}", reason(&status));
                         self.failed(&address);
-                        if status.code() == belonging::REFUSED && !self.forget(&address) {
-                            return Err(ClientError::AnotherCluster { last });
+                        if status.code() == belonging::REFUSED {
+                            if !self.forget(&address) {
+                                return Err(ClientError::AnotherCluster { last });
+                            }
+                            tracing::warn!("no longer asking for a leader at {last}");
                         }
                     }
                     Err(_) => {

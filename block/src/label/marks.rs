@@ -113,3 +113,56 @@ pub fn decode(slot: &[u8], cluster: ClusterId) -> Option<GrantMark> {
         serial: raw.serial.get(),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::MemoryDrive;
+
+    const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
+
+    fn mark(generation: u64, serial: u64) -> GrantMark {
+        GrantMark { generation, serial }
+    }
+
+    #[tokio::test]
+    async fn a_mark_lies_where_the_format_page_says() {
+        let device = MemoryDrive::device(2 << 20);
+        write(&device, CLUSTER, Slot::of(NodeId(19)), mark(2, 0x0301))
+            .await
+            .unwrap();
+        let mut expected = [
+            &b"WEFTMARK"[..],
+            &[0xc1; 16],
+            &[2, 0, 0, 0, 0, 0, 0, 0],
+            &[1, 3, 0, 0, 0, 0, 0, 0],
+        ]
+        .concat();
+        expected.extend(crc_fast::crc32_iscsi(&expected).to_le_bytes());
+        expected.resize(4096, 0);
+        assert!(read_bytes(&device, (512 + 3 * 4) << 10, 4096).await.unwrap() == expected);
+        for bit in 0..44 * 8 {
+            let mut damaged = expected.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(decode(&damaged, CLUSTER), None, "bit {bit}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_latest_mark_of_the_own_cluster_counts() {
+        let device = MemoryDrive::device(2 << 20);
+        assert_eq!(read(&device, CLUSTER).await, Ok(None));
+        write(&device, CLUSTER, Slot::of(NodeId(1)), mark(0, 9))
+            .await
+            .unwrap();
+        write(&device, CLUSTER, Slot::of(NodeId(15)), mark(0, 7))
+            .await
+            .unwrap();
+        write(&device, ClusterId([2; 16]), Slot::of(NodeId(2)), mark(5, 5))
+            .await
+            .unwrap();
+        assert_eq!(read(&device, CLUSTER).await, Ok(Some(mark(0, 9))));
+        write(&device, CLUSTER, Slot::RECOVERY, mark(1, 0)).await.unwrap();
+        assert_eq!(read(&device, CLUSTER).await, Ok(Some(mark(1, 0))));
+    }
+}

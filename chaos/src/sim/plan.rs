@@ -125,7 +125,7 @@ impl Plan {
             rebuild_delay_seconds: [1, 3, 5][rng.index(3)],
             scrub_period_seconds: [0, 0, 8, 30][rng.index(4)],
             interventions: [0, 1, 3][rng.index(3)],
-            loses_metadata: rng.chance(1, 3) && damaged.is_none(),
+            loses_metadata: rng.chance(1, 2) && damaged.is_none(),
         }
     }
 

@@ -65,7 +65,7 @@ pub(super) fn lose_metadata(cluster: &Rc<Cluster>, backup: &Backup) -> Result<()
     // The end of the run needs every volume and every server.
     let result = if !(0..usize::from(cluster.plan.volumes)).all(has_root) || !has_all_servers(&lost) {
         Ok(())
-    } else if has_all_servers(&backup) && cluster.draw(0, 1) == 0 && !is_noticed(cluster, backup.clone()) {
+    } else if has_all_servers(&backup) && cluster.draw(0, 2) > 0 && !is_noticed(cluster, backup.clone()) {
         return Ok(());
     } else {
         recover(cluster, &lost, &backup)

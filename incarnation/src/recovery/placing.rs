@@ -3,6 +3,9 @@
 //! A column that was moved may be found more than once, and its old copy may lie where another band is now. A column
 //! that was never written, or is on a missing drive, is not found at all.
 
+#[cfg(test)]
+mod tests;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 

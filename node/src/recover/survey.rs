@@ -172,7 +172,7 @@ impl Site {
                         name: drive.name.clone(),
                         label: label.clone(),
                     }),
-                    Err(reason) => drop(skipped.insert(format!("drive {location}: {reason}"))),
+                    Err(reason) => _ = skipped.insert(format!("drive {location}: {reason}")),
                 }
             }
         }
@@ -196,7 +196,7 @@ impl Site {
                         label,
                     }),
                     Err(Error::Refused(reason)) => {
-                        drop(skipped.insert(format!("drive {}: {reason}", drive.name)))
+                        _ = skipped.insert(format!("drive {}: {reason}", drive.name))
                     }
                     Err(error) => return Err(error),
                 }
@@ -269,7 +269,7 @@ impl Site {
             servers: reports.clone().map(|report| report.node.clone()).collect(),
             drives: drives.collect(),
             hints: reports.filter_map(|report| report.hint.clone()).collect(),
-            unix_now: std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs()),
+            unix_now: unix_now(),
         };
         let plan = recovery::plan(Rc::new(TokioEnv::new()), survey, choices.clone()).await;
         failure.take().map_or(Ok(plan), Err)
@@ -297,4 +297,9 @@ async fn scan(drive: &Drive, bar: &ProgressBar) -> Result<Vec<FoundChunk>, Error
         bar.inc(bytes);
     }
     Ok(chunks)
+}
+
+#[expect(clippy::disallowed_methods, reason = "for a date, not for an interval")]
+fn unix_now() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }

@@ -22,7 +22,7 @@ struct Restored {
 }
 
 impl Restored {
-    fn start(directory: &Path, level: u32) -> Self {
+    fn start(directory: &Path, level: u32, change: impl FnOnce(&Path)) -> Self {
         let archive = format!(
             "{}/../fixtures/level-{level}/cluster.tar.gz",
             env!("CARGO_MANIFEST_DIR")
@@ -35,6 +35,7 @@ impl Restored {
         let state = directory.join("n1/data/metadata/state");
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
         fs::rename(state.join("boot"), state.join(boot.trim())).unwrap();
+        change(directory);
 
         let claim = loop {
             match TcpListener::bind((Ipv4Addr::new(subnet[0], subnet[1], subnet[2], 254), 7420)) {
@@ -87,7 +88,7 @@ impl Restored {
 /// Opens the fixture of `level`, and runs `before_restart` between the first writes and the restart.
 fn opens_takes_writes_and_restarts(level: u32, before_restart: impl FnOnce(&mut Agents)) {
     let directory = folder();
-    let mut cluster = Restored::start(directory.path(), level);
+    let mut cluster = Restored::start(directory.path(), level, |_| ());
     let in_doubt = cluster.volumes.iter().map(|image| image.in_doubt.len());
     assert!(in_doubt.min() > Some(0), "it was killed under load");
     cluster.verify_and_write(1);
@@ -149,15 +150,69 @@ fn a_cluster_of_level_1_opens() {
 #[test]
 fn a_cluster_of_level_2_opens() {
     opens_takes_writes_and_restarts(2, |agents| {
-        let finished = agents.weft_json(&["upgrade", "finish"]).unwrap();
-        assert_eq!(finished["previous_level"], 2);
+        agents
+            .wait_until("the upgrade is finished", |agents| {
+                agents.weft_ok(&["upgrade", "finish"]).is_ok()
+            })
+            .unwrap();
     });
+}
+
+#[test]
+fn a_cluster_of_level_3_opens() {
+    opens_takes_writes_and_restarts(3, |agents| {
+        let finished = agents.weft_json(&["upgrade", "finish"]).unwrap();
+        assert_eq!(finished["previous_level"], 3);
+    });
+}
+
+/// Opens the fixture of `level` after deleting all its data directories.
+fn without_metadata(directory: &Path, level: u32) -> Restored {
+    Restored::start(directory, level, |directory| {
+        for node in 1..=NODES {
+            fs::remove_dir_all(directory.join(format!("n{node}/data"))).unwrap();
+        }
+    })
+}
+
+#[test]
+fn the_drives_of_level_0_are_recovered_once_the_block_sizes_are_stated() {
+    let directory = folder();
+    let mut cluster = without_metadata(directory.path(), 0);
+    let refused = cluster.agents.weft(&["recover", "--yes"]).unwrap();
+    let printed = String::from_utf8_lossy(&refused.stdout);
+    assert!(
+        refused.status.code() == Some(4) && printed.contains("--block-size"),
+        "{refused:?}"
+    );
+    let sizes = cluster
+        .volumes
+        .iter()
+        .map(|image| format!("--block-size={}={}", image.name, image.block_bytes));
+    let mut command = cluster.agents.command(&["recover", "--yes"]);
+    let recovered = command.args(sizes).output().unwrap();
+    assert!(recovered.status.success(), "{recovered:?}");
+    for image in &cluster.volumes {
+        cluster
+            .agents
+            .weft_ok(&["volume", "attach", &image.name, "--host", contents::HOSTNQN])
+            .unwrap();
+    }
+    cluster.verify_and_write(1);
+}
+
+#[test]
+fn the_drives_of_level_3_are_recovered() {
+    let directory = folder();
+    let mut cluster = without_metadata(directory.path(), 3);
+    cluster.agents.weft_ok(&["recover", "--yes"]).unwrap();
+    cluster.verify_and_write(1);
 }
 
 #[test]
 fn a_node_that_is_lost_before_the_upgrade_is_finished_can_be_rebuilt_and_removed() {
     let directory = folder();
-    let mut cluster = Restored::start(directory.path(), 0);
+    let mut cluster = Restored::start(directory.path(), 0, |_| ());
     cluster.verify_and_write(1);
     let agents = &mut cluster.agents;
     agents.kill(4).unwrap();

@@ -19,6 +19,7 @@ mod identify;
 mod interrupted;
 mod log_budget;
 mod operations;
+mod recovery;
 mod replaced;
 mod resize;
 mod sigterm;

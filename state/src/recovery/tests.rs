@@ -1,1 +1,143 @@
+use std::collections::BTreeSet;
 
+use weft_proto::band::{BandPurpose, ChunkSize};
+use weft_proto::id::{BandId, Epoch, VolumeId};
+
+use super::*;
+use crate::tests::Checked;
+use crate::{BandPage, NextIds};
+
+/// A cluster at level 3 whose volume has had a band granted on drives 1 and 2 at that level.
+fn serving() -> (Checked, VolumeId, Band) {
+    let (mut cluster, volume, _) = Checked::serving();
+    cluster.accept(Command::RaiseLevel {
+        level: Level::RECOVERY,
+        supported_by: cluster.state.map.incarnations.keys().copied().collect(),
+    });
+    let band = cluster.band(volume);
+    (cluster, volume, band)
+}
+
+fn check(drive: u32, generation: u64, serial: u64) -> Command {
+    let marks = [(DriveId(drive), GrantMark { generation, serial })];
+    Command::Recovery(RecoveryCommand::CheckMarks(marks.into()))
+}
+
+#[test]
+fn a_newer_mark_stops_every_grant_and_every_deletion() {
+    let (mut cluster, volume, band) = serving();
+    assert_eq!(cluster.apply(check(1, 0, band.id.0)), Reply::Unchanged);
+    assert_eq!(cluster.apply(check(1, 0, band.id.0 + 1)), Reply::Applied);
+    assert_eq!(cluster.state.map.outdated.as_ref().unwrap().drive, "drive-1");
+    let granted = cluster.grant(volume, BandPurpose::Internal, ChunkSize::Mib1);
+    assert!(matches!(granted, Reply::Refused(_)), "{granted:?}");
+    let update = cluster.root(volume, band.id, &[]);
+    for command in [
+        Command::PublishRoot { update },
+        Command::DeleteVolume { volume },
+        check(2, 0, 0),
+    ] {
+        let refusal = cluster.refuse(command).to_string();
+        assert!(
+            refusal.contains("older than drive drive-1") && refusal.contains("weft recover"),
+            "{refusal}"
+        );
+    }
+}
+
+#[test]
+fn a_drive_that_comes_late_is_compared_with_its_own_grants() {
+    let (mut cluster, volume, band) = serving();
+    cluster.band(volume);
+    cluster.band(volume);
+    assert_eq!(cluster.apply(check(3, 0, band.id.0 + 1)), Reply::Applied);
+}
+
+#[test]
+fn a_later_generation_outdates_the_state() {
+    assert_eq!(serving().0.apply(check(1, 1, 0)), Reply::Applied);
+}
+
+/// Returns the commands that restore `old`, whose volume has its root in its first band.
+fn restoring(old: &ClusterState, id: VolumeId) -> [RecoveryCommand; 3] {
+    let (volume, layout) = (&old.map.volumes[&id], &old.layouts[&id]);
+    let mut bands = old.bands(id, BandPage::ALL).unwrap();
+    let cluster = RestoredCluster {
+        catalog: Catalog::of(&old.map, None).unwrap(),
+        missing: BTreeSet::from([DriveId(2)]),
+        next: NextIds {
+            band: 100,
+            ..old.next
+        },
+    };
+    let volume = RestoredVolume {
+        id,
+        name: volume.name.clone(),
+        size_bytes: volume.size_bytes,
+        geometry: volume.geometry,
+        layer: volume.layer,
+        record: VolumeRecord::of(volume),
+        epoch: Epoch(50),
+        root: layout.root.unwrap(),
+        root_band: bands.remove(0),
+        root_version: 1,
+        ended: Vec::new(),
+    };
+    [
+        RecoveryCommand::RestoreCluster(Box::new(cluster)),
+        RecoveryCommand::RestoreVolume(Box::new(volume)),
+        RecoveryCommand::RestoreBands(bands),
+    ]
+}
+
+#[test]
+fn a_new_generation_takes_the_layout_once_and_a_running_cluster_never() {
+    let (mut cluster, volume, band) = serving();
+    let old = cluster.state.clone();
+    let commands = restoring(&old, volume).map(Command::Recovery);
+    for command in commands.clone() {
+        cluster.refuse(command);
+    }
+    cluster.state = ClusterState::default();
+    let mut identity = old.map.cluster.clone().unwrap();
+    identity.generation = 1;
+    cluster.accept(Command::Init(identity));
+    cluster.accept(Command::RaiseLevel {
+        level: Level::RECOVERY,
+        supported_by: BTreeSet::new(),
+    });
+    for command in commands.clone() {
+        assert_eq!(cluster.apply(command.clone()), Reply::Applied);
+        assert_eq!(cluster.apply(command), Reply::Unchanged);
+    }
+    let overlapping = Band {
+        id: BandId(99),
+        ..band
+    };
+    cluster.refuse(Command::Recovery(RecoveryCommand::RestoreBands(vec![
+        overlapping,
+    ])));
+    assert_eq!(
+        cluster.apply(check(1, 0, u64::MAX)),
+        Reply::Unchanged,
+        "a former generation's mark"
+    );
+
+    cluster.start(weft_proto::id::NodeId(1));
+    cluster.refuse(commands[2].clone());
+    assert_eq!(cluster.begin(volume, 1), Ok(Epoch(51)));
+    let grant = cluster.state.epoch_grant(volume, BandPage::ALL).unwrap();
+    assert_eq!((grant.recover, grant.from_drives), (Some(Epoch(1)), true));
+    assert_eq!(Some(grant.bands), old.bands(volume, BandPage::ALL));
+}
+
+#[test]
+fn a_catalog_tells_deleted_volumes_from_newer_ones() {
+    let (mut cluster, kept, _) = serving();
+    let deleted = cluster.volume("deleted");
+    let earlier = Catalog::of(&cluster.state.map, None).unwrap();
+    cluster.state.map.volumes.remove(&deleted);
+    let catalog = Catalog::of(&cluster.state.map, Some(earlier.last_volume)).unwrap();
+    let verdicts = [kept, deleted, VolumeId(deleted.0 + 1)].map(|volume| catalog.has_deleted(volume));
+    assert_eq!(verdicts, [false, true, false]);
+}

@@ -242,9 +242,20 @@ impl DataPlane {
 
     /// Applies each new version of the cluster map.
     async fn follow(self: Rc<Self>) {
-        let mut receiver = self.map.clone();
+        let (mut receiver, mut is_outdated) = (self.map.clone(), false);
         loop {
             let map = receiver.borrow_and_update().clone();
+            if let Some(outdated) = map
+                .outdated
+                .as_ref()
+                .filter(|_| !std::mem::replace(&mut is_outdated, true))
+            {
+                tracing::error!(
+                    drive = outdated.drive,
+                    "the metadata is older than the drives, so no volume is served; {}",
+                    weft_state::recovery::Outdated::REMEDY
+                );
+            }
             self.followed.replace(map.clone());
             metrics::gauge!(crate::metrics::CLUSTER_LEVEL).set(map.level.0);
             self.follow_drives(&map);

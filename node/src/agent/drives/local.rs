@@ -113,7 +113,14 @@ impl LocalDrive {
                 Err(LabelError::Absent) => label::expect_empty(&self.device()).await,
                 Err(error) => Err(error),
             };
-            free.map_err(|error| anyhow!("{}: {error}; use --force to overwrite it", context()))?;
+            free.map_err(|error| match error {
+                LabelError::OtherCluster { .. } => anyhow!(
+                    "{}: {error}; if that cluster has lost its data directories, `weft recover` brings its data back; \
+                     use --force to overwrite it",
+                    context()
+                ),
+                _ => anyhow!("{}: {error}; use --force to overwrite it", context()),
+            })?;
         }
         self.fresh_label(cluster).with_context(context).map(|_| ())
     }

@@ -256,6 +256,55 @@ fn the_root_of_the_format_page_decodes_and_encodes() {
     );
 }
 
+/// Returns the example root in version 4, with `flags`, and with `sections` behind its body.
+fn fourth_version(flags: u8, sections: &[u8]) -> Vec<u8> {
+    let mut root = example("root");
+    root.truncate(144 + 0x135);
+    root.extend_from_slice(sections);
+    (root[8], root[120]) = (4, flags);
+    let (length, crc) = (
+        (root.len() as u32 - 144).to_le_bytes(),
+        crc32c(&root[144..]).to_le_bytes(),
+    );
+    root[104..120].copy_from_slice(&[length, crc, length, crc].concat());
+    let crc = crc32c(&root[..140]);
+    root[140..144].copy_from_slice(&crc.to_le_bytes());
+    root
+}
+
+#[test]
+fn a_root_of_version_4_has_flags_and_sections() {
+    let sections = [2, 0, 0, 0, 2, 0, 2, 0, 0, 0, b'{', b'}', 0x40, 1, 0, 0, 0, 0];
+    let bytes = fourth_version(1, &sections);
+    let store = MemoryStore::new(10);
+    let head = RootHead::read(&bytes, Some(IDENTITY)).unwrap();
+    assert!(head.is_first_of_epoch());
+    let expected = Root {
+        first_of_epoch: true,
+        extensions: [(Root::VOLUME_RECORD, b"{}".to_vec()), (0x140, Vec::new())].into(),
+        ..example_root()
+    };
+    assert_eq!(run(head.load(&*store.handle())).unwrap(), expected);
+    let body = crate::map::root_format::encode_body(&expected);
+    assert_eq!(
+        crate::map::root_format::encode_head(&expected, &body, None),
+        bytes
+    );
+}
+
+#[test]
+fn a_root_with_an_unknown_required_section_is_refused_by_its_tag() {
+    let head = RootHead::read(
+        &fourth_version(0, &[1, 0, 0, 0, 0x41, 1, 0, 0, 0, 0]),
+        Some(IDENTITY),
+    )
+    .unwrap();
+    let error = run(head.load(&*MemoryStore::new(10).handle()))
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("required section 321 is unknown"), "{error}");
+}
+
 fn each_flipped_bit(bytes: &[u8], mut check: impl FnMut(usize, Vec<u8>)) {
     for bit in 0..bytes.len() * 8 {
         let mut flipped = bytes.to_vec();
