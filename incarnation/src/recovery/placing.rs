@@ -48,6 +48,8 @@ pub(super) struct Draft {
     pub(super) band: Band,
     /// The columns that some stripe has a shard on, bit c for column c.
     used: u32,
+    /// The columns that have had to take a copy with fewer shards than another, likewise.
+    damaged: u32,
     /// By column, best first.
     copies: Vec<Vec<Copy>>,
     chosen: Vec<Option<Copy>>,
@@ -71,16 +73,23 @@ impl Draft {
             else {
                 continue;
             };
+            // The count alone could mislead, since an old copy has shards of abandoned stripes that a rebuilt one lacks.
+            // But the next user of a chunk overwrites it from the start.
+            let starts_earlier = |(_, other): &(DriveId, &FoundChunk)| {
+                other.column == chunk.column && other.first_stripe < chunk.first_stripe
+            };
+            let shards = u64::from(chunk.shards) * if found.iter().any(starts_earlier) { 1 } else { 2 };
             copies.push(Copy {
                 at,
                 relative_mib,
                 room_mib: area.end_mib.saturating_sub(at.offset_mib),
-                score: 2 * u64::from(chunk.shards) + 1 + u64::from(band.columns.get(column) == Some(&at)),
+                score: 2 * shards + 1 + u64::from(band.columns.get(column) == Some(&at)),
             });
         }
         let mut draft = Self {
             band: band.clone(),
             used,
+            damaged: 0,
             copies,
             chosen: Vec::new(),
         };
@@ -154,26 +163,26 @@ impl Draft {
         self.used & (1 << column) != 0
     }
 
-    /// Returns the draft without the chosen copy of `column`, and how bad that is: whether more than m columns are then
-    /// missing, and the loss as a share of the fullest column.
+    /// Returns the draft without the chosen copy of `column`, and how bad that is: whether it loses shards and then has
+    /// more than m columns missing or damaged, and the loss as a share of the fullest column.
     fn without(&self, column: usize) -> (Self, (bool, u64)) {
         let mut other = self.clone();
         other.copies[column].retain(|copy| Some(*copy) != self.chosen[column]);
         other.choose();
-        let missing = (0..)
-            .zip(&other.chosen)
-            .filter(|(column, copy)| copy.is_none() && other.is_used(*column));
-        let is_lost = missing.count() > usize::from(self.band.geometry.m);
-        let fullest = self
-            .chosen
-            .iter()
-            .flatten()
-            .map(|copy| copy.score)
-            .max()
-            .unwrap_or(1);
-        let loss = (total(&self.chosen) - total(&other.chosen).min(total(&self.chosen))) * 1000 / fullest;
-        let is_fatal = is_lost && other.chosen[column].is_none();
-        (other, (is_fatal, loss))
+        let mut is_worse = false;
+        let mut bad_columns = 0;
+        for (column, (before, after)) in self.chosen.iter().zip(&other.chosen).enumerate() {
+            let shards = |copy: &Option<Copy>| copy.map(|copy| (copy.score - 1) / 2);
+            if shards(after) < shards(before) {
+                is_worse = true;
+                other.damaged |= 1 << column;
+            }
+            let is_missing = after.is_none() && other.is_used(column);
+            bad_columns += u8::from(is_missing || other.damaged & (1 << column) != 0);
+        }
+        let fullest = self.chosen.iter().flatten().map(|copy| copy.score).max();
+        let loss = total(&self.chosen).saturating_sub(total(&other.chosen)) * 1000 / fullest.unwrap_or(1);
+        (other, (is_worse && bad_columns > self.band.geometry.m, loss))
     }
 
     /// Whether the band's chunks may have this size.

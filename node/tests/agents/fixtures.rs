@@ -168,11 +168,18 @@ fn a_cluster_of_level_3_opens() {
 
 /// Opens the fixture of `level` after deleting all its data directories.
 fn without_metadata(directory: &Path, level: u32) -> Restored {
-    Restored::start(directory, level, |directory| {
+    let cluster = Restored::start(directory, level, |directory| {
         for node in 1..=NODES {
             fs::remove_dir_all(directory.join(format!("n{node}/data"))).unwrap();
         }
-    })
+    });
+    let listens = |address: &String| std::net::TcpStream::connect(address).is_ok();
+    let all_listen = |agents: &Agents| agents.control_addresses().iter().all(listens);
+    cluster
+        .agents
+        .wait_until("all agents listen", all_listen)
+        .unwrap();
+    cluster
 }
 
 #[test]

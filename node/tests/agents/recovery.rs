@@ -45,8 +45,15 @@ fn kill_all(agents: &mut Agents) {
     (0..agents.list.len()).for_each(|node| agents.kill(node).unwrap());
 }
 
+/// Starts an agent, and waits until it listens.
+fn start(agents: &mut Agents, node: usize) {
+    agents.start(node).unwrap();
+    let listens = |agents: &Agents| std::net::TcpStream::connect(&agents.control_addresses()[node]).is_ok();
+    agents.wait_until("the agent listens", listens).unwrap();
+}
+
 fn start_all(agents: &mut Agents) {
-    (0..agents.list.len()).for_each(|node| agents.start(node).unwrap());
+    (0..agents.list.len()).for_each(|node| start(agents, node));
 }
 
 fn lose_data_dir(agents: &Agents, node: usize) {
@@ -174,7 +181,7 @@ fn a_cluster_is_recovered_from_its_drives_alone_with_a_server_missing() {
     let before = agents.weft_json(&["volume", "show", "kept"]).unwrap();
     kill_all(&mut agents);
     (0..3).for_each(|node| lose_data_dir(&agents, node));
-    (0..2).for_each(|node| agents.start(node).unwrap());
+    (0..2).for_each(|node| start(&mut agents, node));
 
     let refused = agents
         .weft(&[
@@ -196,7 +203,7 @@ fn a_cluster_is_recovered_from_its_drives_alone_with_a_server_missing() {
         "two servers are too many: {found}"
     );
 
-    agents.start(2).unwrap();
+    start(&mut agents, 2);
     let (code, found) = recover(&agents, &["--yes"]);
     assert_eq!((code, results(&found)), (0, json!([["kept", "complete"]])));
     assert_eq!(found["missing_drives"], json!(["n4-drive1"]));
@@ -208,7 +215,7 @@ fn a_cluster_is_recovered_from_its_drives_alone_with_a_server_missing() {
     assert!(agents.weft_ok(&["pool", "list"]).unwrap().contains("spare"));
 
     // The server that was left out still has the former generation's identity.
-    agents.start(3).unwrap();
+    start(&mut agents, 3);
     let is_told = |agents: &Agents| {
         fs::read_to_string(agents.list[3].log_path())
             .unwrap()
@@ -219,7 +226,7 @@ fn a_cluster_is_recovered_from_its_drives_alone_with_a_server_missing() {
         .unwrap();
     agents.kill(3).unwrap();
     lose_data_dir(&agents, 3);
-    agents.start(3).unwrap();
+    start(&mut agents, 3);
     agents
         .weft_ok(&["join", "--agent", &agents.control_addresses()[3]])
         .unwrap();
@@ -269,7 +276,7 @@ fn an_interrupted_recovery_with_a_surviving_member_and_an_external_drive_can_be_
     for node in 1..3 {
         agents.kill(node).unwrap();
         lose_data_dir(&agents, node);
-        agents.start(node).unwrap();
+        start(&mut agents, node);
     }
 
     // The command and an agent are killed as soon as a drive is stamped.
@@ -287,7 +294,7 @@ fn an_interrupted_recovery_with_a_surviving_member_and_an_external_drive_can_be_
     interrupted.kill().unwrap();
     interrupted.wait().unwrap();
     agents.kill(0).unwrap();
-    agents.start(0).unwrap();
+    start(&mut agents, 0);
     // It may have got so far that only joins are left, or nothing.
     let is_whole = |agents: &Agents| {
         let _ = agents.weft(&["recover", "--yes"]);

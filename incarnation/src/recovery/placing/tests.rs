@@ -50,7 +50,8 @@ fn placed(bands: &[(u32, &[Seen])]) -> Vec<(u32, Vec<(u32, u32)>)> {
                 shards,
                 rows: *rows,
                 columns_used: if shards == 1 { 0b011 } else { 0b111 },
-                first_stripe: StripeNumber(1),
+                // Copies at offset 40 have lost their first rows.
+                first_stripe: StripeNumber(if offset_mib == 40 { 3 } else { 1 }),
                 last_plain_stripe: StripeNumber(1),
                 closed_through: StripeNumber(0),
                 host_blocks_end: 0,
@@ -124,4 +125,18 @@ fn a_band_with_few_rows_gets_the_chunk_size_of_its_slab() {
     let bands = placed(&[(2000, &full), (4, &nearly_empty), (4, &next_to_that)]);
     assert_eq!(bands[1], (8, vec![(1, 9), (2, 9), (4, 65)]));
     assert_eq!(bands[2], (8, vec![(4, 73), (2, 65), (3, 65)]));
+}
+
+#[test]
+fn a_copy_that_has_lost_its_start_loses_although_it_has_more_shards() {
+    let seen = [(1, 40, 0, 62), (4, 1, 0, 60), (2, 1, 1, 60), (3, 1, 2, 60)];
+    assert_eq!(placed(&[(256, &seen)])[0].1[0], (4, 1));
+}
+
+#[test]
+fn a_damaged_second_copy_is_no_reason_to_give_way() {
+    // The second band's column 2 is on the missing drive, so it cannot take its damaged old copy of column 0.
+    let moved = [(1, 1, 0, 30), (2, 1, 1, 60), (3, 1, 2, 60)];
+    let rebuilt = [(1, 1, 0, 20), (4, 1, 0, 19), (2, 2, 1, 20)];
+    assert_eq!(placed(&[(256, &moved), (100, &rebuilt)])[1].1[0], (1, 1));
 }
