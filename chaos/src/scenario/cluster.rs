@@ -38,7 +38,7 @@ const VOTERS: usize = 2 * M + 1;
 const DRIVES_PER_NODE: u32 = 2;
 
 /// Limit of every wait, besides [`WAIT_PER_MIB`]. It is generous, because a slow machine is no failure.
-const WAIT_LIMIT: Duration = Duration::from_secs(180);
+pub(super) const WAIT_LIMIT: Duration = Duration::from_secs(180);
 /// Time that a wait may take longer for each MiB of bulk data.
 const WAIT_PER_MIB: Duration = Duration::from_millis(100);
 /// Pause between two polls that run a command.

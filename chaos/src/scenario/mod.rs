@@ -13,6 +13,7 @@ mod interrupt;
 mod load;
 mod loss;
 mod observer;
+mod recover;
 mod report;
 mod restart;
 
@@ -39,6 +40,8 @@ pub enum Scenario {
     Drain,
     /// One node after the other restarts in maintenance mode, which must copy nothing.
     RollingRestart,
+    /// All agents are killed, their data directories go back to a backup or are lost, and `weft recover` runs.
+    Recover,
     /// Measures rebuilds on an idle cluster against sequential writes, and then under load.
     RebuildRate,
 }
@@ -50,6 +53,7 @@ impl Scenario {
         match self {
             Self::NodeLoss | Self::Drain => 4,
             Self::DriveLoss | Self::Expand | Self::RebuildRate => 3,
+            Self::Recover => 2,
             Self::RollingRestart => cluster::NODES,
         }
     }
@@ -99,6 +103,7 @@ pub fn run(settings: &Settings, directory: &Path) -> anyhow::Result<Report> {
             Scenario::Expand => expand::run(&mut cluster, rounds),
             Scenario::Drain => drain::run(&mut cluster, rounds),
             Scenario::RollingRestart => restart::run(&mut cluster, rounds),
+            Scenario::Recover => recover::run(&mut cluster, rounds),
             Scenario::RebuildRate => loss::measure_rate(&mut cluster, rounds, write_rate),
         }?;
         loss::lose_m_more(&mut cluster, settings.scenario == Scenario::DriveLoss)
