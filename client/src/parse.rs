@@ -1,95 +1,133 @@
-//! Parsers for sizes and durations as people write them. An error is a message with the value and the accepted form.
+//! Parsers for values as people write them. An error is a message with the value and the accepted form.
 
 use std::time::Duration;
 
+use weft_proto::nqn::{Nqn, escape, is_unprintable, trim};
 use weft_proto::units::MIB;
+use weft_state::names::is_name_character;
 
-/// Parses a size with an optional binary unit into bytes. It must be a positive multiple of 1 MiB.
+/// The letters of the binary units, from KiB up.
+const UNIT_LETTERS: &str = "kmgtp";
+
+/// Parses a size into bytes. It must be a positive multiple of 1 MiB, and is never rounded.
+///
+/// The number may have a decimal point. The unit is binary and in any letter case: `G`, `Gi` and `GiB` are the same.
+/// `GB` is refused, because some programs mean 10^9 bytes by it and others 2^30.
 pub fn size(text: &str) -> Result<u64, String> {
-    const UNITS: [(&str, u64); 10] = [
-        ("KiB", 1 << 10),
-        ("MiB", 1 << 20),
-        ("GiB", 1 << 30),
-        ("TiB", 1 << 40),
-        ("PiB", 1 << 50),
-        ("K", 1 << 10),
-        ("M", 1 << 20),
-        ("G", 1 << 30),
-        ("T", 1 << 40),
-        ("P", 1 << 50),
-    ];
-    let (digits, unit) = UNITS
-        .iter()
-        .find_map(|(suffix, unit)| text.strip_suffix(suffix).map(|digits| (digits, *unit)))
-        .unwrap_or((text, 1));
-    let bytes = Some(digits.trim())
-        // `+10GiB` could be meant as an increment.
-        .filter(|digits| !digits.starts_with('+'))
-        .and_then(|digits| digits.parse::<u64>().ok())
-        .and_then(|count| count.checked_mul(unit))
-        .ok_or_else(|| {
-            format!("`{text}` is not a size; use a whole number with KiB, MiB, GiB, TiB or PiB")
-        })?;
-    match bytes % MIB {
-        _ if bytes == 0 => Err(format!("`{text}` is zero; the minimum is 1MiB")),
-        0 => Ok(bytes),
-        _ if unit == 1 => Err(format!(
-            "`{text}` is in bytes; add a unit, such as {}GiB",
-            digits.trim()
-        )),
-        _ => Err(format!("`{text}` is {bytes} bytes, not a multiple of 1 MiB")),
+    let shown = escape(text);
+    let malformed =
+        || format!("`{shown}` is not a size; use a number with KiB, MiB, GiB, TiB or PiB, such as 1.5TiB");
+    let text = text.trim();
+    // No sign is accepted: `+10GiB` could be meant as an increment.
+    let number_end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
+    let (number, suffix) = text.split_at(number_end.unwrap_or(text.len()));
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
+        return Err(malformed());
     }
+    let suffix = suffix.trim_start().to_ascii_lowercase();
+    let unit: u64 = match suffix.split_at_checked(1) {
+        _ if matches!(suffix.as_str(), "" | "b") => 1,
+        Some((letter, "" | "i" | "ib")) => 1024 << (10 * UNIT_LETTERS.find(letter).ok_or_else(malformed)?),
+        Some((letter, "b")) if UNIT_LETTERS.contains(letter) => {
+            let letter = letter.to_ascii_uppercase();
+            return Err(format!(
+                "`{shown}` is ambiguous: {letter}B can be a power of 1000 or of 1024; use {number}{letter}iB for the \
+                 power of 1024"
+            ));
+        }
+        _ => return Err(malformed()),
+    };
+    let (fraction_bytes, is_exact) = multiply_fraction(fraction, unit);
+    let bytes = format!("0{whole}")
+        .parse::<u64>()
+        .ok()
+        .and_then(|count| count.checked_mul(unit)?.checked_add(fraction_bytes))
+        .ok_or_else(|| format!("`{shown}` is too large; use less than 16384PiB"))?;
+    match bytes % MIB {
+        0 if is_exact && bytes == 0 => Err(format!("`{shown}` is zero; the minimum is 1MiB")),
+        0 if is_exact => Ok(bytes),
+        _ if suffix.is_empty() => Err(format!(
+            "`{shown}` is in bytes, and not a multiple of 1 MiB; add a unit, such as {number}GiB"
+        )),
+        _ => Err(format!(
+            "`{shown}` is not a multiple of 1 MiB; the next larger one is {}MiB",
+            bytes / MIB + 1
+        )),
+    }
+}
+
+/// Returns `unit` times the decimal fraction with these `digits`, rounded down, and whether that is exact. Long
+/// multiplication is exact for any number of digits.
+fn multiply_fraction(digits: &str, unit: u64) -> (u64, bool) {
+    digits.bytes().rev().fold((0, true), |(carry, is_exact), digit| {
+        let product = u64::from(digit - b'0') * unit + carry;
+        (product / 10, is_exact && product.is_multiple_of(10))
+    })
+}
+
+/// Parses a [`size`] per second, such as `64MiB/s` or `1.5G`, into MiB per second.
+pub fn rate(text: &str) -> Result<u64, String> {
+    let trimmed = text.trim();
+    let per_second = trimmed.strip_suffix("/s").or(trimmed.strip_suffix("/S"));
+    let bytes = size(per_second.unwrap_or(trimmed)).map_err(|_| {
+        format!(
+            "`{}` is not a rate: use a multiple of 1 MiB/s with MiB/s or GiB/s, such as 64MiB/s",
+            escape(text)
+        )
+    })?;
+    Ok(bytes / MIB)
+}
+
+/// Checks a name of at most `bytes_max` bytes. `what` describes it in the error.
+pub(crate) fn name(what: &str, text: &str, bytes_max: usize) -> Result<(), String> {
+    let starts_well = text.starts_with(|c: char| c.is_ascii_alphanumeric());
+    if starts_well && text.len() <= bytes_max && text.chars().all(is_name_character) {
+        return Ok(());
+    }
+    Err(format!(
+        "{what} `{}` is invalid: use 1 to {bytes_max} ASCII letters, digits, `-`, `_` and `.`, starting with a \
+         letter or digit",
+        escape(text)
+    ))
+}
+
+/// Parses an NQN that was typed or read from a file. Surrounding white space is dropped.
+pub fn nqn(text: &str) -> Result<Nqn, String> {
+    let name = trim(text);
+    let invalid = |reason: &str| format!("`{}` is not an NQN: {reason}", escape(name));
+    if name.contains(is_unprintable) {
+        return Err(invalid("it has a control or invisible character; remove it"));
+    }
+    name.parse::<Nqn>().map_err(|error| invalid(&error.to_string()))
 }
 
 /// Parses a positive duration in whole seconds, such as `90s` or `1h 30m`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    match humantime::parse_duration(text) {
-        Ok(duration) if duration.is_zero() || duration.subsec_nanos() > 0 => {
-            Err(format!("`{text}` is invalid: use whole seconds, at least 1s"))
+    let shown = escape(text);
+    match sum_of_terms(text.trim()) {
+        Some(duration) if duration.is_zero() || duration.subsec_nanos() > 0 => {
+            Err(format!("`{shown}` is invalid: use whole seconds, at least 1s"))
         }
-        Ok(duration) => Ok(duration),
-        Err(_) => Err(format!(
-            "`{text}` is not a duration: use a number with s, m, h or d, such as 10m"
+        Some(duration) => Ok(duration),
+        None => Err(format!(
+            "`{shown}` is not a duration: use a number with s, m, h or d, such as 10m"
         )),
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sizes_have_binary_units_and_are_whole_mebibytes() {
-        assert_eq!(size("10GiB"), Ok(10 << 30));
-        assert_eq!(size("3M"), Ok(3 << 20));
-        assert!(size("10KiB").unwrap_err().contains("multiple of 1 MiB"));
-        for text in ["", "x", "0", "18446744073709551615TiB", "-1GiB", "+1GiB"] {
-            assert!(size(text).is_err(), "{text}");
-        }
+/// Adds the terms of a duration one by one, because humantime panics if their nanoseconds carry beyond 2^64 seconds.
+fn sum_of_terms(mut text: &str) -> Option<Duration> {
+    let mut sum = Duration::ZERO;
+    while !text.is_empty() {
+        let unit = text.find(char::is_alphabetic)?;
+        let next = text[unit..].find(|c: char| c.is_ascii_digit());
+        let (term, rest) = text.split_at(next.map_or(text.len(), |next| unit + next));
+        sum = sum.checked_add(humantime::parse_duration(term).ok()?)?;
+        text = rest;
     }
-
-    #[test]
-    fn durations_have_units_and_are_whole_seconds() {
-        for (text, seconds) in [
-            ("1s", 1),
-            ("10m", 600),
-            ("1h30m", 5400),
-            ("1h 30min", 5400),
-            ("7d", 604_800),
-        ] {
-            assert_eq!(duration(text), Ok(Duration::from_secs(seconds)));
-        }
-        for text in [
-            "",
-            "10",
-            "0",
-            "0s",
-            "500ms",
-            "-1h",
-            "off",
-            "99999999999999999999d",
-        ] {
-            assert!(duration(text).is_err(), "{text}");
-        }
-    }
+    Some(sum)
 }
+
+#[cfg(test)]
+mod tests;

@@ -251,7 +251,7 @@ fn malformed_arguments_are_rejected_before_any_request() {
     assert!(Client::new(Vec::<String>::new()).is_err() && Client::new(["127.0.0.1"]).is_err());
     let client = Client::new(["127.0.0.1:1"]).unwrap();
     rejects(client.init("127.0.0.1", "name", 3, false));
-    rejects(client.init("127.0.0.1:1", "Name", 3, false));
+    rejects(client.init("127.0.0.1:1", "a name", 3, false));
     rejects(client.init("127.0.0.1:1", "name", 2, false));
     rejects(client.join("127.0.0.1", false));
     rejects(client.create_pool("p", Geometry { k: 17, m: 1 }, DomainLevel::Node));

@@ -8,21 +8,19 @@ use std::path::Path;
 use weft_proto::band::{DATA_SHARDS_MAX, Geometry, PARITY_SHARDS_MAX};
 use weft_proto::units::MIB;
 
-use crate::{Error, Result};
+use crate::{Error, Result, parse};
 
-/// Maximum length of a cluster, node, pool or volume name, in bytes. Every NQN built from such a name fits its limit.
-pub const NAME_BYTES_MAX: usize = 32;
+/// Maximum length of a node, rack, pool or volume name, in bytes. Every NQN built from such a name fits its limit.
+pub const NAME_BYTES_MAX: usize = weft_state::names::NAME_BYTES_MAX;
 
-/// Checks a name that becomes part of NQNs and file names. `what` describes it in the error, as in "volume name".
+/// Checks a name that becomes part of NQNs and metric labels. `what` describes it in the error, as in "volume name".
 pub fn name(what: &str, name: &str) -> Result<()> {
-    let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(allowed) && !name.starts_with('-') {
-        return Ok(());
-    }
-    Err(Error::invalid(format!(
-        "{what} `{name}` is invalid: use 1 to {NAME_BYTES_MAX} lower-case letters, digits and hyphens, not starting \
-         with a hyphen"
-    )))
+    parse::name(what, name, NAME_BYTES_MAX).map_err(Error::invalid)
+}
+
+/// Checks a cluster's name. Its limit is lower, because a cluster is named before its level is raised.
+pub fn cluster_name(name: &str) -> Result<()> {
+    parse::name("cluster name", name, weft_state::names::SHORT_NAME_BYTES_MAX).map_err(Error::invalid)
 }
 
 /// Checks that an agent's control address has the form `HOST:PORT`.
@@ -110,14 +108,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_short_and_lower_case() {
-        for good in ["a", "vm-1", "0", &"x".repeat(NAME_BYTES_MAX)] {
+    fn names_of_other_systems_are_accepted() {
+        for good in [
+            "a",
+            "vm_1",
+            "0",
+            "pvc-0b9c1f0e-6f0c-4a51-9d55-2f4c1f0e6f0c",
+            "Node1.example.org",
+            &"x".repeat(NAME_BYTES_MAX),
+        ] {
             assert_eq!(name("name", good), Ok(()));
         }
-        for bad in ["", "-a", "A", "a_b", "a:b", "é", &"x".repeat(NAME_BYTES_MAX + 1)] {
+        for bad in [
+            "",
+            "-a",
+            "..",
+            "a b",
+            "a/b",
+            "a:b",
+            "é",
+            &"x".repeat(NAME_BYTES_MAX + 1),
+        ] {
             let error = name("volume name", bad).unwrap_err();
             assert!(error.message().starts_with(&format!("volume name `{bad}`")));
         }
+        assert!(cluster_name(&"x".repeat(64)).is_ok() && cluster_name(&"x".repeat(65)).is_err());
     }
 
     #[test]

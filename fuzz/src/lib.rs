@@ -24,6 +24,7 @@ pub mod raft_snapshot;
 pub mod reservation;
 pub mod stripe;
 pub mod target_queue;
+pub mod text;
 
 /// Writes seeds to the folder that `WEFT_FUZZ_SEEDS` names, if it names one. libFuzzer calls it before it reads its
 /// corpus.

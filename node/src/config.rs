@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use weft_block::polling::SPAN_DEFAULT;
 use weft_incarnation::bounds::Bounds;
 use weft_proto::band::DriveClass;
@@ -18,7 +19,7 @@ use weft_volume::settings::Settings;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The node's name, unique in the cluster: lower-case letters, digits and hyphens, at most 32.
+    /// The node's name, unique in the cluster: up to 128 letters, digits, `-`, `_` and `.`.
     pub name: String,
     /// The rack, a failure domain above the node.
     #[serde(default = "default_rack")]
@@ -54,8 +55,8 @@ pub struct Config {
 pub struct DriveConfig {
     /// A raw block device, or a file of fixed size (sparse is fine). It must exist.
     pub path: PathBuf,
-    /// `scm`, `tlc` or `qlc`.
-    #[serde(default = "default_class")]
+    /// `scm`, `tlc` or `qlc`, in any letter case.
+    #[serde(default = "default_class", deserialize_with = "class_in_any_case")]
     pub class: DriveClass,
 }
 
@@ -144,6 +145,12 @@ fn default_rack() -> String {
 
 const fn default_class() -> DriveClass {
     DriveClass::Tlc
+}
+
+fn class_in_any_case<'de, D: Deserializer<'de>>(deserializer: D) -> Result<DriveClass, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    let class = text.to_ascii_lowercase().parse();
+    class.map_err(|_| D::Error::unknown_variant(&text, &["scm", "tlc", "qlc"]))
 }
 
 const fn loopback(port: u16) -> SocketAddr {
@@ -297,7 +304,7 @@ impl Config {
     }
 }
 
-/// Checks a name that becomes part of NQNs and file names.
+/// Checks a name that becomes part of NQNs and metric labels.
 ///
 /// # Errors
 /// The name is invalid. The error contains `what`, the name and what is allowed.
@@ -403,11 +410,21 @@ mod tests {
     }
 
     #[test]
+    fn a_class_may_have_any_letter_case() {
+        let config =
+            Config::parse(&format!("{SMALLEST}[[drive]]\npath = \"/d\"\nclass = \"QLC\"\n")).unwrap();
+        assert_eq!(config.drives[0].class, DriveClass::Qlc);
+    }
+
+    #[test]
     fn bad_values_name_the_key_the_value_and_what_is_allowed() {
         let error = Config::parse("name = \"N 1\"\ndata_dir = \"/x\"\n")
             .unwrap_err()
             .to_string();
-        assert!(error.contains("`N 1`") && error.contains("lower-case"), "{error}");
+        assert!(
+            error.contains("`N 1`") && error.contains("letters, digits"),
+            "{error}"
+        );
         let error = Config::parse(&format!("{SMALLEST}control_listen = \"10.0.0.1:7420\"\n"))
             .unwrap_err()
             .to_string();

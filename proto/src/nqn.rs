@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 
 /// A checked NVMe Qualified Name. Cheap to clone.
+///
+/// A name from a peer or from stored state may have control characters. It is displayed with [`escape`], while
+/// [`Nqn::as_str`] and serialization keep it as it is.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Nqn(Arc<str>);
@@ -90,14 +93,46 @@ impl From<Nqn> for String {
 
 impl fmt::Display for Nqn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        // Trailing white space would be invisible.
+        let visible = self.0.trim_end();
+        f.write_str(&escape(visible))?;
+        self.0[visible.len()..].chars().try_for_each(|c| match c {
+            ' ' => write!(f, "{}", c.escape_unicode()),
+            _ => write!(f, "{}", c.escape_default()),
+        })
     }
 }
 
 impl fmt::Debug for Nqn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        fmt::Display::fmt(self, f)
     }
+}
+
+/// Whether a character controls a terminal, breaks a line, reorders text or has no width.
+#[must_use]
+pub fn is_unprintable(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+}
+
+/// Replaces each [unprintable](is_unprintable) character by an escape sequence, such as `\r` or `\u{1b}`.
+#[must_use]
+pub fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        match is_unprintable(c) {
+            true => escaped.extend(c.escape_default()),
+            false => escaped.push(c),
+        }
+    }
+    escaped
+}
+
+/// Drops what editors and shells leave around a name: white space, line ends and a byte order mark.
+#[must_use]
+pub fn trim(text: &str) -> &str {
+    text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
 }
 
 #[cfg(test)]
@@ -113,6 +148,14 @@ mod tests {
             Err(InvalidNqn::TooLong(224))
         );
         assert_eq!("iqn.2014".parse::<Nqn>(), Err(InvalidNqn::Prefix));
+    }
+
+    #[test]
+    fn a_name_is_displayed_escaped_and_stored_unchanged() {
+        let name: Nqn = "nqn.é \x1b[2J \r".parse().unwrap();
+        assert_eq!(name.to_string(), r"nqn.é \u{1b}[2J\u{20}\r");
+        assert_eq!(format!("{name:?}"), name.to_string());
+        assert_eq!(String::from(name), "nqn.é \x1b[2J \r");
     }
 
     #[test]

@@ -5,11 +5,11 @@ use weft_proto::id::PoolId;
 
 use super::command::{NewPool, Refusal, Reply};
 use super::map::Pool;
-use super::{ClusterState, check_name, invalid};
+use super::{ClusterState, invalid, names};
 
 impl ClusterState {
     pub(super) fn create_pool(&mut self, new: NewPool) -> Result<Reply, Refusal> {
-        check_name("name", &new.name)?;
+        names::check(self.map.level, "name", &new.name)?;
         check_pool_geometry(new.geometry)?;
         if new.classes.is_empty() {
             return Err(invalid("classes", "at least one"));

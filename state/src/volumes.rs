@@ -12,7 +12,7 @@ use super::layout::VolumeLayout;
 use super::map::{Domain, Phase, Presentation, Volume};
 use super::pools::check_pool_geometry;
 use super::scrub::ScrubState;
-use super::{ClusterState, Level, check_name, invalid};
+use super::{ClusterState, Level, invalid, names};
 
 impl ClusterState {
     pub(super) fn create_volume(&mut self, new: NewVolume) -> Result<Reply, Refusal> {
@@ -23,7 +23,7 @@ impl ClusterState {
                 Err(Refusal::NameTaken(new.name))
             };
         }
-        check_name("name", &new.name)?;
+        names::check(self.map.level, "name", &new.name)?;
         if !matches!(new.block_bytes, 512 | 4096) {
             return Err(invalid("block_bytes", "512 or 4096"));
         }

@@ -20,7 +20,7 @@ pub(crate) enum PoolCommand {
     List,
     /// Create a pool.
     Create {
-        /// Pool name: up to 32 lower-case letters, digits and hyphens.
+        /// Pool name: up to 128 letters, digits, `-`, `_` and `.`.
         name: String,
         /// Default erasure code of its volumes: K data shards (1 to 16) and M parity shards (1 to 4).
         #[arg(long, value_name = "K+M", default_value = "4+2", value_parser = parse_geometry)]

@@ -1,21 +1,43 @@
 //! Parsers for the values of arguments. Each error names the value and the accepted form.
 
+use std::ffi::OsStr;
 use std::time::Duration;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
-pub(super) use weft_client::parse::{duration as parse_duration, size as parse_size};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+pub(super) use weft_client::parse::{duration as parse_duration, rate as parse_rate, size as parse_size};
 use weft_proto::band::Geometry;
-use weft_proto::units::MIB;
 
-/// A parser that accepts the given names, each for its value, and lists the names in the help.
+/// A parser that accepts the given names in any letter case, each for its value, and lists the names in the help.
 pub(super) fn one_of<T, const N: usize>(choices: [(&'static str, T); N]) -> impl TypedValueParser<Value = T>
 where
     T: Copy + Send + Sync + 'static,
 {
-    PossibleValuesParser::new(choices.map(|(name, _)| name)).map(move |given| {
-        let choice = choices.iter().find(|(name, _)| *name == given);
-        choice.expect("clap accepts only listed names").1
-    })
+    Choices(choices)
+}
+
+/// Unlike clap's own parser, it needs no `ignore_case` on each argument.
+#[derive(Clone)]
+struct Choices<T, const N: usize>([(&'static str, T); N]);
+
+impl<T: Copy + Send + Sync + 'static, const N: usize> TypedValueParser for Choices<T, N> {
+    type Value = T;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        given: &OsStr,
+    ) -> Result<T, clap::Error> {
+        if let Some((_, value)) = self.0.iter().find(|(name, _)| given.eq_ignore_ascii_case(name)) {
+            return Ok(*value);
+        }
+        let listed = PossibleValuesParser::new(self.0.map(|(name, _)| name)).parse_ref(command, arg, given);
+        Err(listed.expect_err("clap accepts only listed names"))
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(self.0.iter().map(|(name, _)| PossibleValue::new(name))))
+    }
 }
 
 /// Parses the control address of an agent.
@@ -48,23 +70,15 @@ pub(super) fn parse_volume_geometry(text: &str) -> Result<Geometry, String> {
 
 /// Parses a duration, or `off` as zero.
 pub(super) fn parse_period(text: &str) -> Result<Duration, String> {
-    match text {
+    match text.to_ascii_lowercase().as_str() {
         "off" | "0" => Ok(Duration::ZERO),
         _ => parse_duration(text).map_err(|error| format!("{error}, or off")),
     }
 }
 
-/// Parses a rate such as `64MiB/s` or `1GiB` into MiB per second.
-pub(super) fn parse_rate(text: &str) -> Result<u64, String> {
-    let bytes = parse_size(text.strip_suffix("/s").unwrap_or(text));
-    bytes.map(|bytes| bytes / MIB).map_err(|_| {
-        format!("`{text}` is not a rate: use a whole number with MiB/s or GiB/s, such as 64MiB/s")
-    })
-}
-
 /// Parses a rate, or `off` as zero.
 pub(super) fn parse_rate_limit(text: &str) -> Result<u64, String> {
-    match text {
+    match text.to_ascii_lowercase().as_str() {
         "off" | "0" => Ok(0),
         _ => parse_rate(text).map_err(|error| format!("{error}, or off")),
     }
@@ -72,7 +86,7 @@ pub(super) fn parse_rate_limit(text: &str) -> Result<u64, String> {
 
 /// Parses a count, or `off` as zero.
 pub(super) fn parse_budget(text: &str) -> Result<u64, String> {
-    match text {
+    match text.to_ascii_lowercase().as_str() {
         "off" => Ok(0),
         _ => text
             .parse()
@@ -99,14 +113,14 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_in_mebibytes_per_second() {
-        for (text, mib) in [("64MiB/s", 64), ("64M", 64), ("1GiB/s", 1024), ("16 MiB/s", 16)] {
-            assert_eq!(parse_rate(text), Ok(mib));
+    fn choices_and_off_may_have_any_letter_case() {
+        let (command, choices) = (clap::Command::new("weft"), one_of([("on", true), ("off", false)]));
+        let parse = |text: &str| choices.parse_ref(&command, None, text.as_ref());
+        assert!(parse("On").unwrap() && !parse("OFF").unwrap());
+        assert!(parse("Maybe").unwrap_err().to_string().contains("on, off"));
+        for off in ["off", "OFF"] {
+            assert_eq!(parse_period(off), Ok(Duration::ZERO));
+            assert_eq!((parse_rate_limit(off), parse_budget(off)), (Ok(0), Ok(0)));
         }
-        for text in ["", "64", "0", "1KiB/s", "64MiB/h", "off"] {
-            assert!(parse_rate(text).is_err(), "{text}");
-        }
-        assert_eq!(parse_period("off"), Ok(Duration::ZERO));
-        assert_eq!((parse_rate_limit("off"), parse_budget("off")), (Ok(0), Ok(0)));
     }
 }

@@ -16,9 +16,9 @@ pub(crate) enum VolumeCommand {
     List,
     /// Create a thin-provisioned volume.
     Create {
-        /// Volume name: up to 32 lower-case letters, digits and hyphens.
+        /// Volume name: up to 128 letters, digits, `-`, `_` and `.`.
         name: String,
-        /// Size, such as 10GiB or 500MiB; a multiple of 1 MiB.
+        /// Size, such as 100GiB, 100G or 1.5TiB; a multiple of 1 MiB.
         #[arg(long, value_parser = parse_size)]
         size: u64,
         /// Pool name.

@@ -309,9 +309,9 @@ fn what_the_cluster_cannot_hold_is_refused_and_it_says_what_would_fit() {
     let (code, sentence) = refuse(&["volume", "show", "nothing"]);
     assert_eq!(code, Some(3), "{sentence}");
     assert!(sentence.contains("volume `nothing` not found"), "{sentence}");
-    let (code, sentence) = refuse(&["volume", "create", "Bad_Name", "--size", "64MiB"]);
+    let (code, sentence) = refuse(&["volume", "create", "bad/name", "--size", "64MiB"]);
     assert_eq!(code, Some(1), "{sentence}");
-    assert!(sentence.contains("Bad_Name"), "{sentence}");
+    assert!(sentence.contains("bad/name"), "{sentence}");
     agents
         .weft_ok(&["volume", "create", "v", "--size", "64MiB", "--ec", "1+2"])
         .unwrap();
