@@ -121,7 +121,7 @@ impl Client {
     /// `Invalid` for a malformed argument. `Refused` if the agent is in a cluster, or a drive is unusable or not empty.
     pub async fn init(&self, agent: &str, name: &str, voters: u32, force: bool) -> Result<Membership> {
         validate::address(agent)?;
-        validate::name("cluster name", name)?;
+        validate::cluster_name(name)?;
         validate::voters(voters)?;
         let request = InitRequest {
             cluster_name: name.to_owned(),

@@ -76,7 +76,7 @@ pub(crate) enum Command {
         /// Control address of the agent.
         #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7420", value_parser = parse_address)]
         agent: String,
-        /// Cluster name: up to 32 lower-case letters, digits and hyphens.
+        /// Cluster name: up to 64 letters, digits, `-`, `_` and `.`.
         #[arg(long)]
         name: String,
         /// Number of Raft voters in the metadata service. `weft cluster set --voters` changes it.
@@ -230,6 +230,7 @@ pub(crate) struct DemoArgs {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct BenchArgs {
     /// The stage to measure. Default: all stages.
+    #[arg(ignore_case = true)]
     pub(crate) stage: Option<BenchStage>,
     /// Measure for a shorter time: about a minute for all stages, with wider confidence intervals.
     #[arg(long)]

@@ -8,11 +8,11 @@ use super::command::{NewDrive, Refusal, Reply};
 use super::layout::DriveChunks;
 use super::map::{Drive, DriveCondition, DriveHome, DriveState, Registration};
 use super::space::DriveSpace;
-use super::{ClusterState, check_name, invalid};
+use super::{ClusterState, invalid, names};
 
 impl ClusterState {
     pub(super) fn add_drive(&mut self, new: NewDrive) -> Result<Reply, Refusal> {
-        check_name("name", &new.name)?;
+        names::check(self.map.level, "name", &new.name)?;
         if new.start_mib == 0 {
             return Err(invalid("start_mib", "at least 1, the label is before it"));
         }

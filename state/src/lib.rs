@@ -32,6 +32,7 @@ pub mod layout;
 pub mod leader;
 pub mod level;
 pub mod map;
+pub mod names;
 pub mod propose;
 pub mod recovery;
 pub mod redundancy;
@@ -350,13 +351,4 @@ fn invalid(field: &str, reason: &str) -> Refusal {
         field: field.to_owned(),
         reason: reason.to_owned(),
     }
-}
-
-/// Names are for people and for metric labels: short, and without anything a terminal or a label would have to quote.
-fn check_name(field: &str, name: &str) -> Result<(), Refusal> {
-    let accepted = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if name.is_empty() || name.len() > 64 || !name.chars().all(accepted) {
-        return Err(invalid(field, "1 to 64 letters, digits, `-`, `_` or `.`"));
-    }
-    Ok(())
 }

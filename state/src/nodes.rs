@@ -8,7 +8,7 @@ use super::map::{
     Cluster, DriveHome, DriveState, Incarnation, IncarnationState, NODES_MAX, Node, NodeState, Presentation,
     Registration, Settings,
 };
-use super::{ClusterState, Level, check_name, invalid};
+use super::{ClusterState, Level, invalid, names};
 
 impl ClusterState {
     pub(super) fn init(&mut self, cluster: Cluster) -> Result<Reply, Refusal> {
@@ -19,7 +19,7 @@ impl ClusterState {
                 Err(Refusal::AlreadyInitialised(current.id))
             };
         }
-        check_name("name", &cluster.name)?;
+        names::check(self.map.level, "name", &cluster.name)?;
         check_settings(&cluster.settings)?;
         if cluster.fencing_key == 0 {
             return Err(invalid("fencing_key", "not 0"));
@@ -50,7 +50,7 @@ impl ClusterState {
 
     pub(super) fn add_node(&mut self, new: NewNode) -> Result<Reply, Refusal> {
         self.check_agent_level(new.max_level)?;
-        check_node(&new)?;
+        check_node(self.map.level, &new)?;
         if let Some(known) = self.map.node_named(&new.name) {
             if known.control_address != new.control_address {
                 return Err(Refusal::NameTaken(new.name));
@@ -101,7 +101,7 @@ impl ClusterState {
 
     pub(super) fn update_node(&mut self, id: NodeId, update: NewNode) -> Result<Reply, Refusal> {
         self.check_agent_level(update.max_level)?;
-        check_node(&update)?;
+        check_node(self.map.level, &update)?;
         if self
             .map
             .node_named(&update.name)
@@ -302,10 +302,10 @@ fn check_settings(settings: &Settings) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn check_node(new: &NewNode) -> Result<(), Refusal> {
-    check_name("name", &new.name)?;
+fn check_node(level: Level, new: &NewNode) -> Result<(), Refusal> {
+    names::check(level, "name", &new.name)?;
     if let Some(rack) = &new.rack {
-        check_name("rack", rack)?;
+        names::check(level, "rack", rack)?;
     }
     for (field, address) in [
         ("control_address", &new.control_address),

@@ -285,7 +285,9 @@ pub(crate) fn cluster_name(node: &str, drive: &str) -> String {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let drive: Vec<char> = drive.chars().map(|c| if allowed(c) { c } else { '-' }).collect();
     // Keep the end of the name, which is the part that differs between drives.
-    let length_max = DRIVE_NAME_BYTES_MAX.saturating_sub(node.len() + "-".len() + "-99".len());
+    // A node name of more than 32 bytes lengthens the result instead, up to the 128 bytes of a name.
+    let length_max = DRIVE_NAME_BYTES_MAX - (node.len().min(32) + "-".len() + "-99".len());
+    let node = &node[..node.floor_char_boundary(96)];
     let end: String = drive[drive.len().saturating_sub(length_max)..].iter().collect();
     format!("{node}-{end}")
 }
@@ -310,6 +312,8 @@ mod tests {
         let long = format!("/dev/disk/by-id/nvme-{}S676NX0R123456", "x".repeat(60));
         assert!(name(&long).ends_with("S676NX0R123456"));
         assert_eq!(name(&long).len() + "-99".len(), DRIVE_NAME_BYTES_MAX);
+        let longest = cluster_name(&"n".repeat(128), &short_name(Path::new(&long)));
+        assert!(longest.ends_with("S676NX0R123456") && longest.len() + "-99".len() == 128);
     }
 
     #[test]
