@@ -1,6 +1,6 @@
 //! Access to volumes for virtual machines, through an emulated NVMe controller on a vfio-user socket.
 //!
-//! All guests of a volume share one host NQN ([`view::guest_nqn`]), whichever nodes they run on.
+//! All guests of a volume share one host NQN ([`view::guest_nqn_of`]), whichever nodes they run on.
 
 use std::path::{Path, PathBuf};
 
@@ -73,7 +73,7 @@ impl Client {
         let qemu = qemu::options(&[&spec.socket], qemu::DEFAULT_MEMORY_MIB)?.arguments;
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
-        let host = view::guest_nqn(cluster_id(&map)?, &volume.name);
+        let host = view::guest_nqn_of(cluster_id(&map)?, volume);
         if !spec.shared {
             for (node, socket) in locate(&map, &volume.name).await {
                 // An unreachable node does not block the attachment: it may be dead, with its guest restarting here.
@@ -123,7 +123,7 @@ impl Client {
         };
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
-        let host = view::guest_nqn(cluster_id(&map)?, &volume.name);
+        let host = view::guest_nqn_of(cluster_id(&map)?, volume);
         let reply = agent::reply(agent, agent::connect(agent).await?.detach_guest(request).await)?;
         // Both sentences are released JSON values.
         let elsewhere = match locate(&map, &volume.name).await.first() {

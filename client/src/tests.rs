@@ -255,6 +255,7 @@ fn malformed_arguments_are_rejected_before_any_request() {
     rejects(client.init("127.0.0.1:1", "name", 2, false));
     rejects(client.join("127.0.0.1", false));
     rejects(client.create_pool("p", Geometry { k: 17, m: 1 }, DomainLevel::Node));
+    rejects(client.rename_volume("v", "a:b"));
     rejects(client.resize_volume("v", 0));
     rejects(client.set_volume_geometry("v", Geometry { k: 2, m: 0 }, false));
     rejects(client.set_volume_geometry("v", Geometry { k: 2, m: 1 }, true));
@@ -306,6 +307,7 @@ fn operations_are_send(
     send(client.volume(""));
     send(client.create_volume(volume));
     send(client.move_volume("", ""));
+    send(client.rename_volume("", ""));
     send(client.resize_volume("", 0));
     send(client.delete_volume("", false));
     send(client.unpin_volume(""));

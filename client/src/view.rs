@@ -5,7 +5,7 @@
 use weft_proto::id::{ClusterId, DriveUuid, NodeId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
-use weft_state::map::{Drive, DriveState, Node, NodeState};
+use weft_state::map::{Drive, DriveState, Node, NodeState, Volume};
 
 /// Drives that have not been removed.
 pub fn drives(map: &ClusterMap) -> impl Iterator<Item = &Drive> {
@@ -40,7 +40,8 @@ pub fn drive_subnqn(cluster: ClusterId, drive: DriveUuid) -> Nqn {
     nqn(&format!("nqn.2026-11.io.weft:{cluster}:drive:{drive}"))
 }
 
-/// The NQN of the subsystem that presents a volume, the same on every node.
+/// The subsystem NQN that is proposed for a new volume. An existing volume's NQN is [`Volume::subnqn`], which differs if
+/// the volume was renamed or its name had been used before.
 #[must_use]
 pub fn volume_subnqn(cluster: ClusterId, volume: &str) -> Nqn {
     nqn(&format!("nqn.2026-11.io.weft:{cluster}:volume:{volume}"))
@@ -53,7 +54,16 @@ pub fn owner_subnqn(volume_subnqn: &Nqn) -> Nqn {
     nqn(&format!("{volume_subnqn}:owner"))
 }
 
-/// The host NQN of a volume's vfio-user guest, the same on every node.
+/// The host NQN of a volume's vfio-user guest, the same on every node and after a rename.
+#[must_use]
+pub fn guest_nqn_of(cluster: ClusterId, volume: &Volume) -> Nqn {
+    let prefix = volume_subnqn(cluster, "");
+    let rest = volume.subnqn.as_str().strip_prefix(prefix.as_str());
+    let first_name = rest.and_then(|rest| rest.split(':').next());
+    guest_nqn(cluster, first_name.unwrap_or(&volume.name))
+}
+
+/// The guest NQN of a volume that was created under the name `volume`. See [`guest_nqn_of`].
 #[must_use]
 pub fn guest_nqn(cluster: ClusterId, volume: &str) -> Nqn {
     nqn(&format!("nqn.2026-11.io.weft:{cluster}:guest:{volume}"))

@@ -176,6 +176,18 @@ pub struct UnpinnedVolume {
     pub unpinned_from: Option<String>,
 }
 
+/// A volume that was renamed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct RenamedVolume {
+    /// Its new name.
+    pub volume: String,
+    /// Its former name.
+    pub previous_name: String,
+    /// Its subsystem NQN, which has not changed.
+    pub subnqn: Nqn,
+}
+
 /// A volume that was deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
@@ -312,6 +324,26 @@ impl Client {
         })
     }
 
+    /// Gives a volume another name. Its NQN stays, and hosts and guests keep using it.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed name. `Refused` if another volume has the name, or below level 3.
+    pub async fn rename_volume(&self, name: &str, new_name: &str) -> Result<RenamedVolume> {
+        validate::name("volume name", new_name)?;
+        let map = self.map().await?;
+        let volume = volume_named(&map, name)?;
+        self.propose(Command::RenameVolume {
+            volume: volume.id,
+            name: new_name.to_owned(),
+        })
+        .await?;
+        Ok(RenamedVolume {
+            volume: new_name.to_owned(),
+            previous_name: name.to_owned(),
+            subnqn: volume.subnqn.clone(),
+        })
+    }
+
     /// Deletes a volume and its data, and waits until it is gone.
     ///
     /// # Errors
@@ -377,7 +409,7 @@ pub(crate) fn volume_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Vo
 async fn users(map: &ClusterMap, volume: &Volume) -> Vec<String> {
     let guest = cluster_id(map)
         .ok()
-        .map(|cluster| view::guest_nqn(cluster, &volume.name));
+        .map(|cluster| view::guest_nqn_of(cluster, volume));
     let mut users: Vec<String> = volume
         .allowed_hosts
         .iter()

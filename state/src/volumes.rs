@@ -16,6 +16,11 @@ use super::{ClusterState, Level, invalid, names};
 
 impl ClusterState {
     pub(super) fn create_volume(&mut self, new: NewVolume) -> Result<Reply, Refusal> {
+        if self.map.level >= Level::RECOVERY
+            && let Some(known) = self.map.volumes.values().find(|volume| new.has_created(volume))
+        {
+            return Ok(Reply::Volume(known.id));
+        }
         if let Some(known) = self.map.volume_named(&new.name) {
             return if known.uuid == new.uuid {
                 Ok(Reply::Volume(known.id))
@@ -35,14 +40,7 @@ impl ClusterState {
         let geometry = new.geometry.unwrap_or(pool.geometry);
         self.check_geometry(geometry)?;
         self.check_size(new.size_bytes, geometry)?;
-        if self
-            .map
-            .volumes
-            .values()
-            .any(|volume| volume.subnqn == new.subnqn)
-        {
-            return Err(Refusal::NameTaken(new.subnqn.to_string()));
-        }
+        let subnqn = self.choose_subnqn(&new)?;
         if let Some(node) = new.preferred {
             self.check_node_known(node)?;
         }
@@ -69,7 +67,7 @@ impl ClusterState {
             block_bytes,
             geometry: _,
             uuid,
-            subnqn,
+            subnqn: _,
             allowed_hosts,
             presentation,
             preferred,
@@ -124,6 +122,18 @@ impl ClusterState {
         Ok(Reply::Applied)
     }
 
+    pub(super) fn rename_volume(&mut self, id: VolumeId, name: String) -> Result<Reply, Refusal> {
+        if self.volume(id)?.name == name {
+            return Ok(Reply::Unchanged);
+        }
+        names::check(self.map.level, "name", &name)?;
+        if self.map.volume_named(&name).is_some() {
+            return Err(Refusal::NameTaken(name));
+        }
+        self.volume_mut(id)?.name = name;
+        Ok(self.reply_to_change(true))
+    }
+
     pub(super) fn delete_volume(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
         let Some(volume) = self.map.volumes.get_mut(&id) else {
             return self.absent_volume(id);
@@ -171,6 +181,11 @@ impl ClusterState {
     }
 
     pub(super) fn allow_host(&mut self, id: VolumeId, host: Nqn) -> Result<Reply, Refusal> {
+        // Released clients send what was typed. Such a name would never match a host's.
+        if self.map.level >= Level::RECOVERY && host.to_string() != host.as_str() {
+            let reason = format!("`{host}` has a control character or ends with white space; remove that");
+            return Err(invalid("host NQN", &reason));
+        }
         if !self.volume_mut(id)?.allowed_hosts.insert(host) {
             return Ok(Reply::Unchanged);
         }
@@ -274,7 +289,11 @@ impl ClusterState {
         );
         self.layouts.remove(&id);
         self.touched.volumes.insert(id);
-        self.map.volumes.remove(&id);
+        if let Some(volume) = self.map.volumes.remove(&id)
+            && self.map.level >= Level::RECOVERY
+        {
+            self.retired_nqns.insert(&volume.subnqn);
+        }
     }
 
     fn check_size(&self, size_bytes: u64, geometry: Geometry) -> Result<(), Refusal> {

@@ -64,6 +64,13 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_parser = parse_size)]
         size: u64,
     },
+    /// Rename a volume. Its NQN stays, and hosts and virtual machines keep using it.
+    Rename {
+        /// Volume name.
+        name: String,
+        /// New name: up to 128 letters, digits, `-`, `_` and `.`.
+        new_name: String,
+    },
     /// Delete a volume and its data.
     Delete {
         /// Volume name.

@@ -63,6 +63,11 @@ impl Session {
                 .one(&client.resize_volume(&name, size).await?, |_| {
                     format!("volume {name} resized to {}\n", format_bytes(size))
                 }),
+            VolumeCommand::Rename { name, new_name } => {
+                output.one(&client.rename_volume(&name, &new_name).await?, |renamed| {
+                    format!("volume {name} renamed to {new_name}; its NQN stays {}\n", renamed.subnqn)
+                });
+            }
             VolumeCommand::Delete { name, force } => output
                 .one(&client.delete_volume(&name, force).await?, |_| {
                     format!("volume {name} deleted\n")

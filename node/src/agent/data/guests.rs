@@ -40,7 +40,12 @@ const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum length of a socket path: the size of `sun_path` without the terminating NUL.
 const PATH_BYTES_MAX: usize = 107;
 
+/// A volume's UUID. Unlike its name, it never changes and is never reused.
+type VolumeUuid = [u8; 16];
+
 struct Guest {
+    /// The volume's name in the latest map, or in the state file until a map has been seen.
+    volume: String,
     persisted: PersistedGuest,
     stop: oneshot::Sender<()>,
     serving: JoinHandle<anyhow::Result<()>>,
@@ -52,11 +57,10 @@ pub(crate) struct Guests {
     /// The file in which the attachments are persisted.
     state_file: PathBuf,
     writing: tokio::sync::Mutex<()>,
-    /// Attachments by volume name.
-    guests: RefCell<BTreeMap<String, Guest>>,
+    guests: RefCell<BTreeMap<VolumeUuid, Guest>>,
 }
 
-/// Resolves a volume name to the subsystem that this node presents to the volume's guest.
+/// Resolves a volume to the subsystem that this node presents to the volume's guest.
 #[derive(Clone)]
 struct Presented {
     registry: Rc<Registry>,
@@ -106,19 +110,12 @@ impl Guests {
                 let attachment = tokio::select! {
                     // Also completes when the sender is dropped.
                     _ = &mut stopped => return Ok(()),
-                    attachment = presented.wait(&name, map_doorbells) => attachment,
+                    attachment = presented.wait(|volume| volume.uuid == uuid, map_doorbells) => attachment,
                 };
                 // `None` means that the data plane has stopped.
                 let Some(attachment) = attachment else {
                     return Ok(());
                 };
-                if attachment.hostid.0 != uuid {
-                    tracing::warn!(
-                        volume = name,
-                        "guest not reattached: its volume was deleted and the name reused"
-                    );
-                    return Ok(());
-                }
                 let (listener, file) = tokio::select! {
                     _ = &mut stopped => return Ok(()),
                     listening = listen_with_retry(&socket, &name) => listening,
@@ -129,11 +126,12 @@ impl Guests {
                 served.context("serve the guest's socket")
             });
             let guest = Guest {
+                volume,
                 persisted,
                 stop,
                 serving,
             };
-            self.guests.borrow_mut().insert(volume, guest);
+            self.guests.borrow_mut().insert(uuid, guest);
         }
     }
 
@@ -148,7 +146,9 @@ impl Guests {
         path: PathBuf,
         map_doorbells: bool,
     ) -> anyhow::Result<()> {
-        if let Some(guest) = self.guests.borrow().get(volume)
+        let attachment = self.presented.attachment(volume, map_doorbells).await?;
+        let uuid = attachment.hostid.0;
+        if let Some(guest) = self.guests.borrow().get(&uuid)
             && !guest.serving.is_finished()
         {
             bail!(
@@ -156,10 +156,9 @@ impl Guests {
                 guest.persisted.path.display()
             );
         }
-        let attachment = self.presented.attachment(volume, map_doorbells).await?;
         let (listener, socket) = listen(&path).await?;
         let persisted = PersistedGuest {
-            uuid: attachment.hostid.0,
+            uuid,
             path,
             map_doorbells,
         };
@@ -173,26 +172,29 @@ impl Guests {
             served.context("serve the guest's socket")
         });
         let guest = Guest {
+            volume: volume.to_owned(),
             persisted,
             stop,
             serving,
         };
-        self.guests.borrow_mut().insert(volume.to_owned(), guest);
+        self.guests.borrow_mut().insert(uuid, guest);
         if let Err(error) = self.persist().await {
             // Roll back: an attachment must survive a restart.
-            let guest = self.guests.borrow_mut().remove(volume);
+            let guest = self.guests.borrow_mut().remove(&uuid);
             if let Some(Guest { stop, serving, .. }) = guest {
                 drop(stop);
                 let _ = serving.await;
             }
             return Err(error);
         }
-        // The task that follows the map may have checked for guests of deleted volumes just before this one was added.
-        let deleted = self.of_deleted_volumes(&self.presented.map.borrow());
-        if let Some((_, path)) = deleted.iter().find(|(name, _)| name == volume) {
-            self.detach(volume, path).await?;
-            bail!("volume {volume} was deleted while its guest was being attached");
+        // The task that follows the map may have seen a deletion or a rename just before this guest was added.
+        if self.follow_map() {
+            self.persist_or_warn().await;
         }
+        ensure!(
+            self.guests.borrow().contains_key(&uuid),
+            "volume {volume} was deleted while its guest was being attached"
+        );
         Ok(())
     }
 
@@ -202,9 +204,11 @@ impl Guests {
     /// # Errors
     /// The guest is attached at another path, or the change cannot be persisted.
     pub(crate) async fn detach(&self, volume: &str, path: &Path) -> anyhow::Result<bool> {
+        self.wait_for_rename(volume, path).await;
         let guest = {
             let mut guests = self.guests.borrow_mut();
-            if let Some(guest) = guests.get(volume) {
+            let found = guests.values().find(|guest| guest.volume == volume);
+            if let Some(guest) = found {
                 ensure!(
                     guest.persisted.path == path,
                     "the guest of volume {volume} on this node is at {}, not at {}; detach that path",
@@ -212,7 +216,8 @@ impl Guests {
                     path.display()
                 );
             }
-            guests.remove(volume)
+            let uuid = found.map(|guest| guest.persisted.uuid);
+            uuid.and_then(|uuid| guests.remove(&uuid))
         };
         let was_attached = guest.is_some();
         if let Some(guest) = guest {
@@ -230,17 +235,49 @@ impl Guests {
         Ok(was_attached)
     }
 
-    /// Returns the volume name and the socket path of each guest whose volume has been deleted.
-    pub(crate) fn of_deleted_volumes(&self, map: &ClusterMap) -> Vec<(String, PathBuf)> {
-        let guests = self.guests.borrow();
-        let exists = |name: &str, guest: &Guest| {
-            map.volume_named(name)
-                .is_some_and(|volume| volume.uuid == guest.persisted.uuid)
-        };
-        let deleted = guests.iter().filter(|(name, guest)| !exists(name, guest));
-        deleted
-            .map(|(name, guest)| (name.clone(), guest.persisted.path.clone()))
-            .collect()
+    /// Waits until this node's map has the name `volume`, if the guest at `path` may be that volume's under a former
+    /// name. The client reads the leader's map, which may be ahead.
+    async fn wait_for_rename(&self, volume: &str, path: &Path) {
+        if self
+            .guests
+            .borrow()
+            .values()
+            .any(|guest| guest.persisted.path == path)
+        {
+            let mut map = self.presented.map.clone();
+            let named = map.wait_for(|map| map.volume_named(volume).is_some());
+            let _ = tokio::time::timeout(PRESENT_TIMEOUT, named).await;
+            // The caller persists the result.
+            self.follow_map();
+        }
+    }
+
+    /// Applies the latest map: stops the guests of deleted volumes, and takes over the names of renamed ones. Returns
+    /// whether the attachments have to be persisted.
+    pub(crate) fn follow_map(&self) -> bool {
+        let map = self.presented.map.borrow();
+        let mut changed = false;
+        // Dropping a guest stops its task, which removes the socket.
+        self.guests.borrow_mut().retain(|uuid, guest| {
+            let Some(volume) = map.volumes.values().find(|volume| volume.uuid == *uuid) else {
+                tracing::info!(volume = guest.volume, "volume deleted; guest detached");
+                changed = true;
+                return false;
+            };
+            if guest.volume != volume.name {
+                guest.volume.clone_from(&volume.name);
+                changed = true;
+            }
+            true
+        });
+        changed
+    }
+
+    /// Persists what [`Self::follow_map`] has changed. A failure loses nothing, since a restart applies the map again.
+    pub(crate) async fn persist_or_warn(&self) {
+        if let Err(error) = self.persist().await {
+            tracing::warn!("cannot persist the guests after a volume was renamed or deleted: {error:#}");
+        }
     }
 
     async fn persist(&self) -> anyhow::Result<()> {
@@ -249,8 +286,8 @@ impl Guests {
         let attachments = self
             .guests
             .borrow()
-            .iter()
-            .map(|(volume, guest)| (volume.clone(), guest.persisted.clone()))
+            .values()
+            .map(|guest| (guest.volume.clone(), guest.persisted.clone()))
             .collect();
         let state_file = self.state_file.clone();
         // On a blocking thread, so that a stalled disk does not hold up the data thread.
@@ -261,8 +298,8 @@ impl Guests {
     pub(crate) fn inspect(&self) -> serde_json::Value {
         let guests = self.guests.borrow();
         let paths = guests
-            .iter()
-            .map(|(volume, guest)| (volume, guest.persisted.path.display().to_string()));
+            .values()
+            .map(|guest| (&guest.volume, guest.persisted.path.display().to_string()));
         serde_json::json!(paths.collect::<BTreeMap<_, _>>())
     }
 }
@@ -270,23 +307,29 @@ impl Guests {
 impl Presented {
     /// Waits up to [`PRESENT_TIMEOUT`] until this node presents the volume to its guest.
     async fn attachment(&self, volume: &str, map_doorbells: bool) -> anyhow::Result<Attachment> {
-        let found = tokio::time::timeout(PRESENT_TIMEOUT, self.wait(volume, map_doorbells)).await;
+        let presented = self.wait(|known| known.name == volume, map_doorbells);
+        let found = tokio::time::timeout(PRESENT_TIMEOUT, presented).await;
         found.ok().flatten().with_context(|| {
             format!(
-                "this node does not present volume {volume} to {}; see `weft volume show {volume}`",
-                view::guest_nqn(self.cluster, volume)
+                "this node does not present volume {volume} to its guest; see `weft volume show {volume}`"
             )
         })
     }
 
-    /// Waits until this node presents the volume to its guest. Returns `None` if the map watch closes.
-    async fn wait(&self, volume: &str, map_doorbells: bool) -> Option<Attachment> {
-        let hostnqn = view::guest_nqn(self.cluster, volume);
+    /// Waits until this node presents the wanted volume to its guest. Returns `None` if the map watch closes.
+    async fn wait(&self, is_wanted: impl Fn(&Volume) -> bool, map_doorbells: bool) -> Option<Attachment> {
         let mut map = self.map.clone();
         loop {
-            let known = map.borrow_and_update().volume_named(volume).cloned();
-            let known: Option<Volume> = known.filter(|known| known.allowed_hosts.contains(&hostnqn));
-            let Some(known) = known else {
+            let known = map
+                .borrow_and_update()
+                .volumes
+                .values()
+                .find(|volume| is_wanted(volume))
+                .cloned();
+            let known = known.map(|known| (view::guest_nqn_of(self.cluster, &known), known));
+            let Some((hostnqn, known)) =
+                known.filter(|(hostnqn, known)| known.allowed_hosts.contains(hostnqn))
+            else {
                 map.changed().await.ok()?;
                 continue;
             };

@@ -16,7 +16,7 @@ pub(crate) const FILE: &str = "guests.json";
 /// The guest attachment of one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PersistedGuest {
-    /// The volume's UUID, because another volume may have taken its name since.
+    /// The volume's UUID, which identifies it: it may have been renamed, and another volume may have taken its name.
     pub(crate) uuid: [u8; 16],
     /// The path of the vfio-user socket.
     pub(crate) path: PathBuf,

@@ -1,0 +1,90 @@
+//! The choice of a new volume's subsystem NQN. Level 3.
+//!
+//! A host that still reconnects to a deleted volume keeps its queued writes, and would send them to any subsystem of
+//! that NQN. So an NQN serves one volume only. `docs/design/volume-names.md`.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::nqn::Nqn;
+
+use crate::command::NewVolume;
+use crate::{ClusterState, Level, Refusal, invalid};
+
+/// Room that a volume's NQN leaves for the suffix of its owner's subsystem.
+const OWNER_SUFFIX_BYTES: usize = ":owner".len();
+
+/// The NQNs of deleted volumes, as 64-bit hashes. A collision only gives a new volume a suffix that it does not need.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct RetiredNqns(BTreeSet<u64>);
+
+impl RetiredNqns {
+    /// Whether no volume has been deleted since the cluster reached level 3.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether a deleted volume had this NQN.
+    #[must_use]
+    pub fn contains(&self, subnqn: &Nqn) -> bool {
+        self.0.contains(&fnv1a(subnqn.as_str()))
+    }
+
+    pub(crate) fn insert(&mut self, subnqn: &Nqn) {
+        self.0.insert(fnv1a(subnqn.as_str()));
+    }
+}
+
+/// FNV-1a with 64 bits. The hashes are stored, so the function must never change.
+fn fnv1a(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    })
+}
+
+/// The proposed NQN, followed by the first 16 hexadecimal digits of the volume's UUID.
+fn with_suffix(new: &NewVolume) -> String {
+    let digits: String = new.uuid[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{}:{digits}", new.subnqn.as_str())
+}
+
+impl NewVolume {
+    /// Whether this request has created `volume`, which may have been renamed since.
+    pub(crate) fn has_created(&self, volume: &crate::map::Volume) -> bool {
+        volume.uuid == self.uuid
+            && (volume.subnqn == self.subnqn || volume.subnqn.as_str() == with_suffix(self))
+    }
+}
+
+impl ClusterState {
+    /// Returns the proposed NQN if no volume has or had it, and otherwise one with a suffix.
+    pub(crate) fn choose_subnqn(&self, new: &NewVolume) -> Result<Nqn, Refusal> {
+        let is_used = |subnqn: &Nqn| {
+            self.retired_nqns.contains(subnqn)
+                || self.map.volumes.values().any(|volume| volume.subnqn == *subnqn)
+        };
+        let mut subnqn = new.subnqn.clone();
+        if self.map.level >= Level::RECOVERY {
+            let text = if is_used(&subnqn) {
+                with_suffix(new)
+            } else {
+                subnqn.into()
+            };
+            let fitting = text
+                .parse()
+                .ok()
+                .filter(|_| text.len() + OWNER_SUFFIX_BYTES <= Nqn::LEN_MAX);
+            subnqn = fitting
+                .ok_or_else(|| invalid("subnqn", "at most 217 bytes, or 200 if it was used before"))?;
+        }
+        match is_used(&subnqn) {
+            true => Err(Refusal::NameTaken(subnqn.into())),
+            false => Ok(subnqn),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
