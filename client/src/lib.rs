@@ -76,7 +76,8 @@ pub use settings::{ClusterSettings, SettingsChange};
 pub use text::{format_bytes, format_count, format_duration, format_names, unix_now};
 pub use upgrade::{FinishedUpgrade, NodeVersion, UpgradeStatus};
 pub use volume::{
-    DeletedVolume, MovedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeSpec, VolumeState,
+    DeletedVolume, MovedVolume, RenamedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeSpec,
+    VolumeState,
 };
 
 #[cfg(test)]

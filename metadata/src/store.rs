@@ -306,6 +306,7 @@ pub(crate) fn fuzz_seeds(state: &ClusterState) -> [Vec<u8>; 3] {
     let part = parts::MapPart {
         map: state.map.clone(),
         next: state.next,
+        retired_nqns: state.retired_nqns.clone(),
     };
     let snapshot = SnapshotBody {
         applied: applied.clone(),

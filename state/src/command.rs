@@ -96,6 +96,13 @@ pub enum Command {
         /// Not below the present size.
         size_bytes: u64,
     },
+    /// Gives a volume another name. Its NQN stays.
+    RenameVolume {
+        /// The volume.
+        volume: VolumeId,
+        /// A name that no other volume has.
+        name: String,
+    },
     /// Begins to delete a volume; ends it too where nobody can be writing.
     DeleteVolume {
         /// Which.
@@ -377,7 +384,7 @@ pub struct NewVolume {
     pub geometry: Option<Geometry>,
     /// Drawn by the proposer.
     pub uuid: [u8; 16],
-    /// The subsystem that presents it.
+    /// The subsystem that presents it. From level 3 on it gets a suffix if another volume has or had it.
     pub subnqn: Nqn,
     /// Hosts to serve.
     pub allowed_hosts: BTreeSet<Nqn>,

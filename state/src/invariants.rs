@@ -21,6 +21,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         space_accounting_agrees,
         columns_lie_in_distinct_failure_domains,
         names_are_unique,
+        retired_nqns_are_not_in_use,
         places_are_unique,
         phases_agree_with_epochs,
         the_root_lies_in_a_band_of_the_volume,
@@ -103,6 +104,16 @@ pub fn outdated_metadata_changes_no_layout(before: &ClusterState, after: &Cluste
     let has_changed = before.map.outdated.is_some()
         && (before.map.outdated != after.map.outdated || before.layouts != after.layouts);
     Vec::from_iter(has_changed.then(|| "outdated metadata has changed its layouts".to_owned()))
+}
+
+/// A host that reconnects to a deleted volume must not reach another one.
+#[must_use]
+pub fn retired_nqns_are_not_in_use(state: &ClusterState) -> Vec<Violation> {
+    let volumes = state.map.volumes.values();
+    volumes
+        .filter(|volume| state.retired_nqns.contains(&volume.subnqn))
+        .map(|volume| format!("{} has the NQN of a deleted volume", volume.id))
+        .collect()
 }
 
 /// A ticket names one stay in quarantine, and is never given again.

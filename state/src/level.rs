@@ -103,6 +103,7 @@ impl Command {
             | Self::RecordScrub { .. }
             | Self::Record(_) => Level::HEALING,
             Self::Recovery(_) => Level::RECOVERY,
+            Self::RenameVolume { .. } => Level::RECOVERY,
         }
     }
 

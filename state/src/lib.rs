@@ -40,6 +40,7 @@ pub mod report;
 pub mod reserve;
 pub mod scrub;
 pub mod space;
+pub mod subsystems;
 
 mod bands;
 mod drives;
@@ -79,6 +80,9 @@ pub struct ClusterState {
     /// Recent events.
     #[serde(default)]
     pub history: events::History,
+    /// The NQNs of deleted volumes. Stored with the map, whose changes include every deletion.
+    #[serde(default, skip_serializing_if = "subsystems::RetiredNqns::is_empty")]
+    pub retired_nqns: subsystems::RetiredNqns,
     /// Parts changed since they were last taken.
     #[serde(skip)]
     touched: Touched,
@@ -206,6 +210,7 @@ impl ClusterState {
             Command::CreatePool(new) => self.create_pool(new),
             Command::CreateVolume(new) => self.create_volume(new),
             Command::ResizeVolume { volume, size_bytes } => self.resize_volume(volume, size_bytes),
+            Command::RenameVolume { volume, name } => self.rename_volume(volume, name),
             Command::DeleteVolume { volume } => self.delete_volume(volume),
             Command::FinishDelete {
                 volume,

@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use weft_proto::id::{DriveId, VolumeId};
+use weft_state::subsystems::RetiredNqns;
 use weft_state::{ClusterMap, ClusterState, Level, NextIds, Touched};
 
 use super::{Applied, Inner};
@@ -49,6 +50,8 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 pub(super) struct MapPart {
     pub(super) map: ClusterMap,
     pub(super) next: NextIds,
+    #[serde(default, skip_serializing_if = "RetiredNqns::is_empty")]
+    pub(super) retired_nqns: RetiredNqns,
 }
 
 /// The database with its tree. As long as one of these lives, no other member is started on the same files.
@@ -145,6 +148,7 @@ impl Changes {
         let mut state = ClusterState::default();
         if touched.map {
             (state.map, state.next) = (all.map.clone(), all.next);
+            state.retired_nqns = all.retired_nqns.clone();
         }
         let drives = touched.drives.iter();
         state.chunks = drives
@@ -214,6 +218,7 @@ impl Changes {
             let part = MapPart {
                 map: std::mem::take(&mut state.map),
                 next: state.next,
+                retired_nqns: std::mem::take(&mut state.retired_nqns),
             };
             batch.insert(KEY_MAP, envelope::seal_at(level, Kind::PART, &part));
         }
@@ -315,8 +320,8 @@ fn load(tree: &sled::Tree, log_end: Option<LogId>) -> io::Result<Inner> {
     }
     let mut state = ClusterState::default();
     if let Some(part) = tree.get(KEY_MAP).map_err(unreadable)? {
-        let MapPart { map, next } = envelope::open(Kind::PART, &part)?;
-        (state.map, state.next) = (map, next);
+        let part: MapPart = envelope::open(Kind::PART, &part)?;
+        (state.map, state.next, state.retired_nqns) = (part.map, part.next, part.retired_nqns);
     }
     for pair in tree.scan_prefix([PREFIX_DRIVE]) {
         let (key, part) = pair.map_err(unreadable)?;

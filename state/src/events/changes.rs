@@ -276,6 +276,7 @@ impl Changes<'_> {
 
 impl Subject<'_> {
     fn settings(&mut self, map: &ClusterMap, old: &Volume, new: &Volume) {
+        self.compare("volume_renamed", "its name", &old.name, &new.name);
         self.compare(
             "volume_resized",
             "its size",

@@ -262,17 +262,9 @@ impl DataPlane {
             self.presenter.follow(&map);
             self.ownership.follow(&map);
             self.fence_dead(&map);
-            for (volume, path) in self.guests.of_deleted_volumes(&map) {
+            if self.guests.follow_map() {
                 let this = self.clone();
-                tokio::task::spawn_local(async move {
-                    match this.guests.detach(&volume, &path).await {
-                        Ok(_) => tracing::info!(volume, "volume deleted; guest detached"),
-                        Err(error) => tracing::warn!(
-                            volume,
-                            "volume deleted, but detaching its guest failed: {error:#}"
-                        ),
-                    }
-                });
+                tokio::task::spawn_local(async move { this.guests.persist_or_warn().await });
             }
             if receiver.changed().await.is_err() {
                 return;
