@@ -12,6 +12,7 @@ use weft_metadata::client::reason;
 use weft_proto::grpc::admin::InspectRequest;
 use weft_proto::grpc::admin::admin_client::AdminClient;
 use weft_proto::id::{DriveId, VolumeId};
+use weft_proto::nqn::Nqn;
 use weft_state::Level;
 use weft_state::health::ClusterHealth;
 
@@ -110,6 +111,15 @@ impl AgentState {
             leased: volume["leased"].as_bool(),
             suspect_drives: volume["drives_suspect"].as_u64(),
         })
+    }
+
+    /// The hosts and guests that are connected to `volume` through this agent; `None` if the agent does not report them.
+    #[must_use]
+    pub fn connected_hosts(&self, volume: VolumeId) -> Option<Vec<Nqn>> {
+        match self.0.get("connected_hosts")?.get(volume.to_string()) {
+            Some(hosts) => Vec::deserialize(hosts).ok(),
+            None => Some(Vec::new()),
+        }
     }
 
     /// What the agent knows about the cluster's health without a leader. Older releases do not report it.

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use weft_proto::nqn::escape;
+
 /// The result of an operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -51,7 +53,8 @@ impl Error {
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
-            message: message.into(),
+            // Messages quote what users have typed and what agents have sent.
+            message: escape(&message.into()),
             hint: None,
         }
     }
@@ -100,7 +103,7 @@ impl Error {
     }
 
     pub(crate) fn with_hint(mut self, hint: impl Into<String>) -> Self {
-        self.hint = Some(hint.into());
+        self.hint = Some(escape(&hint.into()));
         self
     }
 }

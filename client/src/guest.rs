@@ -12,6 +12,7 @@ use weft_state::ClusterMap;
 use weft_state::map::Node;
 
 use crate::cluster::cluster_id;
+use crate::owners::Owners;
 use crate::volume::volume_named;
 use crate::{Client, Detachment, Error, Result, agent, qemu, validate, view};
 
@@ -75,10 +76,11 @@ impl Client {
         let volume = volume_named(&map, volume)?;
         let host = view::guest_nqn_of(cluster_id(&map)?, volume);
         if !spec.shared {
+            let own = node_at(&map, agent).await;
             for (node, socket) in locate(&map, &volume.name).await {
                 // An unreachable node does not block the attachment: it may be dead, with its guest restarting here.
                 if let Some(socket) = socket
-                    && node.control_address != agent
+                    && own != Some(node)
                 {
                     return Err(Error::refused(format!(
                         "node {} has a guest of volume {} at {socket}, and two guests corrupt a file system that is \
@@ -124,6 +126,8 @@ impl Client {
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
         let host = view::guest_nqn_of(cluster_id(&map)?, volume);
+        let before = Owners::query_all(&map).await;
+        let own = node_at(&map, agent).await;
         let reply = agent::reply(agent, agent::connect(agent).await?.detach_guest(request).await)?;
         // Both sentences are released JSON values.
         let elsewhere = match locate(&map, &volume.name).await.first() {
@@ -149,12 +153,30 @@ impl Client {
         if elsewhere.is_none() {
             self.disallow_host(volume, &host).await?;
         }
+        let connections = before.connections(&map, volume);
+        let mut disconnected_from = connections.nodes_of(&host);
+        if elsewhere.is_some() {
+            disconnected_from.retain(|name| own.is_some_and(|own| own.name == *name));
+        }
         Ok(Detachment {
+            disconnected_from,
+            connections_unknown: connections.unknown,
             host,
             kept: elsewhere,
             volume: volume.name.clone(),
         })
     }
+}
+
+/// Returns the node whose agent is at `address`, which may be another name or address than the one it advertises.
+async fn node_at<'a>(map: &'a ClusterMap, address: &str) -> Option<&'a Node> {
+    if let Some(node) = map.nodes.values().find(|node| node.control_address == address) {
+        return Some(node);
+    }
+    let agent = agent::inspect(address).await.ok()?;
+    let incarnation = agent.incarnation()?;
+    let mut nodes = map.nodes.values();
+    nodes.find(|node| node.incarnation.is_some_and(|id| id.to_string() == incarnation))
 }
 
 /// Returns the nodes that have a guest of `volume`, each with its socket path, and the unreachable nodes with `None`.

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::Serialize;
-use weft_proto::nqn::Nqn;
+use weft_proto::nqn::{self, Nqn};
 use weft_state::map::Volume;
 use weft_state::{ClusterMap, Command};
 
+use crate::owners::Owners;
 use crate::volume::volume_named;
-use crate::{Client, Error, Result};
+use crate::{Client, Error, Result, parse};
 
 /// The IANA port of NVMe/TCP.
 const NVME_TCP_PORT: u16 = 4420;
@@ -22,6 +23,16 @@ pub struct HostAccess {
     pub host: Nqn,
     /// The names of the volumes.
     pub volumes: Vec<String>,
+}
+
+/// A host or guest that is connected to a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ConnectedHost {
+    /// The host NQN.
+    pub host: Nqn,
+    /// The names of the nodes that it is connected to.
+    pub nodes: Vec<String>,
 }
 
 /// A volume that a host may now connect to.
@@ -49,6 +60,10 @@ pub struct Detachment {
     pub kept: Option<String>,
     /// The volume's name.
     pub volume: String,
+    /// The nodes through which the host or guest was connected. Those connections are closed.
+    pub disconnected_from: Vec<String>,
+    /// The nodes that are up and did not report their connections.
+    pub connections_unknown: Vec<String>,
 }
 
 impl Client {
@@ -57,8 +72,12 @@ impl Client {
         Ok(host_access(&self.map().await?))
     }
 
-    /// Allows a host to connect to a volume. Succeeds if it already may.
+    /// Allows a host to connect to a volume. Succeeds if it already may. White space after the NQN is dropped.
+    ///
+    /// # Errors
+    /// `Invalid` if the NQN has a control character.
     pub async fn attach_host(&self, volume: &str, host: &Nqn) -> Result<HostAttachment> {
+        let host = &parse::nqn(host.as_str()).map_err(Error::invalid)?;
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
         if !volume.allowed_hosts.contains(host) {
@@ -77,17 +96,26 @@ impl Client {
     /// # Errors
     /// `NotFound` if the host is not attached, so that a mistyped NQN does not look like success.
     pub async fn detach_host(&self, volume: &str, host: &Nqn) -> Result<Detachment> {
+        self.detach_host_named(volume, host.as_str()).await
+    }
+
+    /// As [`Client::detach_host`], with the NQN as text. An NQN that was stored with control characters may be given as
+    /// it is displayed, with escape sequences.
+    pub async fn detach_host_named(&self, volume: &str, host: &str) -> Result<Detachment> {
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
-        if !volume.allowed_hosts.contains(host) {
-            let attached = volume.allowed_hosts.iter().map(Nqn::as_str);
-            return Err(Error::not_found("attached host", host.as_str(), attached));
-        }
+        let Some(host) = allowed_host(volume, host) else {
+            let attached = volume.allowed_hosts.iter().map(Nqn::to_string);
+            return Err(Error::not_found("attached host", host, attached));
+        };
+        let connections = Owners::query_all(&map).await.connections(&map, volume);
         self.disallow_host(volume, host).await?;
         Ok(Detachment {
             host: host.clone(),
             kept: None,
             volume: volume.name.clone(),
+            disconnected_from: connections.nodes_of(host),
+            connections_unknown: connections.unknown,
         })
     }
 
@@ -102,6 +130,14 @@ impl Client {
             .await
             .map(drop)
     }
+}
+
+/// Finds the allowed host that `text` names: as it is stored, as it is displayed, or else without white space around it.
+pub(crate) fn allowed_host<'a>(volume: &'a Volume, text: &str) -> Option<&'a Nqn> {
+    let (hosts, trimmed) = (|| volume.allowed_hosts.iter(), nqn::trim(text));
+    (hosts().find(|host| host.as_str() == text))
+        .or_else(|| hosts().find(|host| host.to_string() == trimmed))
+        .or_else(|| hosts().find(|host| nqn::trim(host.as_str()) == trimmed))
 }
 
 pub(crate) fn host_access(map: &ClusterMap) -> Vec<HostAccess> {

@@ -1,11 +1,11 @@
 //! Nodes: the servers that run an agent.
 
 use serde::Serialize;
-use weft_state::map::{DriveHome, Node};
+use weft_state::map::Node;
 use weft_state::{ClusterMap, Command};
 
 use crate::agent::{self, AgentState, DriveConnection, OwnedVolume};
-use crate::{Client, Error, ErrorKind, Result, quorum, view};
+use crate::{Client, Error, ErrorKind, NodeInfo, Result, quorum, view};
 
 /// A node in a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -22,6 +22,8 @@ pub struct NodeSummary {
     /// Number of volumes that it owns.
     #[serde(skip)]
     pub volumes: usize,
+    /// The node in its documented JSON shape.
+    pub info: NodeInfo,
 }
 
 /// A node with the live state of its agent.
@@ -40,6 +42,8 @@ pub struct NodeDetails {
     /// The agent's volumes from `live`, each with the volume's name.
     #[serde(skip)]
     pub volumes: Vec<(String, OwnedVolume)>,
+    /// As [`NodeSummary::info`].
+    pub info: NodeInfo,
 }
 
 /// A node or drive that was removed from the cluster.
@@ -90,13 +94,13 @@ impl Client {
 
 impl NodeSummary {
     pub(crate) fn new(map: &ClusterMap, node: &Node) -> Self {
-        let drives = view::drives(map).filter(|drive| drive.home == DriveHome::Node(node.id));
-        let owners = map.volumes.values().filter_map(|volume| volume.phase.owner());
+        let info = NodeInfo::new(map, node);
         Self {
             node: node.clone(),
-            out: is_out(map, node),
-            drives: drives.count(),
-            volumes: owners.filter(|owner| owner.node == node.id).count(),
+            out: info.out,
+            drives: info.drives,
+            volumes: info.volumes,
+            info,
         }
     }
 }
@@ -111,21 +115,16 @@ impl NodeDetails {
             .values()
             .filter_map(|volume| Some((volume.name.clone(), live.as_ref()?.volume(volume.id)?)))
             .collect();
+        let info = NodeInfo::new(map, node);
         Self {
             live,
-            out: is_out(map, node),
+            out: info.out,
+            info,
             node: node.clone(),
             drives,
             volumes,
         }
     }
-}
-
-fn is_out(map: &ClusterMap, node: &Node) -> bool {
-    let mut drives = view::drives(map)
-        .filter(|drive| drive.home == DriveHome::Node(node.id))
-        .peekable();
-    drives.peek().is_some() && drives.all(|drive| drive.out.is_some())
 }
 
 /// Finds a node by name. IDs are not accepted, because `n3` can be the name of one node and the ID of another.

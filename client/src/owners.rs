@@ -1,30 +1,58 @@
-//! Volume state that only the owners know: usage and leases.
+//! Volume state that only the agents know: usage and leases from the owners, and connections from all of them.
 
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use weft_proto::id::NodeId;
+use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
 use weft_state::health::ClusterHealth;
-use weft_state::map::{Phase, Volume};
+use weft_state::map::{Node, Phase, Volume};
 use weft_state::redundancy::VolumeHealth;
 
 use crate::agent::{self, AgentState, OwnedVolume};
-use crate::view;
+use crate::{ConnectedHost, view};
 
 /// The live state of the agents that own a set of volumes.
 #[derive(Default)]
 pub(crate) struct Owners {
-    /// One entry for each owner that is up; `None` if its agent did not reply.
+    /// One entry for each queried node that is up; `None` if its agent did not reply.
     pub(crate) agents: BTreeMap<NodeId, Option<AgentState>>,
+}
+
+/// The connections of one volume.
+pub(crate) struct Connections {
+    /// Ordered by NQN.
+    pub(crate) hosts: Vec<ConnectedHost>,
+    /// Names of the nodes that did not reply, or whose release does not report connections.
+    pub(crate) unknown: Vec<String>,
+}
+
+impl Connections {
+    /// Returns the names of the nodes that `host` is connected to.
+    pub(crate) fn nodes_of(&self, host: &Nqn) -> Vec<String> {
+        let found = self.hosts.iter().find(|connected| connected.host == *host);
+        found.map(|connected| connected.nodes.clone()).unwrap_or_default()
+    }
 }
 
 impl Owners {
     /// Queries the owners of `volumes` concurrently.
     pub(crate) async fn query(map: &ClusterMap, volumes: &[&Volume]) -> Self {
-        let addresses: BTreeMap<NodeId, String> = volumes
+        let owners = volumes
             .iter()
-            .filter_map(|volume| map.nodes.get(&volume.phase.owner()?.node))
+            .filter_map(|volume| map.nodes.get(&volume.phase.owner()?.node));
+        Self::query_nodes(owners.collect()).await
+    }
+
+    /// Queries every node that is up concurrently, since a host may be connected to any.
+    pub(crate) async fn query_all(map: &ClusterMap) -> Self {
+        Self::query_nodes(map.nodes.values().collect()).await
+    }
+
+    async fn query_nodes(nodes: Vec<&Node>) -> Self {
+        let addresses: BTreeMap<NodeId, String> = nodes
+            .into_iter()
             .filter(|node| view::node_is_up(node))
             .map(|node| (node.id, node.control_address.clone()))
             .collect();
@@ -47,6 +75,26 @@ impl Owners {
     pub(crate) fn is_readable(&self, volume: &Volume, health: &ClusterHealth) -> bool {
         let status = health.volumes.get(&volume.id);
         self.is_serving(volume) && status.is_none_or(|status| status.health < VolumeHealth::Unavailable)
+    }
+
+    /// Returns the hosts that the queried nodes report as connected to `volume`.
+    pub(crate) fn connections(&self, map: &ClusterMap, volume: &Volume) -> Connections {
+        let (mut hosts, mut unknown) = (BTreeMap::<Nqn, Vec<String>>::new(), Vec::new());
+        for (node, agent) in &self.agents {
+            let name = view::node_name(map, *node);
+            let Some(connected) = agent.as_ref().and_then(|agent| agent.connected_hosts(volume.id)) else {
+                unknown.push(name);
+                continue;
+            };
+            for host in connected {
+                hosts.entry(host).or_default().push(name.clone());
+            }
+        }
+        let hosts = hosts
+            .into_iter()
+            .map(|(host, nodes)| ConnectedHost { host, nodes })
+            .collect();
+        Connections { hosts, unknown }
     }
 
     /// What the owner reports about the volume; empty if there is no report.

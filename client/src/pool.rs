@@ -7,7 +7,7 @@ use weft_state::map::{DomainLevel, DriveClass, Pool};
 use weft_state::{ClusterMap, Command};
 
 use crate::text::as_display;
-use crate::{Client, Error, Result, refusal, validate};
+use crate::{Client, Error, PoolInfo, Result, existing, refusal, validate};
 
 /// A pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -19,6 +19,8 @@ pub struct PoolSummary {
     /// Number of its volumes.
     #[serde(skip)]
     pub volumes: usize,
+    /// The pool in its documented JSON shape.
+    pub info: PoolInfo,
 }
 
 /// A pool that was created.
@@ -28,7 +30,6 @@ pub struct CreatedPool {
     /// Its name.
     pub pool: String,
     /// Whether it already existed with the same settings.
-    #[serde(skip)]
     pub existed: bool,
 }
 
@@ -87,13 +88,16 @@ impl Client {
     ) -> Result<CreatedPool> {
         validate::name("pool name", name)?;
         validate::geometry(geometry)?;
-        let existed = self.map().await?.pool_named(name).is_some();
         let pool = NewPool {
             name: name.to_owned(),
             geometry,
             domain,
             classes: DriveClass::ALL.into(),
         };
+        let map = self.map().await?;
+        let known = map.pool_named(name);
+        known.map_or(Ok(()), |known| existing::compare_pool(known, &pool))?;
+        let existed = known.is_some();
         self.propose(Command::CreatePool(pool)).await?;
         Ok(CreatedPool {
             pool: name.to_owned(),
@@ -139,13 +143,11 @@ impl Client {
 
 impl PoolSummary {
     pub(crate) fn new(map: &ClusterMap, pool: &Pool) -> Self {
+        let info = PoolInfo::new(map, pool);
         Self {
             pool: pool.clone(),
-            volumes: map
-                .volumes
-                .values()
-                .filter(|volume| volume.pool == pool.id)
-                .count(),
+            volumes: info.volumes,
+            info,
         }
     }
 }

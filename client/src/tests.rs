@@ -1,6 +1,7 @@
 //! Tests across modules that need no cluster: results built from a map, their released JSON, and argument checks.
 
 mod healing;
+mod info;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,6 +27,13 @@ const SUBNQN: &str = "nqn.2026-11.io.weft:01010101-0101-0101-0101-010101010101:v
 
 fn to_json(value: impl Serialize) -> Value {
     serde_json::to_value(value).unwrap()
+}
+
+/// Returns the JSON of an object without its field `info`.
+fn released_json(value: impl Serialize) -> Value {
+    let mut value = to_json(value);
+    value.as_object_mut().unwrap().remove("info").unwrap();
+    value
 }
 
 /// Node `a` is down and has the only drive. Node `b` is up and serves the volume `v`.
@@ -126,7 +134,7 @@ fn status_has_the_released_json() {
 fn drive_and_host_lists_have_the_released_json() {
     let map = map();
     assert_eq!(
-        to_json(DriveSummary::new(&map, &status(), &map.drives[&DriveId(1)])),
+        released_json(DriveSummary::new(&map, &status(), &map.drives[&DriveId(1)])),
         json!({
             "name": "a-1", "id": "d1", "state": "unreachable", "class": "tlc", "bytes": 2 << 20,
             "flags": [], "errors": 0,
@@ -149,20 +157,20 @@ fn derived_fields_stay_out_of_the_json() {
     );
     let summary = NodeSummary::new(&map, node);
     assert_eq!((summary.drives, summary.volumes), (0, 1));
-    assert_eq!(to_json(summary), with_fields(node, json!({ "out": false })));
+    assert_eq!(released_json(summary), with_fields(node, json!({ "out": false })));
     assert_eq!(
-        to_json(NodeDetails::new(&map, node, None)),
+        released_json(NodeDetails::new(&map, node, None)),
         json!({ "node": node, "live": null, "out": false })
     );
     let details = DriveDetails::new(&map, &status(), drive);
     assert_eq!(details.registered_nodes, ["b"]);
     assert_eq!(
-        to_json(details),
+        released_json(details),
         with_fields(drive, json!({ "status": "unreachable", "flags": [] }))
     );
     let summary = PoolSummary::new(&map, pool);
     assert_eq!(summary.volumes, 1);
-    assert_eq!(to_json(summary), to_json(pool));
+    assert_eq!(released_json(summary), to_json(pool));
 }
 
 #[test]
@@ -189,7 +197,7 @@ fn a_volume_waits_only_if_its_owner_is_down_or_it_lacks_a_lease_or_shards() {
     expected["live_bytes"] = 7.into();
     expected["allocated_bytes"] = Value::Null;
     assert_eq!(
-        to_json(details(owner(Some(json!({ "leased": false, "live_bytes": 7 }))))),
+        released_json(details(owner(Some(json!({ "leased": false, "live_bytes": 7 }))))),
         expected
     );
 }
@@ -204,6 +212,39 @@ fn connect_lines_start_with_the_owner() {
             format!("nvme connect -t tcp -a 127.0.0.1 -s 4421 -n {SUBNQN} -k 5 -c 2 -l -1"),
         ]
     );
+}
+
+#[test]
+fn a_host_that_was_stored_with_control_characters_can_be_named() {
+    let mut volume = map().volumes[&VolumeId(1)].clone();
+    let stored = ["nqn.a", "nqn.a\r", "nqn.b ", "nqn.c\x1b[2J"];
+    volume.allowed_hosts = stored.map(|host| host.parse().unwrap()).into();
+    for (typed, index) in [
+        ("nqn.a", 0),
+        (" nqn.a\n", 0),
+        ("nqn.a\r", 1),
+        (r"nqn.a\r", 1),
+        ("nqn.b", 2),
+        (r"nqn.b\u{20}", 2),
+        (r"nqn.c\u{1b}[2J", 3),
+    ] {
+        let found = host::allowed_host(&volume, typed);
+        assert_eq!(found.map(Nqn::as_str), Some(stored[index]), "{typed:?}");
+    }
+    assert_eq!(host::allowed_host(&volume, "nqn.c"), None);
+}
+
+#[test]
+fn a_guest_keeps_the_nqn_of_the_first_name_of_its_volume() {
+    let (cluster, mut volume) = (CLUSTER.parse().unwrap(), map().volumes[&VolumeId(1)].clone());
+    volume.name = "renamed".into();
+    for subnqn in [SUBNQN.to_owned(), format!("{SUBNQN}:0123456789abcdef")] {
+        volume.subnqn = subnqn.parse().unwrap();
+        assert_eq!(
+            view::guest_nqn_of(cluster, &volume),
+            view::guest_nqn(cluster, "v")
+        );
+    }
 }
 
 #[test]
@@ -306,6 +347,8 @@ fn operations_are_send(
     send(client.volumes());
     send(client.volume(""));
     send(client.create_volume(volume));
+    send(client.create_volume_if_not_exists(volume));
+    send(client.detach_host_named("", ""));
     send(client.move_volume("", ""));
     send(client.rename_volume("", ""));
     send(client.resize_volume("", 0));

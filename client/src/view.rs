@@ -2,7 +2,7 @@
 //!
 //! The NQN functions panic if a name is longer than the cluster state allows.
 
-use weft_proto::id::{ClusterId, DriveUuid, NodeId};
+use weft_proto::id::{ClusterId, DriveUuid, NodeId, PoolId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
 use weft_state::map::{Drive, DriveState, Node, NodeState, Volume};
@@ -20,6 +20,14 @@ pub fn node_name(map: &ClusterMap, node: NodeId) -> String {
     map.nodes
         .get(&node)
         .map_or_else(|| node.to_string(), |node| node.name.clone())
+}
+
+/// The name of a pool, or its ID if the map does not have it.
+#[must_use]
+pub fn pool_name(map: &ClusterMap, pool: PoolId) -> String {
+    map.pools
+        .get(&pool)
+        .map_or_else(|| pool.to_string(), |pool| pool.name.clone())
 }
 
 /// Whether the node's agent has a live incarnation.

@@ -18,7 +18,7 @@ use crate::node::node_named;
 use crate::owners::Owners;
 use crate::pool::pool_named;
 use crate::text::as_display;
-use crate::{Client, Error, Result, connect_lines, guest, refusal, validate, view};
+use crate::{Client, Error, Result, VolumeInfo, connect_lines, guest, parse, refusal, validate, view};
 
 /// A volume to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +69,7 @@ impl VolumeSpec {
                 Client::require_healing(map)?;
             }
         }
+        let hosts = self.allowed_hosts.iter().map(|host| parse::nqn(host.as_str()));
         Ok(NewVolume {
             name: self.name.clone(),
             pool: pool_named(map, &self.pool)?.id,
@@ -77,7 +78,7 @@ impl VolumeSpec {
             geometry: self.geometry,
             uuid: rand::random(),
             subnqn: view::volume_subnqn(cluster_id(map)?, &self.name),
-            allowed_hosts: self.allowed_hosts.clone(),
+            allowed_hosts: hosts.collect::<Result<_, _>>().map_err(Error::invalid)?,
             presentation: Presentation::All,
             preferred: None,
         })
@@ -85,7 +86,8 @@ impl VolumeSpec {
 }
 
 /// Whether a volume serves I/O, and if not, why.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum VolumeState {
     /// No owner has been assigned yet.
@@ -142,6 +144,8 @@ pub struct VolumeDetails {
     /// The volume's [`connect_lines`].
     #[serde(skip)]
     pub connect: Vec<String>,
+    /// The volume in its documented JSON shape.
+    pub info: VolumeInfo,
 }
 
 /// A volume that was created or resized.
@@ -201,7 +205,7 @@ impl Client {
     pub async fn volumes(&self) -> Result<Vec<VolumeDetails>> {
         let map = self.map().await?;
         let volumes: Vec<_> = map.volumes.values().collect();
-        let owners = Owners::query(&map, &volumes).await;
+        let owners = Owners::query_all(&map).await;
         let health = self.assessment(&map).await?;
         Ok(volumes
             .iter()
@@ -213,7 +217,7 @@ impl Client {
     pub async fn volume(&self, name: &str) -> Result<VolumeDetails> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
-        let owners = Owners::query(&map, &[volume]).await;
+        let owners = Owners::query_all(&map).await;
         Ok(VolumeDetails::new(
             &map,
             volume,
@@ -372,30 +376,35 @@ impl Client {
     }
 }
 
+impl VolumeState {
+    pub(crate) fn of(volume: &Volume, owners: &Owners, health: &ClusterHealth) -> Self {
+        match volume.phase {
+            Phase::Unowned => Self::Unowned,
+            Phase::Recovering { .. } => Self::Recovering,
+            Phase::Serving { .. } if !owners.is_readable(volume, health) => Self::WaitingForDrives,
+            Phase::Serving { .. } => Self::Serving,
+            Phase::Deleting { .. } => Self::Deleting,
+        }
+    }
+}
+
 impl VolumeDetails {
     pub(crate) fn new(map: &ClusterMap, volume: &Volume, owners: &Owners, health: &ClusterHealth) -> Self {
-        let state = match volume.phase {
-            Phase::Unowned => VolumeState::Unowned,
-            Phase::Recovering { .. } => VolumeState::Recovering,
-            Phase::Serving { .. } if !owners.is_readable(volume, health) => VolumeState::WaitingForDrives,
-            Phase::Serving { .. } => VolumeState::Serving,
-            Phase::Deleting { .. } => VolumeState::Deleting,
-        };
-        let report = owners.report(volume);
+        let info = VolumeInfo::new(map, volume, owners, health);
         let status = health.volumes.get(&volume.id);
-        let owner = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node));
         Self {
             volume: volume.clone(),
-            state,
-            health: status.map(|status| status.health),
-            failures_to_spare: status.map(|status| status.failures_to_spare),
-            stored_bytes: status.and_then(|status| status.stored_bytes),
-            pinned_to: volume.pinned.map(|node| view::node_name(map, node)),
+            state: info.state,
+            health: info.health,
+            failures_to_spare: info.failures_to_spare,
+            stored_bytes: info.stored_bytes,
+            pinned_to: info.pinned_to.clone(),
             reencode_bytes: status.map_or(0, |status| status.recovery.progress.reencode_bytes),
-            live_bytes: report.live_bytes,
-            allocated_bytes: report.allocated_bytes,
-            owner: owner.map(|node| node.name.clone()),
+            live_bytes: owners.report(volume).live_bytes,
+            allocated_bytes: info.allocated_bytes,
+            owner: info.owner.clone(),
             connect: connect_lines(map, volume),
+            info,
         }
     }
 }

@@ -75,7 +75,7 @@ pub(crate) struct DriveAddArgs {
     #[arg(long, value_name = "IP:PORT", requires_all = ["subnqn", "nsid"])]
     pub(crate) nvme_tcp: Option<SocketAddr>,
     /// Subsystem NQN on the external target.
-    #[arg(long, value_name = "NQN")]
+    #[arg(long, value_name = "NQN", value_parser = weft_client::parse::nqn)]
     pub(crate) subnqn: Option<Nqn>,
     /// Namespace ID on the external target.
     #[arg(long)]

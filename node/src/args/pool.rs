@@ -28,6 +28,9 @@ pub(crate) enum PoolCommand {
         /// Failure domain level: each shard of a stripe is placed on a different drive, node or rack.
         #[arg(long, default_value = "node", value_parser = one_of(DOMAINS))]
         domain: DomainLevel,
+        /// Succeed if the pool exists with these settings. This is also the default.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Show a pool.
     Show {

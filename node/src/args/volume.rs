@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use weft_proto::band::Geometry;
-use weft_proto::nqn::Nqn;
 
 use super::WaitArgs;
 use super::values::{one_of, parse_address, parse_size, parse_volume_geometry};
@@ -34,8 +33,11 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "BYTES", default_value_t = 4096)]
         #[arg(value_parser = one_of([("512", 512_u32), ("4096", 4096)]))]
         block_bytes: u32,
+        /// Succeed if the volume exists with this size, pool and block size, and with the erasure code if --ec is given.
+        #[arg(long)]
+        if_not_exists: bool,
     },
-    /// Show a volume with its owner, hosts and `nvme connect` commands.
+    /// Show a volume with its owner, its allowed and connected hosts, and `nvme connect` commands.
     Show {
         /// Volume name.
         name: String,
@@ -108,9 +110,9 @@ pub(crate) struct VolumeSetArgs {
 pub(crate) struct AttachmentArgs {
     /// Volume name.
     pub(crate) name: String,
-    /// The host's NQN (on Linux: /etc/nvme/hostnqn).
+    /// The host's NQN (on Linux: /etc/nvme/hostnqn). White space around it is ignored.
     #[arg(long, value_name = "NQN", conflicts_with = "guest")]
-    pub(crate) host: Option<Nqn>,
+    pub(crate) host: Option<String>,
     /// Absolute path of the vfio-user socket on the agent's server, which the virtual machine connects to.
     #[arg(long, value_name = "PATH", group = "guest")]
     pub(crate) vfio_user: Option<PathBuf>,

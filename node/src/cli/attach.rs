@@ -1,8 +1,10 @@
 //! The commands for hosts and guests: `weft volume attach`, `weft volume detach`, `weft host` and `weft vm`.
 
-use weft_client::{GuestSpec, qemu};
+use weft_client::{Detachment, GuestSpec, parse, qemu};
+use weft_proto::nqn;
 
-use super::{Result, Session};
+use super::exit::Exit;
+use super::{Failure, Result, Session};
 use crate::args::{AttachArgs, AttachmentArgs, HostCommand, VmCommand};
 
 /// Separates QEMU options, so that they can be pasted into a shell.
@@ -12,14 +14,16 @@ impl Session {
     pub(super) async fn attach(&self, args: AttachArgs) -> Result<()> {
         let name = &args.attachment.name;
         match (args.attachment.host, args.attachment.vfio_user) {
-            (Some(host), _) => self
-                .output
-                .one(&self.client.attach_host(name, &host).await?, |attached| {
-                    format!(
-                        "volume {name} attached to {host}; run on that host:\n{}\n",
-                        attached.connect.join("\n")
-                    )
-                }),
+            (Some(host), _) => {
+                let host = parse::nqn(&host).map_err(usage_error)?;
+                self.output
+                    .one(&self.client.attach_host(name, &host).await?, |attached| {
+                        format!(
+                            "volume {name} attached to {host}; run on that host:\n{}\n",
+                            attached.connect.join("\n")
+                        )
+                    });
+            }
             (None, Some(socket)) => {
                 let mut guest = GuestSpec::new(socket);
                 guest.agent = args.attachment.agent;
@@ -42,7 +46,13 @@ impl Session {
     pub(super) async fn detach(&self, args: AttachmentArgs) -> Result<()> {
         let name = &args.name;
         let detached = match (&args.host, &args.vfio_user) {
-            (Some(host), _) => self.client.detach_host(name, host).await?,
+            (Some(host), _) => {
+                // Anything else may name an entry that an earlier release has stored.
+                if !nqn::trim(host).starts_with("nqn.") {
+                    parse::nqn(host).map_err(usage_error)?;
+                }
+                self.client.detach_host_named(name, host).await?
+            }
             (None, Some(socket)) => {
                 self.client
                     .detach_guest(name, socket, args.agent.as_deref())
@@ -50,14 +60,7 @@ impl Session {
             }
             (None, None) => unreachable!("clap requires --host or --vfio-user"),
         };
-        let host = &detached.host;
-        self.output.one(&detached, |detached| match &detached.kept {
-            None => format!("volume {name} detached from {host}\n"),
-            Some(reason) => format!(
-                "volume {name} detached from this guest; {host} keeps its access, because {reason}. \
-                 Revoke it with `weft volume detach {name} --host {host}`\n"
-            ),
-        });
+        self.output.one(&detached, detachment_text);
         Ok(())
     }
 
@@ -85,4 +88,30 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Reports a malformed `--host`. It is not parsed by clap, whose message would repeat control characters unescaped.
+fn usage_error(message: String) -> Failure {
+    Failure::Error(Exit::Usage, format!("--host: {message}"))
+}
+
+fn detachment_text(detached: &Detachment) -> String {
+    let Detachment { volume, host, .. } = detached;
+    let mut text = match &detached.kept {
+        None => format!("volume {volume} detached from {host}\n"),
+        Some(reason) => format!(
+            "volume {volume} detached from this guest; {host} keeps its access, because {reason}. \
+             Revoke it with `weft volume detach {volume} --host {host}`\n"
+        ),
+    };
+    if !detached.disconnected_from.is_empty() {
+        let nodes = detached.disconnected_from.join(", ");
+        text += &format!("warning: it was still connected through {nodes}, and has been cut off\n");
+    } else if !detached.connections_unknown.is_empty() {
+        let nodes = detached.connections_unknown.join(", ");
+        text += &format!(
+            "warning: it may have been connected through {nodes}, which did not report connections\n"
+        );
+    }
+    text
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use serde::Serialize;
+use weft_proto::nqn::escape;
 
 use super::exit::Exit;
 
@@ -85,8 +86,10 @@ pub(super) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Formats a table whose columns are aligned to their widest cell, two spaces apart.
+/// Formats a table whose columns are aligned to their widest cell, two spaces apart. Control characters are escaped.
 pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
+    let escape_row = |row: &Vec<String>| row.iter().map(|cell| escape(cell)).collect();
+    let rows: &Vec<Vec<String>> = &rows.iter().map(escape_row).collect();
     let width = |column: usize| {
         rows.iter()
             .filter_map(|row| row.get(column))
@@ -123,5 +126,6 @@ mod tests {
             ],
         );
         assert_eq!(text, "NAME    SIZE\na       1 GiB\nlonger  2\n");
+        assert_eq!(table(&["A"], &[vec!["a\r\x1b".into()]]), "A\na\\r\\u{1b}\n");
     }
 }

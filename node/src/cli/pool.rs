@@ -21,7 +21,12 @@ impl Session {
                     ]
                 },
             ),
-            PoolCommand::Create { name, ec, domain } => {
+            PoolCommand::Create {
+                name,
+                ec,
+                domain,
+                if_not_exists: _,
+            } => {
                 let created = self.client.create_pool(&name, ec, domain).await?;
                 self.output.one(&created, |created| match created.existed {
                     true => format!("pool {name} already exists with these settings\n"),

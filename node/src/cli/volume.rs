@@ -1,7 +1,9 @@
 //! `weft volume`, except for `attach` and `detach`.
 
 use serde_json::{Map, Value, json};
-use weft_client::{ChangedGeometry, UnpinnedVolume, VolumeDetails, VolumeSpec, format_bytes, format_count};
+use weft_client::{
+    ChangedGeometry, UnpinnedVolume, VolumeDetails, VolumeInfo, VolumeSpec, format_bytes, format_count,
+};
 use weft_proto::nqn::Nqn;
 
 use super::output::{or_dash, table};
@@ -38,18 +40,14 @@ impl Session {
                 ec,
                 no_redundancy,
                 block_bytes,
+                if_not_exists,
             } => {
                 let mut spec = VolumeSpec::new(&name, size);
                 spec.pool = pool;
                 spec.geometry = ec;
                 spec.no_redundancy = no_redundancy;
                 spec.block_bytes = block_bytes;
-                output.one(&client.create_volume(&spec).await?, |created| {
-                    format!(
-                        "volume {name} created, {}; allow a host with `weft volume attach {name} --host NQN`\n",
-                        format_bytes(created.bytes)
-                    )
-                });
+                self.create_volume(&spec, if_not_exists).await?;
             }
             VolumeCommand::Show { name } => output.one(&client.volume(&name).await?, details_text),
             VolumeCommand::Attach(args) => self.attach(args).await?,
@@ -72,6 +70,24 @@ impl Session {
                 .one(&client.delete_volume(&name, force).await?, |_| {
                     format!("volume {name} deleted\n")
                 }),
+        }
+        Ok(())
+    }
+
+    async fn create_volume(&self, spec: &VolumeSpec, if_not_exists: bool) -> Result<()> {
+        let (name, size) = (&spec.name, format_bytes(spec.size_bytes));
+        let text = |existed| match existed {
+            true => format!("volume {name} already exists with these settings\n"),
+            false => format!(
+                "volume {name} created, {size}; allow a host with `weft volume attach {name} --host NQN`\n"
+            ),
+        };
+        if if_not_exists {
+            let ensured = self.client.create_volume_if_not_exists(spec).await?;
+            self.output.one(&ensured, |ensured| text(ensured.existed));
+        } else {
+            self.output
+                .one(&self.client.create_volume(spec).await?, |_| text(false));
         }
         Ok(())
     }
@@ -201,31 +217,49 @@ fn owner_text(details: &VolumeDetails) -> String {
     }
 }
 
+/// Returns one line for each connected host, and one for the nodes that did not report theirs.
+fn connections_text(info: &VolumeInfo) -> Vec<String> {
+    let hosts = info.connected_hosts.iter();
+    let mut lines: Vec<String> = hosts
+        .map(|connected| format!("{} through {}", connected.host, connected.nodes.join(", ")))
+        .collect();
+    if !info.connections_unknown.is_empty() {
+        lines.push(format!("unknown for {}", info.connections_unknown.join(", ")));
+    }
+    if lines.is_empty() {
+        lines.push("none".to_owned());
+    }
+    lines
+}
+
 fn details_text(details: &VolumeDetails) -> String {
     let volume = &details.volume;
-    let hosts: Vec<&str> = volume.allowed_hosts.iter().map(Nqn::as_str).collect();
-    let mut text = table(
-        &["FIELD", "VALUE"],
-        &[
-            vec!["name".into(), volume.name.clone()],
-            vec!["id".into(), volume.id.to_string()],
-            vec!["size".into(), format_bytes(volume.size_bytes)],
-            vec!["data".into(), data_text(details)],
-            vec![
-                "allocated".into(),
-                or_dash(details.allocated_bytes.map(format_bytes)),
-            ],
-            vec!["erasure code".into(), geometry_state(details)],
-            vec!["block size".into(), volume.block_bytes.to_string()],
-            vec!["subsystem".into(), volume.subnqn.to_string()],
-            vec!["state".into(), details.state.to_string()],
-            vec!["health".into(), or_dash(details.health)],
-            vec!["failures to spare".into(), or_dash(details.failures_to_spare)],
-            vec!["owner".into(), owner_text(details)],
-            vec!["epoch".into(), volume.epoch.to_string()],
-            vec!["hosts".into(), hosts.join(", ")],
+    let hosts: Vec<String> = volume.allowed_hosts.iter().map(Nqn::to_string).collect();
+    let mut rows = vec![
+        vec!["name".into(), volume.name.clone()],
+        vec!["id".into(), volume.id.to_string()],
+        vec!["size".into(), format_bytes(volume.size_bytes)],
+        vec!["data".into(), data_text(details)],
+        vec![
+            "allocated".into(),
+            or_dash(details.allocated_bytes.map(format_bytes)),
         ],
+        vec!["erasure code".into(), geometry_state(details)],
+        vec!["block size".into(), volume.block_bytes.to_string()],
+        vec!["subsystem".into(), volume.subnqn.to_string()],
+        vec!["state".into(), details.state.to_string()],
+        vec!["health".into(), or_dash(details.health)],
+        vec!["failures to spare".into(), or_dash(details.failures_to_spare)],
+        vec!["owner".into(), owner_text(details)],
+        vec!["epoch".into(), volume.epoch.to_string()],
+        vec!["hosts".into(), hosts.join(", ")],
+    ];
+    rows.extend(
+        connections_text(&details.info)
+            .into_iter()
+            .map(|line| vec!["connected".into(), line]),
     );
+    let mut text = table(&["FIELD", "VALUE"], &rows);
     for line in &details.connect {
         text += &format!("{line}\n");
     }

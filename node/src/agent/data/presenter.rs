@@ -184,6 +184,23 @@ impl Presenter {
         }
     }
 
+    /// Returns the NQNs of the hosts and guests that are connected to each volume on this node. Forwarding nodes connect
+    /// to the owner's subsystem, and are left out.
+    pub(super) fn connected_hosts(&self) -> BTreeMap<String, BTreeSet<Nqn>> {
+        let mut by_subsystem: BTreeMap<Nqn, BTreeSet<Nqn>> = BTreeMap::new();
+        for association in self.registry.associations() {
+            by_subsystem
+                .entry(association.subsystem)
+                .or_default()
+                .insert(association.hostnqn);
+        }
+        let volumes = self.volumes.borrow();
+        volumes
+            .iter()
+            .filter_map(|(id, presented)| Some((id.to_string(), by_subsystem.remove(&presented.subnqn)?)))
+            .collect()
+    }
+
     /// Returns whether the volume has an engine here. An engine that has stopped serving during a handover no longer
     /// affects the path.
     fn set_lease_lost(&self, volume: VolumeId, lease_lost: bool) -> bool {
@@ -322,6 +339,10 @@ impl Presenter {
             presented.slot.reset_host_commands();
         }
         if presented.hosts != volume.allowed_hosts {
+            let connected = self.connected_to(subnqn);
+            for host in connected.difference(&volume.allowed_hosts) {
+                tracing::info!(volume = volume.name, %host, "host is no longer allowed; closing its connections");
+            }
             presented.hosts.clone_from(&volume.allowed_hosts);
             let hosts = AllowedHosts::List(volume.allowed_hosts.clone());
             self.registry.set_hosts(subnqn, hosts.clone())?;
@@ -348,6 +369,14 @@ impl Presenter {
         };
         presented.slot.set_served(served);
         self.registry.set_ana_state(subnqn, NSID, state)
+    }
+
+    fn connected_to(&self, subnqn: &Nqn) -> BTreeSet<Nqn> {
+        let associations = self.registry.associations().into_iter();
+        associations
+            .filter(|association| association.subsystem == *subnqn)
+            .map(|association| association.hostnqn)
+            .collect()
     }
 
     fn add_volume_subsystem(

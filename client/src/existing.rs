@@ -1,0 +1,102 @@
+//! Creation that may be repeated: an object that exists is compared with the one that was asked for.
+
+use std::fmt::Display;
+
+use serde::Serialize;
+use weft_state::ClusterMap;
+use weft_state::command::NewPool;
+use weft_state::map::{Phase, Pool, Volume};
+
+use crate::{Client, Error, ErrorKind, Result, VolumeSpec, format_bytes, view};
+
+/// A volume that exists as it was asked for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct EnsuredVolume {
+    /// Its size.
+    pub bytes: u64,
+    /// Its name.
+    pub volume: String,
+    /// Whether it existed before the call.
+    pub existed: bool,
+}
+
+impl Client {
+    /// Creates a volume unless it exists with the size, pool and block size of `spec`, and with its erasure code and
+    /// hosts if it names any.
+    ///
+    /// # Errors
+    /// As [`Client::create_volume`]. `Refused`, with each difference, if the existing volume differs.
+    pub async fn create_volume_if_not_exists(&self, spec: &VolumeSpec) -> Result<EnsuredVolume> {
+        // Creating first leaves no gap in which another client could take the name.
+        let existed = match self.create_volume(spec).await {
+            Ok(_) => false,
+            Err(error) if error.kind() == ErrorKind::Refused => {
+                let map = self.map().await?;
+                compare_volume(&map, map.volume_named(&spec.name).ok_or(error)?, spec)?;
+                true
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(EnsuredVolume {
+            bytes: spec.size_bytes,
+            volume: spec.name.clone(),
+            existed,
+        })
+    }
+}
+
+fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Result<()> {
+    let name = &volume.name;
+    if matches!(volume.phase, Phase::Deleting { .. }) {
+        return Err(
+            Error::refused(format!("volume {name} is being deleted")).with_hint("try again when it is gone")
+        );
+    }
+    let wanted = spec.resolve(map)?;
+    let mut sizes = [volume.size_bytes, spec.size_bytes].map(format_bytes);
+    if sizes[0] == sizes[1] {
+        // Rounding must not hide a difference.
+        sizes = [volume.size_bytes, spec.size_bytes].map(|bytes| format!("{bytes} bytes"));
+    }
+    let geometry = volume.next_geometry.unwrap_or(volume.geometry);
+    let mut differences = vec![
+        difference("size", &sizes[0], &sizes[1]),
+        difference("pool", &view::pool_name(map, volume.pool), &spec.pool),
+        difference("erasure code", geometry, spec.geometry.unwrap_or(geometry)),
+        difference("block size", volume.block_bytes, spec.block_bytes),
+    ];
+    let missing = wanted.allowed_hosts.difference(&volume.allowed_hosts);
+    differences.extend(missing.map(|host| Some(format!("it does not allow host {host}"))));
+    refuse_differences("volume", name, differences).map_err(|error| {
+        error.with_hint("choose another name, or change it with `weft volume resize` or `weft volume set`")
+    })
+}
+
+/// Checks that an existing pool has the settings of `new`.
+pub(crate) fn compare_pool(pool: &Pool, new: &NewPool) -> Result<()> {
+    let classes = [&pool.classes, &new.classes]
+        .map(|classes| Vec::from_iter(classes.iter().map(ToString::to_string)).join("+"));
+    let differences = vec![
+        difference("erasure code", pool.geometry, new.geometry),
+        difference("failure domain", pool.domain, new.domain),
+        difference("set of drive classes", &classes[0], &classes[1]),
+    ];
+    refuse_differences("pool", &pool.name, differences)
+        .map_err(|error| error.with_hint("choose another name; `weft pool set` changes the erasure code"))
+}
+
+fn difference<T: PartialEq + Display>(field: &str, found: T, wanted: T) -> Option<String> {
+    (found != wanted).then(|| format!("its {field} is {found}, not {wanted}"))
+}
+
+fn refuse_differences(noun: &str, name: &str, differences: Vec<Option<String>>) -> Result<()> {
+    let differences: Vec<String> = differences.into_iter().flatten().collect();
+    if differences.is_empty() {
+        return Ok(());
+    }
+    Err(Error::refused(format!(
+        "{noun} {name} already exists and differs ({})",
+        differences.join("; ")
+    )))
+}

@@ -1,0 +1,263 @@
+//! The JSON shape of each object, the same in `list` and `show`: the field `info` of their results.
+//!
+//! The fields beside it were released with different types and spellings, and cannot change. `docs/operating/json.md`
+//! documents this shape, and a test compares the two.
+
+use serde::Serialize;
+use weft_metadata::Status;
+use weft_proto::band::{DriveClass, Geometry};
+use weft_proto::id::{DriveId, DriveUuid, NodeId, PoolId, VolumeId};
+use weft_proto::nqn::Nqn;
+use weft_state::ClusterMap;
+use weft_state::health::ClusterHealth;
+use weft_state::map::{DomainLevel, Drive, DriveHome, Node, NodeState, Pool, Volume};
+use weft_state::redundancy::VolumeHealth;
+
+use crate::owners::Owners;
+use crate::text::as_display;
+use crate::{ConnectedHost, DriveFlag, DriveStatus, VolumeState, view};
+
+/// A node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct NodeInfo {
+    /// Its ID.
+    #[serde(serialize_with = "as_display")]
+    pub id: NodeId,
+    /// Its name.
+    pub name: String,
+    /// Whether its agent is up.
+    #[serde(serialize_with = "as_display")]
+    pub state: NodeState,
+    /// Its rack.
+    pub rack: Option<String>,
+    /// The advertised address of its gRPC service.
+    pub control_address: String,
+    /// The advertised address of its NVMe/TCP target.
+    pub nvme_address: String,
+    /// Whether it has drives, and all of them are out.
+    pub out: bool,
+    /// Whether it is being drained.
+    pub draining: bool,
+    /// The end of its maintenance, in seconds since 1970.
+    pub maintenance_until: Option<u64>,
+    /// Number of its local drives.
+    pub drives: usize,
+    /// Number of volumes that it owns.
+    pub volumes: usize,
+}
+
+impl NodeInfo {
+    pub(crate) fn new(map: &ClusterMap, node: &Node) -> Self {
+        let drives = || view::drives(map).filter(|drive| drive.home == DriveHome::Node(node.id));
+        let owners = map.volumes.values().filter_map(|volume| volume.phase.owner());
+        Self {
+            id: node.id,
+            name: node.name.clone(),
+            state: node.state,
+            rack: node.rack.clone(),
+            control_address: node.control_address.clone(),
+            nvme_address: node.nvme_address.clone(),
+            out: drives().next().is_some() && drives().all(|drive| drive.out.is_some()),
+            draining: node.draining,
+            maintenance_until: node.maintenance_until,
+            drives: drives().count(),
+            volumes: owners.filter(|owner| owner.node == node.id).count(),
+        }
+    }
+}
+
+/// A drive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DriveInfo {
+    /// Its ID.
+    #[serde(serialize_with = "as_display")]
+    pub id: DriveId,
+    /// Its name.
+    pub name: String,
+    /// The UUID in its label.
+    pub uuid: DriveUuid,
+    /// Its state.
+    #[serde(serialize_with = "as_display")]
+    pub state: DriveStatus,
+    /// What applies to it besides its state.
+    pub flags: Vec<DriveFlag>,
+    /// Its media class.
+    pub class: DriveClass,
+    /// The name of its node; `None` for an external drive.
+    pub node: Option<String>,
+    /// Its location, if it is an external drive.
+    pub external: Option<ExternalInfo>,
+    /// Its capacity for chunks.
+    pub size_bytes: u64,
+    /// Space allocated to chunks, including those in quarantine.
+    pub allocated_bytes: u64,
+    /// Medium errors and checksum mismatches found on it.
+    pub errors: u64,
+}
+
+/// The location of an external drive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ExternalInfo {
+    /// The target's `HOST:PORT`.
+    pub address: String,
+    /// The subsystem NQN.
+    pub subnqn: Nqn,
+    /// The namespace ID.
+    pub nsid: u32,
+    /// The name of its failure domain.
+    pub domain: String,
+}
+
+impl DriveInfo {
+    pub(crate) fn new(map: &ClusterMap, status: &Status, drive: &Drive) -> Self {
+        let (node, external) = match drive.home.clone() {
+            DriveHome::Node(node) => (Some(view::node_name(map, node)), None),
+            DriveHome::ThirdParty {
+                address,
+                subnqn,
+                nsid,
+                box_name: domain,
+            } => (
+                None,
+                Some(ExternalInfo {
+                    address,
+                    subnqn,
+                    nsid,
+                    domain,
+                }),
+            ),
+        };
+        Self {
+            id: drive.id,
+            name: drive.name.clone(),
+            uuid: drive.uuid,
+            state: DriveStatus::of(map, drive),
+            flags: DriveFlag::of(map, status, drive),
+            class: drive.class,
+            node,
+            external,
+            size_bytes: drive.capacity_mib() << 20,
+            allocated_bytes: status
+                .drives
+                .get(&drive.id)
+                .map_or(0, |usage| usage.allocated_mib << 20),
+            errors: drive.errors,
+        }
+    }
+}
+
+/// A pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct PoolInfo {
+    /// Its ID.
+    #[serde(serialize_with = "as_display")]
+    pub id: PoolId,
+    /// Its name.
+    pub name: String,
+    /// The default erasure code of its volumes.
+    #[serde(serialize_with = "as_display")]
+    pub ec: Geometry,
+    /// The level of its failure domains.
+    pub domain: DomainLevel,
+    /// The drive classes that it uses.
+    pub classes: Vec<DriveClass>,
+    /// Whether little space is left for host writes.
+    pub low_space: bool,
+    /// Number of its volumes.
+    pub volumes: usize,
+}
+
+impl PoolInfo {
+    pub(crate) fn new(map: &ClusterMap, pool: &Pool) -> Self {
+        Self {
+            id: pool.id,
+            name: pool.name.clone(),
+            ec: pool.geometry,
+            domain: pool.domain,
+            classes: pool.classes.iter().copied().collect(),
+            low_space: pool.tight,
+            volumes: map
+                .volumes
+                .values()
+                .filter(|volume| volume.pool == pool.id)
+                .count(),
+        }
+    }
+}
+
+/// A volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct VolumeInfo {
+    /// Its ID.
+    #[serde(serialize_with = "as_display")]
+    pub id: VolumeId,
+    /// Its name.
+    pub name: String,
+    /// The UUID of its namespace, as hosts see it.
+    pub uuid: String,
+    /// Its subsystem NQN.
+    pub subnqn: Nqn,
+    /// Its state.
+    pub state: VolumeState,
+    /// The health of its weakest band; `None` while it is being deleted.
+    pub health: Option<VolumeHealth>,
+    /// Further failure domains that may fail without making any of its data unreadable.
+    pub failures_to_spare: Option<u8>,
+    /// The name of its pool.
+    pub pool: String,
+    /// Its erasure code.
+    #[serde(serialize_with = "as_display")]
+    pub ec: Geometry,
+    /// Its size.
+    pub size_bytes: u64,
+    /// The logical block size that hosts see.
+    pub block_bytes: u32,
+    /// Data that hosts have stored; `None` if the owner did not report it.
+    pub stored_bytes: Option<u64>,
+    /// Space on drives, with parity and garbage; `None` if the owner did not report it.
+    pub allocated_bytes: Option<u64>,
+    /// The name of the owner's node.
+    pub owner: Option<String>,
+    /// The name of the node that it is pinned to.
+    pub pinned_to: Option<String>,
+    /// The hosts and guests that may connect.
+    pub allowed_hosts: Vec<Nqn>,
+    /// The hosts and guests that are connected.
+    pub connected_hosts: Vec<ConnectedHost>,
+    /// The nodes that are up and did not report their connections.
+    pub connections_unknown: Vec<String>,
+}
+
+impl VolumeInfo {
+    pub(crate) fn new(map: &ClusterMap, volume: &Volume, owners: &Owners, health: &ClusterHealth) -> Self {
+        let status = health.volumes.get(&volume.id);
+        let owner = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node));
+        let connections = owners.connections(map, volume);
+        Self {
+            id: volume.id,
+            name: volume.name.clone(),
+            // All UUID types have the same text form, and volumes have no type of their own.
+            uuid: DriveUuid(volume.uuid).to_string(),
+            subnqn: volume.subnqn.clone(),
+            state: VolumeState::of(volume, owners, health),
+            health: status.map(|status| status.health),
+            failures_to_spare: status.map(|status| status.failures_to_spare),
+            pool: view::pool_name(map, volume.pool),
+            ec: volume.geometry,
+            size_bytes: volume.size_bytes,
+            block_bytes: volume.block_bytes,
+            stored_bytes: status.and_then(|status| status.stored_bytes),
+            allocated_bytes: owners.report(volume).allocated_bytes,
+            owner: owner.map(|node| node.name.clone()),
+            pinned_to: volume.pinned.map(|node| view::node_name(map, node)),
+            allowed_hosts: volume.allowed_hosts.iter().cloned().collect(),
+            connected_hosts: connections.hosts,
+            connections_unknown: connections.unknown,
+        }
+    }
+}
