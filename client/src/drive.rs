@@ -16,7 +16,7 @@ use weft_state::map::{Drive, DriveCondition, DriveHome, DriveState, Registration
 use weft_state::{ClusterMap, Command};
 
 use crate::text::as_display;
-use crate::{Client, Error, Removed, Result, agent, validate, view};
+use crate::{Client, DriveInfo, Error, Removed, Result, agent, validate, view};
 
 /// A drive to add.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub enum DriveStatus {
 }
 
 impl DriveStatus {
-    fn of(map: &ClusterMap, drive: &Drive) -> Self {
+    pub(crate) fn of(map: &ClusterMap, drive: &Drive) -> Self {
         match drive.state {
             DriveState::Online if !map.in_service(drive) => Self::Unreachable,
             state => Self::Recorded(state),
@@ -124,7 +124,7 @@ pub enum DriveFlag {
 }
 
 impl DriveFlag {
-    fn of(map: &ClusterMap, status: &Status, drive: &Drive) -> Vec<Self> {
+    pub(crate) fn of(map: &ClusterMap, status: &Status, drive: &Drive) -> Vec<Self> {
         let node = match drive.home {
             DriveHome::Node(node) => map.nodes.get(&node),
             DriveHome::ThirdParty { .. } => None,
@@ -185,6 +185,8 @@ pub struct DriveSummary {
     pub domain: String,
     /// Its reservation registrations, as the metadata service has recorded them.
     pub registrations: BTreeMap<IncarnationId, Registration>,
+    /// The drive in its documented JSON shape.
+    pub info: DriveInfo,
 }
 
 /// One drive.
@@ -205,6 +207,8 @@ pub struct DriveDetails {
     /// Names of the nodes whose current incarnation is registered with it.
     #[serde(skip)]
     pub registered_nodes: Vec<String>,
+    /// As [`DriveSummary::info`].
+    pub info: DriveInfo,
 }
 
 impl Client {
@@ -295,6 +299,7 @@ impl DriveSummary {
             allocated_bytes: usage.map_or(0, |usage| usage.allocated_mib << 20),
             domain: domain(map, drive),
             registrations: drive.registrations.clone(),
+            info: DriveInfo::new(map, status, drive),
         }
     }
 }
@@ -310,6 +315,7 @@ impl DriveDetails {
             flags: DriveFlag::of(map, status, drive),
             domain: domain(map, drive),
             registered_nodes: registered.map(|node| node.name.clone()).collect(),
+            info: DriveInfo::new(map, status, drive),
         }
     }
 }

@@ -237,6 +237,7 @@ impl DataPlane {
             "drives": self.fabric.inspect(),
             "volumes": self.ownership.inspect(),
             "guests": self.guests.inspect(),
+            "connected_hosts": self.presenter.connected_hosts(),
         })
     }
 
