@@ -26,7 +26,10 @@ pub fn cluster_name(name: &str) -> Result<()> {
 /// Checks that an agent's control address has the form `HOST:PORT`.
 pub fn address(address: &str) -> Result<()> {
     match address.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
-        Some(Ok(_)) => Ok(()),
+        Some(Ok(_)) if is_host_and_port(address) => Ok(()),
+        Some(Ok(_)) => Err(Error::invalid(format!(
+            "`{address}` is not an address: use NAME:PORT, IP:PORT or [IPV6]:PORT, such as 10.0.0.1:7420"
+        ))),
         Some(Err(error)) if *error.kind() == IntErrorKind::PosOverflow => Err(Error::invalid(format!(
             "the port of `{address}` is out of range: use 0 to 65535"
         ))),
@@ -34,6 +37,13 @@ pub fn address(address: &str) -> Result<()> {
             "`{address}` has no port: use HOST:PORT, such as {address}:7420"
         ))),
     }
+}
+
+/// Whether the part before the port is a host name, an IPv4 address or an IPv6 address in brackets.
+fn is_host_and_port(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+    let is_bracketed = host.starts_with('[') && host.ends_with(']');
+    is_bracketed || !host.is_empty() && host.chars().all(weft_state::names::is_name_character)
 }
 
 /// Checks that a volume size is a positive multiple of 1 MiB.
@@ -139,6 +149,12 @@ mod tests {
     fn an_address_needs_a_port() {
         for good in ["127.0.0.1:7420", "[::1]:1", "server:7420"] {
             assert_eq!(address(good), Ok(()));
+        }
+        for bad in [":7420", "::1", "http://server:7420", "a b:1"] {
+            assert!(
+                address(bad).unwrap_err().message().contains("[IPV6]:PORT"),
+                "{bad}"
+            );
         }
         assert!(address("server").unwrap_err().message().contains("server:7420"));
         assert!(address("server:65536").unwrap_err().message().contains("range"));

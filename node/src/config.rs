@@ -3,11 +3,15 @@
 //! Unknown keys are refused with the nearest known name. Every key is documented on its field, and
 //! `docs/operating/configuration.md` shows a complete file.
 
+pub(crate) mod addresses;
+mod paths;
+pub(crate) mod preflight;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use weft_block::polling::SPAN_DEFAULT;
@@ -27,16 +31,24 @@ pub struct Config {
     /// Directory for the agent's identity, Raft log and reservation tables. One agent per directory.
     pub data_dir: PathBuf,
     /// gRPC for cluster, administration and watch. Bind beyond loopback only on a trusted network: there is no TLS yet.
-    #[serde(default = "default_control")]
+    #[serde(default = "default_control", deserialize_with = "addresses::listen_address")]
     pub control_listen: SocketAddr,
+    /// The control address that other nodes and clients are told: `HOST` or `HOST:PORT`. Once parsed it has a port, and
+    /// is also set if `control_listen` was a host name.
+    #[serde(default)]
+    pub control_advertise: Option<String>,
     /// NVMe/TCP for drives and volumes.
-    #[serde(default = "default_nvme")]
+    #[serde(default = "default_nvme", deserialize_with = "addresses::listen_address")]
     pub nvme_listen: SocketAddr,
+    /// The NVMe/TCP address that other nodes and hosts are told: `HOST` or `HOST:PORT`. Once parsed it is `IP:PORT`,
+    /// because the discovery log has no place for a name.
+    #[serde(default)]
+    pub nvme_advertise: Option<String>,
     /// NVMe/TCP discovery subsystem.
-    #[serde(default = "default_discovery")]
+    #[serde(default = "default_discovery", deserialize_with = "addresses::listen_address")]
     pub discovery_listen: SocketAddr,
     /// Prometheus metrics over HTTP, at `/metrics`.
-    #[serde(default = "default_metrics")]
+    #[serde(default = "default_metrics", deserialize_with = "addresses::listen_address")]
     pub metrics_listen: SocketAddr,
     /// The drives of this server.
     #[serde(default, rename = "drive")]
@@ -188,7 +200,9 @@ const KEYS: &[(&str, &[&str])] = &[
             "rack",
             "data_dir",
             "control_listen",
+            "control_advertise",
             "nvme_listen",
+            "nvme_advertise",
             "discovery_listen",
             "metrics_listen",
             "drive",
@@ -211,51 +225,73 @@ const KEYS: &[(&str, &[&str])] = &[
 ];
 
 impl Config {
-    /// Reads and checks a configuration file.
+    /// Reads and checks a configuration file, resolves its host names, and makes its paths absolute. Logs what deserves a
+    /// warning.
     ///
     /// # Errors
     /// The file cannot be read or is invalid. The error names the file, the key and the way out.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
-        let text =
-            std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-        Self::parse(&text).with_context(|| format!("configuration {}", path.display()))
+        let (config, warnings) = Self::load_with_warnings(path)?;
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        Ok(config)
     }
 
-    /// Parses and checks the text of a configuration.
+    fn load_with_warnings(path: &Path) -> anyhow::Result<(Self, Vec<String>)> {
+        let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let load = || {
+            // UTF-16 without a byte order mark can be valid UTF-8.
+            let text = std::str::from_utf8(&bytes)
+                .ok()
+                .filter(|text| !text.contains('\0'));
+            let mut warnings = Vec::new();
+            let text = text.context("the file is not UTF-8 text; save it as UTF-8")?;
+            let mut config = Self::parse_with_warnings(text, &mut warnings)?;
+            paths::Bases::of(path)?.resolve(&mut config, &mut warnings)?;
+            // Two spellings may have become one path.
+            config.check()?;
+            anyhow::Ok((config, warnings))
+        };
+        load().with_context(|| format!("configuration {}", path.display()))
+    }
+
+    /// Parses and checks the text of a configuration, and resolves its host names. Paths stay as they are written.
     ///
     /// # Errors
     /// As [`Config::load`].
     pub fn parse(text: &str) -> anyhow::Result<Self> {
+        Self::parse_with_warnings(text, &mut Vec::new())
+    }
+
+    fn parse_with_warnings(text: &str, warnings: &mut Vec<String>) -> anyhow::Result<Self> {
         let table: toml::Table = text.parse()?;
         refuse_unknown_keys("", &table)?;
-        let config: Self = toml::from_str(text).map_err(|error| match error.message() {
-            "invalid socket address syntax" => anyhow!("{error}use IP:PORT, such as 10.0.0.1:7420"),
-            _ => error.into(),
-        })?;
+        let mut config: Self = toml::from_str(text)?;
+        addresses::complete(&mut config, &table, warnings)?;
         config.check()?;
         Ok(config)
+    }
+
+    /// The control address that other nodes and clients use, `HOST:PORT`.
+    #[must_use]
+    pub fn control_address(&self) -> String {
+        self.control_advertise
+            .clone()
+            .unwrap_or_else(|| self.control_listen.to_string())
+    }
+
+    /// The NVMe/TCP address that other nodes and hosts use, `IP:PORT`.
+    #[must_use]
+    pub fn nvme_address(&self) -> String {
+        self.nvme_advertise
+            .clone()
+            .unwrap_or_else(|| self.nvme_listen.to_string())
     }
 
     fn check(&self) -> anyhow::Result<()> {
         check_name("name", &self.name)?;
         check_name("rack", &self.rack)?;
-        for (key, address) in [
-            ("control_listen", self.control_listen),
-            ("nvme_listen", self.nvme_listen),
-        ] {
-            ensure!(
-                !address.ip().is_unspecified(),
-                "{key} = \"{address}\": this address is advertised to other nodes and hosts, so it cannot be a \
-                 wildcard; use an address of this server that they can reach"
-            );
-        }
-        ensure!(
-            self.control_listen.ip().is_loopback() == self.nvme_listen.ip().is_loopback(),
-            "control_listen = \"{}\", nvme_listen = \"{}\": both addresses are advertised to other nodes and hosts, \
-             which cannot reach a loopback address; make both loopback or neither",
-            self.control_listen,
-            self.nvme_listen
-        );
         for (index, drive) in self.drives.iter().enumerate() {
             if self.drives[..index]
                 .iter()

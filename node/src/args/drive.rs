@@ -1,6 +1,5 @@
 //! The arguments of `weft drive`.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
@@ -8,7 +7,7 @@ use weft_proto::band::DriveClass;
 use weft_proto::nqn::Nqn;
 
 use super::DrainArgs;
-use super::values::{one_of, parse_address};
+use super::values::{one_of, parse_address, parse_target};
 
 /// The values of `--class`.
 const CLASSES: [(&str, DriveClass); 3] = [
@@ -72,8 +71,8 @@ pub(crate) struct DriveAddArgs {
     #[arg(long, requires = "agent", conflicts_with_all = ["subnqn", "nsid", "box_name"])]
     pub(crate) path: Option<PathBuf>,
     /// Address of an external NVMe/TCP target. Requires --subnqn and --nsid.
-    #[arg(long, value_name = "IP:PORT", requires_all = ["subnqn", "nsid"])]
-    pub(crate) nvme_tcp: Option<SocketAddr>,
+    #[arg(long, value_name = "HOST:PORT", requires_all = ["subnqn", "nsid"], value_parser = parse_target)]
+    pub(crate) nvme_tcp: Option<String>,
     /// Subsystem NQN on the external target.
     #[arg(long, value_name = "NQN", value_parser = weft_client::parse::nqn)]
     pub(crate) subnqn: Option<Nqn>,
@@ -81,7 +80,7 @@ pub(crate) struct DriveAddArgs {
     #[arg(long)]
     pub(crate) nsid: Option<u32>,
     /// Failure domain of an external drive; give drives that fail together the same name. Default: the target's IP
-    /// address.
+    /// address or host name.
     #[arg(long = "box", value_name = "NAME")]
     pub(crate) box_name: Option<String>,
     /// Media class of the drive.

@@ -45,6 +45,11 @@ pub(super) fn parse_address(text: &str) -> weft_client::Result<String> {
     weft_client::validate::address(text).map(|()| text.to_owned())
 }
 
+/// Parses the address of an NVMe/TCP target.
+pub(super) fn parse_target(text: &str) -> Result<String, String> {
+    parse_address(text).map_err(|_| format!("`{text}` is not an address: use HOST:PORT, such as shelf1:4420"))
+}
+
 /// Parses `K+M` with at least one parity shard.
 pub(super) fn parse_geometry(text: &str) -> Result<Geometry, String> {
     match parse_volume_geometry(text)? {

@@ -84,13 +84,25 @@ impl Session {
 fn spec(args: DriveAddArgs) -> DriveSpec {
     let source = match (args.agent, args.path, args.nvme_tcp, args.subnqn, args.nsid) {
         (Some(agent), Some(path), ..) => DriveSource::Local { agent, path },
-        (agent, None, Some(address), Some(subnqn), Some(nsid)) => DriveSource::External {
-            agent,
-            address,
-            subnqn,
-            nsid,
-            domain: args.box_name,
-        },
+        (agent, None, Some(address), Some(subnqn), Some(nsid)) => {
+            let domain = args.box_name;
+            match address.parse() {
+                Ok(address) => DriveSource::External {
+                    agent,
+                    address,
+                    subnqn,
+                    nsid,
+                    domain,
+                },
+                Err(_) => DriveSource::ExternalByName {
+                    agent,
+                    address,
+                    subnqn,
+                    nsid,
+                    domain,
+                },
+            }
+        }
         _ => unreachable!("clap requires --path and --agent, or all of --nvme-tcp, --subnqn and --nsid"),
     };
     let mut spec = DriveSpec::new(source);

@@ -1,0 +1,57 @@
+//! `weft config`.
+
+use super::exit::Exit;
+use super::output::table;
+use super::{Failure, Result, Session};
+use crate::args::ConfigCommand;
+use crate::config::preflight::{self, Checked};
+
+impl Session {
+    pub(super) fn config(&self, command: ConfigCommand) -> Result<()> {
+        let ConfigCommand::Check { file } = command;
+        let checked =
+            preflight::check(&file).map_err(|error| Failure::Error(Exit::Failed, format!("{error:#}")))?;
+        self.output.one(&checked, |checked| {
+            format!(
+                "configuration {} is valid\n{}",
+                file.display(),
+                checked_text(checked)
+            )
+        });
+        Ok(())
+    }
+}
+
+fn checked_text(checked: &Checked) -> String {
+    let config = &checked.config;
+    let advertised = |listen, address| format!("{listen}, advertised as {address}");
+    let mut rows = vec![
+        vec!["name".into(), config.name.clone()],
+        vec!["rack".into(), config.rack.clone()],
+        vec!["data_dir".into(), config.data_dir.display().to_string()],
+        vec![
+            "control".into(),
+            advertised(config.control_listen, &checked.control_address),
+        ],
+        vec![
+            "nvme".into(),
+            advertised(config.nvme_listen, &checked.nvme_address),
+        ],
+        vec!["discovery".into(), config.discovery_listen.to_string()],
+        vec!["metrics".into(), config.metrics_listen.to_string()],
+    ];
+    for drive in &config.drives {
+        rows.push(vec![
+            "drive".into(),
+            format!("{} ({})", drive.path.display(), drive.class),
+        ]);
+    }
+    let mut text = table(&["FIELD", "VALUE"], &rows);
+    text.extend(
+        checked
+            .warnings
+            .iter()
+            .map(|warning| format!("warning: {warning}\n")),
+    );
+    text
+}

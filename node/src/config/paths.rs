@@ -1,0 +1,193 @@
+//! Relative paths and `~` in the configuration.
+//!
+//! Earlier releases took both literally, from the working directory. Data that lies there is still used, because an
+//! agent that overlooked it would start empty.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+
+use super::Config;
+
+/// The directories that paths are relative to.
+pub(super) struct Bases {
+    /// The directory of the configuration file.
+    file: PathBuf,
+    /// The working directory, unless it has been deleted.
+    working: Option<PathBuf>,
+    home: Option<PathBuf>,
+}
+
+/// Whether an agent has stored its identity or a Raft log in a directory.
+pub(super) fn has_state(data_dir: &Path) -> bool {
+    // A directory that cannot be read may have state.
+    let may_exist = |name| match data_dir.join(name).try_exists() {
+        Ok(exists) => exists,
+        Err(error) => error.kind() != std::io::ErrorKind::NotADirectory,
+    };
+    ["identity.json", "metadata"].into_iter().any(may_exist)
+}
+
+impl Bases {
+    /// The bases of this process, for the configuration in `file`.
+    pub(super) fn of(file: &Path) -> anyhow::Result<Self> {
+        let mut file = std::path::absolute(file).context("find the file's directory")?;
+        file.pop();
+        Ok(Self {
+            file,
+            working: std::env::current_dir().ok(),
+            home: std::env::home_dir().filter(|home| home.is_absolute()),
+        })
+    }
+
+    /// Makes the paths of `config` absolute.
+    pub(super) fn resolve(&self, config: &mut Config, warnings: &mut Vec<String>) -> anyhow::Result<()> {
+        let written = config.data_dir.clone();
+        config.data_dir = self.choose("data_dir", &written, has_state, false, warnings)?;
+        if written.is_relative() && !has_state(&config.data_dir) {
+            warnings.push(format!(
+                "data_dir = {written:?} is {}, which holds no cluster state; if this agent was in a cluster, set \
+                 data_dir to the absolute path of its data",
+                config.data_dir.display()
+            ));
+        }
+        let is_old_layout = self.literal(&written).as_ref() == Some(&config.data_dir)
+            && self.expand(&written).ok().as_ref() != Some(&config.data_dir);
+        for drive in &mut config.drives {
+            drive.path = self.choose("drive.path", &drive.path, Path::exists, is_old_layout, warnings)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the meaning of `written` at which something `is_present`. If there is nothing at either, `is_old_layout`
+    /// selects the earlier meaning.
+    fn choose(
+        &self,
+        key: &str,
+        written: &Path,
+        is_present: fn(&Path) -> bool,
+        is_old_layout: bool,
+        warnings: &mut Vec<String>,
+    ) -> anyhow::Result<PathBuf> {
+        let new = self
+            .expand(written)
+            .with_context(|| format!("{key} = {written:?}"));
+        let Some(old) = self.literal(written) else {
+            return new;
+        };
+        match new.as_ref().ok().filter(|new| is_present(new)) {
+            Some(path) if is_present(&old) && !is_same_file(path, &old) => bail!(
+                "{key} = {written:?} is ambiguous: both {} and {} exist; write the absolute path of the right one",
+                path.display(),
+                old.display()
+            ),
+            None if is_present(&old) || is_old_layout => {
+                warnings.push(format!(
+                    "{key} = {written:?}: using {}, as earlier releases did; write that absolute path, so that it \
+                     does not depend on the working directory",
+                    old.display()
+                ));
+                Ok(old)
+            }
+            _ => new,
+        }
+    }
+
+    /// The meaning of a path today.
+    fn expand(&self, written: &Path) -> anyhow::Result<PathBuf> {
+        if written.is_absolute() {
+            return Ok(written.to_owned());
+        }
+        if let Ok(rest) = written.strip_prefix("~") {
+            let home = self
+                .home
+                .as_ref()
+                .context("this user has no home directory; use an absolute path")?;
+            return Ok(home.join(rest).components().collect());
+        }
+        ensure!(
+            !written.as_os_str().as_encoded_bytes().starts_with(b"~"),
+            "`~USER` is not supported; use an absolute path"
+        );
+        Ok(self.file.join(written).components().collect())
+    }
+
+    /// The meaning of a relative path in earlier releases.
+    fn literal(&self, written: &Path) -> Option<PathBuf> {
+        let working = self.working.as_ref().filter(|_| written.is_relative())?;
+        Some(working.join(written).components().collect())
+    }
+}
+
+pub(super) fn is_same_file(a: &Path, b: &Path) -> bool {
+    let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+    a == b || identity(a).is_some_and(|a| identity(b) == Some(a))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates `files`, and returns the resolved data directory and drive, and the warnings.
+    fn resolve(data_dir: &str, drive: &str, files: &[&str]) -> Result<([String; 2], String), String> {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        for file in files.iter().map(|file| root.join(file)) {
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, "").unwrap();
+        }
+        let bases = Bases {
+            file: root.join("etc"),
+            working: Some(root.join("cwd")),
+            home: Some(root.join("home")),
+        };
+        let text = format!("name = 'n'\ndata_dir = '{data_dir}'\n[[drive]]\npath = '{drive}'");
+        let (mut config, mut warnings) = (Config::parse(&text).unwrap(), Vec::new());
+        bases
+            .resolve(&mut config, &mut warnings)
+            .map_err(|error| format!("{error:#}"))?;
+        let short = |path: &Path| path.strip_prefix(root).unwrap_or(path).display().to_string();
+        Ok((
+            [short(&config.data_dir), short(&config.drives[0].path)],
+            warnings.join("\n"),
+        ))
+    }
+
+    #[test]
+    fn paths_are_relative_to_the_file_or_the_home_directory() {
+        let (paths, warnings) = resolve("~/weft", "./d.img", &["cwd/~/weft/lock"]).unwrap();
+        assert_eq!(paths, ["home/weft", "etc/d.img"]);
+        assert!(warnings.contains("holds no cluster state"), "{warnings}");
+        let (paths, warnings) = resolve("data", "/dev/x", &["etc/data/identity.json"]).unwrap();
+        assert_eq!(paths, ["etc/data", "/dev/x"]);
+        assert_eq!(warnings, "");
+        assert!(
+            resolve("~other/weft", "/dev/x", &[])
+                .unwrap_err()
+                .contains("~USER")
+        );
+    }
+
+    #[test]
+    fn data_of_an_earlier_release_is_found() {
+        for written in ["data", "~/weft", "~other"] {
+            let files = [&format!("cwd/{written}/identity.json"), "etc/data/lock"];
+            let (paths, warnings) = resolve(written, "absent.img", &files).unwrap();
+            assert_eq!(paths, [&format!("cwd/{written}"), "cwd/absent.img"]);
+            assert!(warnings.contains("as earlier releases did"), "{warnings}");
+        }
+        assert_eq!(resolve("/x", "d.img", &["cwd/d.img"]).unwrap().0[1], "cwd/d.img");
+    }
+
+    #[test]
+    fn two_candidates_are_an_error() {
+        for files in [
+            ["cwd/data/identity.json", "etc/data/metadata/log"],
+            ["cwd/d.img", "etc/d.img"],
+        ] {
+            let error = resolve("data", "d.img", &files).unwrap_err();
+            assert!(error.contains("ambiguous"), "{error}");
+        }
+    }
+}

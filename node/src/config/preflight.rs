@@ -1,0 +1,111 @@
+//! `weft config check`: compares a configuration with this machine, without starting an agent or writing anything.
+
+use std::io::{Seek as _, SeekFrom};
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use serde::Serialize;
+use weft_block::label::DRIVE_BYTES_MIN;
+use weft_client::format_bytes;
+
+use super::{Config, paths};
+
+/// A valid configuration.
+#[derive(Debug, Serialize)]
+pub(crate) struct Checked {
+    /// With defaults, resolved names and absolute paths.
+    pub(crate) config: Config,
+    pub(crate) control_address: String,
+    pub(crate) nvme_address: String,
+    /// What may keep an agent on this machine from starting or from serving all its drives. These are not errors,
+    /// because a file may be checked before its server is prepared, or on another machine.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Checks the configuration in `file`.
+///
+/// # Errors
+/// As [`Config::load`], or two listeners have the same address.
+pub(crate) fn check(file: &Path) -> anyhow::Result<Checked> {
+    let (config, mut warnings) = Config::load_with_warnings(file)?;
+    let listeners = [
+        ("control_listen", config.control_listen),
+        ("nvme_listen", config.nvme_listen),
+        ("discovery_listen", config.discovery_listen),
+        ("metrics_listen", config.metrics_listen),
+    ];
+    for (index, (key, address)) in listeners.iter().enumerate() {
+        for (earlier, taken) in &listeners[..index] {
+            ensure!(
+                !overlap(*address, *taken),
+                "configuration {}: {earlier} = \"{taken}\" and {key} = \"{address}\" use the same port; change one",
+                file.display()
+            );
+        }
+        // Any free port, because a running agent has the configured one.
+        let mut probe = *address;
+        probe.set_port(0);
+        if !address.ip().is_unspecified()
+            && let Err(error) = TcpListener::bind(probe)
+        {
+            warnings.push(format!(
+                "{key} = \"{address}\": cannot listen on this machine: {error}"
+            ));
+        }
+    }
+    if config.data_dir.exists() && !config.data_dir.is_dir() {
+        warnings.push(format!(
+            "data_dir {} is not a directory",
+            config.data_dir.display()
+        ));
+    }
+    for (index, drive) in config.drives.iter().enumerate() {
+        let shown = drive.path.display();
+        let mut earlier = config.drives[..index].iter();
+        if let Some(same) = earlier.find(|other| paths::is_same_file(&other.path, &drive.path)) {
+            warnings.push(format!(
+                "drive {shown} is the same as {}; remove one",
+                same.path.display()
+            ));
+        } else if let Err(error) = check_drive(&drive.path) {
+            warnings.push(format!("drive {shown}: {error:#}"));
+        }
+    }
+    let cpus = crate::affinity::allowed();
+    if let Some(cpu) = config.fabric.data_cpu.filter(|cpu| !cpus.contains(cpu)) {
+        warnings.push(format!(
+            "fabric.data_cpu = {cpu}: this process may use only the CPUs {cpus:?}"
+        ));
+    }
+    Ok(Checked {
+        control_address: config.control_address(),
+        nvme_address: config.nvme_address(),
+        config,
+        warnings,
+    })
+}
+
+fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
+    let has_wildcard = a.is_ipv4() == b.is_ipv4() && (a.ip().is_unspecified() || b.ip().is_unspecified());
+    a.port() != 0 && a.port() == b.port() && (a.ip() == b.ip() || has_wildcard)
+}
+
+fn check_drive(path: &Path) -> anyhow::Result<()> {
+    let kind = path.metadata()?.file_type();
+    ensure!(
+        kind.is_file() || kind.is_block_device(),
+        "it is neither a block device nor a file"
+    );
+    let bytes = std::fs::File::open(path)
+        .context("cannot open it")?
+        .seek(SeekFrom::End(0))?;
+    ensure!(
+        bytes >= DRIVE_BYTES_MIN,
+        "it has {}, and needs at least {}",
+        format_bytes(bytes),
+        format_bytes(DRIVE_BYTES_MIN)
+    );
+    Ok(())
+}
