@@ -65,6 +65,19 @@ pub enum DriveSource {
         /// Name of the failure domain that the target's drives share; `None` for its IP address.
         domain: Option<String>,
     },
+    /// As `External`, with the target given by host name. Needs level 3.
+    ExternalByName {
+        /// Control address of the agent that tests the drive; `None` for the client's first address.
+        agent: Option<String>,
+        /// The target's `HOST:PORT`, which each agent resolves.
+        address: String,
+        /// The subsystem NQN.
+        subnqn: Nqn,
+        /// The namespace ID.
+        nsid: u32,
+        /// Name of the failure domain that the target's drives share; `None` for its host name.
+        domain: Option<String>,
+    },
 }
 
 /// A drive that was added.
@@ -253,6 +266,23 @@ impl Client {
                     box_name: domain
                         .clone()
                         .unwrap_or_else(|| address.ip().to_string().replace(':', "-")),
+                };
+                (agent.as_deref(), Source::ThirdParty(target))
+            }
+            DriveSource::ExternalByName {
+                agent,
+                address,
+                subnqn,
+                nsid,
+                domain,
+            } => {
+                validate::address(address)?;
+                let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+                let target = ThirdParty {
+                    address: address.clone(),
+                    subnqn: subnqn.to_string(),
+                    nsid: *nsid,
+                    box_name: domain.clone().unwrap_or_else(|| host.to_ascii_lowercase()),
                 };
                 (agent.as_deref(), Source::ThirdParty(target))
             }

@@ -1,6 +1,7 @@
 //! The command line's definitions. Their doc comments are the help texts, and the source of `docs/operating/cli.md`.
 
 mod cluster;
+mod config;
 mod drive;
 mod healing;
 mod node;
@@ -16,6 +17,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::cli::exit::Exit;
 pub(crate) use cluster::{ClusterCommand, EventsArgs, SettingsArgs};
+pub(crate) use config::ConfigCommand;
 pub(crate) use drive::{DriveAddArgs, DriveCommand};
 pub(crate) use healing::{DrainArgs, RebuildCommand, ScrubCommand, WaitArgs};
 pub(crate) use node::{MaintenanceCommand, NodeCommand};
@@ -71,6 +73,9 @@ pub(crate) enum Command {
         #[arg(long, hide = true)]
         exit_with_stdin: bool,
     },
+    /// Check an agent's configuration file.
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Create a cluster from one running agent and the drives in its configuration.
     Init {
         /// Control address of the agent.

@@ -5,6 +5,7 @@
 
 mod attach;
 mod cluster;
+mod config;
 mod drain;
 mod drive;
 mod events;
@@ -83,6 +84,7 @@ impl Session {
                 force,
             } => self.init(&agent, &name, voters, force).await,
             Command::Join { agent, force } => self.join(&agent, force).await,
+            Command::Config(command) => self.config(command),
             Command::Status => self.status().await,
             Command::Health => self.health().await,
             Command::Events(args) => self.events(args).await,

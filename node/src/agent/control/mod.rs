@@ -505,7 +505,7 @@ impl ControlPlane {
     }
 
     fn control_address(&self) -> String {
-        self.config.control_listen.to_string()
+        self.config.control_address()
     }
 
     fn new_node(&self, data_dir: u32) -> NewNode {
@@ -513,7 +513,7 @@ impl ControlPlane {
             name: self.config.name.clone(),
             rack: Some(self.config.rack.clone()),
             control_address: self.control_address(),
-            nvme_address: self.config.nvme_listen.to_string(),
+            nvme_address: self.config.nvme_address(),
             data_dir,
             max_level: weft_state::Level::MAX,
         }

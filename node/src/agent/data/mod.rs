@@ -8,6 +8,7 @@ pub(super) mod persisted_guests;
 mod presenter;
 mod report;
 pub(crate) mod route;
+pub(super) mod target_names;
 pub(super) mod thread;
 mod time_slice;
 mod timer_table;
@@ -114,6 +115,7 @@ pub(crate) struct DataPlane {
     pub(super) missing: RefCell<BTreeSet<DriveId>>,
     /// Drives of other nodes, and external drives.
     pub(super) remote: RefCell<BTreeMap<DriveId, Rc<RemoteTransport>>>,
+    pub(super) target_names: target_names::TargetNames,
 }
 
 impl DataPlane {
@@ -190,6 +192,7 @@ impl DataPlane {
             failed: RefCell::default(),
             missing: RefCell::default(),
             remote: RefCell::default(),
+            target_names: Default::default(),
         });
         let drives = open_drives.borrow().clone();
         for drive in drives {
@@ -202,6 +205,7 @@ impl DataPlane {
         tokio::task::spawn_local(weft_target::serve(nvme, registry.clone()));
         tokio::task::spawn_local(weft_target::serve(discovery, registry));
         tokio::task::spawn_local(data_plane.clone().follow());
+        tokio::task::spawn_local(data_plane.clone().resolve_target_names());
         let metadata = Rc::new(GrpcMetadata(data_plane.client.clone()));
         tokio::task::spawn_local(data_plane.fabric.clone().keep_registrations_on_record(metadata));
         tokio::task::spawn_local(data_plane.ownership.clone().keep_within_bounds());

@@ -51,9 +51,7 @@ pub(crate) async fn verify_and_label(
         box_name,
     } = source;
     let name = format!("target {address}, subsystem {subnqn}, namespace {nsid}");
-    let address: SocketAddr = address
-        .parse()
-        .with_context(|| format!("`{address}` is not HOST:PORT"))?;
+    let (stored, address) = crate::agent::data::target_names::first_address(&address, map).await?;
     let subnqn: Nqn = subnqn.parse().with_context(|| format!("subsystem `{subnqn}`"))?;
     let target = Target {
         address,
@@ -69,7 +67,7 @@ pub(crate) async fn verify_and_label(
         uuid: label.drive_uuid,
         name: format!("{box_name}-{nsid}"),
         home: DriveHome::ThirdParty {
-            address: address.to_string(),
+            address: stored,
             subnqn,
             nsid,
             box_name,

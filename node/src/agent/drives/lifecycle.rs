@@ -370,7 +370,7 @@ impl DataPlane {
                     (address.clone(), subnqn.clone(), *nsid, Some(external))
                 }
             };
-            let Ok(address) = address.parse() else {
+            let Ok(address) = self.target_names.address(&address) else {
                 tracing::error!(
                     drive = %drive.id,
                     %address,
