@@ -42,6 +42,7 @@ impl<T: Copy + Send + Sync + 'static, const N: usize> TypedValueParser for Choic
 
 /// Parses the control address of an agent.
 pub(super) fn parse_address(text: &str) -> weft_client::Result<String> {
+    let text = text.trim();
     weft_client::validate::address(text).map(|()| text.to_owned())
 }
 

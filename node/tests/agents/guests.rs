@@ -10,7 +10,7 @@ use weft_node::local_cluster::Agents;
 use crate::common::cluster;
 
 /// Whether a server agrees on a version of vfio-user there.
-fn serves(path: &Path) -> bool {
+pub(crate) fn serves(path: &Path) -> bool {
     let Ok(mut socket) = UnixStream::connect(path) else {
         return false;
     };
