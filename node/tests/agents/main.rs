@@ -20,6 +20,7 @@ mod interrupted;
 mod log_budget;
 mod operations;
 mod recovery;
+mod ordinary_input;
 mod replaced;
 mod resize;
 mod sigterm;
