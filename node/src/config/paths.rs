@@ -21,12 +21,9 @@ pub(super) struct Bases {
 
 /// Whether an agent has stored its identity or a Raft log in a directory.
 pub(super) fn has_state(data_dir: &Path) -> bool {
-    // A directory that cannot be read may have state.
-    let may_exist = |name| match data_dir.join(name).try_exists() {
-        Ok(exists) => exists,
-        Err(error) => error.kind() != std::io::ErrorKind::NotADirectory,
-    };
-    ["identity.json", "metadata"].into_iter().any(may_exist)
+    ["identity.json", "metadata"]
+        .iter()
+        .any(|name| data_dir.join(name).exists())
 }
 
 impl Bases {
