@@ -55,6 +55,8 @@ pub(crate) struct BandState {
     pub(crate) pin: Rc<()>,
     /// Position in the order in which bands were opened, which gives the age of the data.
     pub(crate) order: Cell<u64>,
+    /// Columns that a salvage has given up, and that read as medium errors: none, or more than m.
+    pub(crate) given_up: Cell<ColumnSet>,
 }
 
 /// The append side of a band.
@@ -173,7 +175,13 @@ impl BandState {
             band: RefCell::new(Rc::new(band)),
             pin: Rc::new(()),
             order: Cell::new(order),
+            given_up: Cell::new(ColumnSet::NONE),
         })
+    }
+
+    /// Whether a salvage has given the band up. It is not rebuilt, but emptied and freed.
+    pub(crate) fn is_dead(&self) -> bool {
+        self.given_up.get() != ColumnSet::NONE
     }
 
     /// Returns the error for `missing` unreachable columns.

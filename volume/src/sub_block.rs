@@ -174,7 +174,10 @@ impl Inner {
         let cover = self.cover(range);
         match change {
             Change::Data(data) => {
-                let mut bytes = BytesMut::from(&self.device.read(cover).await?[..]);
+                let mut bytes = match self.device.read(cover).await {
+                    Err(BlockError::Unrecovered { .. }) => self.read_ends(range).await?,
+                    read => BytesMut::from(&read?[..]),
+                };
                 let sub = SUB_BLOCK_BYTES as usize;
                 let mut at = (range.start.0 - cover.start.0 * self.ratio) as usize * sub;
                 for piece in data {
@@ -203,6 +206,23 @@ impl Inner {
                 self.zero_part(tail, end, durability).await
             }
         }
+    }
+
+    /// Reads only the device blocks that `range` covers in part, and returns zeroes for those in between. So a write can
+    /// replace unreadable blocks that it covers whole.
+    async fn read_ends(&self, range: LbaRange) -> Result<BytesMut, BlockError> {
+        let cover = self.cover(range);
+        let block_bytes = (self.ratio * u64::from(SUB_BLOCK_BYTES)) as usize;
+        let mut bytes = BytesMut::from(&vec![0; cover.count as usize * block_bytes][..]);
+        for edge in [range.start.0, range.start.0 + range.count] {
+            if !edge.is_multiple_of(self.ratio) {
+                let start = Lba(edge / self.ratio);
+                let block = self.device.read(LbaRange { start, count: 1 }).await?;
+                bytes[(start.0 - cover.start.0) as usize * block_bytes..][..block_bytes]
+                    .copy_from_slice(&block);
+            }
+        }
+        Ok(bytes)
     }
 
     /// Zeroes presented blocks `start … end` of one device block.

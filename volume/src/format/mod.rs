@@ -2,3 +2,4 @@
 
 pub mod checksum;
 pub mod header;
+pub mod salvage;

@@ -19,6 +19,7 @@ use super::checkpoint::Unfinished;
 use super::counts::BandCounts;
 use super::leaf::{Item, Leaf};
 use super::leaves::Leaves;
+use super::lost::is_lost_sequence;
 use super::pages::Pages;
 use super::run::RunDescriptor;
 use super::slot::{Cell, Slot};
@@ -216,7 +217,8 @@ impl Merge {
         let Some(cell) = slot.best() else {
             return Ok(true);
         };
-        if self.bottom && matches!(cell, Cell::Zero(sequence) if sequence < self.floor) {
+        let is_obsolete = |sequence| sequence < self.floor && !is_lost_sequence(sequence);
+        if self.bottom && matches!(cell, Cell::Zero(sequence) if is_obsolete(sequence)) {
             return Ok(true);
         }
         self.emit(Item {

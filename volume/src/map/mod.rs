@@ -30,6 +30,7 @@ mod garbage;
 mod index;
 mod leaf;
 mod leaves;
+mod lost;
 mod merge;
 mod moving;
 mod packed;
@@ -43,6 +44,7 @@ mod run;
 mod slot;
 mod store;
 mod superseded;
+mod sweep;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -73,6 +75,8 @@ pub(crate) use address::PageId;
 pub use address::{HOST_LBA_END, MAP_LBA_START, ROOT_LBA_START, is_map_lba};
 pub use block::{FormatError, MapIdentity};
 pub use cache::CacheStats;
+pub(crate) use lost::lost_sequence;
+pub use lost::{LOST_RANGES_MAX, LostRanges};
 pub use merge::MergeProgress;
 pub use moving::PageState;
 pub use root::{Root, RootBand, RootBandState};
@@ -80,6 +84,7 @@ pub use root_stripe::{ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, RootHead};
 pub use run::RunDescriptor;
 pub use slot::Mapping;
 pub use store::{MapBlock, MapError, PageStore};
+pub(crate) use sweep::SweepOptions;
 
 /// Inserts that are put off at most: the blocks of a full stripe.
 const PUT_OFF_MAX: usize = 128;

@@ -102,6 +102,11 @@ impl Descent {
         (self.id, self.place)
     }
 
+    /// Returns the end, exclusive, of the LBAs that the needed block covers.
+    pub(crate) fn end(&self) -> u64 {
+        self.end
+    }
+
     /// Takes the block that was needed.
     pub(crate) fn take(&mut self, page: &Page) -> Result<Step, MapError> {
         if self.id.level == 0 {

@@ -33,7 +33,7 @@ impl Cell {
 pub enum Mapping {
     /// The block is there.
     Data(MapEntry),
-    /// Reads as zeroes since this sequence: TRIM, Write Zeroes, or a zero block.
+    /// Reads as zeroes since this sequence: TRIM, Write Zeroes, or a zero block. But see [`Mapping::is_lost`].
     Zero(Sequence),
     /// Never written, or nothing is left of it: reads as zeroes.
     Unwritten,

@@ -21,9 +21,9 @@ use crate::sync::Notify;
 use copies::Copies;
 
 pub(super) use copies::LiveBlock;
-pub(super) use on_request::{empty_band, salvage};
+pub(super) use on_request::{empty_band, relocate_readable, salvage};
 pub(super) use policy::compaction_loop;
-pub(super) use relocation::{blocks_outside, repair};
+pub(super) use relocation::{blocks_outside, mark_emptied, repair};
 #[cfg(test)]
 pub(super) use relocation::{relocate_band, relocate_bands};
 

@@ -38,9 +38,18 @@ pub(crate) async fn empty_band(core: &Rc<Core>, band: &Rc<BandState>) -> Result<
 /// a block that cannot. The blocks may lie in a band that still takes appends. Returns whether any block is lost,
 /// as opposed to waiting for offline drives.
 pub(crate) async fn salvage(core: &Rc<Core>, candidates: Vec<(Lba, MapEntry)>) -> Result<bool, VolumeError> {
+    let failed = relocate_readable(core, candidates).await?;
+    Ok(failed.iter().any(|(_, error)| !error.waits_for_drives()))
+}
+
+/// Does [`salvage`], and returns the candidates that were not relocated, each with its error.
+pub(crate) async fn relocate_readable(
+    core: &Rc<Core>,
+    candidates: Vec<(Lba, MapEntry)>,
+) -> Result<Vec<((Lba, MapEntry), VolumeError)>, VolumeError> {
     core.check_serving()?;
     run_detached(core, |core| async move {
-        let mut any_lost = false;
+        let mut failed = Vec::new();
         for batch in candidates.chunks(core.settings.compaction_blocks.max(1)) {
             if relocate_candidates(&core, batch).await.is_ok() {
                 continue;
@@ -48,12 +57,12 @@ pub(crate) async fn salvage(core: &Rc<Core>, candidates: Vec<(Lba, MapEntry)>) -
             for block in batch.chunks(1) {
                 if let Err(error) = relocate_candidates(&core, block).await {
                     core.check_serving()?;
-                    any_lost |= !error.waits_for_drives();
                     tracing::debug!(volume = %core.volume, lba = %block[0].0, %error, "block not relocated");
+                    failed.push((block[0], error));
                 }
             }
         }
-        Ok(any_lost)
+        Ok(failed)
     })
     .await
 }

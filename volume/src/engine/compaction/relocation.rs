@@ -116,7 +116,7 @@ async fn while_serving<T>(core: &Core, work: impl Future<Output = T>) -> Result<
 
 /// Tells the map that `band` holds no live host block any more. Returns `false` if it still holds a map block, whose
 /// relocation is refused when its index was rewritten meanwhile.
-pub(super) fn mark_emptied(core: &Core, band: &BandState) -> bool {
+pub(crate) fn mark_emptied(core: &Core, band: &BandState) -> bool {
     if core.band(band.id).is_none() {
         // Another relocation emptied the band, and a checkpoint has freed it.
         return true;

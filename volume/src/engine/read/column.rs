@@ -48,6 +48,9 @@ pub(crate) async fn read_rows(
     count: u32,
 ) -> Option<Result<Bytes, BlockError>> {
     let chunk = band.chunk(column)?;
+    if band.given_up.get().contains(column) {
+        return Some(Err(BlockError::Unrecovered { start: Lba(0) }));
+    }
     let (device, range) = locate_rows(core, band, column, row, count)?;
     let _pin = Rc::clone(&band.pin);
     // A rebuild may have moved the chunk to a drive with a smaller maximum transfer size.

@@ -41,6 +41,9 @@ impl Extent {
 /// Reads `range` as of the last write that was visible at the call, or a later one.
 pub(crate) async fn read_range(core: &Rc<Core>, range: LbaRange) -> Result<Bytes, VolumeError> {
     let mappings = lookup_range(core, range).await?;
+    if let Some(index) = mappings.iter().position(|mapping| mapping.is_lost()) {
+        return Err(given_up(Lba(range.start.0 + index as u64)));
+    }
     let extents = group_into_extents(range.start, &mappings);
     if let [only] = &extents[..]
         && only.entries.len() == mappings.len()
@@ -62,6 +65,15 @@ pub(crate) async fn read_range(core: &Rc<Core>, range: LbaRange) -> Result<Bytes
     }
     bytes[filled..].fill(0);
     Ok(bytes.freeze())
+}
+
+/// Returns the error for a block that has a lost record.
+fn given_up(lba: Lba) -> VolumeError {
+    VolumeError::BlockLost {
+        lba,
+        present: 0,
+        needed: 1,
+    }
 }
 
 /// Looks up `range` for a host. Waits for offline drives that hold part of the map, as a host read does for drives that
@@ -225,6 +237,7 @@ async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Byt
                         return Ok(bytes);
                     }
                 }
+                found if found.is_lost() => return Err(given_up(lba)),
                 Mapping::Zero(_) | Mapping::Unwritten => return Ok(Bytes::from_static(&ZERO_BLOCK)),
             }
         }
@@ -238,7 +251,7 @@ async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Byt
                 return Ok(bytes);
             }
             // A rebuild may have moved one of the chunks.
-            Err(VolumeError::BlockLost { .. }) if !refreshed => {
+            Err(VolumeError::BlockLost { .. }) if !refreshed && !band.is_dead() => {
                 refresh_bands(core).await;
                 refreshed = true;
                 continue;

@@ -253,11 +253,9 @@ async fn scan_once(
     let mut last_end = options.from;
     let mut at = options.from;
     let rows = options.until.min(band.rows);
-    while at < rows
-        && options
-            .window
-            .is_none_or(|window| at < last_end.saturating_add(window))
-    {
+    // In a dead band, a whole window of stripes may lie on the lost columns alone.
+    let window = options.window.filter(|_| !band.is_dead());
+    while at < rows && window.is_none_or(|window| at < last_end.saturating_add(window)) {
         core.check_running()?;
         let end = at.saturating_add(options.batch_rows).min(rows);
         let known = Known::default();

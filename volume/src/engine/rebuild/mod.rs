@@ -136,6 +136,9 @@ async fn rebuild_column_paced(
     if column >= band.geometry.n() {
         return Err(VolumeError::NoSuchColumn { band: id, column });
     }
+    if band.is_dead() {
+        return Err(band.too_many_missing(band.given_up.get().count()));
+    }
     let lock = BandLock::acquire(core, id).ok_or(VolumeError::RebuildUnderWay { band: id })?;
     let writes = core.rebuild.late_writes.start_attempt();
     let replacement = request_replacement(core, &band, column).await?;

@@ -69,6 +69,10 @@ pub(crate) async fn scrub_band(
 ) -> Result<Scrubbed, VolumeError> {
     core.check_serving()?;
     let band = core.band(id).ok_or(VolumeError::UnknownBand { band: id })?;
+    // Its lost columns are no damage to count against their drives, and the salvage is emptying it.
+    if band.is_dead() {
+        return Ok(Scrubbed::default());
+    }
     let findings = inspect(core, &band, pace.as_deref()).await?;
     let mut scrubbed = Scrubbed {
         is_complete: findings.is_complete,

@@ -1,0 +1,340 @@
+//! Salvage: an operator gives up drives that hold more than m shards of a volume (`docs/design/salvage.md`). Level 3.
+//!
+//! A request stays in the map until the volume's owner has answered it. This module decides which drives may be given
+//! up, and whether the takeover may do without fencing them.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
+
+use crate::layout::BandRecord;
+use crate::map::{Phase, Volume};
+use crate::redundancy::{MissingDrives, VolumeHealth};
+use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
+
+/// The field that a [`Refusal::Invalid`] of this module names. Its reason is a whole message.
+pub const REFUSAL_FIELD: &str = "salvage";
+
+/// Most ranges in a [`Loss`].
+pub const RANGES_MAX: usize = 100;
+
+/// Longest reason for a failure, in bytes.
+pub const REASON_BYTES_MAX: usize = 400;
+
+/// The salvages of one volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SalvageState {
+    /// Requests so far, which is the number of the latest.
+    pub requests: u64,
+    /// The request that the owner has not answered yet.
+    pub pending: Option<SalvageRequest>,
+    /// The last request that was answered, and its outcome.
+    pub answered: Option<(SalvageRequest, Outcome)>,
+    /// What is lost now, as the owner last counted it. `None` if the volume was never salvaged.
+    pub loss: Option<Loss>,
+}
+
+/// An operator's request, with what `apply` has found for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SalvageRequest {
+    /// Counts the volume's requests, from 1.
+    pub number: u64,
+    /// The owner only reports what would be lost.
+    pub dry_run: bool,
+    /// The drives to give up.
+    pub drives: BTreeSet<DriveId>,
+    /// The epoch that a takeover was recovering. The request does not hold for the recovery of another one.
+    pub recovers: Option<Epoch>,
+    /// The writer of that epoch is known to have stopped, so the takeover need not fence it on `drives`.
+    pub writer_stopped: bool,
+    /// The node on which that writer may still run, and hold its lease through `drives`. Only a dry run has one.
+    pub unfenced_node: Option<NodeId>,
+}
+
+/// What became of a request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// The volume has lost this, or would lose it.
+    Done(Loss),
+    /// It was not carried out, for this reason.
+    Failed(String),
+}
+
+/// What a volume has lost.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Loss {
+    /// Size of the blocks that read as errors.
+    pub lost_bytes: u64,
+    /// At most [`RANGES_MAX`] ranges that contain all of them, ascending. Where there were more, the closest ones are
+    /// joined.
+    pub lost_ranges: Vec<ByteRange>,
+    /// Writes after the last checkpoint before the salvage may have vanished. Their blocks read as they did before.
+    pub recent_writes_may_be_missing: bool,
+    /// Bands with more than m lost columns that have not been emptied and freed yet.
+    pub dead_bands: u64,
+}
+
+/// A part of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ByteRange {
+    /// Its start, in bytes from the start of the volume.
+    pub offset: u64,
+    /// Its length in bytes.
+    pub length: u64,
+}
+
+/// A step of a salvage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SalvageCommand {
+    /// An operator asks what a salvage would lose.
+    Preview {
+        /// The volume.
+        volume: VolumeId,
+        /// One more than [`SalvageState::requests`]. A lower number changes nothing.
+        number: u64,
+    },
+    /// An operator gives drives up. It replaces a pending request.
+    Start {
+        /// The volume.
+        volume: VolumeId,
+        /// As in [`Self::Preview`].
+        number: u64,
+        /// The drives of the preview. It is refused if others are missing now.
+        drives: BTreeSet<DriveId>,
+        /// The epoch that was being recovered at the preview. It is refused if that has changed.
+        recovers: Option<Epoch>,
+        /// A node that the operator states to be powered off.
+        powered_off: Option<NodeId>,
+    },
+    /// The owner answers a request.
+    Answer {
+        /// The volume.
+        volume: VolumeId,
+        /// The owner's epoch.
+        epoch: Epoch,
+        /// The request. Any but the pending one changes nothing.
+        number: u64,
+        /// What became of it.
+        outcome: Outcome,
+    },
+    /// The owner has counted the lost blocks again.
+    RecordLoss {
+        /// The volume.
+        volume: VolumeId,
+        /// The owner's epoch.
+        epoch: Epoch,
+        /// What is lost now.
+        loss: Loss,
+    },
+}
+
+impl SalvageState {
+    /// Whether no salvage was ever requested or recorded.
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the pending request, unless it is a dry run.
+    #[must_use]
+    pub fn ordered(&self) -> Option<&SalvageRequest> {
+        self.pending.as_ref().filter(|request| !request.dry_run)
+    }
+
+    /// Whether the takeover that recovers `epoch` may count `drive` as fenced although it is not.
+    #[must_use]
+    pub fn waives_fence(&self, epoch: Epoch, drive: DriveId) -> bool {
+        self.ordered().is_some_and(|request| {
+            request.writer_stopped && request.recovers == Some(epoch) && request.drives.contains(&drive)
+        })
+    }
+}
+
+impl Loss {
+    /// Whether [`Self::lost_ranges`] contain lost blocks only.
+    #[must_use]
+    pub fn is_exact(&self) -> bool {
+        let lengths = self.lost_ranges.iter().map(|range| range.length);
+        lengths.fold(0, u64::saturating_add) == self.lost_bytes
+    }
+
+    fn check(&self) -> Result<(), Refusal> {
+        if self.lost_ranges.len() > RANGES_MAX {
+            return Err(invalid("lost_ranges", &format!("at most {RANGES_MAX} ranges")));
+        }
+        Ok(())
+    }
+}
+
+fn refuse<T>(message: &str) -> Result<T, Refusal> {
+    Err(invalid(REFUSAL_FIELD, message))
+}
+
+impl ClusterState {
+    pub(super) fn salvage(&mut self, command: SalvageCommand) -> Result<Reply, Refusal> {
+        let (SalvageCommand::Preview { volume: id, .. }
+        | SalvageCommand::Start { volume: id, .. }
+        | SalvageCommand::Answer { volume: id, .. }
+        | SalvageCommand::RecordLoss { volume: id, .. }) = command;
+        let volume = self.volume(id)?;
+        let mut state = volume.salvage.clone();
+        match command {
+            SalvageCommand::Preview { number, .. } | SalvageCommand::Start { number, .. }
+                if Some(number) != state.requests.checked_add(1) => {}
+            SalvageCommand::Preview { number, .. } => {
+                let request = self.assess_salvage(volume, number)?;
+                // A salvage that waits for a drive which has been given up since can only be replaced.
+                if state
+                    .ordered()
+                    .is_some_and(|ordered| request.drives.is_subset(&ordered.drives))
+                {
+                    return refuse(&format!("volume {} is being salvaged already", volume.name));
+                }
+                (state.requests, state.pending) = (number, Some(request));
+            }
+            SalvageCommand::Start {
+                number,
+                drives,
+                recovers,
+                powered_off,
+                ..
+            } => {
+                let request = self.assess_salvage(volume, number)?;
+                if (&request.drives, request.recovers) != (&drives, recovers) {
+                    return refuse(
+                        "the volume's drives or owner have changed since the preview; run the command again",
+                    );
+                }
+                (state.requests, state.pending) = (number, Some(self.confirm_salvage(request, powered_off)?));
+            }
+            SalvageCommand::Answer {
+                epoch,
+                number,
+                outcome,
+                ..
+            } => {
+                self.owner_at(id, epoch)?;
+                match &outcome {
+                    Outcome::Done(loss) => loss.check()?,
+                    Outcome::Failed(reason) if reason.len() > REASON_BYTES_MAX => {
+                        return Err(invalid("reason", &format!("at most {REASON_BYTES_MAX} bytes")));
+                    }
+                    Outcome::Failed(_) => {}
+                }
+                if let Some(request) = state.pending.take_if(|request| request.number == number) {
+                    if let (Outcome::Done(loss), false) = (&outcome, request.dry_run) {
+                        state.loss = Some(loss.clone());
+                    }
+                    state.answered = Some((request, outcome));
+                }
+            }
+            SalvageCommand::RecordLoss { epoch, loss, .. } => {
+                self.owner_at(id, epoch)?;
+                loss.check()?;
+                state.loss = Some(loss);
+            }
+        }
+        let changed = state != volume.salvage;
+        self.volume_mut(id)?.salvage = state;
+        Ok(self.reply_to_change(changed))
+    }
+
+    /// Returns the dry run of a salvage as things are now, unless waiting could still bring data back.
+    fn assess_salvage(&self, volume: &Volume, number: u64) -> Result<SalvageRequest, Refusal> {
+        let (map, name) = (&self.map, &volume.name);
+        let missing = MissingDrives::of(map);
+        let records = self.layouts.get(&volume.id).into_iter();
+        let records = records.flat_map(|layout| layout.bands.values());
+        let unreadable: Vec<&BandRecord> = records
+            .filter(|record| missing.health(&record.band) >= VolumeHealth::Unavailable)
+            .collect();
+        let chunks = unreadable.iter().flat_map(|record| &record.band.columns);
+        let drives = chunks.map(|chunk| chunk.drive);
+        let drives: BTreeSet<DriveId> = drives.filter(|drive| missing.missing.contains(drive)).collect();
+        let awaited = drives.difference(&missing.gone);
+        let awaited: Vec<&str> = awaited
+            .filter_map(|drive| Some(map.drives.get(drive)?.name.as_str()))
+            .collect();
+        if let [first, ..] = awaited[..] {
+            return refuse(&format!(
+                "volume {name} waits for drives that may still return with its data: {}; bring them back, or give each \
+                 up with `weft drive out {first}` or `weft node out NODE`",
+                awaited.join(", ")
+            ));
+        }
+        let recovers = match volume.phase {
+            Phase::Recovering { recover, .. } => recover,
+            Phase::Unowned | Phase::Serving { .. } | Phase::Deleting { .. } => None,
+        };
+        // Damage on working drives can block a takeover too.
+        if unreadable.is_empty() && !matches!(volume.phase, Phase::Recovering { .. }) {
+            return refuse(&format!(
+                "volume {name} needs no salvage: none of its bands misses more drives than it has parity shards"
+            ));
+        }
+        // The lease needs m + 1 drives of one band.
+        let may_hold_lease = |record: &&BandRecord| {
+            let columns = record.band.columns.iter();
+            let unfenced = columns
+                .filter(|chunk| drives.contains(&chunk.drive) && !map.is_fenced(record.writer, chunk.drive));
+            Some(record.band.epoch) == recovers && unfenced.count() > usize::from(record.band.geometry.m)
+        };
+        let writer = unreadable
+            .into_iter()
+            .find(may_hold_lease)
+            .map(|record| record.writer);
+        let unfenced_node = writer.and_then(|writer| node_that_may_run(map, writer));
+        Ok(SalvageRequest {
+            number,
+            dry_run: true,
+            drives,
+            recovers,
+            writer_stopped: writer.is_some() && unfenced_node.is_none(),
+            unfenced_node,
+        })
+    }
+
+    /// Turns a dry run into a real request.
+    fn confirm_salvage(
+        &self,
+        request: SalvageRequest,
+        powered_off: Option<NodeId>,
+    ) -> Result<SalvageRequest, Refusal> {
+        if let Some(node) = request.unfenced_node.filter(|node| powered_off != Some(*node)) {
+            let name = self
+                .map
+                .nodes
+                .get(&node)
+                .map_or_else(|| node.to_string(), |node| node.name.clone());
+            return refuse(&unfenced_message(&name));
+        }
+        Ok(SalvageRequest {
+            dry_run: false,
+            writer_stopped: request.writer_stopped || request.unfenced_node.is_some(),
+            unfenced_node: None,
+            ..request
+        })
+    }
+}
+
+/// Returns the node of a dead incarnation, unless that node's agent has started anew or the node has been removed.
+fn node_that_may_run(map: &ClusterMap, incarnation: IncarnationId) -> Option<NodeId> {
+    let node = map.nodes.get(&map.incarnations.get(&incarnation)?.node)?;
+    (node.incarnation == Some(incarnation)).then_some(node.id)
+}
+
+/// Explains [`SalvageRequest::unfenced_node`], which is called `node`.
+#[must_use]
+pub fn unfenced_message(node: &str) -> String {
+    format!(
+        "the former owner {node} cannot be fenced on the lost drives; if it still runs, it can acknowledge writes that \
+         the salvaged volume will not have. Make sure that {node} is powered off, and add `--powered-off {node}`"
+    )
+}
