@@ -162,6 +162,9 @@ const REPAIR_PAGES: u8 = 1 << 1;
 /// Byte 0: what is made right. Two bytes: length of the root. Two: where lookups begin. Then the root, then blocks in
 /// pieces of a length in two bytes each.
 pub fn run(data: &[u8]) {
+    if let Some(record) = weft_volume::format::salvage::SalvageRecord::parse(data) {
+        assert_eq!(record.encode(), data);
+    }
     let mut input = Input::new(data);
     let flags = input.u8();
     let root_bytes = usize::from(input.u16());

@@ -126,6 +126,7 @@ impl Ownership {
     pub async fn heal(self: Rc<Self>) {
         self.spawn(crate::scrub::run(Rc::clone(&self)));
         self.spawn(crate::strays::run(Rc::clone(&self)));
+        self.spawn(Rc::clone(&self).follow_salvages());
         let mut maps = self.parts().map.subscribe();
         loop {
             let map = maps.borrow_and_update().clone();

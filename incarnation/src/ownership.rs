@@ -8,6 +8,7 @@
 //!
 //! The map says what should be; this makes it so and tells Raft (`docs/design/overview.md`, "Ownership and fencing").
 
+mod salvage;
 mod takeover;
 mod watch;
 
@@ -121,6 +122,7 @@ pub struct Ownership {
     tasks: RefCell<BTreeMap<VolumeId, Owner>>,
     engines: RefCell<BTreeMap<VolumeId, Engine>>,
     healer: Healer,
+    salvages: salvage::Salvages,
 }
 
 impl Ownership {
@@ -133,6 +135,7 @@ impl Ownership {
             parts,
             tasks: RefCell::default(),
             engines: RefCell::default(),
+            salvages: salvage::Salvages::default(),
         })
     }
 
@@ -305,6 +308,9 @@ impl Ownership {
                     match (found.phase, found.move_to) {
                         (Phase::Deleting { .. }, _) => {
                             return self.delete(volume, owner, engine).await;
+                        }
+                        (Phase::Serving { .. }, _) if self.reopens_for_salvage(&found, engine) => {
+                            moving = Some(*node)
                         }
                         (Phase::Serving { .. }, Some(to)) if to != *node => moving = Some(to),
                         // A new geometry needs a new epoch, which the owner grants to itself.

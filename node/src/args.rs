@@ -7,6 +7,7 @@ mod healing;
 mod node;
 mod pool;
 mod recover;
+mod salvage;
 mod values;
 mod volume;
 
@@ -23,6 +24,7 @@ pub(crate) use healing::{DrainArgs, RebuildCommand, ScrubCommand, WaitArgs};
 pub(crate) use node::{MaintenanceCommand, NodeCommand};
 pub(crate) use pool::PoolCommand;
 pub(crate) use recover::RecoverArgs;
+pub(crate) use salvage::SalvageArgs;
 use values::{one_of, parse_address, parse_size};
 pub(crate) use volume::{AttachArgs, AttachmentArgs, VolumeCommand, VolumeSetArgs};
 

@@ -312,6 +312,8 @@ pub enum Command {
         /// Every band has been verified.
         finished: bool,
     },
+    /// A step of giving up a volume's lost blocks. Level 3.
+    Salvage(crate::salvage::SalvageCommand),
     /// A command whose effects enter the history. Only the leader proposes it, and never within a batch.
     Record(Box<Record>),
     /// Checks the state against the drives, or restores it from them.

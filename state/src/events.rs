@@ -8,6 +8,7 @@
 
 mod changes;
 mod observations;
+mod salvage;
 #[cfg(test)]
 mod tests;
 
@@ -19,6 +20,7 @@ use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
 use crate::healing::HealCommand;
 use crate::leader::Cause;
 use crate::map::Origin;
+use crate::salvage::SalvageCommand;
 use crate::{ClusterState, Command, Level, Refusal, Reply};
 
 pub use observations::{Observation, VolumeCondition};
@@ -257,6 +259,7 @@ impl Command {
             | Self::BeginTakeover { .. }
             | Self::RequestMove { to: None, .. }
             | Self::Handover { .. }
+            | Self::Salvage(SalvageCommand::Answer { .. } | SalvageCommand::RecordLoss { .. })
             | Self::Heal(_) => Some(Sender::Cluster),
             Self::Recovery(command) => command.sender(),
             Self::Batch(commands) => commands.iter().filter_map(Self::sender).max(),

@@ -104,6 +104,7 @@ impl Command {
             | Self::Record(_) => Level::HEALING,
             Self::Recovery(_) => Level::RECOVERY,
             Self::RenameVolume { .. } => Level::RECOVERY,
+            Self::Salvage(_) => Level::RECOVERY,
         }
     }
 

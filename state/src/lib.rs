@@ -38,6 +38,7 @@ pub mod recovery;
 pub mod redundancy;
 pub mod report;
 pub mod reserve;
+pub mod salvage;
 pub mod scrub;
 pub mod space;
 pub mod subsystems;
@@ -278,6 +279,7 @@ impl ClusterState {
                 finished,
             } => self.record_scrub(volume, epoch, pass, progress, finished),
             Command::Recovery(command) => self.recovery(command),
+            Command::Salvage(command) => self.salvage(command),
             Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }
     }

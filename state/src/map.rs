@@ -18,6 +18,7 @@ use crate::constants::Constants;
 use crate::healing::Policy;
 use crate::level::Level;
 use crate::recovery::Outdated;
+use crate::salvage::SalvageState;
 use crate::scrub::ScrubState;
 
 pub use weft_placement::{Domain, DomainLevel, DriveClass, Home};
@@ -424,6 +425,9 @@ pub struct Volume {
     /// When it was verified, and the pass in progress.
     #[serde(default)]
     pub scrub: ScrubState,
+    /// What an operator has given up of it.
+    #[serde(default, skip_serializing_if = "SalvageState::is_unused")]
+    pub salvage: SalvageState,
 }
 
 /// Which nodes present a volume.

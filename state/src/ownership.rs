@@ -178,12 +178,16 @@ impl ClusterState {
             .get(&id)
             .into_iter()
             .flat_map(|layout| layout.bands.values());
+        let salvage = &self.volume(id)?.salvage;
         for record in records.filter(|record| record.band.epoch == recovered) {
             let fenced = record
                 .band
                 .columns
                 .iter()
-                .filter(|chunk| self.map.is_fenced(record.writer, chunk.drive))
+                .filter(|chunk| {
+                    self.map.is_fenced(record.writer, chunk.drive)
+                        || salvage.waives_fence(recovered, chunk.drive)
+                })
                 .count();
             let needed = usize::from(record.band.geometry.k);
             if fenced < needed {

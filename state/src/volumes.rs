@@ -94,6 +94,7 @@ impl ClusterState {
                 next_geometry: None,
                 geometry_since: None,
                 scrub: ScrubState::default(),
+                salvage: Default::default(),
             },
         );
         self.layouts.insert(id, VolumeLayout::default());

@@ -11,7 +11,7 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, DriveId, IncarnationId, VolumeId};
 use weft_state::Command;
 use weft_state::map::{DriveHome, Owner};
-use weft_volume::engine::{Engine, Opening};
+use weft_volume::engine::{Engine, Opening, SalvageOrder};
 use weft_volume::error::VolumeError;
 use weft_volume::format::header::HeaderKey;
 use weft_volume::seams::Timestamp;
@@ -110,7 +110,8 @@ impl Ownership {
                     .await;
                 continue;
             }
-            if takes_over && let Err(error) = self.fence(&grant).await {
+            let salvage = self.salvage_order(&grant).await;
+            if takes_over && let Err(error) = self.fence(&grant, salvage.as_ref()).await {
                 self.wait(&mut waiting, volume, owner, &error).await;
                 continue;
             }
@@ -129,12 +130,16 @@ impl Ownership {
             if let Some(description) = describe(&self.map(), &found) {
                 attempt.describe(description);
             }
+            salvage.iter().for_each(|order| attempt.salvage(order.clone()));
             *opening.borrow_mut() = Some(attempt.clone());
             self.healer.track_writes(attempt.clone());
             let opened = {
                 let _step = takes_over.then(|| parts.observer.begins(Step::Recover));
                 attempt.open().await
             };
+            if let (Some(order), Err(error)) = (salvage, &opened) {
+                self.salvage_failed(&grant, order.request, &attempt, error).await;
+            }
             match opened {
                 Ok(engine) => {
                     if takes_over && !planted(Bug::NoLeaseWait) {
@@ -213,11 +218,12 @@ impl Ownership {
     ///
     /// # Errors
     /// It was not enough: see [`check_fenced`].
-    async fn fence(&self, grant: &EpochGrant) -> Result<(), NotFenced> {
+    async fn fence(&self, grant: &EpochGrant, salvage: Option<&SalvageOrder>) -> Result<(), NotFenced> {
         let _step = self.parts.observer.begins(Step::Fence);
         let columns = grant.bands.iter().flat_map(|band| &band.columns);
         let drives = columns.map(|column| column.drive).collect();
-        let unfenced = self.fence_on(drives).await.ok_or(NotFenced::NotRecorded)?;
+        let mut unfenced = self.fence_on(drives).await.ok_or(NotFenced::NotRecorded)?;
+        unfenced.retain(|drive| !salvage.is_some_and(|order| self.waives_fence(grant, order, *drive)));
         check_fenced(grant, &unfenced)
     }
 

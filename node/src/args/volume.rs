@@ -73,6 +73,9 @@ pub(crate) enum VolumeCommand {
         /// New name: up to 128 letters, digits, `-`, `_` and `.`.
         new_name: String,
     },
+    /// Open a volume that has lost more drives than it has parity shards. Its lost blocks are listed, and read as errors
+    /// until they are written.
+    Salvage(super::SalvageArgs),
     /// Delete a volume and its data.
     Delete {
         /// Volume name.

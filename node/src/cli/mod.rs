@@ -18,6 +18,7 @@ mod rebuild;
 mod recover;
 #[cfg(test)]
 mod reference;
+mod salvage;
 mod scrub;
 mod settings;
 mod status;

@@ -56,6 +56,7 @@ impl Session {
                 true => format!("volume {name} is owned by {to}, and pinned there until `weft volume set {name} --unpin`\n"),
                 false => format!("volume {name} is owned by {to}\n"),
             }),
+            VolumeCommand::Salvage(args) => self.salvage(args).await?,
             VolumeCommand::Set(args) => self.set_volume(args).await?,
             VolumeCommand::Resize { name, size } => output
                 .one(&client.resize_volume(&name, size).await?, |_| {
@@ -260,6 +261,7 @@ fn details_text(details: &VolumeDetails) -> String {
             .map(|line| vec!["connected".into(), line]),
     );
     let mut text = table(&["FIELD", "VALUE"], &rows);
+    text += &super::salvage::salvage_text(volume);
     for line in &details.connect {
         text += &format!("{line}\n");
     }

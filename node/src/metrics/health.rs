@@ -267,6 +267,7 @@ mod tests {
             next_geometry: None,
             geometry_since: None,
             scrub: weft_state::scrub::ScrubState::default(),
+            salvage: Default::default(),
         }
     }
 

@@ -23,4 +23,5 @@ mod recovery;
 mod ordinary_input;
 mod replaced;
 mod resize;
+mod salvage;
 mod sigterm;

@@ -267,6 +267,9 @@ impl Changes<'_> {
         volume.settings(map, old, new);
         volume.owner(map, old, new, head);
         volume.scrub(old, new);
+        if let Some((kind, predicate)) = super::salvage::change(map, &old.salvage, &new.salvage) {
+            volume.add(kind, predicate);
+        }
         if new.move_to.is_some() && new.move_to != old.move_to {
             let actor = stamp.actor.as_ref().map(Actor::bounded);
             head.moves.insert(new.id, (stamp.move_cause, actor));
@@ -334,6 +337,8 @@ impl Subject<'_> {
                 MoveCause::Spreading => format!("{from} owned more volumes than {to}"),
             };
             (cause.label(), why)
+        } else if new.salvage.ordered().is_some() {
+            ("salvage", "it is being salvaged".to_owned())
         } else if old.geometry != new.geometry {
             ("reencode", format!("it is re-encoded to {}", new.geometry))
         } else {

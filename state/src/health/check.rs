@@ -105,6 +105,7 @@ codes! {
     VolumeLost = "volume_lost", "volumes with lost data";
     VolumeUnavailable = "volume_unavailable", "unavailable volumes";
     DataDamaged = "data_damaged", "volumes with damage that could not be repaired";
+    BlocksLost = "blocks_lost", "salvaged volumes with blocks that read as errors";
     VolumeCritical = "volume_critical", "critical volumes, with no failure to spare";
     VolumeDegraded = "volume_degraded", "degraded volumes";
     HealingBlocked = "healing_blocked", "volumes whose data cannot move";

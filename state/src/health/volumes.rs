@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_proto::id::{DriveId, VolumeId};
+use weft_proto::units::format_bytes;
 
 use super::check::{Code, Findings, Severity, format_seconds, list};
 use super::{Recovery, VolumeStatus};
@@ -37,6 +38,7 @@ impl Volumes {
         assessed.check_redundancy(&status, found);
         assessed.check_healing(found);
         assessed.check_scrub(unix_now, found);
+        assessed.check_lost_blocks(found);
         self.volumes.insert(assessed.volume.id, status);
         self.missing_drives.extend(assessed.redundancy.missing_drives);
     }
@@ -209,10 +211,24 @@ impl Assessed<'_> {
                 );
                 (Code::VolumeUnavailable, Severity::Error, action)
             }
+            VolumeHealth::Lost
+                if self
+                    .volume
+                    .salvage
+                    .loss
+                    .as_ref()
+                    .is_some_and(|loss| loss.dead_bands > 0) =>
+            {
+                let action = format!(
+                    "{name} was salvaged, and its surviving blocks are being copied to other drives, which needs free \
+                     space; `weft volume show {name}` counts the bands that are left"
+                );
+                (Code::VolumeLost, Severity::Error, action)
+            }
             VolumeHealth::Lost => {
                 let action = format!(
                     "if one of {drives} still has its data, reconnect it, and undo `weft drive out` with `weft drive in`; \
-                     otherwise restore {name} from a backup into a new volume"
+                     otherwise restore {name} from a backup, or see what is left with `weft volume salvage {name} --dry-run`"
                 );
                 (Code::VolumeLost, Severity::Error, action)
             }
@@ -292,6 +308,23 @@ impl Assessed<'_> {
                 &remedy,
             );
         }
+    }
+
+    fn check_lost_blocks(&self, found: &mut Findings) {
+        let loss = self.volume.salvage.loss.as_ref();
+        let Some(loss) = loss.filter(|loss| loss.lost_bytes > 0) else {
+            return;
+        };
+        let name = &self.volume.name;
+        let action =
+            format!("`weft volume show {name}` lists them; rewrite them from a backup, or trim them");
+        found.add(
+            Code::BlocksLost,
+            Severity::Warning,
+            name,
+            &format_bytes(loss.lost_bytes),
+            &action,
+        );
     }
 
     fn check_scrub(&self, unix_now: u64, found: &mut Findings) {

@@ -80,6 +80,7 @@ fn volume(map: &mut ClusterMap, id: u64, owner: Option<u32>) -> VolumeId {
             next_geometry: None,
             geometry_since: None,
             scrub: Default::default(),
+            salvage: Default::default(),
         },
     );
     volume

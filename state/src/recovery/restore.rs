@@ -202,6 +202,7 @@ impl ClusterState {
             // A re-encoding may have been under way.
             geometry_since: Some(epoch),
             scrub: ScrubState::default(),
+            salvage: Default::default(),
         };
         self.map.volumes.insert(id, volume);
         *self.layout_mut(id) = VolumeLayout {

@@ -24,6 +24,7 @@ mod page_store;
 mod read;
 mod rebuild;
 mod recovery;
+mod salvage;
 mod scrub;
 mod shared;
 mod space;
@@ -51,6 +52,7 @@ use shared::{Core, State};
 pub use device::TRANSFER_BYTES_MAX;
 pub use rebuild::Rebuilt;
 pub use recovery::{Opening, RootReader};
+pub use salvage::{Loss, SalvageOrder};
 pub use scrub::Scrubbed;
 pub use stats::{HostIo, Stats};
 

@@ -16,6 +16,7 @@ use super::lease::LeaseState;
 use super::read::ReadState;
 use super::rebuild::RebuildState;
 use super::recovery::RecoveryState;
+use super::salvage::SalvageState;
 use super::scrub::ScrubState;
 use super::space::Space;
 use super::write::WriteState;
@@ -70,6 +71,7 @@ pub(crate) struct Core {
     pub(crate) compaction: CompactionState,
     pub(crate) recovery: RecoveryState,
     pub(crate) rebuild: RebuildState,
+    pub(crate) salvage: SalvageState,
     pub(crate) scrub: ScrubState,
     pub(crate) health: Health,
     pub(crate) lease: LeaseState,
@@ -93,6 +95,7 @@ impl Core {
             compaction: CompactionState::new(),
             recovery: RecoveryState::new(grant),
             rebuild: RebuildState::default(),
+            salvage: SalvageState::default(),
             scrub: ScrubState::default(),
             health: Health::default(),
             lease: LeaseState::default(),

@@ -80,7 +80,7 @@ impl Root {
     /// The tag of the volume's record, which is opaque to the engine.
     pub const VOLUME_RECORD: u16 = 2;
     /// The odd tags that this release knows.
-    pub(crate) const REQUIRED_TAGS: &[u16] = &[];
+    pub(crate) const REQUIRED_TAGS: &[u16] = &[crate::format::salvage::SALVAGE_TAG];
 
     /// What it says of a band.
     pub(crate) fn listed(&self, band: BandId) -> Option<&RootBand> {

@@ -260,7 +260,7 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     // The drives do not show whether a first root was published. Until they do, a recovery goes back to the epoch
     // before, and needs all its bands.
     let defers_freeing = first_of_epoch && !std::mem::take(&mut freed).is_empty();
-    let mut extensions = BTreeMap::new();
+    let mut extensions = BTreeMap::from_iter(crate::engine::salvage::root_section(core));
     extensions.extend(
         description
             .as_ref()

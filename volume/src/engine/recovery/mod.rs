@@ -31,7 +31,7 @@ use crate::engine::checkpoint::Purpose;
 use crate::engine::read::{ScanOptions, ScannedStripe};
 use crate::engine::shared::Core;
 use crate::engine::write::{BlockWork, Op, Target, Work, ZeroWork};
-use crate::engine::{checkpoint, page_store, read, write};
+use crate::engine::{checkpoint, page_store, read, salvage, write};
 use crate::entry::ColumnSet;
 use crate::error::VolumeError;
 use crate::format::header::{StripeHeader, ZeroRecord};
@@ -68,6 +68,7 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     for band in &grant.bands {
         core.add_band(band.clone(), Phase::Sealed);
     }
+    salvage::start(core);
     let root = match grant.root {
         Some(pointer) => Some(load_root(core, pointer).await?),
         None => None,
@@ -84,6 +85,7 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     core.set_map(map);
     if let Some(root) = &root {
         restore_band_order(core, root);
+        salvage::read_root(core, root, grant.recover)?;
     }
     core.spawn_with(write::append_loop);
     let mut ended_at = StripeNumber(0);
@@ -92,6 +94,10 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
         ended_at = recover(core, epoch, published, root.as_ref()).await?;
         core.recovery.ended.borrow_mut().push((epoch, ended_at));
     }
+    if core.salvage.is_preview() {
+        return Ok(());
+    }
+    salvage::rewrite_map(core).await?;
     checkpoint::run(
         core,
         Purpose::Takeover {
@@ -210,8 +216,12 @@ async fn recover(
     }
     tracing::info!(volume = %core.volume, %epoch, %ended_at, replayed = stripes.len(), above = above.len(), "recovery scan finished; replaying the log");
     core.counters.applied.add(stripes.len() as u64);
+    let damaged = salvage::take_damaged(core, &mut stripes, &mut above);
     replay(core, epoch, &stripes, &above).await?;
-    reappend(core, above).await?;
+    salvage::replay_damaged(core, &damaged, &above).await?;
+    if !core.salvage.is_preview() {
+        reappend(core, above).await?;
+    }
     Ok(ended_at)
 }
 

@@ -59,6 +59,15 @@ impl Opening {
         }
     }
 
+    pub(in crate::engine) fn core(&self) -> &Rc<Core> {
+        &self.engine.0
+    }
+
+    /// Does the work of [`Self::open`], but does not start to serve.
+    pub(in crate::engine) async fn load(&self) -> Result<(), VolumeError> {
+        open(self.core(), self.grant.clone()).await
+    }
+
     /// Whether a stripe of the epoch may be on a drive. If not, a failed attempt may be retried with the same grant.
     /// Otherwise only a new epoch can open the volume, since stripe numbers and sequences are assigned once.
     #[must_use]
@@ -87,4 +96,5 @@ impl Opening {
 fn start_background_tasks(core: &Rc<Core>) {
     core.spawn_with(|core| async move { checkpoint::checkpoint_loop(&core).await });
     core.spawn_with(|core| async move { compaction::compaction_loop(&core).await });
+    crate::engine::salvage::start_evacuation(core);
 }
