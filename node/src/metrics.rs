@@ -14,6 +14,8 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use weft_proto::metric::{Kind, Metric};
 
+use crate::listener::{BoundedListener, Limits};
+
 pub(crate) use health::Snapshot;
 pub(crate) use recorder::Recorder;
 
@@ -24,6 +26,10 @@ weft_proto::metrics! {
         "Cluster level, which decides the features and formats in use. `weft upgrade finish` raises it.";
     MAX_LEVEL = "weft_agent_max_level", Gauge, "", [],
         "Highest cluster level that this agent's release supports.";
+    pub(crate) CONNECTIONS_CLOSED = "weft_agent_connections_closed_total", Counter, "connections",
+        ["listener", "reason"],
+        "Connections to the control or metrics port that this agent closed, by reason: idle (no request for too \
+         long), evicted (to make room for a new one), refused (at the limit, with all others in use).";
     pub(crate) HOST_ERRORS = "weft_agent_host_errors_total", Counter, "commands", [],
         "Host commands to volumes that failed with an error that a retry on another path cannot avoid. \
          Reservation conflicts are not counted.";
@@ -108,7 +114,7 @@ pub(crate) fn serve(listen: SocketAddr) -> anyhow::Result<()> {
         text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
     };
     let routes = Router::new().route("/health", get("OK")).fallback(scrape);
-    tokio::spawn(axum::serve(listener, routes).into_future());
+    tokio::spawn(axum::serve(BoundedListener::new(listener, Limits::METRICS), routes).into_future());
     Ok(())
 }
 

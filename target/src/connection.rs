@@ -31,6 +31,7 @@ use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
 use weft_proto::tcp::{Framer, FromHost, Slices};
 
+use crate::admission::Ticket;
 use crate::connect::{self, Connected};
 use crate::controller::{AdminAnswer, Controller, IoRequest};
 use crate::io::{self as nvm, Finished};
@@ -120,6 +121,8 @@ struct Connection {
     registry: Rc<Registry>,
     framer: Framer<FromHost>,
     qpair: QueuePair<Option<crate::namespace::Admitted>>,
+    /// `None` once it is connected to a subsystem with namespaces.
+    ticket: Option<Ticket>,
     /// Once connected.
     queue: Option<Queue>,
     running: RunningSet<Task>,
@@ -151,7 +154,7 @@ struct Queue {
 }
 
 /// Serves a connection until it ends and its last command has left the device.
-pub(crate) async fn run(stream: TcpStream, peer: SocketAddr, registry: Rc<Registry>) {
+pub(crate) async fn run(stream: TcpStream, peer: SocketAddr, registry: Rc<Registry>, ticket: Ticket) {
     let _open = metrics::Open::connection();
     // Answers are written whole, in one piece: waiting for more only adds latency.
     if let Err(error) = stream.set_nodelay(true) {
@@ -164,6 +167,7 @@ pub(crate) async fn run(stream: TcpStream, peer: SocketAddr, registry: Rc<Regist
         registry,
         framer: Framer::new(),
         qpair: QueuePair::new(Instant::now()),
+        ticket: Some(ticket),
         queue: None,
         running: RunningSet::new(),
         answer_bytes: 0,
@@ -189,6 +193,11 @@ pub(crate) async fn run(stream: TcpStream, peer: SocketAddr, registry: Rc<Regist
 impl Connection {
     /// Ready when the connection is over and everything that could be written has been.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.ticket.as_ref().is_some_and(|ticket| ticket.is_evicted(cx)) {
+            // Closes the socket without lingering.
+            self.read_closed = true;
+            return Poll::Ready(Ok(()));
+        }
         self.shutting_down = self.shutting_down || self.shutdown.as_mut().poll(cx).is_ready();
         for _ in 0..TURNS_MAX {
             let is_io_queue = matches!(&self.queue, Some(Queue { qid: 1.., .. }));
@@ -274,6 +283,9 @@ impl Connection {
         }
         if self.closing.is_some() {
             return true;
+        }
+        if self.queue.is_none() {
+            metrics::connect_timed_out();
         }
         self.qpair.handle_timeout(now);
         if let Some(Queue { controller, .. }) = &self.queue
@@ -575,6 +587,10 @@ impl Connection {
                 completion,
             }) => {
                 metrics::command_completed(Op::Admin, true, 0, Duration::ZERO);
+                match &mut self.ticket {
+                    Some(ticket) if controller.is_discovery() => ticket.set_discovery(),
+                    ticket => *ticket = None,
+                }
                 self.queue = Some(Queue {
                     read_empty: controller.read_empty(),
                     controller,
@@ -623,6 +639,7 @@ impl Connection {
             queue,
             mut running,
             read_closed,
+            ticket: _ticket,
             ..
         } = self;
         // The longest are reads that wait for drives to come back. Their host would wait for them with everything else.

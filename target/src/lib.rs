@@ -22,6 +22,7 @@
 //!
 //! Everything runs on one `LocalRuntime`: nothing is shared with other threads.
 
+mod admission;
 pub mod arrival;
 mod connect;
 mod connection;

@@ -21,6 +21,14 @@ weft_proto::metrics! {
         "NVMe commands that this agent's target has received and not yet completed, over all connections.";
     CONNECTIONS = "weft_target_connections", Gauge, "connections", [],
         "Open NVMe/TCP connections to this agent's target.";
+    CONNECTIONS_EVICTED = "weft_target_connections_evicted_total", Counter, "connections", [],
+        "NVMe/TCP connections without a Connect, and discovery controllers, that this agent's target closed to \
+         make room for a new connection.";
+    CONNECT_TIMEOUTS = "weft_target_connect_timeouts_total", Counter, "connections", [],
+        "NVMe/TCP and vfio-user connections that this agent's target closed because they had not completed \
+         their Connect or version negotiation in time.";
+    GUESTS_REFUSED = "weft_target_guests_refused_total", Counter, "connections", [],
+        "vfio-user connections that this agent's target refused because the socket already had a client.";
     CONNECTIONS_TERMINATED = "weft_target_connections_terminated_total", Counter, "connections", [],
         "NVMe/TCP connections that this agent's target terminated with a C2HTermReq after a fatal transport \
          error.";
@@ -103,6 +111,18 @@ thread_local! {
         }),
         inflight: gauge!(INFLIGHT),
     };
+}
+
+pub(crate) fn connection_evicted() {
+    counter!(CONNECTIONS_EVICTED).increment(1);
+}
+
+pub(crate) fn connect_timed_out() {
+    counter!(CONNECT_TIMEOUTS).increment(1);
+}
+
+pub(crate) fn guest_refused() {
+    counter!(GUESTS_REFUSED).increment(1);
 }
 
 /// A command has arrived.

@@ -20,6 +20,7 @@ use weft_proto::nvme::event::AsyncEvent;
 use weft_proto::nvme::log::{AnaGroup, AnaLog, AnaState};
 use zerocopy::IntoBytes as _;
 
+use crate::admission::Admission;
 use crate::controller::Controller;
 use crate::namespace::{AnaGroupState, Association, Namespace, NamespaceConfig, Source};
 use crate::outstanding::{Outstanding, VOLUME_DROPPED_MAX};
@@ -170,6 +171,7 @@ pub struct Registry {
     controllers: RefCell<BTreeMap<(Nqn, u16), Rc<Controller>>>,
     cntlid_last: Cell<u16>,
     pub(crate) refusals: Refusals,
+    pub(crate) admission: Rc<Admission>,
     shutdown: watch::Sender<bool>,
 }
 
@@ -216,6 +218,7 @@ impl Registry {
             discovery: RefCell::default(),
             controllers: RefCell::default(),
             refusals: Refusals::default(),
+            admission: Rc::default(),
             shutdown: watch::Sender::new(false),
         })
     }

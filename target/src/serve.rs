@@ -7,7 +7,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use rustix::io::Errno;
-use tokio::net::TcpListener;
+use rustix::net::sockopt;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::connection;
@@ -15,6 +16,10 @@ use crate::registry::Registry;
 
 /// Pause after an accept that failed for want of resources, so that it is not tried in a loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// Idle time after which TCP probes a connection, and the number of probes that it spreads over as long again.
+const PROBE_AFTER: Duration = Duration::from_secs(60);
+const PROBES: u32 = 6;
 
 /// Serves a registry's subsystems, the discovery subsystem among them, to whoever connects, until
 /// [`Registry::shutdown`]: then no more connections are accepted, commands in execution finish and are answered,
@@ -41,7 +46,11 @@ async fn accept(listener: TcpListener, registry: Rc<Registry>) -> io::Result<()>
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
-                    connections.spawn_local(connection::run(stream, peer, Rc::clone(&registry)));
+                    let ticket = registry.admission.admit().await;
+                    if let Err(error) = probe_when_idle(&stream) {
+                        tracing::debug!(%peer, %error, "cannot enable TCP keepalive");
+                    }
+                    connections.spawn_local(connection::run(stream, peer, Rc::clone(&registry), ticket));
                 }
                 Err(error) if is_fatal(&error) => return Err(error),
                 Err(error) => {
@@ -54,6 +63,15 @@ async fn accept(listener: TcpListener, registry: Rc<Registry>) -> io::Result<()>
     drop(listener);
     while connections.join_next().await.is_some() {}
     Ok(())
+}
+
+/// Has the kernel close the connection if its peer has vanished. Nothing else would for a host without a keep-alive
+/// timeout.
+fn probe_when_idle(stream: &TcpStream) -> rustix::io::Result<()> {
+    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
+    sockopt::set_tcp_keepintvl(stream, PROBE_AFTER / PROBES)?;
+    sockopt::set_tcp_keepcnt(stream, PROBES)?;
+    sockopt::set_socket_keepalive(stream, true)
 }
 
 /// Whether the listener can accept nothing any more. All else is a connection that went away or a shortage.

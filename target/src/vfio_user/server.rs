@@ -27,9 +27,10 @@ use super::message::{self, HEADER_BYTES, Header, MESSAGE_FDS_MAX, Request};
 use super::replies::Replies;
 use super::{Attachment, Doorbells};
 use crate::controller::{Controller, Transport};
-use crate::error_chain;
 use crate::namespace::Association;
+use crate::qpair::CONNECT_TIMEOUT;
 use crate::registry::Registry;
+use crate::{error_chain, metrics};
 
 /// Messages handled before the queues have their turn.
 const MESSAGES_PER_TURN: usize = 32;
@@ -95,6 +96,7 @@ pub async fn serve(
                     subsystem = %attachment.subsystem,
                     "vfio-user client refused: the controller already has a client"
                 );
+                metrics::guest_refused();
                 drop(stream);
             }
             Ok((stream, _)) => match connect(&registry, &attachment) {
@@ -181,6 +183,8 @@ struct Connection {
     replies: Replies,
     /// A version was agreed on.
     negotiated: bool,
+    /// A client that has not negotiated by then would keep the guest out for ever.
+    negotiate_by: Instant,
     timer: Pin<Box<Sleep>>,
     shutdown: LocalBoxFuture<'static, ()>,
     /// Until when doorbells in memory are looked at without being told.
@@ -204,6 +208,8 @@ enum End {
     Version(u16),
     #[error("message received before version negotiation")]
     NotNegotiated,
+    #[error("no version negotiation within {} s", CONNECT_TIMEOUT.as_secs())]
+    NegotiationTimeout,
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -219,6 +225,7 @@ async fn run(stream: UnixStream, controller: Rc<Controller>, function: Function,
         incoming: Incoming::default(),
         replies: Replies::default(),
         negotiated: false,
+        negotiate_by: now + CONNECT_TIMEOUT,
         timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         // An error says that the registry is gone, which is the same.
         shutdown: Box::pin(async move { drop(shutdown.wait_for(|&shutdown| shutdown).await) }),
@@ -255,6 +262,10 @@ impl Connection {
             }
             self.looked = now;
             let mut progress = self.poll_read(cx, now)?;
+            if !self.negotiated && now >= self.negotiate_by {
+                metrics::connect_timed_out();
+                return Poll::Ready(Err(End::NegotiationTimeout));
+            }
             progress |= self.function.poll_doorbells();
             progress |= self.function.poll(cx, now);
             progress |= self.poll_write(cx)?;
@@ -288,7 +299,8 @@ impl Connection {
     }
 
     fn poll_timer(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
-        let Some(deadline) = self.function.poll_timeout() else {
+        let negotiation = (!self.negotiated).then_some(self.negotiate_by);
+        let Some(deadline) = negotiation.or_else(|| self.function.poll_timeout()) else {
             return false;
         };
         if self.timer.deadline().into_std() != deadline {

@@ -312,3 +312,14 @@ fn nothing_is_left_of_a_guest_that_was_dropped() {
     drop(registry);
     assert!(weak.upgrade().is_none());
 }
+
+#[test]
+fn a_client_that_never_negotiates_does_not_keep_the_guest_out() {
+    let server = Server::start();
+    let mut silent = std::os::unix::net::UnixStream::connect(server.path()).unwrap();
+    silent
+        .set_read_timeout(Some(weft_target::qpair::CONNECT_TIMEOUT * 12))
+        .unwrap();
+    assert_eq!(std::io::Read::read(&mut silent, &mut [0]).unwrap(), 0);
+    crate::assert_serves(&server.path());
+}
