@@ -17,6 +17,7 @@ mod bench;
 mod cli;
 pub mod config;
 mod demo;
+mod listener;
 pub mod local_cluster;
 pub mod metrics;
 mod recover;

@@ -17,6 +17,7 @@ mod healing;
 mod health;
 mod identify;
 mod interrupted;
+mod listeners;
 mod log_budget;
 mod operations;
 mod recovery;

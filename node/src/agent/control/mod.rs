@@ -303,14 +303,11 @@ impl ControlPlane {
             routes = service.add_to(routes);
             self.inspector.set_metadata_service(service);
         }
-        let router = tonic::transport::Server::builder().add_routes(routes);
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         // The previous server, if any, finishes its requests in flight and closes its clone of the listener.
         self.server = Some(stop);
         tokio::spawn(async move {
-            let ended = router
-                .serve_with_incoming_shutdown(service::incoming(listener), stopped.map(drop))
-                .await;
+            let ended = crate::listener::serve_grpc(listener, routes, stopped.map(drop)).await;
             if let Err(error) = ended {
                 tracing::error!(%error, "gRPC server failed; control_listen is no longer served");
             }
