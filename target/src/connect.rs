@@ -26,6 +26,10 @@ use crate::outstanding::CONNECT_WAIT_MAX;
 use crate::registry::{NoCntlid, Registry, Subsystem};
 use crate::request::Completion;
 
+/// The keep-alive timeout that Linux before 5.13 states for its default of 5 s, which is also what Weft's `nvme connect`
+/// lines ask for. The rules of [`crate::silence`] do not cover such a host.
+const OLD_LINUX_KATO_MS: u32 = 15_000;
+
 /// A Connect that succeeded.
 pub(crate) struct Connected {
     pub(crate) controller: Rc<Controller>,
@@ -188,6 +192,13 @@ async fn try_connect(
             kato: kato(connect.kato_ms, subsystem.is_none()),
         };
         tracing::info!(cntlid, subsystem = %association.subsystem, host = %association.hostnqn, "host connected");
+        if connect.kato_ms == OLD_LINUX_KATO_MS && subsystem.is_some() {
+            tracing::warn!(
+                host = %association.hostnqn,
+                "host states a keep-alive timeout of 15 s, as Linux before 5.13 does when it waits for only 5 s; \
+                 if it has such a kernel, a delayed write can overwrite newer data: upgrade it or use a single path"
+            );
+        }
         let controller = Controller::new(
             Rc::clone(registry),
             Transport::Fabrics,
