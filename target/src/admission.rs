@@ -75,11 +75,16 @@ impl Admission {
 
     fn evict_one(&self) -> bool {
         let mut connections = self.connections.borrow_mut();
-        let first = connections.first_entry();
-        let Some(first) = first.filter(|first| Instant::now() >= first.get().not_before) else {
+        // A discovery controller goes before a young connection, or the queues of one host would replace each other.
+        let oldest = [false, true].map(|is_discovery| connections.range((is_discovery, 0)..).next());
+        let victim = oldest
+            .into_iter()
+            .flatten()
+            .find(|(_, eviction)| Instant::now() >= eviction.not_before);
+        let rank = victim.map(|(rank, _)| *rank);
+        let Some(eviction) = rank.and_then(|rank| connections.remove(&rank)) else {
             return false;
         };
-        let eviction = first.remove();
         eviction.is_ordered.set(true);
         eviction.waker.borrow().wake_by_ref();
         metrics::connection_evicted();
