@@ -195,10 +195,17 @@ impl HungDrive {
 
     /// 0 is no limit.
     fn limit(&self, bytes_per_second: u64) -> std::io::Result<()> {
+        self.throttle("read", bytes_per_second)
+    }
+
+    fn throttle(&self, direction: &str, bytes_per_second: u64) -> std::io::Result<()> {
         let device = std::os::unix::fs::MetadataExt::rdev(&std::fs::metadata(&self.device)?);
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
         let limit = format!("{major}:{minor} {bytes_per_second}");
-        std::fs::write(self.group.join("blkio.throttle.read_bps_device"), limit)
+        std::fs::write(
+            self.group.join(format!("blkio.throttle.{direction}_bps_device")),
+            limit,
+        )
     }
 
     /// A process that reads the drive through the page cache, as udev and blkid do, and waits for it.
@@ -226,6 +233,7 @@ impl Drop for HungDrive {
     fn drop(&mut self) {
         // What is not there any more needs no end. A group can be removed once its last process is gone.
         let _ = self.limit(0);
+        let _ = self.throttle("write", 0);
         for _ in 0..1000 {
             match std::fs::remove_dir(&self.group) {
                 Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
@@ -285,4 +293,44 @@ fn a_look_at_a_drive_does_not_wait_for_those_that_it_keeps_waiting() {
         // Before the reader is waited for.
         hung.limit(0).unwrap();
     });
+}
+
+/// Child: submits a write that hangs for it.
+fn write_to_hung_drive(path: &Path) {
+    std::fs::write(HungDrive::group(path).join("cgroup.procs"), "0").unwrap();
+    run(async {
+        let drive = Drive::open(path, DriveOptions::default()).await.unwrap();
+        let write = drive.write(Lba(0), &[vec![7; 1 << 20].into()], Durability::Cached);
+        // Operations are submitted in order, so the kernel has the write when this read has completed.
+        let start = Lba(8192);
+        drive.read(LbaRange { start, count: 8 }).await.unwrap();
+        println!("{WORKS}");
+        write.await.unwrap();
+    });
+}
+
+#[test]
+#[ignore = "needs root and the blkio controller of cgroup v1"]
+fn a_block_device_has_no_flock_and_stays_locked_until_a_killed_agents_write_has_ended() {
+    if let Some(path) = drive_of_child() {
+        return write_to_hung_drive(&path);
+    }
+    let hung = HungDrive::new(0);
+    hung.throttle("write", 256).unwrap();
+    let test = "a_block_device_has_no_flock_and_stays_locked_until_a_killed_agents_write_has_ended";
+    let mut writer = child(test, &hung.device);
+    // As udev does before it probes a device.
+    let is_probed = std::fs::File::open(&hung.device).unwrap().try_lock_shared();
+    writer.0.kill().unwrap();
+    run(async {
+        let refused = Drive::open(&hung.device, DriveOptions::default()).await.err();
+        hung.throttle("write", 0).unwrap();
+        assert!(matches!(refused, Some(DriveError::Locked { .. })), "{refused:?}");
+        let patient = DriveOptions {
+            lock_wait: Duration::from_secs(60),
+            ..DriveOptions::default()
+        };
+        Drive::open(&hung.device, patient).await.unwrap();
+    });
+    is_probed.unwrap();
 }

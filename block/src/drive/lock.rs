@@ -1,11 +1,10 @@
 //! The exclusive lock on a drive: a second agent is refused, by name.
 //!
-//! Files are locked with flock. A block device is also opened exclusively (O_EXCL), which a mounted file system, a
-//! volume manager and another exclusive opener hold too.
+//! A file is locked with flock. A block device is opened exclusively (O_EXCL) instead, which also conflicts with a
+//! mounted file system and a volume manager. It gets no flock, because udev skips a device while one is held.
 //!
-//! The lock belongs to the open file. When an agent is killed the kernel gives it up with the last reference,
-//! that is, when the last operation in flight has ended: whoever gets the lock finds nothing of its
-//! predecessor still on its way. For the same reason a successor may have to wait a moment, and does.
+//! Both kinds of lock belong to the open file, and every operation in flight holds a reference to that. So when an agent
+//! is killed, the kernel releases the lock only when its last operation has ended, and a successor may have to wait.
 
 use std::os::fd::AsFd;
 

@@ -30,6 +30,7 @@ mod threads;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
@@ -38,10 +39,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinError;
 use weft_buffer::{AlignedBuf, Bytes};
-use weft_proto::units::{Lba, LbaRange};
+use weft_proto::units::{Lba, LbaRange, MIB};
 
 pub use error::{DriveError, GoneReason, Health};
 
@@ -101,12 +102,35 @@ pub struct Drive(Rc<Inner>);
 
 struct Inner {
     path: PathBuf,
-    info: DeviceInfo,
+    info: Cell<DeviceInfo>,
     kind: DriveKind,
     direct: bool,
     memory_align: usize,
     file: Rc<OwnedFd>,
     port: Rc<Port>,
+    writes: Rc<WriteSignal>,
+}
+
+/// Tells when a drive has been written beyond its first MiB, which holds no data. It does not keep the drive open.
+#[derive(Default)]
+pub struct WriteSignal {
+    is_set: Cell<bool>,
+    notify: Notify,
+}
+
+impl WriteSignal {
+    /// Waits until a write has been submitted since the previous call returned.
+    pub async fn written(&self) {
+        while !self.is_set.replace(false) {
+            self.notify.notified().await;
+        }
+    }
+
+    fn set(&self) {
+        if !self.is_set.replace(true) {
+            self.notify.notify_one();
+        }
+    }
 }
 
 /// Makes a sparse file of `bytes` bytes to be a drive.
@@ -188,6 +212,23 @@ impl Drive {
         self.0.port.drained().await;
     }
 
+    /// Returns the signal of writes. It serves one waiter.
+    #[must_use]
+    pub fn write_signal(&self) -> Rc<WriteSignal> {
+        Rc::clone(&self.0.writes)
+    }
+
+    /// Adopts the present size of the file or device if it has grown, and returns whether it has.
+    pub fn refresh_size(&self) -> bool {
+        let info = self.info();
+        let blocks = self.0.present_bytes().unwrap_or(0) / u64::from(info.block_bytes);
+        self.0.info.set(DeviceInfo {
+            blocks: blocks.max(info.blocks),
+            ..info
+        });
+        blocks > info.blocks
+    }
+
     /// The drive as any device.
     #[must_use]
     pub fn device(&self) -> Device {
@@ -216,18 +257,19 @@ impl Inner {
         );
         let drive = Rc::new(Self {
             path: path.to_owned(),
-            info: DeviceInfo {
+            info: Cell::new(DeviceInfo {
                 block_bytes,
                 blocks,
                 transfer_bytes_max: TRANSFER_BYTES_MAX,
                 volatile_write_cache,
                 deallocated_reads_zero: kind == DriveKind::File,
-            },
+            }),
             kind,
             direct,
             memory_align,
             file: Rc::new(file),
             port,
+            writes: Rc::default(),
         });
         tokio::task::spawn_local(watch_presence(Rc::downgrade(&drive), options.health_interval));
         drive
@@ -235,31 +277,27 @@ impl Inner {
 
     /// Looks whether the drive is still there, in full.
     fn check_presence(&self) {
-        let expected = self.info.bytes();
-        let bytes = match self.kind {
-            DriveKind::File => {
-                let Ok(stat) = rustix::fs::fstat(&*self.file) else {
-                    return;
-                };
-                if stat.st_nlink == 0 {
-                    return self.port.condemn(GoneReason::Unlinked);
-                }
-                u64::try_from(stat.st_size).unwrap_or(0)
-            }
-            // A device that was pulled has no size any more. (Writes to it fail with "no space", so the
-            // size has to be looked at.)
-            DriveKind::BlockDevice => match probe::device_bytes(&self.file) {
-                Ok(bytes) => bytes,
-                Err(_) => return,
-            },
-        };
-        if bytes < expected {
+        let is_unlinked = || rustix::fs::fstat(&*self.file).is_ok_and(|stat| stat.st_nlink == 0);
+        if self.kind == DriveKind::File && is_unlinked() {
+            return self.port.condemn(GoneReason::Unlinked);
+        }
+        // A device that was pulled has no size any more. (Writes to it fail with "no space", so the
+        // size has to be looked at.)
+        let expected = self.info.get().bytes();
+        if let Some(bytes) = self.present_bytes().filter(|bytes| *bytes < expected) {
             self.port.condemn(GoneReason::Shrunk { expected, bytes });
         }
     }
 
+    fn present_bytes(&self) -> Option<u64> {
+        match self.kind {
+            DriveKind::File => u64::try_from(rustix::fs::fstat(&*self.file).ok()?.st_size).ok(),
+            DriveKind::BlockDevice => probe::device_bytes(&self.file).ok(),
+        }
+    }
+
     fn offset(&self, start: Lba) -> u64 {
-        start.0 * u64::from(self.info.block_bytes)
+        start.0 * u64::from(self.info.get().block_bytes)
     }
 
     fn submit(&self, offset: u64, action: Action, asked: Asked, op: Op, bytes: u64) -> Answer<Outcome> {
@@ -275,11 +313,16 @@ impl Inner {
         let bytes = data.iter().map(|segment| segment.len() as u64).sum();
         let durable = durability == Durability::Durable;
         let pieces = if self.direct {
-            align_pieces(data, self.memory_align, self.info.block_bytes as usize)
+            align_pieces(data, self.memory_align, self.info.get().block_bytes as usize)
         } else {
             align_pieces(data, 1, 1)
         };
         let action = Action::Write { pieces, durable };
+        if offset >= MIB {
+            self.writes.set();
+        }
+        // Without a volatile cache every write promises durability, so hosts do not ask for it.
+        let durable = durable || !self.info.get().volatile_write_cache;
         self.submit(offset, action, Asked::Write { durable }, Op::Write, bytes)
     }
 
@@ -362,11 +405,11 @@ async fn answered(answer: Answer<Outcome>) -> Result<(), BlockError> {
 
 impl BlockDevice for Drive {
     fn info(&self) -> DeviceInfo {
-        self.0.info
+        self.0.info.get()
     }
 
     fn read(&self, range: LbaRange) -> Io<Bytes> {
-        let checked = self.0.port.check().and_then(|()| self.0.info.check_read(range));
+        let checked = self.0.port.check().and_then(|()| self.info().check_read(range));
         let len = match checked {
             Ok(0) => return Io::ready(Ok(Bytes::new())),
             Ok(len) => len,
@@ -388,7 +431,7 @@ impl BlockDevice for Drive {
             .0
             .port
             .check()
-            .and_then(|()| self.0.info.check_write(start, data));
+            .and_then(|()| self.info().check_write(start, data));
         match checked {
             Ok(range) if range.count == 0 => return Io::ready(Ok(())),
             Ok(_) => {}
@@ -402,7 +445,7 @@ impl BlockDevice for Drive {
     }
 
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()> {
-        if let Err(error) = self.0.port.check().and_then(|()| self.0.info.check_range(range)) {
+        if let Err(error) = self.0.port.check().and_then(|()| self.info().check_range(range)) {
             return Io::ready(Err(error));
         }
         if range.count == 0 {
@@ -410,7 +453,7 @@ impl BlockDevice for Drive {
         }
         let drive = self.0.clone();
         let offset = self.0.offset(range.start);
-        let bytes = range.count * u64::from(self.0.info.block_bytes);
+        let bytes = range.count * u64::from(self.info().block_bytes);
         // Several steps: a task of their own, so that they happen whether the future is polled or not.
         let steps = tokio::task::spawn_local(async move {
             drive.zero(offset, bytes, deallocate).await?;
@@ -425,7 +468,7 @@ impl BlockDevice for Drive {
     fn deallocate(&self, ranges: Vec<LbaRange>) -> Io<()> {
         let in_range = ranges
             .iter()
-            .try_for_each(|range| self.0.info.check_range(*range));
+            .try_for_each(|range| self.info().check_range(*range));
         if let Err(error) = self.0.port.check().and(in_range) {
             return Io::ready(Err(error));
         }
@@ -433,7 +476,7 @@ impl BlockDevice for Drive {
             .into_iter()
             .filter(|range| range.count > 0)
             .map(|range| {
-                let bytes = range.count * u64::from(self.0.info.block_bytes);
+                let bytes = range.count * u64::from(self.info().block_bytes);
                 let action = match self.0.kind {
                     DriveKind::File => Action::Allocate {
                         mode: FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,

@@ -71,7 +71,7 @@ pub(super) fn open(path: &Path) -> Result<Option<Probed>, DriveError> {
         Err(Errno::BUSY) if kind == DriveKind::BlockDevice => return Ok(None),
         Err(errno) => return Err(failed(errno)),
     };
-    if !lock::try_lock(&file).map_err(failed)? {
+    if kind == DriveKind::File && !lock::try_lock(&file).map_err(failed)? {
         return Ok(None);
     }
     // Again, on what was opened: the path may lead elsewhere by now.

@@ -44,7 +44,7 @@ fn block(byte: u8) -> Vec<Bytes> {
 }
 
 async fn conformance_in(folder: &TempDir, engine: Engine, depth: usize) {
-    let count = std::cell::Cell::new(0);
+    let count = Cell::new(0);
     testing::conformance(async || {
         count.set(count.get() + 1);
         let path = folder
@@ -89,7 +89,7 @@ fn a_file_keeps_the_contract_through_the_page_cache() {
     // have more segments than a system call.
     let folder = folder();
     for engine in [Engine::Auto, Engine::Threads] {
-        let count = std::cell::Cell::new(0);
+        let count = Cell::new(0);
         run(testing::conformance(async || {
             count.set(count.get() + 1);
             let path = folder.path().join(format!("drive{}-{engine:?}", count.get()));
@@ -520,4 +520,43 @@ fn operations_bytes_and_errors_are_counted_under_listed_names() {
         let labels: Vec<&str> = key.labels().map(metrics::Label::key).collect();
         assert_eq!(labels, listed.labels, "{}", key.name());
     }
+}
+
+/// Agents send such a drive no FUA, so its failed writes arrive as cached ones.
+#[test]
+fn any_failed_write_costs_a_write_through_drive() {
+    let folder = folder();
+    let path = folder.path().join("drive");
+    create_file(&path, 16 * MIB).unwrap();
+    run(async {
+        for volatile_write_cache in [true, false] {
+            let probed = Probed {
+                // Writes to it fail.
+                file: std::fs::File::open(&path).unwrap().into(),
+                volatile_write_cache,
+                ..probe::open(&path).unwrap().unwrap()
+            };
+            let drive = Drive(Inner::start(&path, probed, &DriveOptions::default()));
+            let written = drive.write(Lba(0), &block(1), Durability::Cached).await;
+            assert!(written.is_err());
+            assert_eq!(*drive.health().borrow() == Health::Good, volatile_write_cache);
+        }
+    });
+}
+
+#[test]
+fn an_open_drive_adopts_a_larger_size() {
+    let folder = folder();
+    let path = folder.path().join("drive");
+    create_file(&path, 16 * MIB).unwrap();
+    run(async {
+        let drive = open(&path, Engine::Auto).await;
+        let write = || drive.write(Lba(5000), &block(1), Durability::Durable);
+        assert!(!drive.refresh_size() && write().await.is_err());
+        let file = std::fs::File::options().write(true).open(&path).unwrap();
+        file.set_len(32 * MIB).unwrap();
+        assert!(drive.refresh_size());
+        assert_eq!(drive.info().bytes(), 32 * MIB);
+        write().await.unwrap();
+    });
 }
