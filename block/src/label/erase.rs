@@ -2,7 +2,7 @@
 
 use weft_proto::units::{Lba, LbaRange, MIB};
 
-use super::{Found, LabelError, repair, write_zeroed};
+use super::{Found, LabelError, expect_no_foreign_data, repair, write_zeroed};
 use crate::{Device, Durability};
 
 /// Bytes that are zeroed between two reports of progress. A guess: a second or two on a device that has to write them.
@@ -15,12 +15,13 @@ const STEP_BYTES: u64 = 256 * MIB;
 /// identified, and a drive without a label holds no data.
 ///
 /// # Errors
-/// [`LabelError::Io`].
+/// [`LabelError::Overwritten`] if the drive has been put to another use, [`LabelError::Io`].
 pub async fn erase(
     device: &Device,
     mut found: Found,
     mut progress: impl FnMut(u64),
 ) -> Result<(), LabelError> {
+    expect_no_foreign_data(device, &found).await?;
     // The first copy is the last to go, so it has to be valid.
     repair(device, &mut found).await?;
     let info = device.info();

@@ -11,7 +11,8 @@
 //!
 //! [`read`] changes nothing and tells how the copies are; [`repair`] makes them equal again; [`format()`] gives a
 //! drive its first label and refuses one that is in use; [`update`] changes a label that is there; [`erase()`]
-//! zeroes the whole drive.
+//! zeroes the whole drive; [`grow()`] extends a label over new space. [`expect_no_foreign_data`] has to precede any
+//! change of a label that was just read.
 //!
 //! A label holds the cluster's authentication key: whoever reads the drive can forge stripe headers. It keeps a
 //! guest's data from being taken for a header, and is no defence against whoever holds the drive.
@@ -19,8 +20,11 @@
 //! Format: `docs/format/label.md`.
 
 mod erase;
+mod foreign;
+mod grow;
 mod layout;
 pub mod marks;
+pub mod write_mark;
 
 use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::band::DriveClass;
@@ -29,6 +33,8 @@ use weft_proto::units::{Lba, LbaRange, MIB};
 
 use crate::{BlockError, Device, Durability};
 pub use erase::erase;
+pub use foreign::{ForeignData, expect_no_foreign_data, reclaim};
+pub use grow::grow;
 use layout::{COPY_BYTES, HEADER_BYTES, Invalid};
 
 /// The smallest drive: one 64 MiB slab of chunks and a label at each end.
@@ -53,8 +59,7 @@ pub struct Label {
     pub node: Option<NodeId>,
     /// What it is made of.
     pub class: DriveClass,
-    /// Size of the drive in whole MiB when it was formatted. The last copy ends there, also if the drive has
-    /// grown since.
+    /// Size of the drive in whole MiB when it was formatted or last extended by [`grow()`]. The last copy ends there.
     pub size_mib: u32,
     /// Where the chunk area begins.
     pub chunks_start_mib: u32,
@@ -200,6 +205,9 @@ pub enum LabelError {
     /// No label, but data where the label goes: a file system, a partition table, another product.
     #[error("the drive is not empty: it holds data that is not weft's")]
     Foreign,
+    /// A label is left, but another program has written to the drive.
+    #[error("the drive holds foreign data ({0})")]
+    Overwritten(ForeignData),
     /// No room for chunks.
     #[error("the drive is too small: it has {bytes} bytes and needs at least {minimum}")]
     TooSmall {
@@ -319,14 +327,19 @@ fn choose(first: ReadCopy, last: ReadCopy) -> Result<Found, LabelError> {
 /// [`LabelError::Io`].
 pub async fn repair(device: &Device, found: &mut Found) -> Result<(), LabelError> {
     if let Some(place) = found.worse {
-        tracing::warn!(
-            ?place,
-            "one copy of a drive label is damaged or outdated; restoring it from the other copy"
-        );
+        log_repair(found, place);
         write_copy(device, &found.label, found.generation, place).await?;
         found.worse = None;
     }
     Ok(())
+}
+
+fn log_repair(found: &Found, place: CopyPlace) {
+    tracing::warn!(
+        uuid = %found.label.drive_uuid,
+        ?place,
+        "one copy of a drive label is damaged or outdated; restoring it from the other copy"
+    );
 }
 
 /// Reads the label and repairs it: what an agent does when it starts.
@@ -337,6 +350,7 @@ pub async fn open(device: &Device, cluster: ClusterId) -> Result<Found, LabelErr
     let mut found = read(device).await?;
     // Nothing is written to a drive of somebody else.
     found.label.expect_cluster(cluster)?;
+    expect_no_foreign_data(device, &found).await?;
     repair(device, &mut found).await?;
     Ok(found)
 }
@@ -350,12 +364,13 @@ pub enum Overwrite {
     Refused,
 }
 
-/// Refuses a drive that has no label, and data where it would go.
+/// Refuses a drive that has no label, and data where either copy would go.
 ///
 /// # Errors
 /// [`LabelError::Foreign`], [`LabelError::Io`].
 pub async fn expect_empty(device: &Device) -> Result<(), LabelError> {
-    if is_zero(device, 0).await? {
+    let last_at = device.info().bytes().saturating_sub(MIB);
+    if is_zero(device, 0).await? && is_zero(device, last_at).await? {
         Ok(())
     } else {
         Err(LabelError::Foreign)
@@ -415,8 +430,19 @@ pub async fn update(device: &Device, found: &mut Found, label: Label) -> Result<
     let generation = generation_after(found)?;
     // The worse copy first: until it is durable, the other one is the only whole one.
     let first = found.worse.unwrap_or(CopyPlace::First);
+    if found.worse.is_some() {
+        log_repair(found, first);
+    }
     write_copy(device, &label, generation, first).await?;
     write_copy(device, &label, generation, first.other()).await?;
+    // The rest of a longer body would look like foreign data behind a damaged header.
+    let [old, new] =
+        [&found.label, &label].map(|label| label.body.len().next_multiple_of(HEADER_BYTES) as u64);
+    if new < old {
+        for at in [0, u64::from(label.size_mib) * MIB - MIB] {
+            write_zeroed(device, at + HEADER_BYTES as u64 + new, old - new).await?;
+        }
+    }
     *found = Found {
         label,
         generation,
@@ -432,7 +458,7 @@ fn generation_after(found: &Found) -> Result<u64, LabelError> {
 fn check_body(label: &Label) -> Result<(), LabelError> {
     let maximum = label
         .cluster_generation
-        .map_or(BODY_BYTES_MAX, |_| layout::LENGTH_MAX_2 - HEADER_BYTES);
+        .map_or(BODY_BYTES_MAX, |_| write_mark::OFFSET as usize - HEADER_BYTES);
     if label.body.len() > maximum {
         return Err(LabelError::BodyTooLong {
             bytes: label.body.len(),
@@ -520,7 +546,7 @@ async fn write_zeroed(device: &Device, at: u64, len: u64) -> Result<(), BlockErr
 }
 
 async fn is_zero(device: &Device, at: u64) -> Result<bool, BlockError> {
-    let bytes = read_bytes(device, at, COPY_BYTES).await?;
+    let bytes = read_bytes(device, at, MIB as usize).await?;
     Ok(bytes.iter().all(|byte| *byte == 0))
 }
 
@@ -532,5 +558,7 @@ fn byte_range(device: &Device, at: u64, len: usize) -> LbaRange {
     }
 }
 
+#[cfg(test)]
+mod change_tests;
 #[cfg(test)]
 mod tests;
