@@ -1,5 +1,7 @@
 //! Drives, and who is registered with them.
 
+pub(crate) mod commands;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_proto::id::{DriveId, IncarnationId};
@@ -72,6 +74,7 @@ impl ClusterState {
                 out: None,
                 draining: None,
                 errors: 0,
+                unverified_volumes: BTreeSet::new(),
             },
         );
         self.chunks.insert(
@@ -80,6 +83,7 @@ impl ClusterState {
                 space: DriveSpace::new(start_mib, end_mib),
                 quarantine: BTreeMap::new(),
                 last_serial: self.last_serial(),
+                write_mark: 0,
             },
         );
         self.touched.drives.insert(id);

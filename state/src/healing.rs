@@ -114,10 +114,15 @@ impl ClusterState {
             HealCommand::SetCondition { drive, condition } => {
                 self.update_drives(&BTreeSet::from([drive]), |drive| drive.condition = condition)?
             }
-            HealCommand::RecordDriveErrors { drive, total } => self
-                .update_drives(&BTreeSet::from([drive]), |drive| {
-                    drive.errors = drive.errors.max(total)
-                })?,
+            HealCommand::RecordDriveErrors { drive, total } => {
+                // What an outdated drive lacks says nothing about its medium.
+                let found = self.map.drives.get(&drive);
+                let is_outdated = found.is_some_and(|found| self.map.is_outdated(found));
+                !is_outdated
+                    && self.update_drives(&BTreeSet::from([drive]), |drive| {
+                        drive.errors = drive.errors.max(total)
+                    })?
+            }
             HealCommand::SetPolicy { setting, value } => self.map.policy.set(setting, value)?,
             HealCommand::ReleaseQuarantine { incarnation, chunks } => {
                 return self.release_quarantined(incarnation, &chunks);

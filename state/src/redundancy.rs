@@ -1,13 +1,13 @@
 //! How many more failures a volume's data can take. A volume is as safe as its weakest band.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::DriveId;
 
 use crate::ClusterMap;
-use crate::map::{DriveState, Origin};
+use crate::map::{Domain, DriveState, Origin, Pool};
 
 /// The health of a band or a volume, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -69,6 +69,73 @@ pub struct Redundancy {
     pub missing_drives: BTreeSet<DriveId>,
     /// Those of them in bands that had at least two failures to spare and have none left.
     pub critical_drives: BTreeSet<DriveId>,
+    /// Working drives that share a failure domain with another column of a band, as after a drive has moved.
+    pub shared_drives: BTreeSet<DriveId>,
+}
+
+/// The failure domain of each drive of a pool. Build it once, and assess many bands with it.
+#[derive(Clone, Debug)]
+pub struct Domains(BTreeMap<DriveId, usize>);
+
+impl Domains {
+    /// Numbers the failure domains of the drives that are not `missing`.
+    #[must_use]
+    pub fn of(map: &ClusterMap, pool: &Pool, missing: &MissingDrives) -> Self {
+        let mut numbers: BTreeMap<Domain, usize> = BTreeMap::new();
+        let drives = map.drives.values();
+        let numbered = drives
+            .filter(|drive| !missing.missing.contains(&drive.id))
+            .map(|drive| {
+                let next = numbers.len();
+                (
+                    drive.id,
+                    *numbers.entry(map.domain(drive, pool.domain)).or_insert(next),
+                )
+            });
+        Self(numbered.collect())
+    }
+
+    /// Returns the columns of `band` in each failure domain that has several.
+    #[must_use]
+    pub fn shared(&self, band: &Band) -> Vec<Vec<u8>> {
+        let columns = (0u8..).zip(&band.columns);
+        let mut placed: Vec<(usize, u8)> = columns
+            .filter_map(|(column, chunk)| Some((*self.0.get(&chunk.drive)?, column)))
+            .collect();
+        placed.sort_unstable();
+        let groups = placed.chunk_by(|a, b| a.0 == b.0).filter(|group| group.len() > 1);
+        groups
+            .map(|group| group.iter().map(|(_, column)| *column).collect())
+            .collect()
+    }
+
+    /// Lowers `redundancy` for the `bands` of which one failure takes several columns.
+    pub fn assess<'a>(
+        &self,
+        missing: &MissingDrives,
+        bands: impl IntoIterator<Item = &'a Band>,
+        redundancy: &mut Redundancy,
+    ) {
+        for band in bands {
+            let mut groups = self.shared(band);
+            groups.sort_unstable_by_key(|group| std::cmp::Reverse(group.len()));
+            // The worst case is that the domains with the most columns fail first.
+            let mut parity_left = usize::from(band.geometry.m.saturating_sub(missing.count(band)));
+            let mut spare = 0;
+            for columns in groups.iter().map(Vec::len).chain(std::iter::repeat(1)) {
+                let Some(left) = parity_left.checked_sub(columns) else {
+                    break;
+                };
+                (parity_left, spare) = (left, spare + 1);
+            }
+            redundancy.failures_to_spare = redundancy.failures_to_spare.min(spare);
+            let drives = groups
+                .iter()
+                .flatten()
+                .map(|column| band.columns[usize::from(*column)].drive);
+            redundancy.shared_drives.extend(drives);
+        }
+    }
 }
 
 impl MissingDrives {

@@ -75,6 +75,14 @@ impl ClusterState {
         Ok(self.reply_to_change(starts))
     }
 
+    /// Starts a pass at full speed, in place of any that is running.
+    pub(super) fn restart_scrub(&mut self, id: VolumeId, at: u64) -> Result<(), Refusal> {
+        let scrub = &mut self.volume_mut(id)?.scrub;
+        scrub.running = None;
+        let pass = scrub.passes.saturating_add(1);
+        self.start_scrub(id, pass, at, Origin::Operator).map(drop)
+    }
+
     pub(super) fn record_scrub(
         &mut self,
         id: VolumeId,
@@ -96,6 +104,11 @@ impl ClusterState {
             }
         }
         let changed = *scrub != before;
+        if changed && finished {
+            for drive in self.map.drives.values_mut() {
+                drive.unverified_volumes.remove(&id);
+            }
+        }
         Ok(self.reply_to_change(changed))
     }
 }

@@ -85,6 +85,16 @@ impl DriveSpace {
         }
     }
 
+    /// Moves the end of the chunk area up to `end_mib`. A short last slab gains room, and keeps its chunks.
+    pub(super) fn grow(&mut self, end_mib: u32) {
+        let last = self.slab_count().saturating_sub(1);
+        let slab = self.slabs.get(&last).copied();
+        // The room of a slab is counted by its length.
+        self.replace(last, None);
+        self.end_mib = self.end_mib.max(end_mib);
+        self.replace(last, slab);
+    }
+
     /// Size of the chunk area.
     #[must_use]
     pub fn capacity_mib(&self) -> u64 {
@@ -288,6 +298,19 @@ mod tests {
     }
 
     #[test]
+    fn a_full_short_slab_takes_more_chunks_after_growth() {
+        let mut space = DriveSpace::new(1, 1 + 20);
+        assert_eq!(
+            [(); 3].map(|()| space.allocate(ChunkSize::Mib8)),
+            [Some(1), Some(9), None]
+        );
+        space.grow(1 + 128);
+        assert_eq!(space.available(ChunkSize::Mib8), 6 + 8);
+        assert_eq!(space.allocate(ChunkSize::Mib8), Some(17));
+        assert_eq!(space.allocate(ChunkSize::Mib64), Some(65));
+    }
+
+    #[test]
     fn counting_agrees_with_the_slabs() {
         let mut space = DriveSpace::new(1, 300);
         for size in [
@@ -341,6 +364,9 @@ mod tests {
                 (drawn >> 33) as usize % below
             };
             for step in 0..3000 {
+                if step % 700 == 400 {
+                    space.grow(space.end_mib + draw(100) as u32);
+                }
                 // Filled and emptied in turns.
                 let fills = step / 500 % 2 == 0;
                 if taken.is_empty() || (draw(4) > 0) == fills {

@@ -1,6 +1,6 @@
 //! The checks of drives.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weft_proto::id::DriveId;
 use weft_proto::units::{MIB, format_bytes};
@@ -18,12 +18,21 @@ pub(super) fn check(
     found: &mut Findings,
 ) {
     let mut cut_off: BTreeMap<DriveId, Vec<&str>> = BTreeMap::new();
+    let mut left_out = BTreeSet::new();
     for (node, report) in reports
         .iter()
         .filter_map(|(id, report)| Some((map.nodes.get(id)?, report)))
     {
         for drive in &report.drives.unreachable {
             cut_off.entry(*drive).or_default().push(&node.name);
+        }
+        for device in &report.drives.left_out {
+            let drive = device.drive.and_then(|drive| map.drives.get(&drive));
+            let subject = drive.map_or(&node.name, |drive| &drive.name);
+            let detail = format!("{} on {}: {}", device.path, node.name, device.reason);
+            let action = "check that the path leads to the right device; Weft does not write to it meanwhile";
+            found.add(Code::DriveLeftOut, Severity::Warning, subject, &detail, action);
+            left_out.extend(device.drive);
         }
     }
     for drive in map
@@ -32,9 +41,16 @@ pub(super) fn check(
         .filter(|drive| drive.state != DriveState::Removed)
     {
         let name = &drive.name;
+        if drive.state == DriveState::Offline && left_out.contains(&drive.id) {
+            continue;
+        }
         if !map.in_service(drive) {
             check_missing(map, drive, used_mib(drive.id), found);
             continue;
+        }
+        if map.is_outdated(drive) {
+            let action = "stop no other node until `weft scrub status` shows that the scrubs have finished";
+            found.add(Code::DriveOutdated, Severity::Warning, name, "", action);
         }
         if let Some(nodes) = cut_off.get(&drive.id) {
             let detail = format!("from {}", list(nodes.iter().copied()));

@@ -36,6 +36,7 @@ impl Volumes {
     fn add(&mut self, assessed: Assessed<'_>, unix_now: u64, found: &mut Findings) {
         let status = assessed.status();
         assessed.check_redundancy(&status, found);
+        assessed.check_domains(found);
         assessed.check_healing(found);
         assessed.check_scrub(unix_now, found);
         assessed.check_lost_blocks(found);
@@ -293,6 +294,28 @@ impl Assessed<'_> {
             }
             Blocked::TooManyMissing | Blocked::Damaged => None,
         }
+    }
+
+    fn check_domains(&self, found: &mut Findings) {
+        let shared = &self.redundancy.shared_drives;
+        if shared.is_empty() {
+            return;
+        }
+        let drives = shared.iter().filter_map(|drive| self.map.drives.get(drive));
+        let detail = format!(
+            "on {}; {} to spare",
+            list(drives.map(|drive| drive.name.as_str())),
+            self.redundancy.failures_to_spare
+        );
+        let action = "follow the rebalancing with `weft rebuild watch`; without a spare failure domain, move the \
+                      drive back or add a node";
+        found.add(
+            Code::SharedDomain,
+            Severity::Warning,
+            &self.volume.name,
+            &detail,
+            action,
+        );
     }
 
     fn check_healing(&self, found: &mut Findings) {

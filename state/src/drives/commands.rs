@@ -1,0 +1,352 @@
+//! Drives that move to another server, grow, or come back outdated (`docs/design/drives.md`). Level 3.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{BandId, DriveId, IncarnationId, NodeId, VolumeId};
+
+use crate::map::{Drive, DriveHome, DriveState, Origin, Phase};
+use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
+
+/// A change of a drive that an agent has found.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DriveCommand {
+    /// Asks to serve a drive, and marks it online. A drive of another node moves, unless that node may be serving it.
+    Claim {
+        /// The drive.
+        drive: DriveId,
+        /// The drive's node in the agent's map. The agent has discarded its reservation table if that is another node.
+        from: NodeId,
+        /// The agent that has the drive open.
+        by: IncarnationId,
+    },
+    /// States that an agent does not serve a drive. Without effect if the drive has moved to another node.
+    Release {
+        /// The drive.
+        drive: DriveId,
+        /// Whether it has failed. Otherwise it is expected back.
+        failed: bool,
+        /// The agent.
+        by: IncarnationId,
+    },
+    /// Extends the chunk area. Both copies of the label state the new end already.
+    Grow {
+        /// The drive.
+        drive: DriveId,
+        /// The new end, in MiB. A lower one changes nothing.
+        end_mib: u32,
+    },
+    /// Records a write mark that is durable on the drive. Replies [`Reply::WriteMark`].
+    RecordWriteMark {
+        /// The drive.
+        drive: DriveId,
+        /// A lower mark than the recorded one changes nothing, so 0 only asks.
+        mark: u64,
+    },
+    /// States that a drive has lost writes, and starts a scrub of every volume that has chunks on it.
+    SetOutdated {
+        /// The drive.
+        drive: DriveId,
+        /// The proposer's clock, in seconds since 1970.
+        at: u64,
+    },
+    /// Asks whether a takeover may trust what it has found without some drives. Changes nothing, and replies
+    /// [`Reply::AwaitedBand`].
+    CheckRecovery {
+        /// The volume that is being recovered.
+        volume: VolumeId,
+        /// The drives that the scan could not read.
+        unread: BTreeSet<DriveId>,
+    },
+}
+
+impl ClusterMap {
+    /// Whether `drive` may move to another node: its own is down, or has released it.
+    #[must_use]
+    pub fn is_movable(&self, drive: &Drive) -> bool {
+        matches!(drive.home, DriveHome::Node(_))
+            && match drive.state {
+                DriveState::Online => !self.is_home_up(drive),
+                DriveState::Offline | DriveState::Failed => true,
+                DriveState::Removed => false,
+            }
+    }
+
+    /// Whether `drive` has lost writes that scrubs have not repaired yet.
+    #[must_use]
+    pub fn is_outdated(&self, drive: &Drive) -> bool {
+        let mut unverified = drive.unverified_volumes.iter();
+        unverified.any(|volume| self.volumes.contains_key(volume))
+    }
+}
+
+impl ClusterState {
+    pub(crate) fn change_drive(&mut self, command: DriveCommand) -> Result<Reply, Refusal> {
+        match command {
+            DriveCommand::Claim { drive, from, by } => self.claim_drive(drive, from, by),
+            DriveCommand::Release { drive, failed, by } => self.release_drive(drive, failed, by),
+            DriveCommand::Grow { drive, end_mib } => self.grow_drive(drive, end_mib),
+            DriveCommand::RecordWriteMark { drive, mark } => self.record_write_mark(drive, mark),
+            DriveCommand::SetOutdated { drive, at } => self.set_outdated(drive, at),
+            DriveCommand::CheckRecovery { volume, unread } => {
+                Ok(Reply::AwaitedBand(self.awaited_band(volume, &unread)))
+            }
+        }
+    }
+
+    fn claim_drive(&mut self, id: DriveId, from: NodeId, by: IncarnationId) -> Result<Reply, Refusal> {
+        let home = self.home_of_live(by)?;
+        let drive = self.present_drive(id)?;
+        if drive.home == home {
+            return self.set_drive_state(id, DriveState::Online);
+        }
+        if drive.home != DriveHome::Node(from) || !self.map.is_movable(drive) {
+            let uuid = drive.uuid;
+            return Err(Refusal::DriveKnown { uuid, drive: id });
+        }
+        self.update_drive(id, |drive| (drive.home, drive.state) = (home, DriveState::Online))
+    }
+
+    fn release_drive(&mut self, id: DriveId, failed: bool, by: IncarnationId) -> Result<Reply, Refusal> {
+        if self.present_drive(id)?.home != self.home_of_live(by)? {
+            return Ok(Reply::Unchanged);
+        }
+        let state = if failed {
+            DriveState::Failed
+        } else {
+            DriveState::Offline
+        };
+        self.set_drive_state(id, state)
+    }
+
+    fn grow_drive(&mut self, id: DriveId, end_mib: u32) -> Result<Reply, Refusal> {
+        if end_mib <= self.present_drive(id)?.end_mib {
+            return Ok(Reply::Unchanged);
+        }
+        if let Some(chunks) = self.chunks_mut(id) {
+            chunks.space.grow(end_mib);
+        }
+        self.update_drive(id, |drive| drive.end_mib = end_mib)
+    }
+
+    fn record_write_mark(&mut self, id: DriveId, mark: u64) -> Result<Reply, Refusal> {
+        self.present_drive(id)?;
+        if mark > u64::MAX / 2 {
+            return Err(invalid("mark", "less than 2^63"));
+        }
+        let recorded = self.chunks.get(&id).map_or(0, |chunks| chunks.write_mark);
+        if mark > recorded
+            && let Some(chunks) = self.chunks_mut(id)
+        {
+            chunks.write_mark = mark;
+        }
+        Ok(Reply::WriteMark(recorded.max(mark)))
+    }
+
+    fn set_outdated(&mut self, id: DriveId, at: u64) -> Result<Reply, Refusal> {
+        self.present_drive(id)?;
+        let using = self.layouts.iter().filter(|(_, layout)| {
+            let mut columns = layout.bands.values().flat_map(|record| &record.band.columns);
+            let mut granted = layout.replacements.iter();
+            columns.any(|chunk| chunk.drive == id)
+                || granted.any(|granted| granted.replacement.chunk.drive == id)
+        });
+        let mut volumes: BTreeSet<VolumeId> = using.map(|(volume, _)| *volume).collect();
+        volumes.retain(|volume| self.restart_scrub(*volume, at).is_ok());
+        if volumes.is_empty() {
+            return Ok(Reply::Unchanged);
+        }
+        self.update_drive(id, |drive| drive.unverified_volumes = volumes)
+    }
+
+    /// To a recovery, a write that an outdated drive has lost looks like one that was never acknowledged. So outdated and
+    /// unread drives together must not exceed m, unless an operator has given the unread ones up.
+    fn awaited_band(&self, volume: VolumeId, unread: &BTreeSet<DriveId>) -> Option<BandId> {
+        let Phase::Recovering { recover, .. } = self.map.volumes.get(&volume)?.phase else {
+            return None;
+        };
+        let is_unread = |drive: &&Drive| unread.contains(&drive.id);
+        let is_doubtful = |drive: &&Drive| is_unread(drive) || drive.unverified_volumes.contains(&volume);
+        let bands = self
+            .layouts
+            .get(&volume)?
+            .bands
+            .values()
+            .map(|record| &record.band);
+        let awaited = bands.filter(|band| Some(band.epoch) == recover).find(|band| {
+            let drives = band
+                .columns
+                .iter()
+                .filter_map(|chunk| self.map.drives.get(&chunk.drive));
+            drives.clone().filter(is_doubtful).count() > usize::from(band.geometry.m)
+                && drives
+                    .filter(is_unread)
+                    .any(|drive| drive.out != Some(Origin::Operator))
+        });
+        awaited.map(|band| band.id)
+    }
+
+    fn home_of_live(&self, incarnation: IncarnationId) -> Result<DriveHome, Refusal> {
+        let found = self.map.incarnations.get(&incarnation);
+        found
+            .filter(|_| self.map.is_live(incarnation))
+            .map(|found| DriveHome::Node(found.node))
+            .ok_or(Refusal::IncarnationIsDead(incarnation))
+    }
+
+    fn present_drive(&self, id: DriveId) -> Result<&Drive, Refusal> {
+        match self.map.drives.get(&id) {
+            None => Err(Refusal::NoSuchDrive(id)),
+            Some(drive) if drive.state == DriveState::Removed => Err(Refusal::DriveIsRemoved(id)),
+            Some(drive) => Ok(drive),
+        }
+    }
+
+    fn update_drive(&mut self, id: DriveId, update: impl FnOnce(&mut Drive)) -> Result<Reply, Refusal> {
+        update(self.map.drives.get_mut(&id).ok_or(Refusal::NoSuchDrive(id))?);
+        self.map_changed();
+        Ok(Reply::Applied)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::healing::HealCommand;
+    use crate::scrub::ScrubProgress;
+    use crate::tests::Checked;
+    use crate::{Command, Level};
+
+    const DRIVE: DriveId = DriveId(2);
+
+    /// Node 1 serves a volume from drives 1 and 2.
+    fn cluster() -> (Checked, VolumeId) {
+        let (mut cluster, volume, _) = Checked::serving();
+        cluster.state.map.level = Level::RECOVERY;
+        (cluster, volume)
+    }
+
+    fn claim(from: u32, by: u64) -> Command {
+        let (drive, from, by) = (DRIVE, NodeId(from), IncarnationId(by));
+        Command::Drive(DriveCommand::Claim { drive, from, by })
+    }
+
+    fn release(by: u64) -> Command {
+        let (drive, failed, by) = (DRIVE, false, IncarnationId(by));
+        Command::Drive(DriveCommand::Release { drive, failed, by })
+    }
+
+    fn drive(cluster: &Checked) -> &Drive {
+        &cluster.state.map.drives[&DRIVE]
+    }
+
+    #[test]
+    fn a_drive_moves_only_from_a_node_that_does_not_serve_it() {
+        let (mut cluster, _) = cluster();
+        assert!(matches!(cluster.refuse(claim(2, 3)), Refusal::DriveKnown { .. }));
+        cluster.accept(release(2));
+        assert!(
+            matches!(cluster.refuse(claim(3, 3)), Refusal::DriveKnown { .. }),
+            "a stale map"
+        );
+        assert_eq!(cluster.accept(claim(2, 3)), Reply::Applied);
+        assert_eq!(cluster.accept(claim(2, 3)), Reply::Unchanged);
+        assert_eq!(drive(&cluster).home, DriveHome::Node(NodeId(3)));
+
+        // The former node can neither take it offline nor take it back.
+        assert_eq!(cluster.accept(release(2)), Reply::Unchanged);
+        assert!(matches!(cluster.refuse(claim(3, 2)), Refusal::DriveKnown { .. }));
+        assert_eq!(drive(&cluster).state, DriveState::Online);
+
+        let incarnation = IncarnationId(3);
+        cluster.accept(Command::MarkDead { incarnation });
+        assert_eq!(
+            cluster.refuse(claim(3, 3)),
+            Refusal::IncarnationIsDead(incarnation)
+        );
+        cluster.accept(claim(3, 2));
+        assert_eq!(drive(&cluster).home, DriveHome::Node(NodeId(2)));
+    }
+
+    #[test]
+    fn a_drive_grows_from_level_3_on_and_never_shrinks() {
+        let grow = |end_mib| {
+            Command::Drive(DriveCommand::Grow {
+                drive: DRIVE,
+                end_mib,
+            })
+        };
+        let (mut cluster, ..) = Checked::serving();
+        assert!(matches!(cluster.refuse(grow(513)), Refusal::NeedsLevel { .. }));
+        cluster.state.map.level = Level::RECOVERY;
+        cluster.accept(grow(513));
+        assert_eq!(cluster.accept(grow(300)), Reply::Unchanged);
+        assert_eq!(drive(&cluster).capacity_mib(), 512);
+        assert_eq!(cluster.state.chunks[&DRIVE].space.capacity_mib(), 512);
+    }
+
+    #[test]
+    fn the_recorded_write_mark_only_rises() {
+        let (mut cluster, _) = cluster();
+        let replies = [0, 5, 3, 0].map(|mark| {
+            cluster.accept(Command::Drive(DriveCommand::RecordWriteMark {
+                drive: DRIVE,
+                mark,
+            }))
+        });
+        assert_eq!(replies, [0, 5, 5, 5].map(Reply::WriteMark));
+    }
+
+    #[test]
+    fn a_recovery_waits_for_an_unread_drive_while_the_other_copy_is_outdated() {
+        let (mut cluster, volume) = cluster();
+        let incarnation = IncarnationId(1);
+        cluster.accept(Command::MarkDead { incarnation });
+        cluster.begin(volume, 3).unwrap();
+        let waits = |cluster: &mut Checked, unread: u32| {
+            let unread = [DriveId(unread)].into();
+            cluster.accept(Command::Drive(DriveCommand::CheckRecovery { volume, unread }))
+                != Reply::AwaitedBand(None)
+        };
+        assert!(!waits(&mut cluster, 1));
+        cluster.accept(Command::Drive(DriveCommand::SetOutdated { drive: DRIVE, at: 9 }));
+        assert!(waits(&mut cluster, 1) && !waits(&mut cluster, 2));
+        let (drives, out, by) = ([DriveId(1)].into(), true, Origin::Operator);
+        cluster.accept(Command::Heal(HealCommand::SetOut { drives, out, by }));
+        assert!(!waits(&mut cluster, 1));
+    }
+
+    #[test]
+    fn an_outdated_drive_counts_no_errors_until_a_later_scrub_has_finished() {
+        let (mut cluster, volume) = cluster();
+        let outdated = |drive| Command::Drive(DriveCommand::SetOutdated { drive, at: 9 });
+        let epoch = cluster.state.map.volumes[&volume].epoch;
+        let finish = |pass| Command::RecordScrub {
+            volume,
+            epoch,
+            pass,
+            progress: ScrubProgress::default(),
+            finished: true,
+        };
+        let errors = Command::Heal(HealCommand::RecordDriveErrors {
+            drive: DRIVE,
+            total: 500,
+        });
+        assert_eq!(
+            cluster.accept(outdated(DriveId(3))),
+            Reply::Unchanged,
+            "it has no chunks"
+        );
+        cluster.accept(outdated(DRIVE));
+        cluster.accept(outdated(DRIVE));
+        cluster.accept(finish(1));
+        cluster.accept(errors.clone());
+        assert!(cluster.state.map.is_outdated(drive(&cluster)));
+        assert_eq!(drive(&cluster).errors, 0);
+
+        cluster.accept(finish(2));
+        cluster.accept(errors);
+        assert!(!cluster.state.map.is_outdated(drive(&cluster)));
+        assert_eq!(drive(&cluster).errors, 500);
+    }
+}
