@@ -81,6 +81,8 @@ pub enum Bug {
     TrustOutdatedMetadata,
     /// A recovery from the drives leaves out the bands that were granted after the newest root.
     RecoverListedBandsOnly,
+    /// A drive whose write mark is below the recorded one is not scrubbed.
+    TrustOutdatedDrive,
 }
 
 impl Bug {
@@ -123,6 +125,7 @@ impl Bug {
         Self::OpenBandsStay,
         Self::TrustOutdatedMetadata,
         Self::RecoverListedBandsOnly,
+        Self::TrustOutdatedDrive,
     ];
 }
 

@@ -24,6 +24,8 @@ use super::map::{
 use super::recovery::RecoveryCommand;
 use super::scrub::ScrubProgress;
 
+pub use super::drives::commands::DriveCommand;
+
 /// Everything that changes the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
@@ -318,6 +320,8 @@ pub enum Command {
     Record(Box<Record>),
     /// Checks the state against the drives, or restores it from them.
     Recovery(RecoveryCommand),
+    /// Moves or grows a drive, or tracks its write mark. Level 3.
+    Drive(DriveCommand),
 }
 
 /// A server as the operator names it.
@@ -458,6 +462,10 @@ pub enum Reply {
     Batch(Vec<Reply>),
     /// A valid proposal that the state rejects. Nothing was changed.
     Refused(Refusal),
+    /// To [`DriveCommand::RecordWriteMark`]: the highest mark that has been recorded.
+    WriteMark(u64),
+    /// To [`DriveCommand::CheckRecovery`]: a band whose drives the takeover has to wait for.
+    AwaitedBand(Option<BandId>),
 }
 
 impl Reply {

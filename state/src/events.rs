@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
 
+use crate::command::DriveCommand;
 use crate::healing::HealCommand;
 use crate::leader::Cause;
 use crate::map::Origin;
@@ -240,6 +241,7 @@ impl Command {
             | Self::FinishTakeover { .. }
             | Self::RaiseLevel { .. }
             | Self::Record(_)
+            | Self::Drive(DriveCommand::RecordWriteMark { .. } | DriveCommand::CheckRecovery { .. })
             | Self::StartScrub {
                 by: Origin::Automatic,
                 ..
@@ -260,6 +262,7 @@ impl Command {
             | Self::RequestMove { to: None, .. }
             | Self::Handover { .. }
             | Self::Salvage(SalvageCommand::Answer { .. } | SalvageCommand::RecordLoss { .. })
+            | Self::Drive(_)
             | Self::Heal(_) => Some(Sender::Cluster),
             Self::Recovery(command) => command.sender(),
             Self::Batch(commands) => commands.iter().filter_map(Self::sender).max(),

@@ -102,6 +102,9 @@ pub struct DriveChunks {
     /// No grant on this drive has a higher serial number. Counts from level 3 on.
     #[serde(default)]
     pub last_serial: u64,
+    /// The highest write mark that was durable on the drive. 0 before the first.
+    #[serde(default)]
+    pub write_mark: u64,
 }
 
 /// A freed chunk that must not be reused yet.

@@ -105,6 +105,7 @@ impl Command {
             Self::Recovery(_) => Level::RECOVERY,
             Self::RenameVolume { .. } => Level::RECOVERY,
             Self::Salvage(_) => Level::RECOVERY,
+            Self::Drive(_) => Level::RECOVERY,
         }
     }
 

@@ -264,6 +264,7 @@ impl ClusterState {
             } => self.handover(volume, epoch, last_stripe, &unsettled, to),
             Command::RaiseLevel { level, supported_by } => self.raise_level(level, &supported_by),
             Command::SetConstant { constant, value } => self.set_constant(constant, value),
+            Command::Drive(command) => self.change_drive(command),
             Command::Heal(command) => self.heal(command),
             Command::SetVoters { voters } => self.set_voters(voters),
             Command::SetPoolGeometry { pool, geometry } => self.set_pool_geometry(pool, geometry),

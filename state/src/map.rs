@@ -271,6 +271,9 @@ pub struct Drive {
     /// Medium errors and checksum mismatches found on it.
     #[serde(default)]
     pub errors: u64,
+    /// It has lost writes, and these volumes have not finished a scrub since.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unverified_volumes: BTreeSet<VolumeId>,
 }
 
 /// How a drive works for the agents that use it.

@@ -12,6 +12,7 @@ use weft_proto::band::{Band, GrantMark};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::DriveId;
 
+use crate::command::DriveCommand;
 use crate::events::Sender;
 use crate::{ClusterMap, ClusterState, Command, Level, Refusal, Reply, invalid};
 
@@ -69,6 +70,7 @@ impl ClusterMap {
                 | Command::StartIncarnation { .. }
                 | Command::MarkDead { .. }
                 | Command::SetDriveState { .. }
+                | Command::Drive(DriveCommand::Claim { .. } | DriveCommand::Release { .. })
                 | Command::RecordRegistrations { .. }
                 | Command::RecordFenced { .. }
         );

@@ -118,6 +118,20 @@ pub struct DriveObservations {
     pub failing: BTreeSet<DriveId>,
     /// Drives that are far slower than their peers.
     pub slow: BTreeSet<DriveId>,
+    /// Devices of its own server that it refuses to use.
+    pub left_out: Vec<LeftOutDevice>,
+}
+
+/// A device that an agent has opened and refuses to use.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LeftOutDevice {
+    /// Its path on the agent's server.
+    pub path: String,
+    /// The drive of this server that is missing because of it.
+    pub drive: Option<DriveId>,
+    /// Why, and the way out.
+    pub reason: String,
 }
 
 /// One volume, as its owner sees it.

@@ -196,7 +196,7 @@ impl Changes<'_> {
     }
 
     fn drive(&mut self, old: Option<&Drive>, new: Option<&Drive>) {
-        let map = self.after;
+        let (before, map) = (self.before, self.after);
         let Some(new) = new else { return };
         let home = match &new.home {
             DriveHome::Node(node) => format!("node {}", node_name(map, *node)),
@@ -212,6 +212,16 @@ impl Changes<'_> {
         }
         if old.home != new.home {
             drive.add("drive_changed", format!("is now on {home}"));
+        }
+        let [from, to] = [old, new].map(|drive| size(drive.capacity_mib() << 20));
+        drive.compare("drive_grown", "its capacity", from, to);
+        match (before.is_outdated(old), map.is_outdated(new)) {
+            (false, true) => drive.add(
+                "drive_outdated",
+                "lacks recent writes; its volumes are being scrubbed",
+            ),
+            (true, false) => drive.add("drive_verified", "is up to date: its volumes have been scrubbed"),
+            _ => {}
         }
         drive.compare("drive_state_changed", "its state", old.state, new.state);
         if old.condition != new.condition {

@@ -108,10 +108,13 @@ codes! {
     BlocksLost = "blocks_lost", "salvaged volumes with blocks that read as errors";
     VolumeCritical = "volume_critical", "critical volumes, with no failure to spare";
     VolumeDegraded = "volume_degraded", "degraded volumes";
+    SharedDomain = "shared_domain", "volumes with several shards of a stripe in one failure domain";
     HealingBlocked = "healing_blocked", "volumes whose data cannot move";
     NodeDown = "node_down", "nodes that are down";
     DriveFailed = "drive_failed", "failed drives";
     DriveAbsent = "drive_absent", "drives that their node cannot find";
+    DriveLeftOut = "drive_left_out", "devices that their node refuses to use";
+    DriveOutdated = "drive_outdated", "drives that lack recent writes";
     DriveUnreachable = "drive_unreachable", "unreachable drives";
     DrivePathDown = "drive_path_down", "drives that some nodes cannot reach";
     DriveSlow = "drive_slow", "slow drives";

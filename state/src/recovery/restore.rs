@@ -103,6 +103,7 @@ impl ClusterState {
                 return Err(Refusal::NoSuchNode(node));
             }
             let chunks = DriveChunks {
+                write_mark: 0,
                 space: DriveSpace::new(drive.start_mib, drive.end_mib),
                 quarantine: BTreeMap::new(),
                 last_serial: 0,
@@ -128,6 +129,7 @@ impl ClusterState {
                 out: None,
                 draining: None,
                 errors: 0,
+                unverified_volumes: BTreeSet::new(),
             };
             state.map.drives.insert(drive.id, drive);
         }
