@@ -353,13 +353,14 @@ impl Ownership {
 
 /// Logs when a volume starts and stops having chunks to rebuild, drain or re-encode.
 fn log_change(volume: &str, had_repairs: bool, state: &VolumeHealer) {
-    let progress = &state.progress;
+    let progress = state.reported_progress();
     match (had_repairs, state.has_repairs()) {
         (false, true) => tracing::info!(
             volume,
             rebuild_bytes = progress.rebuild_bytes,
             drain_bytes = progress.drain_bytes,
             reencode_bytes = progress.reencode_bytes,
+            rebalance_bytes = progress.rebalance_bytes,
             "started to move the volume's chunks"
         ),
         (true, false) => {

@@ -39,6 +39,22 @@ pub trait Reach {
     fn unknown_writes_ended(&self) -> LocalBoxFuture<'static, bool> {
         async { false }.boxed_local()
     }
+
+    /// For a target that may restart with an older list of registrants: a number that changes with every connection.
+    /// `None` for a target that persists the list before it completes a command, as agents do.
+    fn connection_number(&self) -> Option<u64> {
+        None
+    }
+
+    /// For a target that may answer Preempt and Abort with a conflict while commands of `victim` are still executing:
+    /// proves in another way that none is. `None` for a target whose conflict waits for them, as that of agents does.
+    fn confirm_fence(
+        &self,
+        _own: ReservationKey,
+        _victim: ReservationKey,
+    ) -> Option<LocalBoxFuture<'static, Result<(), FenceError>>> {
+        None
+    }
 }
 
 /// A reservation key: one per incarnation, drawn at random, never 0.

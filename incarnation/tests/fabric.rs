@@ -36,6 +36,12 @@ struct Told {
     is_late: Cell<bool>,
     /// Cannot store who is registered.
     forgetful: Cell<bool>,
+    /// Removes a victim, and gives up waiting for its commands.
+    interrupts: Cell<bool>,
+    /// The number of the connection, if it is an external target.
+    connection: Cell<Option<u64>>,
+    /// Whether an external target confirms that a victim's commands have ended.
+    confirms: Cell<bool>,
     /// Keeps its answers for later.
     hangs: Rc<Published<bool>>,
 }
@@ -49,6 +55,9 @@ impl Default for Told {
             restores: Cell::new(false),
             is_late: Cell::new(false),
             forgetful: Cell::new(false),
+            interrupts: Cell::new(false),
+            connection: Cell::new(None),
+            confirms: Cell::new(false),
             hangs: Published::new(false),
         }
     }
@@ -79,6 +88,16 @@ struct Way(Rc<Told>);
 impl Reach for Way {
     fn device(&self) -> Option<Device> {
         Some(MemoryDrive::new(4096, 16))
+    }
+
+    fn connection_number(&self) -> Option<u64> {
+        self.0.connection.get()
+    }
+
+    fn confirm_fence(&self, _own: ReservationKey, _victim: ReservationKey) -> Option<Fenced<()>> {
+        let confirmed = self.0.confirms.get().then_some(());
+        let answer = self.0.answer(confirmed.ok_or(FenceError::Unreachable));
+        self.0.connection.get().map(|_| answer)
     }
 
     fn restore_reservation(&self) -> Fenced<()> {
@@ -112,6 +131,8 @@ impl Reach for Way {
         self.0.answer(match (self.0.forgetful.get(), found) {
             // Internal Error.
             (true, _) => Err(FenceError::Refused { status: 0x006 }),
+            // Command Interrupted.
+            (false, true) if self.0.interrupts.get() => Err(FenceError::Refused { status: 0x021 }),
             (false, true) => Ok(()),
             (false, false) => Err(FenceError::Conflict),
         })
@@ -143,6 +164,26 @@ impl Scene {
             fabric,
             drive,
         }
+    }
+
+    /// A scene with an external target at which this incarnation is registered.
+    fn external() -> Self {
+        let scene = Self::new();
+        scene.drive.connection.set(Some(1));
+        scene.pass(500);
+        assert!(scene.fabric.device(DRIVE).is_some());
+        scene
+    }
+
+    /// Lets Raft reply that this incarnation is alive, or dead.
+    fn let_raft_reply(&self, is_alive: bool) {
+        let reply = match is_alive {
+            true => Ok(Reply::Unchanged),
+            false => Err(Refusal::IncarnationIsDead(IncarnationId(3))),
+        };
+        let keep = Rc::clone(&self.fabric).keep_registrations_on_record(Rc::new(Says(reply)));
+        self.world.env(self.life).spawn(Box::pin(keep));
+        self.pass(1_000);
     }
 
     fn pass(&self, milliseconds: u64) {
@@ -338,4 +379,80 @@ fn a_drive_that_does_not_answer_within_half_a_second_is_not_fenced() {
     let before = scene.world.now();
     assert_eq!(scene.fence(), Err(FenceError::Unreachable));
     assert_eq!(scene.world.now(), before.after(Duration::from_millis(500)));
+}
+
+#[test]
+fn the_conflict_after_an_interrupted_preempt_is_no_fence() {
+    let scene = Scene::new();
+    scene.pass(500);
+    scene
+        .drive
+        .registrants
+        .borrow_mut()
+        .push((HostId([9; 16]), VICTIM));
+    scene.drive.interrupts.set(true);
+    assert_eq!(scene.fence(), Err(FenceError::Refused { status: 0x021 }));
+    assert!(scene.fence().is_err());
+}
+
+/// Another agent's preempt has removed the key, and may have been interrupted.
+#[test]
+fn a_key_that_an_external_target_does_not_find_is_fenced_only_once_that_is_confirmed() {
+    let scene = Scene::external();
+    assert!(scene.fence().is_err());
+    scene.drive.confirms.set(true);
+    assert_eq!(scene.fence(), Ok(()));
+}
+
+#[test]
+fn a_registration_that_a_restarted_target_lacks_is_restored_only_by_a_live_incarnation() {
+    for is_alive in [true, false] {
+        let scene = Scene::external();
+        scene.drive.forget_everybody();
+        scene.drive.connection.set(Some(2));
+        scene.pass(2_000);
+        assert!(!scene.is_fenced() && scene.fabric.device(DRIVE).is_none());
+        assert_eq!(scene.drive.registered.get(), 1, "Raft has not replied yet");
+        scene.let_raft_reply(is_alive);
+        assert_eq!(scene.fabric.device(DRIVE).is_some(), is_alive);
+        assert_eq!(scene.drive.registered.get(), if is_alive { 2 } else { 1 });
+    }
+}
+
+/// The incarnation may have been fenced since that list was written.
+#[test]
+fn a_registration_that_a_restarted_target_has_gives_a_dead_incarnation_no_access_and_no_lease() {
+    for is_alive in [true, false] {
+        let scene = Scene::external();
+        let confirmed = scene.fabric.confirmed_at(DRIVE);
+        scene.drive.connection.set(Some(2));
+        assert!(scene.fabric.device(DRIVE).is_none());
+        scene.pass(1_000);
+        scene.let_raft_reply(is_alive);
+        assert_eq!(scene.fabric.device(DRIVE).is_some(), is_alive);
+        assert_eq!(scene.fabric.confirmed_at(DRIVE) > confirmed, is_alive);
+    }
+}
+
+#[test]
+fn a_registration_that_vanishes_under_one_connection_to_an_external_target_is_a_fence() {
+    let scene = Scene::external();
+    scene.drive.forget_everybody();
+    scene.pass(1_000);
+    assert!(scene.is_fenced());
+}
+
+/// The incarnation may have been fenced between its two registrations.
+#[test]
+fn a_drive_that_has_moved_is_trusted_only_by_a_live_incarnation() {
+    for is_alive in [true, false] {
+        let scene = Scene::new();
+        scene.pass(500);
+        scene.fabric.remove(DRIVE);
+        scene.drive.forget_everybody();
+        scene.fabric.add(DRIVE, Rc::new(Way(Rc::clone(&scene.drive))));
+        scene.pass(1_000);
+        scene.let_raft_reply(is_alive);
+        assert_eq!(scene.fabric.device(DRIVE).is_some(), is_alive);
+    }
 }

@@ -148,6 +148,16 @@ pub trait Directory {
         epoch: Epoch,
         bands: Vec<BandId>,
     ) -> LocalBoxFuture<'static, Result<(), DirectoryError>>;
+
+    /// Returns a band that a recovery must not decide on without the `unread` drives, because other drives of it are
+    /// outdated. Call it after the scan: a drive is known to be outdated before it serves.
+    fn awaited_band(
+        &self,
+        _volume: VolumeId,
+        _unread: Vec<DriveId>,
+    ) -> LocalBoxFuture<'static, Option<BandId>> {
+        Box::pin(std::future::ready(None))
+    }
 }
 
 /// Limits the load of a rebuild. A step is the copy of one shard, or the scan of some rows for headers.

@@ -124,13 +124,14 @@ impl Ownership {
                 .values()
                 .flat_map(|volume| volume.engine.slow_drives())
                 .collect(),
+            left_out: Vec::new(),
         };
         for (id, volume) in volumes.iter().filter(|(_, volume)| volume.is_surveyed()) {
             let volume = VolumeReport {
                 epoch: Some(volume.engine.epoch()),
                 leased: volume.engine.is_leased(),
                 redundancy: volume.redundancy.clone(),
-                healing: volume.progress,
+                healing: volume.reported_progress(),
                 ..VolumeReport::default()
             };
             report.volumes.insert(*id, volume);

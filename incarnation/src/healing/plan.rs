@@ -7,7 +7,7 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, DriveId};
 use weft_state::ClusterMap;
 use weft_state::map::{Domain, Drive, DriveCondition, Pool, Volume};
-use weft_state::redundancy::MissingDrives;
+use weft_state::redundancy::{Domains, MissingDrives};
 use weft_state::report::{Blocked, HealingProgress};
 use weft_volume::seams::Timestamp;
 use weft_volume::usage::BandUsage;
@@ -23,6 +23,8 @@ const SPARSE_DIVISOR: u64 = 3;
 pub(super) enum Reason {
     /// A column is on a drive that has failed or is out.
     Rebuild,
+    /// A column shares its failure domain with another one.
+    Separate,
     /// A column is on a drive that is being drained.
     Drain,
     /// The band has another geometry than the volume.
@@ -100,7 +102,7 @@ impl Reason {
             Self::Rebuild => &mut progress.rebuild_bytes,
             Self::Drain => &mut progress.drain_bytes,
             Self::Reencode => &mut progress.reencode_bytes,
-            Self::Rebalance => &mut progress.rebalance_bytes,
+            Self::Separate | Self::Rebalance => &mut progress.rebalance_bytes,
         }
     }
 }
@@ -129,6 +131,7 @@ pub(super) fn plan(situation: &Situation<'_>, bands: &[BandUsage]) -> Plan {
             .staying_drives(pool)
             .map(|drive| map.domain(drive, pool.domain))
             .collect(),
+        placed: Domains::of(map, pool, situation.missing),
         has_full_width: preferred_domains(map, pool) >= usize::from(volume.geometry.n()),
     };
     let mut plan = Plan::default();
@@ -153,6 +156,7 @@ struct Planner<'a> {
     leaving: BTreeMap<DriveId, Reason>,
     /// The failure domains that can take chunks.
     domains: BTreeSet<Domain>,
+    placed: Domains,
     /// New bands get the volume's whole width.
     has_full_width: bool,
 }
@@ -165,6 +169,11 @@ impl Planner<'_> {
         let mut leaving: Vec<(Reason, u8)> = columns
             .filter_map(|(column, chunk)| Some((*self.leaving.get(&chunk.drive)?, column)))
             .collect();
+        for mut group in self.placed.shared(band) {
+            // Of the columns that are not leaving anyway, the first one stays.
+            group.retain(|column| leaving.iter().all(|(_, other)| other != column));
+            leaving.extend(group.into_iter().skip(1).map(|column| (Reason::Separate, column)));
+        }
         leaving.sort_unstable();
         let is_stale = self.has_stale_geometry(band);
         if leaving.is_empty() && !is_stale {
@@ -242,6 +251,7 @@ impl Planner<'_> {
             None if self.has_full_width => Err(Blocked::NoSpace),
             None => Err(Blocked::NoSpareDomain),
             Some(_) if missing.count(band) > band.geometry.m => Err(Blocked::TooManyMissing),
+            Some(_) if self.awaits_drives(band) => Err(Blocked::TooManyMissing),
             Some((_, column)) if self.has_spare_domain(band, *column) => {
                 Ok(Choice::Run(Action::Replace(*column)))
             }
@@ -254,6 +264,24 @@ impl Planner<'_> {
             Err(blocked) if !relocates || blocked == Blocked::TooManyMissing && was_relocated => Err(blocked),
             _ => Ok(Choice::Run(Action::Relocate)),
         }
+    }
+
+    /// Whether a drive that may return could hold the only shards of a stripe, because other drives are outdated. A
+    /// rebuild would not find that stripe, and make its loss final.
+    fn awaits_drives(&self, band: &Band) -> bool {
+        let Situation {
+            map, volume, missing, ..
+        } = *self.situation;
+        let drives = band
+            .columns
+            .iter()
+            .filter_map(|chunk| map.drives.get(&chunk.drive));
+        let is_missing = |drive: &&Drive| missing.missing.contains(&drive.id);
+        let is_doubtful = |drive: &&Drive| is_missing(drive) || drive.unverified_volumes.contains(&volume.id);
+        drives.clone().filter(is_doubtful).count() > usize::from(band.geometry.m)
+            && drives
+                .filter(is_missing)
+                .any(|drive| !missing.gone.contains(&drive.id))
     }
 
     /// Whether a failure domain can take `column` and holds none of the band's other columns.

@@ -13,7 +13,7 @@ use weft_proto::id::{
 use weft_state::command::{NewDrive, NewNode, NewPool, NewVolume};
 use weft_state::healing::{DriveFill, Fills, emptiest_target};
 use weft_state::map::{Cluster, DomainLevel, DriveClass, DriveHome, DriveState, Origin, Presentation};
-use weft_state::redundancy::MissingDrives;
+use weft_state::redundancy::{Domains, MissingDrives};
 use weft_state::report::Blocked;
 use weft_state::{ClusterMap, ClusterState, Command, Level};
 use weft_volume::seams::Timestamp;
@@ -164,6 +164,40 @@ fn the_most_exposed_band_comes_first_and_an_absent_drive_causes_no_copy() {
         (plan.progress.rebuild_bytes, plan.progress.drain_bytes),
         (2 * MIB, MIB)
     );
+}
+
+#[test]
+fn a_column_that_shares_its_failure_domain_lowers_the_redundancy_and_is_moved() {
+    let bands = [band(1, &[1, 2, 3, 4]), band(2, &[1, 2, 4])];
+    for nodes in [4, 5] {
+        let mut map = map(nodes);
+        map.drives.get_mut(&DriveId(3)).unwrap().home = DriveHome::Node(NodeId(1));
+        let (missing, layout) = (MissingDrives::of(&map), bands.iter().map(|usage| &*usage.band));
+        let mut redundancy = missing.assess(Geometry { k: 2, m: 2 }, layout.clone());
+        Domains::of(&map, &map.pools[&PoolId(1)], &missing).assess(&missing, layout, &mut redundancy);
+        assert_eq!(redundancy.failures_to_spare, 1);
+        assert_eq!(redundancy.shared_drives, [DriveId(1), DriveId(3)].into());
+
+        let plan = planned(&map, &bands, false);
+        assert_eq!(plan.progress.rebalance_bytes, MIB);
+        match nodes {
+            4 => assert_eq!(plan.progress.blocked, Some(Blocked::NoSpareDomain)),
+            _ => assert_eq!(tasks(&plan), [(1, Reason::Separate, Action::Replace(2))]),
+        }
+    }
+}
+
+#[test]
+fn a_drive_that_may_return_is_not_rebuilt_from_outdated_ones() {
+    let (mut map, bands) = (map(5), [band(1, &[1, 2, 3, 4])]);
+    set_state(&mut map, 1, DriveState::Offline);
+    for drive in [2, 3] {
+        map.drives.get_mut(&DriveId(drive)).unwrap().unverified_volumes = [VolumeId(1)].into();
+    }
+    for (by, count) in [(Origin::Automatic, 0), (Origin::Operator, 1)] {
+        map.drives.get_mut(&DriveId(1)).unwrap().out = Some(by);
+        assert_eq!(planned(&map, &bands, false).tasks.len(), count);
+    }
 }
 
 #[test]

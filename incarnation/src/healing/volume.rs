@@ -6,7 +6,7 @@ use std::time::Duration;
 use weft_proto::id::{BandId, DriveId, MapVersion};
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
-use weft_state::redundancy::{MissingDrives, Redundancy};
+use weft_state::redundancy::{Domains, MissingDrives, Redundancy};
 use weft_state::report::{Blocked, HealingProgress};
 use weft_volume::engine::Engine;
 use weft_volume::error::VolumeError;
@@ -45,6 +45,8 @@ pub(super) struct VolumeHealer {
     /// The redundancy at the last survey.
     pub(super) redundancy: Redundancy,
     pub(super) progress: HealingProgress,
+    /// Bytes of the columns that share a failure domain. They are reported as rebalancing, but move like a drain.
+    shared_bytes: u64,
     /// The drives of the volume's bands at the last survey.
     pub(super) used: BTreeSet<DriveId>,
     /// Planned moves to other drives, which start when nothing else is to do.
@@ -80,6 +82,7 @@ impl VolumeHealer {
             engine,
             redundancy: Redundancy::default(),
             progress: HealingProgress::default(),
+            shared_bytes: 0,
             used: BTreeSet::new(),
             moves: VecDeque::new(),
             survey: None,
@@ -106,7 +109,14 @@ impl VolumeHealer {
 
     /// Whether chunks have to leave a drive or a geometry.
     pub(super) fn has_repairs(&self) -> bool {
-        self.progress.remaining_bytes() > self.progress.rebalance_bytes
+        self.progress.remaining_bytes() + self.shared_bytes > self.progress.rebalance_bytes
+    }
+
+    pub(super) fn reported_progress(&self) -> HealingProgress {
+        HealingProgress {
+            rebalance_bytes: self.progress.rebalance_bytes + self.shared_bytes,
+            ..self.progress
+        }
     }
 
     /// Whether a task runs or a move is planned.
@@ -155,7 +165,9 @@ impl VolumeHealer {
             is_outdated: false,
         });
         let with_data = bands.iter().filter(|usage| usage.holds_data);
-        self.redundancy = missing.assess(volume.geometry, with_data.map(|usage| &*usage.band));
+        let with_data = with_data.map(|usage| &*usage.band);
+        self.redundancy = missing.assess(volume.geometry, with_data.clone());
+        Domains::of(map, pool, missing).assess(missing, with_data, &mut self.redundancy);
         self.used.clear();
         self.used.extend(
             bands
@@ -196,6 +208,7 @@ impl VolumeHealer {
             self.note_relocated(now, band);
         }
         self.queue = plan.tasks.into();
+        self.shared_bytes = plan.progress.rebalance_bytes;
         self.progress = HealingProgress {
             rebalance_bytes: self.progress.rebalance_bytes,
             done_bytes: self.progress.done_bytes,

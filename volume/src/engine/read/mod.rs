@@ -28,7 +28,9 @@ use crate::seams::Timestamp;
 pub(super) use column::read_rows;
 pub(super) use coverage::Coverage;
 pub(super) use range::{read_entry, read_range, read_unmapped};
-pub(super) use scan::{ScanOptions, ScannedStripe, entry_of, parse_header, scan_all_headers, scan_band};
+pub(super) use scan::{
+    ScanOptions, ScannedStripe, entry_of, parse_header, scan_all_headers, scan_band, scan_log_band,
+};
 pub(super) use single_block::BlockRead;
 
 /// State of the read path.
