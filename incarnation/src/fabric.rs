@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 use weft_block::Device;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{DriveId, HostId, IncarnationId};
+use weft_proto::nvme::status::Status;
 use weft_state::{ClusterMap, Command, Refusal};
 use weft_volume::seams::{Drives, Env, LEASE, Lease, Timestamp};
 
@@ -71,6 +72,9 @@ enum Standing {
     /// Raft has confirmed afterwards that this incarnation lives and was not fenced there: an earlier fence found
     /// nothing to remove.
     Returning(Timestamp),
+    /// Missing at this time from a target that may have restarted with an older list. It registers again once Raft has
+    /// confirmed afterwards that this incarnation lives, and so was not fenced.
+    Missing(Timestamp),
 }
 
 impl Standing {
@@ -81,6 +85,7 @@ impl Standing {
             Self::Registered => "registered",
             Self::Forgot(_) => "forgot its reservation",
             Self::Returning(_) => "registered again, not trusted yet",
+            Self::Missing(_) => "lost its registration",
         }
     }
 }
@@ -91,6 +96,12 @@ struct Entry {
     confirmed_at: Cell<Option<Timestamp>>,
     /// Its grant mark has been read, or need not be. Only then is the registration committed, which allows grants.
     is_admitted: Cell<bool>,
+    /// The [`Reach::connection_number`] for which `standing` holds.
+    connection: Cell<Option<u64>>,
+    /// This incarnation has reached the drive in another way before, and may have been fenced on it since.
+    is_known: bool,
+    /// Victims for whose commands the target has given up waiting.
+    interrupted: RefCell<BTreeSet<ReservationKey>>,
 }
 
 /// All drives. Cheap to share on its thread.
@@ -99,6 +110,7 @@ pub struct Fabric {
     env: Rc<dyn Env>,
     began: Timestamp,
     entries: RefCell<BTreeMap<DriveId, Rc<Entry>>>,
+    ever_added: RefCell<BTreeSet<DriveId>>,
     /// Registered, and not yet on record in Raft.
     to_record: RefCell<BTreeSet<DriveId>>,
     record: Notify,
@@ -116,6 +128,7 @@ impl Fabric {
             marks: Marks::new(Rc::clone(&env)),
             env,
             entries: RefCell::default(),
+            ever_added: RefCell::default(),
             to_record: RefCell::default(),
             record: Notify::new(),
             fenced: Notify::new(),
@@ -140,6 +153,9 @@ impl Fabric {
             standing: Cell::new(Standing::Unregistered),
             confirmed_at: Cell::new(None),
             is_admitted: Cell::new(false),
+            connection: Cell::new(None),
+            is_known: !self.ever_added.borrow_mut().insert(drive),
+            interrupted: RefCell::default(),
         });
         let attendant = Self::attend(Rc::downgrade(self), drive, Rc::downgrade(&entry));
         self.entries.borrow_mut().insert(drive, entry);
@@ -191,6 +207,12 @@ impl Fabric {
     /// Raft knew, no earlier than `asked_at`, that this incarnation is registered with these drives.
     fn trust_again(&self, drives: &BTreeSet<DriveId>, asked_at: Timestamp) {
         for drive in drives {
+            if let Some(entry) = self.entry(*drive)
+                && let Standing::Missing(since) = entry.standing.get()
+                && since <= asked_at
+            {
+                entry.standing.set(Standing::Forgot(since));
+            }
             if let Some(entry) = self.entry(*drive)
                 && let Standing::Returning(registered_at) = entry.standing.get()
                 && registered_at <= asked_at
@@ -296,7 +318,11 @@ impl Fabric {
     async fn check(&self, drive: DriveId, entry: &Rc<Entry>) {
         let reach = &entry.reach;
         let before = entry.standing.get();
-        if before == Standing::Unregistered && !self.register(drive, entry, |_| Standing::Registered).await {
+        let first = |at| match entry.is_known {
+            true => Standing::Returning(at),
+            false => Standing::Registered,
+        };
+        if before == Standing::Unregistered && !self.register(drive, entry, first).await {
             return;
         }
         let sent_at = self.env.now();
@@ -325,10 +351,16 @@ impl Fabric {
             }
             Ok(report) => {
                 let own = (self.identity.host_id, self.identity.key);
+                let connection = reach.connection_number();
+                let may_have_restarted = entry.connection.replace(connection) != connection;
                 match (report.registrants.contains(&own), entry.standing.get()) {
+                    // An older list may have an incarnation that was fenced since.
+                    (true, _) if may_have_restarted => self.registered(drive, entry, Standing::Returning),
                     (true, Standing::Returning(_)) => {}
                     // By a command whose answer came too late to be heard.
-                    (true, Standing::Forgot(_)) => self.registered(drive, entry, Standing::Returning),
+                    (true, Standing::Forgot(_) | Standing::Missing(_)) => {
+                        self.registered(drive, entry, Standing::Returning)
+                    }
                     (true, _) => {
                         entry.standing.set(Standing::Registered);
                         entry.confirmed_at.set(Some(sent_at));
@@ -336,6 +368,15 @@ impl Fabric {
                     (false, _) if planted(Bug::RegisterAgain) => entry.standing.set(Standing::Unregistered),
                     (false, Standing::Forgot(_)) => {
                         self.register(drive, entry, Standing::Returning).await;
+                    }
+                    (false, Standing::Missing(_)) => {}
+                    (false, _) if may_have_restarted => {
+                        tracing::warn!(
+                            %drive,
+                            "the drive's target lacks this incarnation's registration after a reconnect; \
+                             restoring it unless the incarnation is dead"
+                        );
+                        self.registered(drive, entry, Standing::Missing);
                     }
                     (false, _) => {
                         tracing::error!(
@@ -367,6 +408,7 @@ impl Fabric {
             tracing::debug!(%drive, %error, "cannot register with the drive; retrying");
             return false;
         }
+        entry.connection.set(entry.reach.connection_number());
         self.registered(drive, entry, standing);
         true
     }
@@ -462,11 +504,21 @@ impl Fabric {
                     let absent = report.registrants.iter().all(|(_, key)| *key != victim);
                     match (report.in_force, absent) {
                         (false, _) => Err(FenceError::NotInForce),
-                        (true, true) => Ok(()),
+                        (true, true) => match reach.confirm_fence(self.identity.key, victim) {
+                            Some(confirmed) => confirmed.await,
+                            None if entry.interrupted.borrow().contains(&victim) => Err(FenceError::Conflict),
+                            None => Ok(()),
+                        },
                         (true, false) => Err(FenceError::NotRegistered),
                     }
                 }
-                Err(error) => Err(error),
+                Err(error) => {
+                    if matches!(error, FenceError::Refused { status } if Status(status).code() == Status::COMMAND_INTERRUPTED)
+                    {
+                        entry.interrupted.borrow_mut().insert(victim);
+                    }
+                    Err(error)
+                }
             }
         })
         .await
@@ -476,7 +528,8 @@ impl Fabric {
 impl Drives for Fabric {
     fn device(&self, drive: DriveId) -> Option<Device> {
         let entry = self.entry(drive)?;
-        if entry.standing.get() == Standing::Registered {
+        let is_checked = entry.connection.get() == entry.reach.connection_number();
+        if entry.standing.get() == Standing::Registered && is_checked {
             entry.reach.device()
         } else {
             None

@@ -47,3 +47,4 @@ pub mod scrub;
 pub mod silenced;
 mod strays;
 mod time;
+pub mod write_marks;
