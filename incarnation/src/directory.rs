@@ -8,9 +8,9 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, join_all};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate};
-use weft_proto::id::{BandId, Epoch, StripeNumber, VolumeId};
+use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber, VolumeId};
 use weft_state::Command;
-use weft_state::command::{Refusal, ReplacementRequest, Reply};
+use weft_state::command::{DriveCommand, Refusal, ReplacementRequest, Reply};
 use weft_state::propose::BandRequest;
 use weft_volume::seams::{Directory, DirectoryError, Env, Timestamp};
 
@@ -117,6 +117,23 @@ impl Directory for RaftDirectory {
                         sleep(&*env, RETRY).await;
                     }
                 }
+            }
+        }
+        .boxed_local()
+    }
+
+    fn awaited_band(
+        &self,
+        volume: VolumeId,
+        unread: Vec<DriveId>,
+    ) -> LocalBoxFuture<'static, Option<BandId>> {
+        let unread = unread.into_iter().collect();
+        let reply = self.ask(Command::Drive(DriveCommand::CheckRecovery { volume, unread }));
+        async move {
+            match reply.await {
+                Ok(Reply::AwaitedBand(band)) => band,
+                // Below level 3 no drive is known to be outdated.
+                _ => None,
             }
         }
         .boxed_local()

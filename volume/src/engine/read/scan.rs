@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use weft_block::BlockError;
 use weft_buffer::Bytes;
 use weft_proto::deliberate::{Bug, planted};
-use weft_proto::id::StripeNumber;
+use weft_proto::id::{DriveId, StripeNumber};
 use weft_proto::units::BLOCK_BYTES;
 
 use super::column::{locate_rows, read_rows};
@@ -191,10 +191,21 @@ pub(crate) async fn scan_band(
     band: &Rc<BandState>,
     options: ScanOptions,
 ) -> Result<BTreeMap<StripeNumber, ScannedStripe>, VolumeError> {
+    Ok(scan_log_band(core, band, options).await?.0)
+}
+
+/// Like [`scan_band`], and also returns the drives that could not be read.
+pub(crate) async fn scan_log_band(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    options: ScanOptions,
+) -> Result<(BTreeMap<StripeNumber, ScannedStripe>, Vec<DriveId>), VolumeError> {
     let Scan { stripes, cursors } = scan_unchanged(core, band, options).await?;
+    let missing = cursors.iter().filter(|cursor| cursor.missing);
+    let unread = missing.filter_map(|cursor| Some(band.chunk(cursor.column)?.drive));
     match hiding_columns(&cursors, &stripes) {
         unseen if unseen > band.geometry.m => Err(band.too_many_missing(unseen)),
-        _ => Ok(stripes),
+        _ => Ok((stripes, unread.collect())),
     }
 }
 

@@ -251,12 +251,20 @@ async fn scan_epoch(
             verify: true,
             damaged_is_lost: false,
         };
-        Some(read::scan_band(core, band, options))
+        Some(read::scan_log_band(core, band, options))
     });
     let mut scans = futures_util::stream::iter(scans).buffered(CONCURRENT_SCANS);
-    let mut stripes = BTreeMap::new();
+    let (mut stripes, mut unread) = (BTreeMap::new(), Vec::new());
     while let Some(scan) = scans.next().await {
-        stripes.extend(scan?);
+        let (found, missing) = scan?;
+        stripes.extend(found);
+        unread.extend(missing);
+    }
+    if !unread.is_empty()
+        && let Some(awaited) = core.deps.directory.awaited_band(core.volume, unread).await
+        && let Some(band) = core.band(awaited)
+    {
+        return Err(band.too_many_missing(band.geometry.m + 1));
     }
     Ok(stripes)
 }
