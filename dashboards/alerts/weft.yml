@@ -186,7 +186,7 @@ groups:
           summary: "volume {{ $labels.subject }} has no failure to spare"
           runbook: "docs/operating/alerts.md#weftvolumecritical"
       - alert: WeftVolumeDegraded
-        expr: "max by (subject) (weft_health_check{code=\"volume_degraded\"})"
+        expr: "max by (subject) (weft_health_check{code=~\"volume_degraded|shared_domain\"})"
         for: 30m
         labels:
           severity: warning
@@ -218,13 +218,21 @@ groups:
           summary: "node {{ $labels.subject }} has been in maintenance for eight hours"
           runbook: "docs/operating/alerts.md#weftmaintenancelong"
       - alert: WeftDriveFailed
-        expr: "max by (subject) (weft_health_check{code=~\"drive_failed|drive_absent\"})"
+        expr: "max by (subject) (weft_health_check{code=~\"drive_failed|drive_absent|drive_left_out\"})"
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "drive {{ $labels.subject }} has failed or is absent"
           runbook: "docs/operating/alerts.md#weftdrivefailed"
+      - alert: WeftDriveOutdated
+        expr: "max by (subject) (weft_health_check{code=\"drive_outdated\"})"
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "drive {{ $labels.subject }} lacks recent writes"
+          runbook: "docs/operating/alerts.md#weftdriveoutdated"
       - alert: WeftDriveUnreachable
         expr: "max by (subject) (weft_health_check{code=~\"drive_unreachable|drive_path_down\"})"
         for: 2m

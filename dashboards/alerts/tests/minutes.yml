@@ -499,3 +499,14 @@ tests:
         exp_alerts:
           - exp_labels: { subject: v1, severity: warning }
             exp_annotations: { summary: "volume v1 has not been verified within the scrub period", runbook: "docs/operating/alerts.md#weftscruboverdue" }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="drive_outdated", severity="warning", subject="d1"}', values: '_ 1x3' }
+    alert_rule_test:
+      - { alertname: WeftDriveOutdated, eval_time: 1m, exp_alerts: [] }
+      - alertname: WeftDriveOutdated
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { subject: d1, severity: warning }
+            exp_annotations: { summary: "drive d1 lacks recent writes", runbook: "docs/operating/alerts.md#weftdriveoutdated" }

@@ -5,15 +5,20 @@ use std::sync::mpsc as blocking;
 
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
+use weft_block::Durability;
 use weft_block::memory::MemoryDrive;
+use weft_incarnation::local_drive::RESERVATION;
 use weft_initiator::Controller;
 use weft_node::local_cluster::Agents;
+use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction};
+use weft_proto::units::{Lba, LbaRange};
 use weft_target::reservation::ReservedNamespace;
 use weft_target::{AllowedHosts, NamespaceConfig, Registry, RegistryConfig, Source, SubsystemConfig, serve};
 
+use crate::changed_drives::wait_for_event;
 use crate::common::{cluster, expect_no_fencing, folder, on_host, path_options};
 
 pub(crate) const SUBNQN: &str = "nqn.2026-01.org.example:box";
@@ -28,6 +33,8 @@ enum Failure {
     Power,
     /// A power loss after which the namespace holds another drive.
     DriveSwap,
+    /// A restart with these registrants, and with a namespace that is twice as large.
+    ListAndGrowth(Vec<(HostId, u64)>),
 }
 
 impl ExternalTarget {
@@ -51,6 +58,7 @@ impl ExternalTarget {
         // close it.
         let socket = std::net::TcpListener::bind(address).unwrap();
         socket.set_nonblocking(true).unwrap();
+        let mut registrants: Vec<(HostId, u64)> = Vec::new();
         loop {
             let registry = Registry::new(RegistryConfig::default());
             let subsystem = SubsystemConfig {
@@ -63,12 +71,21 @@ impl ExternalTarget {
             };
             registry.add_subsystem(subsystem).unwrap();
             let uuid = rand::random();
+            let reserved = ReservedNamespace::open(device.clone(), uuid, None).unwrap();
+            for (host, key) in std::mem::take(&mut registrants) {
+                let (register, keep) = (RegisterAction::Register, PersistChange::Keep);
+                reserved
+                    .register(host, register, true, 0, key, keep)
+                    .await
+                    .unwrap();
+                reserved.acquire(host, key, RESERVATION).await.unwrap();
+            }
             let namespace = NamespaceConfig {
                 nsid: 1,
                 uuid,
                 ana_group: 1,
                 ana_state: AnaState::OPTIMIZED,
-                source: Source::Reserved(ReservedNamespace::open(device.clone(), uuid, None).unwrap()),
+                source: Source::Reserved(reserved),
             };
             registry.add_namespace(&subnqn, namespace).unwrap();
             let listener = TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
@@ -78,6 +95,15 @@ impl ExternalTarget {
             match failures.recv().await {
                 Some(Failure::Power) => {}
                 Some(Failure::DriveSwap) => device = MemoryDrive::device(128 << 20),
+                Some(Failure::ListAndGrowth(list)) => {
+                    let larger = MemoryDrive::device(256 << 20);
+                    // Only the labels have been written.
+                    for start in [Lba(0), Lba(127 * 256)] {
+                        let copy = device.read(LbaRange { start, count: 256 }).await.unwrap();
+                        larger.write(start, &[copy], Durability::Durable).await.unwrap();
+                    }
+                    (device, registrants) = (larger, list);
+                }
                 None => return,
             }
             serving.abort();
@@ -141,7 +167,10 @@ fn an_external_drive_recovers_from_lost_reservations_without_fencing_an_agent() 
     let again = agents.weft(&add).unwrap();
     assert_eq!(again.status.code(), Some(4));
     let message = String::from_utf8_lossy(&again.stderr);
-    assert!(message.contains("is already drive"), "{message}");
+    assert!(
+        message.contains("is already drive") && message.contains(&address),
+        "{message}"
+    );
     agents
         .wait_until("all are registered still", all_are("registered"))
         .unwrap();
@@ -234,4 +263,66 @@ fn an_external_drive_that_is_added_again_loses_its_former_registrants() {
         })
         .unwrap();
     expect_no_fencing(&agents.list);
+}
+
+#[test]
+fn an_external_drive_that_returns_larger_and_with_an_older_list_of_registrants_is_corrected() {
+    const FORMER: (HostId, u64) = (HostId([0xde; 16]), 0xdead);
+    let folder = folder();
+    let mut agents = cluster(folder.path(), 3, 128);
+    let address = SocketAddr::new(agents.list[0].config.nvme_listen.ip(), 4430);
+    let target = ExternalTarget::start(address);
+    let text = address.to_string();
+    let add = [
+        "drive",
+        "add",
+        "--nvme-tcp",
+        &text,
+        "--subnqn",
+        SUBNQN,
+        "--nsid",
+        "1",
+    ];
+    let name = agents.weft_json(&add).unwrap()["name"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let registrants = || {
+        on_host(async {
+            let host = Controller::connect(path_options(address, &SUBNQN.parse().unwrap()));
+            let report = host.await.ok()?.reservation_report(1).await.ok()?;
+            let found = report.registrants.iter().map(|found| (found.hostid, found.key));
+            Some(found.collect::<Vec<_>>())
+        })
+    };
+    let are_on_record = |count: usize| {
+        let name = name.clone();
+        move |agents: &Agents| {
+            let shown = agents.weft_json(&["drive", "show", &name]).unwrap_or_default();
+            let entries = shown["registrations"].to_string();
+            entries.matches("egistered\"").count() == count
+        }
+    };
+    agents.wait_until("all are on record", are_on_record(3)).unwrap();
+    let before = registrants().unwrap();
+
+    // The list lacks the two live agents and the dead one, and has a host that was fenced long ago.
+    agents.kill(2).unwrap();
+    let list = [&before[..1], &[FORMER]].concat();
+    target.failures.send(Failure::ListAndGrowth(list)).unwrap();
+    wait_for_event(&agents, "drive_grown");
+    agents
+        .wait_until("the dead one is fenced", are_on_record(2))
+        .unwrap();
+    let is_corrected =
+        |_: &Agents| registrants().is_some_and(|found| found.len() == 3 && !found.contains(&FORMER));
+    agents.wait_until("the list is corrected", is_corrected).unwrap();
+    assert_eq!(agents.weft_json(&add).unwrap()["bytes"], 254 << 20);
+    for agent in &agents.list[..2] {
+        let log = std::fs::read_to_string(agent.log_path()).unwrap();
+        assert!(
+            !log.contains("has been fenced") || log.contains("declared this incarnation dead"),
+            "{log}"
+        );
+    }
 }

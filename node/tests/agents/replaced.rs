@@ -345,15 +345,12 @@ fn a_drive_that_was_added_by_command_is_there_after_a_restart_and_stays_with_its
     agents.start(2).unwrap();
     agents.wait_for_drives(4).unwrap();
 
-    agents.kill(2).unwrap();
     let refused = agents.weft(&add(0)).unwrap();
     assert_eq!(refused.status.code(), Some(4));
     let sentence = String::from_utf8_lossy(&refused.stderr);
-    assert!(sentence.contains("n3-more of node n3"), "{sentence}");
+    assert!(sentence.contains("in use by another process"), "{sentence}");
 
     // After its removal from the cluster, the drive may be put to another use.
-    agents.start(2).unwrap();
-    agents.wait_for_drives(4).unwrap();
     agents.weft_ok(&["drive", "remove", "n3-more"]).unwrap();
     let file = fs::File::open(&path).unwrap();
     agents

@@ -15,16 +15,18 @@ use weft_incarnation::local_drive::RESERVATION;
 use weft_initiator::{ConnectOptions, Controller, HostIdentity, ReservationError};
 use weft_proto::band::DriveClass;
 use weft_proto::grpc::admin::ThirdParty;
-use weft_proto::id::{DriveUuid, HostId};
+use weft_proto::id::{DriveId, DriveUuid, HostId};
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::reservation::{
     AcquireAction, PersistChange, RegisterAction, ReleaseAction, ReservationStatus,
 };
+use weft_proto::nvme::status::Status;
 use weft_proto::units::Lba;
 use weft_state::command::NewDrive;
 use weft_state::map::{Cluster, ClusterMap, DriveHome};
 
-use super::local::ensure_label;
+use super::claims::describe_home;
+use super::local::{ensure_label, foreign_data};
 use crate::agent::data::random_reservation_key;
 use crate::view;
 
@@ -77,6 +79,17 @@ pub(crate) async fn verify_and_label(
         end_mib: label.chunks_end_mib,
         registrants_max: REGISTRANTS_MAX,
     })
+}
+
+/// Returns the drive of the cluster that was added at the address of `source`.
+pub(super) fn drive_at(map: &ClusterMap, source: &ThirdParty) -> Option<DriveId> {
+    let is_there = |home: &DriveHome| {
+        matches!(home, DriveHome::ThirdParty { address, subnqn, nsid, .. }
+            if *address == source.address && subnqn.as_str() == source.subnqn && *nsid == source.nsid)
+    };
+    let drives = view::drives(map).filter(|drive| is_there(&drive.home));
+    // The earlier ones were replaced.
+    drives.map(|drive| drive.id).max()
 }
 
 /// The location of an external namespace, and the host NQN to connect with.
@@ -136,8 +149,8 @@ pub(super) async fn open_for_recovery(
 }
 
 /// One host's connection to the namespace.
-struct Connected {
-    controller: Rc<Controller>,
+pub(super) struct Connected {
+    pub(super) controller: Rc<Controller>,
     device: Device,
     nsid: u32,
 }
@@ -159,13 +172,26 @@ impl Target {
             && let Some(known) = view::drives(map).find(|drive| drive.uuid == found.label.drive_uuid)
         {
             // The test writes to the drive, and clears all registrations if it fails.
-            bail!("it is already drive {} of this cluster", known.name);
+            ensure!(
+                foreign_data(&own.device, found).await?.is_some(),
+                "it is already drive {} of this cluster, on {}",
+                known.name,
+                describe_home(map, known)
+            );
+            let reclaimed = ensure_label(&own.device, Some(found.clone()), cluster, class, force).await?;
+            own.controller.disconnect().await;
+            return Ok(reclaimed.label);
         }
         match &found {
-            Ok(found) if !force => found
-                .label
-                .expect_cluster(cluster.id)
-                .map_err(|error| anyhow!("{error}; use --force to overwrite it"))?,
+            Ok(found) if !force => {
+                found.label.expect_cluster(cluster.id).map_err(needs_force)?;
+                let checked = label::expect_no_foreign_data(&own.device, found).await;
+                checked.map_err(needs_force)?;
+            }
+            // Before the fencing test, which writes a block.
+            Err(LabelError::Absent) if !force => {
+                label::expect_empty(&own.device).await.map_err(needs_force)?
+            }
             Ok(_) | Err(LabelError::Absent) => {}
             Err(error) if force => {
                 tracing::warn!(
@@ -204,7 +230,7 @@ impl Target {
         Ok(found.label)
     }
 
-    async fn connect(&self, hostid: HostId) -> anyhow::Result<Connected> {
+    pub(super) async fn connect(&self, hostid: HostId) -> anyhow::Result<Connected> {
         let host = HostIdentity {
             hostnqn: self.hostnqn.clone(),
             hostid,
@@ -237,7 +263,7 @@ impl Connected {
         Ok(())
     }
 
-    async fn register(&self, key: u64) -> anyhow::Result<()> {
+    pub(super) async fn register(&self, key: u64) -> anyhow::Result<()> {
         let register = |persist| {
             self.controller
                 .reservation_register(self.nsid, RegisterAction::Register, 0, key, true, persist)
@@ -259,7 +285,9 @@ impl Connected {
             match preempt.await {
                 // A conflict says that the key has gone with an earlier registrant that shared it.
                 Ok(()) | Err(ReservationError::Conflict) => {}
-                Err(error) => return Err(error).context("Preempt and Abort of a former host"),
+                Err(error) => {
+                    return Err(explain_preempt(error)).context("Preempt and Abort of a former host");
+                }
             }
         }
         Ok(())
@@ -292,6 +320,21 @@ impl Connected {
     }
 }
 
+fn needs_force(error: LabelError) -> anyhow::Error {
+    anyhow!("{error}; use --force to overwrite it")
+}
+
+/// Adds the likely cause to the failure of a Preempt and Abort.
+fn explain_preempt(error: ReservationError) -> anyhow::Error {
+    match error {
+        ReservationError::Refused(status) if status.code() == Status::INVALID_FIELD => anyhow!(
+            "{error}; the target does not implement Preempt and Abort, so it cannot fence a failed node; if it \
+             is SPDK, upgrade it to 26.01 or later"
+        ),
+        error => error.into(),
+    }
+}
+
 /// Verifies fencing: a test host must be able to write while it is registered, but not before, and not after it was
 /// preempted.
 async fn verify_fencing(target: &Target, own: &Connected, key: u64) -> anyhow::Result<()> {
@@ -321,6 +364,7 @@ async fn verify_fencing(target: &Target, own: &Connected, key: u64) -> anyhow::R
     own.controller
         .reservation_preempt_and_abort(own.nsid, RESERVATION, key, victim_key)
         .await
+        .map_err(explain_preempt)
         .context("Preempt and Abort of a test host")?;
     let after = write(&victim.device).await;
     ensure!(
@@ -339,4 +383,17 @@ async fn verify_fencing(target: &Target, own: &Connected, key: u64) -> anyhow::R
     );
     victim.controller.disconnect().await;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_without_preempt_and_abort_is_told_which_spdk_has_it() {
+        let explained = |status| explain_preempt(ReservationError::Refused(status)).to_string();
+        // Invalid Field in Command, and Internal Error.
+        assert!(explained(Status(0x002)).contains("26.01"));
+        assert!(!explained(Status(0x006)).contains("SPDK"));
+    }
 }

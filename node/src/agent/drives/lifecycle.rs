@@ -2,26 +2,29 @@
 //! failures, and connects to remote drives.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow, ensure};
 use tokio::sync::watch;
 use weft_block::drive::Health;
+use weft_block::label::Overwrite;
 use weft_incarnation::local_drive::{self, LocalReach};
 use weft_incarnation::reach::ReservationKey;
 use weft_initiator::{ConnectOptions, HostIdentity};
 use weft_metadata::client::ClientError;
 use weft_proto::id::DriveId;
 use weft_proto::nvme::reservation::PersistChange;
-use weft_state::Command;
+use weft_proto::units::{MIB, format_bytes};
+use weft_state::command::DriveCommand;
 use weft_state::map::{ClusterMap, Drive, DriveHome, DriveState};
+use weft_state::{Command, Level};
 use weft_target::reservation::ReservedNamespace;
 
-use super::local::LocalDrive;
+use super::claims::{ServedElsewhere, describe_home, discard_table};
+use super::local::{LocalDrive, short_name};
 use super::locations::Locations;
 use super::persisted_drives;
 use super::remote_transport::{ExternalDrive, RemoteTransport};
@@ -34,7 +37,7 @@ const FENCE_RETRY_MAX: Duration = Duration::from_secs(5);
 
 /// A local drive that is in service.
 pub(crate) struct ActiveDrive {
-    drive: Rc<LocalDrive>,
+    pub(super) drive: Rc<LocalDrive>,
     namespace: ReservedNamespace,
 }
 
@@ -48,10 +51,14 @@ pub(crate) struct FailedDrive {
 impl DataPlane {
     /// Whether the drive at `path` is in service.
     pub(crate) fn serves_drive(&self, path: &Path) -> bool {
+        self.drive_at(path).is_some()
+    }
+
+    /// Returns the drive that is in service at `path`.
+    pub(super) fn drive_at(&self, path: &Path) -> Option<DriveId> {
         let local = self.local.borrow();
-        local
-            .values()
-            .any(|local| local.drive.path == path && !local.drive.is_gone())
+        let mut drives = local.iter();
+        drives.find_map(|(id, local)| (local.drive.path == path && !local.drive.is_gone()).then_some(*id))
     }
 
     /// Marks offline the local drives that the map expects but that are not in service, so that no space is allocated
@@ -108,13 +115,17 @@ impl DataPlane {
     /// Puts a local drive into service. On failure, logs the reason and closes the drive; the other drives serve
     /// without it.
     pub(crate) async fn add_local_or_skip(self: &Rc<Self>, drive: Rc<LocalDrive>) {
-        let Err(error) = self.add_local(drive.clone()).await else {
+        let Err(error) = self.add_local(drive.clone(), Overwrite::Refused).await else {
             return;
         };
         tracing::error!(drive = %drive.path.display(), "drive left out: {error:#}");
-        self.open_drives
-            .borrow_mut()
-            .retain(|open| !Rc::ptr_eq(open, &drive));
+        // Its former node may have been stopped a moment ago, or be starting.
+        if let Some(ServedElsewhere { drive: id, .. }) = error.downcast_ref() {
+            self.upkeep.left_out.insert(&drive.path, None, &error);
+            tokio::task::spawn_local(self.clone().await_release(Rc::downgrade(&drive), *id));
+            return;
+        }
+        self.close(&drive);
         let known = {
             let map = self.map.borrow();
             let is_this = |known: &&Drive| Some(known.uuid) == drive.uuid();
@@ -125,12 +136,29 @@ impl DataPlane {
             return self.clone().forget(drive.path.clone()).await;
         }
         weft_block::metrics::not_opened(&drive.name);
-        if let Some((id, _)) = known {
+        if known.is_none() && drive.is_blank().await {
+            return self.report_replaced_by(&drive).await;
+        }
+        let locations = Locations::load(&self.data_dir).await;
+        let map = self.map.borrow().clone();
+        let expected = locations.expected_at(&map, self.node, &drive.path);
+        let is_unserved = |id: &DriveId| {
+            let is_open = |open: &Rc<LocalDrive>| open.uuid() == Some(map.drives[id].uuid);
+            map.drives[id].home == DriveHome::Node(self.node)
+                && !self.open_drives.borrow().iter().any(is_open)
+        };
+        let own = known.map(|(id, _)| id).filter(is_unserved);
+        let missing = own.or(expected.iter().map(|drive| drive.id).find(is_unserved));
+        self.upkeep.left_out.insert(&drive.path, missing, &error);
+        if let Some(id) = own {
             let (path, name) = (drive.path.clone(), drive.name.clone());
             self.failed.borrow_mut().insert(id, FailedDrive { path, name });
-        } else if drive.is_blank().await {
-            self.report_replaced_by(&drive).await;
         }
+    }
+
+    pub(super) fn close(&self, drive: &Rc<LocalDrive>) {
+        let mut open_drives = self.open_drives.borrow_mut();
+        open_drives.retain(|open| !Rc::ptr_eq(open, drive));
     }
 
     /// Takes a drive out of service and closes it if it is local, so that it can be pulled or added again.
@@ -138,9 +166,7 @@ impl DataPlane {
         self.fabric.remove(drive);
         self.presenter.remove_drive(drive);
         let ActiveDrive { drive: released, .. } = self.local.borrow_mut().remove(&drive)?;
-        self.open_drives
-            .borrow_mut()
-            .retain(|open| !Rc::ptr_eq(open, &released));
+        self.close(&released);
         Some(released)
     }
 
@@ -155,12 +181,17 @@ impl DataPlane {
         }
     }
 
-    /// Puts a labelled local drive into service: establishes the reservation, fences dead incarnations, then marks the
-    /// drive online.
+    /// Puts a labelled local drive into service, also one that was moved here. `overwrite` forces the use of an outdated
+    /// copy of another node's drive.
     ///
     /// # Errors
-    /// The drive has no valid label, is not in the cluster map, or its reservations cannot be read.
-    pub(crate) async fn add_local(self: &Rc<Self>, local: Rc<LocalDrive>) -> anyhow::Result<()> {
+    /// The drive has no valid label, holds foreign data, is not in the cluster map or is a copy, or its reservations
+    /// cannot be read.
+    pub(crate) async fn add_local(
+        self: &Rc<Self>,
+        local: Rc<LocalDrive>,
+        overwrite: Overwrite,
+    ) -> anyhow::Result<()> {
         let uuid = local.expect_label()?;
         let map = self.map.borrow().clone();
         let known = map
@@ -176,24 +207,55 @@ impl DataPlane {
             .clone();
         local.expect_unique_label(&self.open_drives)?;
         local.expect_level(map.level)?;
+        local.expect_no_foreign_data().map_err(|error| {
+            anyhow!(
+                "it has a label of drive {}, but {error}; if that is not needed, `weft drive add --path … \
+                 --force` overwrites it and repairs the drive",
+                known.name
+            )
+        })?;
+        let needed = (u64::from(known.end_mib) + 1) * MIB;
+        ensure!(
+            local.bytes() >= needed,
+            "it is drive {} from before that grew; extend it to {} again",
+            known.name,
+            format_bytes(needed)
+        );
         let reservations = self.data_dir.join("reservations");
         std::fs::create_dir_all(&reservations)
             .with_context(|| format!("create {}", reservations.display()))?;
         let file = reservations.join(format!("{uuid}.reservations"));
+        local.is_chosen.set(true);
+        let claimed = self.claim(&local, known.id, &file, overwrite).await;
+        let map = claimed.inspect_err(|_| local.is_chosen.set(false))?;
+        let served = self.serve_local(&local, &known, &map, file).await;
+        if served.is_err() && map.level >= Level::RECOVERY && !self.local.borrow().contains_key(&known.id) {
+            self.missing.borrow_mut().insert(known.id);
+            self.set_drive_state(known.id, DriveState::Offline).await;
+        }
+        served
+    }
+
+    /// Establishes the reservation of a drive that has been claimed, fences dead incarnations, and presents it. `file`
+    /// holds its reservations.
+    async fn serve_local(
+        self: &Rc<Self>,
+        local: &Rc<LocalDrive>,
+        known: &Drive,
+        map: &ClusterMap,
+        file: PathBuf,
+    ) -> anyhow::Result<()> {
+        let uuid = known.uuid;
         if local.former_id().is_some_and(|former| former != known.id) {
             // The drive was removed and added again under a new ID. Discard its old registrations: the cluster no
             // longer tracks which of them are dead and have to be fenced.
-            let removed = std::fs::remove_file(&file);
-            removed.or_else(|error| match error.kind() {
-                ErrorKind::NotFound => Ok(()),
-                _ => Err(error).with_context(|| format!("remove {}", file.display())),
-            })?;
+            discard_table(&file)?;
         }
         let namespace = ReservedNamespace::open(local.device(), uuid.0, Some(file))?;
         // Other agents release quarantined chunks on the strength of this.
         namespace.set_single_path();
         tokio::task::spawn_local(namespace.finish_dropped());
-        local_drive::restore_registrations(&namespace, &self.cluster, &map, known.id)
+        local_drive::restore_registrations(&namespace, &self.cluster, map, known.id)
             .await
             .context("restore the registrations")?;
         local_drive::enforce(&namespace, &self.cluster, PersistChange::Set)
@@ -201,10 +263,16 @@ impl DataPlane {
             .context("establish the reservation")?;
         // The label gets its ID afterwards, so a crash in between repeats this step.
         if local.former_id() != Some(known.id) {
-            self.report_replaced_by(&local).await;
+            self.report_replaced_by(local).await;
         }
         Locations::record(&self.data_dir, &local.path, uuid).await;
         local.persist_id(known.id, self.node).await?;
+        let label = local.label.borrow().clone()?.label;
+        // An older version of a drive that has grown: its last copy lies among the chunks.
+        if label.chunks_end_mib < known.end_mib {
+            local.grow(Overwrite::Forced).await?;
+        }
+        let marks = self.check_write_mark(known.id, local).await;
         let identity = self.fabric.identity();
         let transport = Rc::new(LocalReach {
             namespace: namespace.clone(),
@@ -215,6 +283,7 @@ impl DataPlane {
             namespace: namespace.clone(),
         };
         self.local.borrow_mut().insert(known.id, in_service);
+        self.remote.borrow_mut().remove(&known.id);
         self.fabric.add(known.id, transport);
         let map = self.map.borrow().clone();
         if !self.fence_local(known.id, &map).await {
@@ -231,6 +300,8 @@ impl DataPlane {
             path: local.path.clone(),
             name: local.name.clone(),
         };
+        self.upkeep.left_out.remove(&local.path);
+        self.keep_local(known.id, local, marks);
         tokio::task::spawn_local(self.clone().watch_health(known.id, failed, local.drive.health()));
         Ok(())
     }
@@ -299,9 +370,17 @@ impl DataPlane {
         is_done
     }
 
-    async fn set_drive_state(&self, drive: DriveId, state: DriveState) {
+    /// Commits the state of a local drive. From level 3 on that has no effect on a drive that another node serves by now.
+    pub(super) async fn set_drive_state(&self, drive: DriveId, state: DriveState) {
+        let (from, by) = (self.node, self.fabric.identity().incarnation);
+        let failed = state == DriveState::Failed;
+        let command = match state {
+            _ if self.map.borrow().level < Level::RECOVERY => Command::SetDriveState { drive, state },
+            DriveState::Online => Command::Drive(DriveCommand::Claim { drive, from, by }),
+            _ => Command::Drive(DriveCommand::Release { drive, failed, by }),
+        };
         loop {
-            match self.client.propose(Command::SetDriveState { drive, state }).await {
+            match self.client.propose(command.clone()).await {
                 Ok(_) => return,
                 Err(ClientError::Refused(refusal)) => {
                     tracing::warn!(
@@ -343,9 +422,43 @@ impl DataPlane {
         }
     }
 
+    /// Stops serving or expecting a drive that is on another server.
+    fn disown(self: &Rc<Self>, map: &ClusterMap, drive: &Drive) {
+        if self.local.borrow().contains_key(&drive.id) {
+            tracing::error!(
+                drive = drive.name,
+                home = describe_home(map, drive),
+                "another node serves a copy of this drive; closing it here"
+            );
+            self.release(drive.id);
+        }
+        let was_missing = self.missing.borrow_mut().remove(&drive.id);
+        let failed = self.failed.borrow_mut().remove(&drive.id);
+        if was_missing || failed.is_some() {
+            let (this, uuid) = (self.clone(), drive.uuid);
+            tokio::task::spawn_local(async move {
+                let locations = Locations::load(&this.data_dir).await;
+                // Another device may be at that path, in service or not.
+                if let Some(path) = locations.path_of(uuid).filter(|path| !path.exists()) {
+                    let name = failed.map_or_else(|| short_name(path), |failed| failed.name);
+                    weft_block::metrics::taken_out(&name);
+                    this.forget(path.to_owned()).await;
+                }
+            });
+        }
+    }
+
     /// Connects to remote and external drives at their current addresses, and drops the drives that were removed.
     pub(crate) fn follow_drives(self: &Rc<Self>, map: &ClusterMap) {
         for drive in view::drives(map) {
+            let mut announced = self.upkeep.announced_end_mib.borrow_mut();
+            announced.entry(drive.id).or_insert(drive.end_mib);
+            if drive.home != DriveHome::Node(self.node) {
+                self.disown(map, drive);
+            } else if self.remote.borrow_mut().remove(&drive.id).is_some() {
+                // It has moved here, and is about to be served.
+                self.fabric.remove(drive.id);
+            }
             let (address, subnqn, nsid, external) = match &drive.home {
                 DriveHome::Node(node) if *node == self.node => continue,
                 DriveHome::Node(node) => {
@@ -389,12 +502,17 @@ impl DataPlane {
             options.connect_timeout = Duration::from_secs(1);
             let mut remote = self.remote.borrow_mut();
             if let Some(transport) = remote.get(&drive.id) {
-                transport.follow(options, nsid);
+                transport.follow(options, nsid, drive.end_mib);
             } else {
-                let transport = RemoteTransport::new(options, nsid, external);
+                let is_external = external.is_some();
+                let transport = RemoteTransport::new(options, nsid, drive.end_mib, external);
+                if is_external {
+                    tokio::task::spawn_local(self.clone().keep_external(drive.id, Rc::downgrade(&transport)));
+                }
                 remote.insert(drive.id, Rc::clone(&transport));
                 self.fabric.add(drive.id, transport);
             }
+            remote[&drive.id].follow_fences(map, drive.id, self.fabric.identity().incarnation);
         }
         let present: BTreeSet<DriveId> = view::drives(map).map(|drive| drive.id).collect();
         for drive in self.fabric.known().difference(&present) {

@@ -1,14 +1,16 @@
 //! Local drives. Each is opened and locked once and labelled when it is added to the cluster. From then on its label
 //! identifies it, not its path.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use weft_block::Device;
 use weft_block::drive::{Drive, DriveOptions, Health};
-use weft_block::label::{self, AuthenticationKey, Found, Label, LabelError, Overwrite};
+use weft_block::label::{
+    self, AuthenticationKey, ForeignData, Found, Label, LabelError, Overwrite, write_mark,
+};
 use weft_proto::band::DriveClass;
 use weft_proto::id::{DriveId, DriveUuid, NodeId};
 use weft_state::map::Cluster;
@@ -29,6 +31,12 @@ pub(crate) struct LocalDrive {
     pub(crate) label: RefCell<Result<Found, LabelError>>,
     /// Held while the label is being changed.
     label_lock: tokio::sync::Mutex<()>,
+    /// What another program has written beside the label.
+    foreign: Cell<Option<ForeignData>>,
+    /// The write mark when the drive was opened.
+    write_mark: u64,
+    /// The drive is in service, or on its way there.
+    pub(super) is_chosen: Cell<bool>,
 }
 
 /// All open local drives, in service or not.
@@ -46,9 +54,15 @@ impl LocalDrive {
         };
         let drive = Drive::open(&config.path, options).await?;
         let label = label::read(&drive.device()).await;
-        if let Err(error @ LabelError::Io(_)) = label {
-            return Err(error).with_context(|| format!("drive {}", config.path.display()));
-        }
+        let context = || format!("drive {}", config.path.display());
+        let (foreign, write_mark) = match &label {
+            Ok(found) => (
+                foreign_data(&drive.device(), found).await.with_context(context)?,
+                write_mark::read(&drive.device()).await.with_context(context)?,
+            ),
+            Err(error @ LabelError::Io(_)) => return Err(error.clone()).with_context(context),
+            Err(_) => (None, 0),
+        };
         Ok(Rc::new(Self {
             path: config.path.clone(),
             name,
@@ -56,6 +70,9 @@ impl LocalDrive {
             drive,
             label: RefCell::new(label),
             label_lock: tokio::sync::Mutex::default(),
+            foreign: Cell::new(foreign),
+            write_mark,
+            is_chosen: Cell::new(false),
         }))
     }
 
@@ -69,16 +86,21 @@ impl LocalDrive {
         matches!(*self.drive.health().borrow(), Health::Gone(_))
     }
 
-    /// Rejects a drive with the same label as one that was opened earlier. Each would check commands against its own
-    /// reservations, so a lease could rely on a copy that never sees the fence.
+    /// Rejects a drive with the same label as one that is in service, is more recent, or was opened earlier. Each would
+    /// check commands against its own reservations, so a lease could rely on a copy that never sees the fence.
     ///
     /// # Errors
     /// The label is a duplicate. The error names both paths.
     pub(crate) fn expect_unique_label(self: &Rc<Self>, open: &OpenDrives) -> anyhow::Result<()> {
         let open = open.borrow();
-        let before = open.iter().take_while(|other| !Rc::ptr_eq(other, self));
-        let mut duplicates = before.filter(|other| other.uuid() == self.uuid() && !other.is_gone());
-        match duplicates.next().filter(|_| self.uuid().is_some()) {
+        let same = open
+            .iter()
+            .filter(|other| other.uuid() == self.uuid() && !other.is_gone());
+        // Of equal ones this returns the first.
+        let preferred = same
+            .chain([self])
+            .min_by_key(|drive| std::cmp::Reverse((drive.is_chosen.get(), drive.write_mark)));
+        match preferred.filter(|preferred| self.uuid().is_some() && !Rc::ptr_eq(preferred, self)) {
             None => Ok(()),
             Some(duplicate) => bail!(
                 "drive {} has the label of {}: it is a second path to that drive, or a copy of it; use \
@@ -89,7 +111,14 @@ impl LocalDrive {
         }
     }
 
-    /// Whether the device is readable and has neither a label nor other data at its start.
+    /// Refuses a drive that has a label, and to which another program has written.
+    pub(super) fn expect_no_foreign_data(&self) -> Result<(), LabelError> {
+        self.foreign
+            .get()
+            .map_or(Ok(()), |data| Err(LabelError::Overwritten(data)))
+    }
+
+    /// Whether the device is readable and has neither a label nor other data at its ends.
     pub(crate) async fn is_blank(&self) -> bool {
         let has_no_label = matches!(*self.label.borrow(), Err(LabelError::Absent));
         has_no_label && label::expect_empty(&self.device()).await.is_ok()
@@ -109,7 +138,10 @@ impl LocalDrive {
         if !force {
             let known = self.label.borrow().clone();
             let free = match known {
-                Ok(found) => found.label.expect_cluster(cluster.id),
+                Ok(found) => found
+                    .label
+                    .expect_cluster(cluster.id)
+                    .and(self.expect_no_foreign_data()),
                 Err(LabelError::Absent) => label::expect_empty(&self.device()).await,
                 Err(error) => Err(error),
             };
@@ -136,10 +168,25 @@ impl LocalDrive {
             .with_context(|| format!("drive {}", self.path.display()))?;
         let label = found.label.clone();
         *self.label.borrow_mut() = Ok(found);
+        self.foreign.set(None);
         Ok(label)
     }
 
-    /// Writes the drive ID and node ID to the label, unless both of its copies already have them.
+    /// Extends the label over the space that the drive has gained. Returns the end of the chunk area, in MiB.
+    ///
+    /// # Errors
+    /// As for [`label::grow`].
+    pub(super) async fn grow(&self, overwrite: Overwrite) -> Result<u32, LabelError> {
+        let _guard = self.label_lock.lock().await;
+        // An earlier attempt may have failed halfway.
+        let mut found = label::read(&self.device()).await?;
+        label::grow(&self.device(), &mut found, overwrite).await?;
+        let end_mib = found.label.chunks_end_mib;
+        *self.label.borrow_mut() = Ok(found);
+        Ok(end_mib)
+    }
+
+    /// Writes the drive ID and node ID to the label, unless both of its copies already have them. This also repairs it.
     ///
     /// # Errors
     /// The drive has no label, or the write fails.
@@ -170,6 +217,7 @@ impl LocalDrive {
     /// The drive has no label, or the write fails.
     pub(crate) async fn change_label(&self, change: impl FnOnce(&mut Label)) -> anyhow::Result<()> {
         let context = || format!("drive {}", self.path.display());
+        self.expect_no_foreign_data().with_context(context)?;
         let _changing = self.label_lock.lock().await;
         let mut found = self.label.borrow().clone().with_context(context)?;
         let mut label = found.label.clone();
@@ -232,16 +280,39 @@ pub(super) async fn ensure_label(
     class: DriveClass,
     force: bool,
 ) -> anyhow::Result<Found> {
-    if let Some(found) = known.filter(|found| found.label.cluster == cluster.id) {
+    if let Some(mut found) = known.filter(|found| found.label.cluster == cluster.id) {
+        if let Some(data) = foreign_data(device, &found).await? {
+            ensure!(
+                force,
+                "{}; use --force to overwrite it",
+                LabelError::Overwritten(data)
+            );
+            tracing::warn!(uuid = %found.label.drive_uuid, %data, "overwriting foreign data because of --force");
+            // The other program may have overwritten chunks too. An outdated drive is scrubbed.
+            write_mark::write(device, 0).await?;
+            label::reclaim(device, &mut found).await?;
+        }
         return Ok(found);
     }
-    let overwrite = if force {
+    let fresh = new_label(cluster, class, device.info().bytes())?;
+    Ok(label::format(device, &fresh, overwrite(force)).await?)
+}
+
+/// Returns what another program has written beside the label `found`.
+pub(super) async fn foreign_data(device: &Device, found: &Found) -> Result<Option<ForeignData>, LabelError> {
+    match label::expect_no_foreign_data(device, found).await {
+        Err(LabelError::Overwritten(data)) => Ok(Some(data)),
+        checked => checked.map(|()| None),
+    }
+}
+
+/// Returns the meaning of `--force`.
+pub(super) fn overwrite(force: bool) -> Overwrite {
+    if force {
         Overwrite::Forced
     } else {
         Overwrite::Refused
-    };
-    let fresh = new_label(cluster, class, device.info().bytes())?;
-    Ok(label::format(device, &fresh, overwrite).await?)
+    }
 }
 
 fn new_label(cluster: &Cluster, class: DriveClass, bytes: u64) -> Result<Label, LabelError> {

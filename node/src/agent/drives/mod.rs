@@ -2,18 +2,25 @@
 //!
 //! - [`provisioning`]: the control plane opens drives at startup and adds them to the cluster;
 //! - [`lifecycle`]: the data plane puts them into service, fences dead incarnations and handles failure and removal;
+//! - [`claims`]: tells a drive that was moved here from a copy;
+//! - [`upkeep`]: the periodic work on drives in service; [`growth`]: takes new space into use;
+//! - [`left_out`]: why a device is not used;
 //! - [`local`]: an open drive of this server and its label;
 //! - [`persisted_drives`]: the local drives that were added with `weft drive add`;
 //! - [`locations`]: the path at which each local drive was last in service;
 //! - [`erasing`]: zeroes a removed drive;
 //! - [`remote_transport`]: access to a drive over NVMe/TCP;
 //! - [`in_doubt`]: notices writes of unknown outcome to an external drive;
-//! - [`external`]: the fencing test that an external namespace must pass.
+//! - [`external`]: the fencing test that an external namespace must pass; [`external_fence`]: fences on it.
 
 mod catalog;
+mod claims;
 pub(super) mod erasing;
 mod external;
+mod external_fence;
+mod growth;
 mod in_doubt;
+mod left_out;
 pub(super) mod lifecycle;
 pub(super) mod local;
 mod locations;
@@ -21,3 +28,4 @@ mod persisted_drives;
 mod provisioning;
 pub(super) mod remote_transport;
 pub(super) mod survey;
+pub(super) mod upkeep;

@@ -15,9 +15,10 @@ use weft_proto::grpc::admin::{AddDriveReply, AddDriveRequest, add_drive_request}
 use weft_proto::id::{DriveId, NodeId};
 use weft_state::Command;
 use weft_state::command::{NewDrive, Refusal, Reply};
-use weft_state::map::{Cluster, DriveHome};
+use weft_state::map::{Cluster, ClusterMap, DriveHome};
 
-use super::local::{LocalDrive, cluster_name, metric_name, short_name};
+use super::claims::{ServedElsewhere, describe_home, expect_movable};
+use super::local::{LocalDrive, cluster_name, metric_name, overwrite, short_name};
 use super::{external, persisted_drives};
 use crate::agent::control::{ControlPlane, LEADER_TIMEOUT};
 use crate::agent::data::DataThreadState;
@@ -37,6 +38,10 @@ const ADD_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 /// completes its last operation.
 const OPEN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How long a drive of another node waits for that node to release it, or to be declared down, before it is refused.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 /// A drive that was added to the cluster.
 struct AddedDrive {
     drive: DriveId,
@@ -51,8 +56,11 @@ impl ControlPlane {
     /// serve.
     pub(crate) async fn open_drives(&self) -> anyhow::Result<()> {
         let mut configs = self.config.drives.clone();
-        for added in persisted_drives::read(&self.data_dir.join(persisted_drives::FILE))? {
+        let state_file = self.data_dir.join(persisted_drives::FILE);
+        let mut persisted = Vec::new();
+        for added in persisted_drives::read(&state_file)? {
             if configs.iter().all(|config| config.path != added.path) {
+                persisted.push(added.path.clone());
                 configs.push(added);
             }
         }
@@ -65,7 +73,9 @@ impl ControlPlane {
                     let name = name(&config.path);
                     // Startup does not wait for a missing drive.
                     let exists = config.path.exists();
-                    let opening = tokio::task::spawn_local(open_with_retry(Rc::clone(&state), config, name));
+                    let listed_in = persisted.contains(&config.path).then(|| state_file.clone());
+                    let opening = open_with_retry(Rc::clone(&state), config, name, listed_in);
+                    let opening = tokio::task::spawn_local(opening);
                     exists.then_some(opening)
                 };
                 let opening = join_all(configs.into_iter().filter_map(open));
@@ -169,10 +179,13 @@ impl ControlPlane {
             .clone()
             .context("the cluster has not been initialised")?;
         let class: DriveClass = request.class.parse().map_err(Error::msg)?;
-        let AddedDrive { drive, name, bytes } = match request
+        let source = request
             .source
-            .context("no drive was given; pass --path or --nvme-tcp")?
-        {
+            .context("no drive was given; pass --path or --nvme-tcp")?;
+        if let Some(grown) = self.grow_in_service(&map, source.clone(), request.force).await? {
+            return Ok(grown);
+        }
+        let AddedDrive { drive, name, bytes } = match source {
             add_drive_request::Source::Path(path) => {
                 let config = DriveConfig {
                     path: path.into(),
@@ -204,6 +217,42 @@ impl ControlPlane {
             name,
             bytes,
         })
+    }
+
+    /// Extends the drive at `source` if it is in service. Returns it if it has grown.
+    async fn grow_in_service(
+        &self,
+        map: &ClusterMap,
+        source: add_drive_request::Source,
+        force: bool,
+    ) -> anyhow::Result<Option<AddDriveReply>> {
+        let external = match &source {
+            add_drive_request::Source::ThirdParty(source) => external::drive_at(map, source),
+            add_drive_request::Source::Path(_) => None,
+        };
+        let grown = self.data.call(async move |state| {
+            let Some(data_plane) = state.data_plane.borrow().clone() else {
+                return Ok(None);
+            };
+            let id = match source {
+                add_drive_request::Source::Path(path) => data_plane.drive_at(Path::new(&path)),
+                add_drive_request::Source::ThirdParty(_) => external,
+            };
+            let Some(id) = id else { return Ok(None) };
+            // In a task of its own, so that a timeout does not interrupt the change of the label.
+            let growing = tokio::task::spawn_local(async move {
+                let has_grown = data_plane.grow_on_request(id, overwrite(force)).await?;
+                let drive = data_plane.map.borrow().drives.get(&id).cloned();
+                anyhow::Ok(drive.filter(|_| has_grown))
+            });
+            let grown = tokio::time::timeout(ADD_OPEN_TIMEOUT, growing).await;
+            grown.context("the drive is already in service, and does not respond; check the device")??
+        });
+        Ok(grown.await??.map(|drive| AddDriveReply {
+            drive_id: drive.id.0,
+            bytes: drive.capacity_mib() << 20,
+            name: drive.name,
+        }))
     }
 
     /// Opens a local drive, labels it and puts it into service. Closes it again if the cluster rejects it.
@@ -251,7 +300,7 @@ impl ControlPlane {
                 };
                 ensure!(
                     !in_service(&config.path),
-                    "drive {} is already in service",
+                    "drive {} is already in service, and has not grown",
                     config.path.display()
                 );
                 // A drive that had no label at startup is still open, and locked by this agent. Close it first.
@@ -287,12 +336,17 @@ impl ControlPlane {
             .label_drive(client, cluster, node, path.clone(), force)
             .await?;
         // Persist the drive before it serves, or it could be missing after the next restart.
+        let state_file = self.data_dir.join(persisted_drives::FILE);
+        let was_listed = persisted_drives::read(&state_file)?
+            .iter()
+            .any(|known| known.path == path);
+        let listed = (state_file.clone(), path.clone());
         if self.config.drives.iter().all(|known| known.path != path) {
-            let state_file = self.data_dir.join(persisted_drives::FILE);
             tokio::task::spawn_blocking(move || persisted_drives::add(&state_file, persisted)).await??;
         }
         let wanted = added.drive;
-        self.data
+        let served = self
+            .data
             .call(async move |state| {
                 let data_plane = state
                     .data_plane
@@ -300,16 +354,24 @@ impl ControlPlane {
                     .clone()
                     .context("the agent is starting; try again")?;
                 data_plane.wait_for_drive(wanted).await;
-                data_plane.add_local(state.drive(&path)?).await
+                data_plane.add_local(state.drive(&path)?, overwrite(force)).await
             })
-            .await??;
-        Ok(added)
+            .await?;
+        if served.is_err() && !was_listed {
+            tokio::task::spawn_blocking(move || persisted_drives::forget(&listed.0, &listed.1)).await??;
+        }
+        served.map(|()| added)
     }
 }
 
 /// Opens a drive, retrying while it is missing or locked. Puts it into service if the data plane is running; otherwise
-/// the data plane does so when it starts.
-async fn open_with_retry(state: Rc<DataThreadState>, config: DriveConfig, name: String) {
+/// the data plane does so when it starts. `listed_in` is the file of persisted drives, if that names it.
+async fn open_with_retry(
+    state: Rc<DataThreadState>,
+    config: DriveConfig,
+    name: String,
+    listed_in: Option<PathBuf>,
+) {
     let is_open = || {
         state
             .drives
@@ -342,6 +404,13 @@ async fn open_with_retry(state: Rc<DataThreadState>, config: DriveConfig, name: 
             }
         }
     };
+    // The path is dropped from the list when its drive turns up on another server.
+    if let Some(file) = listed_in.filter(|_| is_reported)
+        && let Ok(Err(error)) =
+            tokio::task::spawn_blocking(move || persisted_drives::add(&file, config)).await
+    {
+        tracing::warn!(drive = name, "cannot persist the drive's path: {error:#}");
+    }
     state.drives.borrow_mut().push(Rc::clone(&drive));
     let data_plane = state.data_plane.borrow().clone();
     if let Some(data_plane) = data_plane {
@@ -372,25 +441,30 @@ async fn add_drive(client: &MetadataClient, mut new: NewDrive) -> anyhow::Result
     Ok((drive, name))
 }
 
-/// Checks that the cluster map has the drive at `home`, and returns its name. All nodes connect to the location in the
-/// map, even after the drive was moved to another server.
+/// Checks that the cluster map has the drive at `home`, or that it may move there, and returns its name.
 async fn expect_home(client: &MetadataClient, drive: DriveId, home: &DriveHome) -> anyhow::Result<String> {
-    let map = client.map().await.context("read the cluster map")?;
-    let known = map
-        .drives
-        .get(&drive)
-        .context("the drive was removed from the cluster while it was being added")?;
-    let there = match &known.home {
-        there if there == home => return Ok(known.name.clone()),
-        DriveHome::Node(node) => map
-            .nodes
-            .get(node)
-            .map_or_else(|| node.to_string(), |node| format!("node {}", node.name)),
-        DriveHome::ThirdParty { address, .. } => address.clone(),
-    };
-    bail!(
-        "this is drive {} of {there}, where all nodes expect it; move it back, or give this server that \
-         node's name and addresses",
-        known.name
-    )
+    let deadline = tokio::time::Instant::now() + RELEASE_TIMEOUT;
+    loop {
+        let map = client.map().await.context("read the cluster map")?;
+        let known = map
+            .drives
+            .get(&drive)
+            .context("the drive was removed from the cluster while it was being added")?;
+        let allowed = match home {
+            _ if known.home == *home => Ok(()),
+            DriveHome::Node(_) => expect_movable(&map, known),
+            DriveHome::ThirdParty { .. } => {
+                bail!(
+                    "it is already drive {} of {}",
+                    known.name,
+                    describe_home(&map, known)
+                )
+            }
+        };
+        match allowed {
+            Err(error) if error.is::<ServedElsewhere>() && tokio::time::Instant::now() < deadline => {}
+            allowed => return allowed.map(|()| known.name.clone()),
+        }
+        tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
+    }
 }

@@ -6,20 +6,31 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
-use weft_block::Device;
 use weft_block::label::{self, LabelError};
+use weft_block::{BlockDevice as _, Device};
 use weft_incarnation::fabric::FENCE_TIMEOUT;
 use weft_incarnation::local_drive::{RESERVATION, reservation_report};
 use weft_incarnation::reach::{FenceError, Reach, ReservationKey, ReservationReport};
 use weft_initiator::{ConnectOptions, Controller, RemoteDrive, ReservationError};
-use weft_proto::id::DriveUuid;
-use weft_state::map::Cluster;
+use weft_proto::id::{DriveId, DriveUuid, IncarnationId};
+use weft_proto::units::MIB;
+use weft_state::map::{Cluster, ClusterMap};
+use weft_state::report::LeftOutDevice;
 
 use super::external::{Target, restore_reservation};
+use super::external_fence::{Fence, Fences};
 use super::in_doubt::WatchedDevice;
+use super::local::foreign_data;
+
+/// How long a Preempt and Abort on an external target is awaited. SPDK gives up after ten seconds.
+const EXTERNAL_PREEMPT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Interval at which an external namespace that was refused is checked again. An operator may have repaired it.
+const REFUSAL_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Implements [`Reach`] for a drive over NVMe/TCP.
 pub(crate) struct RemoteTransport {
@@ -27,6 +38,10 @@ pub(crate) struct RemoteTransport {
     external: Option<ExternalDrive>,
     /// A write to the external drive has ended with an unknown outcome, at any of its addresses.
     in_doubt: Rc<Cell<bool>>,
+    /// The end of the chunk area in the last map, in MiB.
+    end_mib: Cell<u32>,
+    /// Used for an external drive only.
+    fences: Rc<Fences>,
 }
 
 /// The expected identity of an external drive.
@@ -44,12 +59,23 @@ struct Connection {
     drive: Rc<RemoteDrive>,
     /// The expected label UUID of an external drive.
     uuid: Option<DriveUuid>,
-    /// The controller through which the label was last read, and whether the label matched.
-    verified: RefCell<(Weak<Controller>, bool)>,
+    verified: RefCell<Verified>,
+}
+
+/// The result of the last check of an external drive's label.
+#[derive(Default)]
+struct Verified {
+    /// The controller through which the label was read.
+    controller: Weak<Controller>,
+    /// Counts the controllers of this drive, at any of its addresses.
+    number: u64,
+    /// When and why the namespace was refused.
+    refusal: Option<(Instant, String)>,
 }
 
 impl Connection {
-    fn new(options: ConnectOptions, nsid: u32, uuid: Option<DriveUuid>) -> Rc<Self> {
+    /// `number` is that of the drive's previous controller.
+    fn new(options: ConnectOptions, nsid: u32, uuid: Option<DriveUuid>, number: u64) -> Rc<Self> {
         Rc::new(Self {
             target: Target {
                 address: options.address,
@@ -59,7 +85,10 @@ impl Connection {
             },
             drive: RemoteDrive::open(options, nsid),
             uuid,
-            verified: RefCell::default(),
+            verified: RefCell::new(Verified {
+                number,
+                ..Verified::default()
+            }),
         })
     }
 
@@ -71,8 +100,28 @@ impl Connection {
         if self.uuid.is_none() {
             return Some(true);
         }
-        let (verified, matches) = &*self.verified.borrow();
-        std::ptr::eq(verified.as_ptr(), Rc::as_ptr(&controller)).then_some(*matches)
+        let verified = self.verified.borrow();
+        let is_recent = |(at, _): &(Instant, String)| at.elapsed() < REFUSAL_RECHECK_INTERVAL;
+        let is_current = std::ptr::eq(verified.controller.as_ptr(), Rc::as_ptr(&controller))
+            && verified.refusal.as_ref().is_none_or(is_recent);
+        is_current.then_some(verified.refusal.is_none())
+    }
+
+    /// Reads the label. Returns why the namespace must not be used, if there is a reason.
+    async fn find_refusal(&self) -> Result<Option<String>, LabelError> {
+        const OTHER: &str = "does not have the expected drive label";
+        let device: Device = Rc::<RemoteDrive>::clone(&self.drive);
+        Ok(match label::read(&device).await {
+            Ok(found) if Some(found.label.drive_uuid) == self.uuid => {
+                let foreign = foreign_data(&device, &found).await?;
+                foreign.map(|data| {
+                    format!("holds foreign data ({data}); if that is not needed, `weft drive add --force` overwrites it")
+                })
+            }
+            Ok(found) => Some(format!("{OTHER}, but label {}", found.label.drive_uuid)),
+            Err(error @ LabelError::Io(_)) => return Err(error),
+            Err(error) => Some(format!("{OTHER}: {error}")),
+        })
     }
 
     /// Returns the drive if it is connected and is the expected one. Reads the label first if necessary.
@@ -80,36 +129,31 @@ impl Connection {
         if self.is_expected_drive().is_none()
             && let Some(controller) = self.drive.controller()
         {
-            let device: Device = Rc::<RemoteDrive>::clone(&self.drive);
-            let found = match label::read(&device).await {
-                Ok(found) => Some(found.label.drive_uuid),
-                Err(LabelError::Io(error)) => {
-                    tracing::debug!(
-                        address = %self.target.address,
-                        %error,
-                        "cannot read the external drive's label; drive stays unused for now"
-                    );
-                    return Err(FenceError::Unreachable);
-                }
-                Err(_) => None,
-            };
-            let matches = found == self.uuid;
-            if !matches {
-                let Target {
-                    address,
-                    subnqn,
-                    nsid,
-                    ..
-                } = &self.target;
-                tracing::error!(
-                    %address,
-                    subsystem = %subnqn,
-                    nsid,
-                    ?found,
-                    "external namespace does not have the expected drive label; not using it"
-                );
+            let Target {
+                address,
+                subnqn,
+                nsid,
+                ..
+            } = &self.target;
+            let refusal = self.find_refusal().await.map_err(|error| {
+                tracing::debug!(%address, %error, "cannot read the external drive's label; drive stays unused for now");
+                FenceError::Unreachable
+            })?;
+            let mut verified = self.verified.borrow_mut();
+            if let Some(reason) = &refusal
+                && verified
+                    .refusal
+                    .as_ref()
+                    .is_none_or(|(_, logged)| logged != reason)
+            {
+                tracing::error!(%address, subsystem = %subnqn, nsid, "external namespace left out: it {reason}");
             }
-            *self.verified.borrow_mut() = (Rc::downgrade(&controller), matches);
+            let controller = Rc::downgrade(&controller);
+            *verified = Verified {
+                number: verified.number + u64::from(!verified.controller.ptr_eq(&controller)),
+                controller,
+                refusal: refusal.map(|reason| (Instant::now(), reason)),
+            };
         }
         match self.is_expected_drive() {
             Some(true) => Ok(Rc::clone(&self.drive)),
@@ -120,28 +164,87 @@ impl Connection {
 
 impl RemoteTransport {
     /// Starts connecting. `external` is set for an external drive.
-    pub(crate) fn new(options: ConnectOptions, nsid: u32, external: Option<ExternalDrive>) -> Rc<Self> {
+    pub(crate) fn new(
+        options: ConnectOptions,
+        nsid: u32,
+        end_mib: u32,
+        external: Option<ExternalDrive>,
+    ) -> Rc<Self> {
         let uuid = external.as_ref().map(|external| external.uuid);
-        let connection = RefCell::new(Connection::new(options, nsid, uuid));
+        let connection = RefCell::new(Connection::new(options, nsid, uuid, 0));
         Rc::new(Self {
             connection,
             external,
             in_doubt: Rc::default(),
+            end_mib: Cell::new(end_mib),
+            fences: Rc::default(),
         })
     }
 
-    /// Reconnects if `options` has a new address. The incarnation's registration is stored on the drive, so it is not
-    /// affected.
-    pub(crate) fn follow(&self, options: ConnectOptions, nsid: u32) {
+    /// Reconnects if `options` has a new address, or if the drive has grown to `end_mib` and its target has not announced
+    /// that. The incarnation stays registered.
+    pub(crate) fn follow(&self, options: ConnectOptions, nsid: u32, end_mib: u32) {
         let previous = self.connection();
-        if previous.target.address != options.address {
-            tracing::info!(
-                address = %options.address,
-                subsystem = %options.subnqn,
-                "drive address changed; reconnecting"
-            );
-            *self.connection.borrow_mut() = Connection::new(options, nsid, previous.uuid);
+        let has_grown = self.end_mib.replace(end_mib) < end_mib;
+        let change = if previous.target.address != options.address {
+            "address"
+        } else if has_grown && previous.drive.info().bytes() < u64::from(end_mib) * MIB {
+            "size"
+        } else {
+            return;
+        };
+        tracing::info!(
+            address = %options.address,
+            subsystem = %options.subnqn,
+            "drive {change} changed; reconnecting"
+        );
+        let number = previous.verified.borrow().number;
+        *self.connection.borrow_mut() = Connection::new(options, nsid, previous.uuid, number + 1);
+    }
+
+    /// Notes the fences that are due on an external drive. `own` is this incarnation.
+    pub(super) fn follow_fences(&self, map: &ClusterMap, drive: DriveId, own: IncarnationId) {
+        if self.external.is_some() {
+            self.fences.follow(map, drive, own);
         }
+    }
+
+    /// Identifies an external drive's namespace anew, so that it has its present size. Its writes are not tracked as
+    /// writes in doubt, and must not go to chunks.
+    pub(super) async fn external_namespace(&self) -> Option<Device> {
+        let connection = self.external.as_ref().map(|_| self.connection())?;
+        let controller = connection.drive().await.ok()?.controller()?;
+        Some(controller.namespace(connection.target.nsid).await.ok()?)
+    }
+
+    /// Returns why the namespace of the external drive `drive` is not used, if it was refused.
+    pub(super) fn left_out(&self, drive: DriveId) -> Option<LeftOutDevice> {
+        let connection = self.connection();
+        let (_, reason) = connection.verified.borrow().refusal.clone()?;
+        let Target { address, nsid, .. } = &connection.target;
+        Some(LeftOutDevice {
+            path: format!("namespace {nsid} of {address}"),
+            drive: Some(drive),
+            reason,
+        })
+    }
+
+    /// Sends one Preempt and Abort.
+    pub(super) fn preempt_once(&self, own: ReservationKey, victim: ReservationKey) -> Fence {
+        let connection = self.connection();
+        let timeout = self
+            .external
+            .as_ref()
+            .map_or(FENCE_TIMEOUT, |_| EXTERNAL_PREEMPT_TIMEOUT);
+        async move {
+            connection
+                .drive()
+                .await?
+                .reservation_preempt_and_abort(RESERVATION, own.0, victim.0, timeout)
+                .await
+                .map_err(fence_error)
+        }
+        .boxed_local()
     }
 
     fn connection(&self) -> Rc<Connection> {
@@ -217,16 +320,44 @@ impl Reach for RemoteTransport {
         own: ReservationKey,
         victim: ReservationKey,
     ) -> LocalBoxFuture<'static, Result<(), FenceError>> {
-        let connection = self.connection();
-        async move {
-            connection
-                .drive()
-                .await?
-                .reservation_preempt_and_abort(RESERVATION, own.0, victim.0, FENCE_TIMEOUT)
-                .await
-                .map_err(fence_error)
-        }
-        .boxed_local()
+        self.fences.join_or_start(victim, self.preempt_once(own, victim))
+    }
+
+    fn connection_number(&self) -> Option<u64> {
+        self.external
+            .as_ref()
+            .map(|_| self.connection.borrow().verified.borrow().number)
+    }
+
+    /// Registers the victim's Host Identifier under another key and preempts that, which makes the target wait for the
+    /// host's commands once more.
+    fn confirm_fence(&self, own: ReservationKey, victim: ReservationKey) -> Option<Fence> {
+        self.external.as_ref()?;
+        let Some(host) = self.fences.unconfirmed_host(victim) else {
+            return Some(std::future::ready(Err(FenceError::Conflict)).boxed_local());
+        };
+        // With its own key the victim would take itself for registered. Key 0 would preempt every host.
+        let key = ReservationKey((!victim.0).max(1));
+        let (target, fences) = (self.connection().target.clone(), Rc::clone(&self.fences));
+        let preempt = self.preempt_once(own, key);
+        let confirm = async move {
+            let failed = |error| {
+                tracing::warn!(address = %target.address, "cannot confirm a fence; will retry: {error:#}");
+                FenceError::Unreachable
+            };
+            let stand_in = target.connect(host).await.map_err(failed)?;
+            let confirmed = async {
+                if fences.is_due(victim) {
+                    stand_in.register(key.0).await.map_err(failed)?;
+                    preempt.await?;
+                }
+                Ok(())
+            };
+            let confirmed = confirmed.await;
+            stand_in.controller.disconnect().await;
+            confirmed
+        };
+        Some(self.fences.join_or_start(victim, confirm.boxed_local()))
     }
 }
 

@@ -111,7 +111,8 @@ impl DataThreadState {
             generation: cluster.generation,
             serial: 0,
         };
-        let drives = self.drives.borrow().clone();
+        let mut drives = self.drives.borrow().clone();
+        drives.retain(|drive| drive.expect_no_foreign_data().is_ok());
         for drive in drives {
             let Some(id) = drive.uuid().and_then(|uuid| ids.get(&uuid)) else {
                 continue;
