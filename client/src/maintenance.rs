@@ -210,6 +210,7 @@ impl<'a> Outage<'a> {
         let is_missing = |drive: &&Drive| {
             let mut users = self.agents.iter().filter(|(node, _)| may_own(node));
             !self.map.in_service(drive)
+                || self.map.is_outdated(drive)
                 || matches!(drive.home, DriveHome::Node(node) if self.absent.contains(&node))
                 || users.any(|(_, agent)| !agent.drive(drive.id).is_some_and(|drive| drive.reachable))
         };

@@ -4,6 +4,7 @@
 
 mod bad_days;
 mod bad_input;
+mod changed_drives;
 mod common;
 mod control_plane;
 mod drive_faults;

@@ -38,6 +38,7 @@ use super::drives::lifecycle::{ActiveDrive, FailedDrive};
 use super::drives::local::{LocalDrive, OpenDrives};
 use super::drives::remote_transport::RemoteTransport;
 use super::drives::survey::SurveyedExternal;
+use super::drives::upkeep::Upkeep;
 use crate::config::EngineConfig;
 use env::TokioEnv;
 use guests::Guests;
@@ -116,6 +117,7 @@ pub(crate) struct DataPlane {
     /// Drives of other nodes, and external drives.
     pub(super) remote: RefCell<BTreeMap<DriveId, Rc<RemoteTransport>>>,
     pub(super) target_names: target_names::TargetNames,
+    pub(super) upkeep: Upkeep,
 }
 
 impl DataPlane {
@@ -156,6 +158,7 @@ impl DataPlane {
         tokio::task::spawn_local(restart_after_panic(panicked, fabric.clone()));
         let followed = Published::new(map.borrow().clone());
         let presenter = Presenter::new(registry.clone(), cluster.id, node, env.clone(), followed.clone());
+        let upkeep = Upkeep::new(env.clone(), Rc::new(GrpcMetadata(client.clone())));
         let ownership = Ownership::new(Parts {
             cluster: cluster.clone(),
             node,
@@ -193,6 +196,7 @@ impl DataPlane {
             missing: RefCell::default(),
             remote: RefCell::default(),
             target_names: Default::default(),
+            upkeep,
         });
         let drives = open_drives.borrow().clone();
         for drive in drives {

@@ -154,6 +154,16 @@ impl Presenter {
         )
     }
 
+    /// Tells the agents that are connected to a local drive that it has grown.
+    pub(crate) fn drive_resized(&self, drive: DriveId) {
+        if let Some(uuid) = self.drives.borrow().get(&drive) {
+            // The namespace exists unless adding the drive failed.
+            let _ = self
+                .registry
+                .namespace_resized(&view::drive_subnqn(self.cluster, *uuid), NSID);
+        }
+    }
+
     /// Stops presenting a local drive.
     pub(crate) fn remove_drive(&self, drive: DriveId) {
         if let Some(uuid) = self.drives.borrow_mut().remove(&drive) {

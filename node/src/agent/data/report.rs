@@ -78,6 +78,7 @@ impl DataPlane {
             true
         });
         self.presenter.report_hosts(&mut report);
+        report.drives.left_out = self.left_out_devices();
         report.unserved = sampler.unserved(now, &map, &report);
         // The volumes may have been assessed just before the latest map arrived.
         let missing = MissingDrives::of(&map).missing;
