@@ -94,6 +94,17 @@ fn defect(cluster: &Cluster, state: &ClusterState, without: Option<DriveId>) -> 
             return Some(format!("the owner of {} reports {redundancy:?}", volume.id));
         }
     }
+    if let Some(outdated) = state
+        .map
+        .drives
+        .values()
+        .find(|drive| state.map.is_outdated(drive))
+    {
+        return Some(format!(
+            "{} is outdated for {:?}",
+            outdated.id, outdated.unverified_volumes
+        ));
+    }
     for (drive, chunks) in &state.chunks {
         if is_alive(cluster, *drive) && !chunks.quarantine.is_empty() {
             return Some(format!("{drive} has {:?} in quarantine", chunks.quarantine));

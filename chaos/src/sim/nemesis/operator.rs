@@ -50,6 +50,8 @@ impl Nemesis {
         };
         match self.between(0, 2) {
             0 => (drain(true), Some(drain(false))),
+            // A drive that is marked out is given up, which with outdated ones would be more than m.
+            1 if !plan.rolled_back.is_empty() => (drain(true), Some(drain(false))),
             1 => (out(true), Some(out(false))),
             _ => {
                 // The faults of the run are chosen for its first geometry, so m must not fall.

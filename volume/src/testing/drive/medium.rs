@@ -9,7 +9,7 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use crate::testing::rng::Rng;
 
 /// See the module. Absent blocks are zeroes.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Medium {
     kept: BTreeMap<u64, Bytes>,
     /// Completed writes that power can still take, oldest first, with the number of the command that made them.

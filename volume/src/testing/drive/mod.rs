@@ -111,6 +111,9 @@ struct State {
     astray: Option<(Astray, u32)>,
 }
 
+/// What a drive held at one moment.
+pub struct Image(Medium);
+
 /// How a drive betrays a write that it answers as done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Astray {
@@ -312,6 +315,19 @@ impl SimDrive {
     /// Loses `count` blocks: they read as zeroes, as after a misplaced deallocate.
     pub fn lose(&self, start: u64, count: u64) {
         self.state.borrow_mut().medium.lose(start, count);
+    }
+
+    /// Takes an image of what the drive holds, its cache included.
+    #[must_use]
+    pub fn image(&self) -> Image {
+        let mut medium = self.state.borrow().medium.clone();
+        medium.flush_before(u64::MAX);
+        Image(medium)
+    }
+
+    /// Makes the drive hold what it held when `image` was taken.
+    pub fn restore(&self, image: &Image) {
+        self.state.borrow_mut().medium = image.0.clone();
     }
 
     /// Makes reads of `block` fail, until it is written.
