@@ -9,6 +9,7 @@
 //! the cluster to say, so two runs of one seed differ in time.
 
 mod observer;
+mod restore;
 mod rot;
 
 use std::collections::BTreeMap;
@@ -37,6 +38,8 @@ enum Scar {
     Rot,
     /// Its file is removed while the agent has it open.
     Removed,
+    /// It is restored from an image that was taken at the start of the run.
+    Restored,
 }
 
 /// Where a node stands.
@@ -113,8 +116,9 @@ impl Nemesis {
         let nodes = agents.list.len();
         // From a third of the run on: before, as many nodes are killed and stopped at once as redundancy covers.
         let from = Instant::now() + (until - Instant::now()) / 3;
-        let scar = match random.random_range(0..4) {
+        let scar = match random.random_range(0..5) {
             0 => None,
+            4 => Some(Scar::Restored),
             1 | 2 => Some(Scar::Rot),
             _ => Some(Scar::Removed),
         }
@@ -143,6 +147,9 @@ impl Nemesis {
     /// # Errors
     /// A process cannot be started or signalled.
     pub fn rage(&mut self, until: Instant, mut tick: impl FnMut() -> bool) -> anyhow::Result<()> {
+        if let Some((node, Scar::Restored, _)) = self.scar {
+            restore::back_up(&self.agents, node)?;
+        }
         let mut next = Instant::now() + Duration::from_secs(2);
         while Instant::now() < until && tick() {
             self.heal_due()?;
@@ -182,6 +189,9 @@ impl Nemesis {
                 missing.join(", ")
             );
             std::thread::sleep(Duration::from_millis(100));
+        }
+        if self.faults.contains_key("restore") {
+            restore::await_repair(&self.agents)?;
         }
         let moves = std::mem::take(&mut self.moves);
         let done = moves.into_iter().filter_map(|thread| thread.join().ok());
@@ -418,6 +428,11 @@ impl Nemesis {
             Scar::Rot => {
                 let flipped = flip_bits(&drive, &mut self.random)?;
                 self.fault("rot", &format!("{}, {flipped} bits flipped", self.name(node)));
+            }
+            Scar::Restored => {
+                self.fault("restore", &format!("the drive of {}", self.name(node)));
+                restore::restore(&mut self.agents, node)?;
+                self.health[node] = Health::Killed(Instant::now());
             }
             Scar::Removed => {
                 self.fault("remove", &format!("the drive file of {}", self.name(node)));

@@ -261,6 +261,7 @@ impl Agent {
         // Its table has no file here: what survives its agent is carried over by `LocalDrive::restarted`.
         let enforced = local_drive::enforce(&local.namespace, &cluster, PersistChange::Keep).await;
         enforced.expect("nobody else reserves a drive of the cluster");
+        self.keep_write_mark(&local).await;
         let reach = LocalReach {
             namespace: local.namespace.clone(),
             host: self.host,

@@ -278,7 +278,7 @@ impl Cluster {
                 .as_ref()
                 .is_some_and(|agent| agent.is_in_service() && !world.is_paused(agent.process.id));
             let long_ago = hurt_at.get(node).is_none_or(|at| at + SETTLED < now);
-            let damaged = self.plan.damaged == Some(node.0);
+            let damaged = self.plan.damaged == Some(node.0) || self.plan.rolled_back.contains(&node.0);
             lives && long_ago && !damaged && server.drive.medium.health() == Health::Serving
         };
         let hurt = servers.len() - servers.iter().filter(whole).count();

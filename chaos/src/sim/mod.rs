@@ -52,6 +52,7 @@ mod recovery;
 mod route;
 mod steps;
 mod watch;
+mod write_marks;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

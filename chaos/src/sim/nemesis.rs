@@ -6,6 +6,7 @@
 
 mod deposed;
 mod operator;
+mod rollback;
 mod stranded;
 
 use std::cell::RefCell;
@@ -45,6 +46,7 @@ pub(super) struct Nemesis {
     rng: RefCell<Rng>,
     /// Until when each node counts as hurt.
     hurt: RefCell<BTreeMap<NodeId, u64>>,
+    backups: RefCell<Vec<rollback::Backup>>,
 }
 
 impl Nemesis {
@@ -53,6 +55,7 @@ impl Nemesis {
             cluster: Rc::clone(cluster),
             rng: RefCell::new(Rng::new(cluster.world().seed()).fork(31)),
             hurt: RefCell::default(),
+            backups: RefCell::default(),
         })
     }
 
@@ -100,6 +103,7 @@ impl Nemesis {
         }
         self.schedule_deletions(&operator, &client);
         self.schedule_interventions(&operator, &client);
+        self.schedule_backups();
         self.schedule_stranding();
         self.schedule_deposition(host);
         if plan.joins {
@@ -196,8 +200,10 @@ impl Nemesis {
         let now = self.cluster.world().now();
         let mut hurt = self.hurt.borrow_mut();
         hurt.retain(|_, until| *until > now.0);
-        if let Some(damaged) = self.cluster.plan.damaged {
-            hurt.insert(NodeId(damaged), u64::MAX);
+        let plan = &self.cluster.plan;
+        if plan.damaged.is_some() || !plan.rolled_back.is_empty() {
+            let damaged = plan.damaged.iter().chain(&plan.rolled_back);
+            hurt.extend(damaged.map(|damaged| (NodeId(*damaged), u64::MAX)));
             let others = hurt.keys().filter(|other| **other != node).count();
             if others >= usize::from(self.cluster.plan.geometry.m) {
                 return false;
@@ -291,6 +297,7 @@ impl Nemesis {
                 self.astray(Astray::Misdirected(by))
             }
             Fault::BitFlip => self.flip_bits(),
+            Fault::Rollback => self.roll_back(),
             Fault::Messages => self.messages(),
             Fault::Partition => self.partition(false),
             Fault::OneWay => self.partition(true),

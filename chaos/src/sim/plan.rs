@@ -33,6 +33,8 @@ pub(super) struct Plan {
     pub(super) length: Duration,
     /// One drive is damaged for good; what else is hurt at once stays within the redundancy that is left.
     pub(super) damaged: Option<u32>,
+    /// The drives that are rolled back, at most m. What else is hurt is bounded as with a damaged drive.
+    pub(super) rolled_back: Vec<u32>,
     /// Whether everything is killed and started again at the end.
     pub(super) restart_all: bool,
     /// A node more joins in the middle.
@@ -83,7 +85,17 @@ impl Plan {
             .iter()
             .any(damages)
             .then(|| rng.between(1, u64::from(nodes)) as u32);
-        if damaged.is_some() {
+        faults.retain(|fault| *fault != Fault::Rollback || damaged.is_none());
+        let mut rolled_back = Vec::new();
+        if faults.contains(&Fault::Rollback) {
+            // A failed drive is given up, and the crash of an owner comes on top.
+            faults.retain(|fault| *fault != Fault::DriveDead);
+            rolled_back.extend(1..=nodes);
+            rng.shuffle(&mut rolled_back);
+            rolled_back.truncate(rng.between(1, u64::from(m)) as usize);
+        }
+        let is_intact = damaged.is_none() && rolled_back.is_empty();
+        if !is_intact {
             // What cannot be told from the loss of several drives would be more than is tolerated.
             let unbounded: BTreeSet<Fault> =
                 [Fault::Messages, Fault::Many, Fault::Partition, Fault::OneWay].into();
@@ -106,6 +118,7 @@ impl Plan {
             faults,
             length: Duration::from_millis(rng.between(6_000, 20_000)),
             damaged,
+            rolled_back,
             restart_all: rng.chance(1, 3) && damaged.is_none(),
             joins: rng.chance(1, 4),
             deletions: if rng.chance(1, 3) {
@@ -121,11 +134,11 @@ impl Plan {
             // A chunk of 1 MiB has 256 rows: the last is a window that never fills.
             window_rows: [64, 128, 256][rng.index(3)],
             caches_written: rng.chance(1, 3),
-            deposes: rng.chance(1, 4),
+            deposes: rng.chance(1, 4) && is_intact,
             rebuild_delay_seconds: [1, 3, 5][rng.index(3)],
             scrub_period_seconds: [0, 0, 8, 30][rng.index(4)],
             interventions: [0, 1, 3][rng.index(3)],
-            loses_metadata: rng.chance(1, 2) && damaged.is_none(),
+            loses_metadata: rng.chance(1, 2) && is_intact,
         }
     }
 

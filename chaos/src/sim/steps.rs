@@ -89,6 +89,8 @@ table_axis!(
         Misdirected = "misdirected",
         /// Bits flip on the medium.
         BitFlip = "bit flip",
+        /// Up to m drives come back as older versions of themselves.
+        Rollback = "rollback",
         /// Messages are lost, late, twice or out of order.
         Messages = "messages",
         /// Two sides that do not reach each other.

@@ -324,6 +324,9 @@ impl Watch {
         let &Landed {
             drive, start, blocks, ..
         } = landed;
+        if start == weft_block::label::write_mark::OFFSET / BLOCK_BYTES as u64 && blocks.len() == 1 {
+            return Ok(());
+        }
         let sender = self.incarnations.borrow().get(&landed.sender).copied();
         let sender = sender.ok_or("nobody's process")?;
         if self.fenced.borrow().contains(&(sender, drive)) {
