@@ -285,9 +285,9 @@ fn a_root_of_version_4_has_flags_and_sections() {
         ..example_root()
     };
     assert_eq!(run(head.load(&*store.handle())).unwrap(), expected);
-    let body = crate::map::root_format::encode_body(&expected);
+    let body = root_format::encode_body(&expected);
     assert_eq!(
-        crate::map::root_format::encode_head(&expected, &body, None),
+        root_format::encode_head(&expected, &body, None),
         bytes
     );
 }
