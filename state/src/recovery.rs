@@ -13,6 +13,7 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::DriveId;
 
 use crate::command::DriveCommand;
+use crate::command::DriveCommand;
 use crate::events::Sender;
 use crate::{ClusterMap, ClusterState, Command, Level, Refusal, Reply, invalid};
 
@@ -73,6 +74,11 @@ impl ClusterMap {
                 | Command::Drive(DriveCommand::Claim { .. } | DriveCommand::Release { .. })
                 | Command::RecordRegistrations { .. }
                 | Command::RecordFenced { .. }
+                | Command::Drive(
+                    DriveCommand::Claim { .. }
+                        | DriveCommand::Release { .. }
+                        | DriveCommand::RecordWriteMark { .. }
+                )
         );
         match &self.outdated {
             Some(outdated) if !is_harmless => {

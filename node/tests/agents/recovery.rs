@@ -128,7 +128,26 @@ fn restored_data_directories_are_noticed_and_recovery_returns_the_newer_writes()
     data_dirs
         .iter()
         .for_each(|data_dir| copy(data_dir, &data_dir.with_extension("backup")));
+    // The backup knows nothing of this drive, and its agent will leave it out.
+    let added = agents.list[1].config.drives[0].path.with_file_name("added.img");
+    fs::File::create(&added).unwrap().set_len(128 << 20).unwrap();
     start_all(&mut agents);
+    let add = [
+        "drive",
+        "add",
+        "--agent",
+        &agents.control_addresses()[1],
+        "--path",
+        added.to_str().unwrap(),
+    ];
+    agents
+        .wait_until("the drive is added", |agents| agents.weft_ok(&add).is_ok())
+        .unwrap();
+    fs::copy(
+        data_dirs[1].join("drives.json"),
+        data_dirs[1].with_extension("backup").join("drives.json"),
+    )
+    .unwrap();
     write(&agents, &old, 0..64, 2);
     let new = volume_with(&agents, "new", "32MiB", "2+1");
     write(&agents, &new, 0..8, 3);
@@ -144,6 +163,7 @@ fn restored_data_directories_are_noticed_and_recovery_returns_the_newer_writes()
     let (code, found) = recover(&agents, &["--dry-run"]);
     assert_eq!(results(&found), json!([["old", "complete"], ["new", "complete"]]));
     assert_eq!((code, &found["recovered"]), (0, &json!(false)));
+    assert_eq!(found["drives_found"], 4, "{found}");
     assert!(has_check(&agents, "metadata_outdated"));
     assert_eq!(recover(&agents, &["--yes"]).1["recovered"], true);
     expect(&agents, &old, 0..64, 2);

@@ -261,6 +261,10 @@ impl ControlPlane {
     }
 
     async fn handle(&mut self, request: AdminRequest) {
+        if !matches!(request, AdminRequest::Recover(..)) {
+            // A survey may still hold drives that this request is about.
+            let _ = self.data.call(async |state| drop(state.reopened.take())).await;
+        }
         // The client may have disconnected. The request's effects stay even if the reply cannot be sent.
         match request {
             AdminRequest::Init(_, reply) if self.recovery.is_under_way() => {

@@ -254,11 +254,11 @@ impl ControlPlane {
         let working = self.working_cluster().await;
         self.recovery.may_read = working.is_none();
         let node = self.new_node(0);
-        let name = node.name.clone();
+        let (name, configs) = (node.name.clone(), self.all_drive_configs()?);
         let drives = match working {
             None => {
                 self.data
-                    .call(async move |state| state.describe_drives(&name).await)
+                    .call(async move |state| state.describe_drives(&name, configs).await)
                     .await?
             }
             Some(_) => Vec::new(),

@@ -61,6 +61,8 @@ const MIN_UPTIME_BEFORE_PANIC_RESTART: Duration = Duration::from_secs(600);
 pub(crate) struct DataThreadState {
     pub(super) drives: OpenDrives,
     pub(super) data_plane: RefCell<Option<Rc<DataPlane>>>,
+    /// The local drives that the agent has left out and that `weft recover` is reading.
+    pub(super) reopened: RefCell<Vec<Rc<LocalDrive>>>,
     /// The external drives that `weft recover` is reading.
     pub(super) surveyed: RefCell<Vec<SurveyedExternal>>,
 }

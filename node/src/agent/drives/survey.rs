@@ -16,8 +16,11 @@ use weft_state::recovery::CatalogDrive;
 
 use super::catalog::catalog_in;
 use super::external::{self, Target};
-use super::local::{cluster_name, short_name};
+use super::local::{LocalDrive, cluster_name, short_name};
+use super::persisted_drives;
+use crate::agent::control::ControlPlane;
 use crate::agent::data::DataThreadState;
+use crate::config::DriveConfig;
 use crate::recover::protocol::{DriveReport, LabelReport};
 use crate::view;
 
@@ -29,19 +32,39 @@ pub(crate) struct SurveyedExternal {
     _controller: Rc<Controller>,
 }
 
+impl ControlPlane {
+    /// Returns the configured drives, and those that were added with `weft drive add`.
+    pub(crate) fn all_drive_configs(&self) -> anyhow::Result<Vec<DriveConfig>> {
+        let configured = &self.config.drives;
+        let mut added = persisted_drives::read(&self.data_dir.join(persisted_drives::FILE))?;
+        added.retain(|added| configured.iter().all(|config| config.path != added.path));
+        Ok(configured.iter().cloned().chain(added).collect())
+    }
+}
+
 impl DataThreadState {
-    /// Describes the local drives of the node called `node`.
-    pub(crate) async fn describe_drives(&self, node: &str) -> Vec<DriveReport> {
+    /// Describes the local drives of the node called `node`. Those of `configs` that the agent has left out are opened for
+    /// this: outdated metadata does not know the drives that were added after it.
+    pub(crate) async fn describe_drives(&self, node: &str, configs: Vec<DriveConfig>) -> Vec<DriveReport> {
+        self.reopened.take();
         let mut reports = Vec::new();
-        let drives = self.drives.borrow().clone();
-        for drive in drives {
-            let label = match label::read(&drive.device()).await {
-                Ok(found) => describe(&drive.device(), &found.label).await,
-                Err(error) => Err(error.into()),
+        for config in configs {
+            let drive = match self.drive(&config.path) {
+                Ok(drive) => Ok(drive),
+                Err(_) => LocalDrive::open(&config, short_name(&config.path))
+                    .await
+                    .inspect(|drive| self.reopened.borrow_mut().push(Rc::clone(drive))),
             };
+            let label = async {
+                let drive = drive?;
+                let found = label::read(&drive.device()).await?;
+                drive.expect_no_foreign_data()?;
+                describe(&drive.device(), &found.label).await
+            };
+            let label = label.await;
             reports.push(DriveReport {
-                location: drive.path.display().to_string(),
-                name: cluster_name(node, &short_name(&drive.path)),
+                location: config.path.display().to_string(),
+                name: cluster_name(node, &short_name(&config.path)),
                 label: label.map_err(|error| format!("{error:#}")),
             });
         }
@@ -65,9 +88,10 @@ impl DataThreadState {
             bail!("drive {} is not external", drive.name);
         };
         let target = Target {
-            address: address
-                .parse()
-                .with_context(|| format!("`{address}` is not HOST:PORT"))?,
+            address: tokio::net::lookup_host(address)
+                .await?
+                .next()
+                .with_context(|| format!("`{address}` has no address"))?,
             subnqn: subnqn.clone(),
             nsid: *nsid,
             hostnqn: view::node_host_nqn(cluster.id, node),
@@ -88,9 +112,10 @@ impl DataThreadState {
 
     /// Returns the open drive `uuid`, local or external, and its label.
     pub(crate) fn surveyed_drive(&self, uuid: DriveUuid) -> anyhow::Result<(Device, Label)> {
-        let drives = self.drives.borrow();
+        let (drives, reopened) = (self.drives.borrow(), self.reopened.borrow());
         let local = drives
             .iter()
+            .chain(reopened.iter())
             .filter_map(|drive| Some((drive.device(), drive.label.borrow().clone().ok()?.label)));
         let surveyed = self.surveyed.borrow();
         let external = surveyed

@@ -286,10 +286,7 @@ fn a_root_of_version_4_has_flags_and_sections() {
     };
     assert_eq!(run(head.load(&*store.handle())).unwrap(), expected);
     let body = root_format::encode_body(&expected);
-    assert_eq!(
-        root_format::encode_head(&expected, &body, None),
-        bytes
-    );
+    assert_eq!(root_format::encode_head(&expected, &body, None), bytes);
 }
 
 #[test]
