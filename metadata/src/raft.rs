@@ -1,5 +1,8 @@
 //! The types that openraft is told to use.
 
+pub(crate) mod pacing;
+pub(crate) mod runtime;
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -32,6 +35,7 @@ openraft::declare_raft_types!(
         R = Reply,
         NodeId = u64,
         Node = openraft::BasicNode,
+        AsyncRuntime = runtime::Runtime,
 );
 
 /// openraft's names, with our configuration.

@@ -27,6 +27,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
@@ -35,6 +36,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::raft::TypeConfig;
+use crate::raft::pacing::SharedPacing;
 use crate::raft::types::{Entry, LogId, Vote};
 use record::RecordKind;
 pub(crate) use wal::SEGMENT_BYTES;
@@ -50,6 +52,7 @@ pub(crate) const ENTRIES_BYTES_MAX: usize = 16 << 20;
 pub(crate) struct LogStore {
     cache: Arc<Mutex<Cache>>,
     writer: Arc<Writer>,
+    pacing: SharedPacing,
 }
 
 /// The log as it will be when everything asked for is written.
@@ -117,7 +120,13 @@ impl LogStore {
         Ok(Self {
             cache: Arc::new(Mutex::new(cache)),
             writer: Arc::new(writer),
+            pacing: SharedPacing::default(),
         })
+    }
+
+    /// The pacing of elections, to which this log reports how long its votes take.
+    pub(crate) fn pacing(&self) -> SharedPacing {
+        self.pacing.clone()
     }
 
     /// The last entry, written or about to be; after [`Self::open`] it is on disk.
@@ -222,7 +231,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.pacing.lock().saving_vote(Instant::now());
         self.write_and_wait(Write::Vote(*vote)).await?;
+        self.pacing.lock().saved_vote(*vote, Instant::now());
         self.cache().head.vote = Some(*vote);
         Ok(())
     }

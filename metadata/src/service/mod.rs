@@ -49,6 +49,7 @@ use weft_state::{ClusterMap, ClusterState, Command, Level, Refusal, Reply};
 use crate::belonging::Own;
 use crate::client::{MESSAGE_BYTES_MAX, MetadataClient};
 use crate::log::{LogStore, SEGMENT_BYTES};
+use crate::raft::pacing::SharedPacing;
 use crate::raft::{Proposal, TypeConfig};
 use crate::store::{Shared, StateMachine};
 
@@ -155,6 +156,7 @@ pub struct MetadataService {
     raft: RaftGroup,
     shared: Arc<Shared>,
     own: Own,
+    pacing: SharedPacing,
     events: mpsc::UnboundedSender<driver::Event>,
     rounds: rounds::Rounds,
     reports: Arc<reports::ReportStore>,
@@ -200,7 +202,11 @@ impl MetadataService {
             recorded: cluster,
             shared: Arc::clone(&shared),
         };
-        let network = network::Network { own: own.clone() };
+        let pacing = log.pacing();
+        let network = network::Network {
+            own: own.clone(),
+            pacing: pacing.clone(),
+        };
         let raft = RaftGroup::new(member, Arc::new(raft_config(timing)?), network, log, machine)
             .await
             .map_err(|error| ServiceError::Raft(error.to_string()))?;
@@ -225,6 +231,7 @@ impl MetadataService {
             raft,
             shared,
             own,
+            pacing,
             events,
             rounds,
             reports,
@@ -299,6 +306,7 @@ impl MetadataService {
         let members = RaftServer::new(RaftService {
             raft: self.raft.clone(),
             shared: Arc::clone(&self.shared),
+            pacing: self.pacing.clone(),
         })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);

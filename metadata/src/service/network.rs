@@ -5,7 +5,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -35,14 +35,16 @@ use crate::belonging::{For, Own};
 use crate::client::{self, MESSAGE_BYTES_MAX};
 use crate::envelope::{self, Kind};
 use crate::raft::TypeConfig;
+use crate::raft::pacing::SharedPacing;
+use crate::raft::runtime::VOTE_TIMEOUT;
 use crate::raft::types::{Snapshot, SnapshotMeta, Vote};
 use crate::store::Shared;
 
 /// A snapshot travels in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
 /// How long entries may take to be on a member's disk. Heartbeats, which need no disk, have openraft's time: less than
-/// their interval.
-const APPEND_PATIENCE: Duration = Duration::from_secs(1);
+/// their interval. A new leader's first entry waits for two syncs.
+const APPEND_PATIENCE: Duration = Duration::from_secs(3);
 /// Between attempts to reach a member that does not answer. Short: a restarted member should not wait for it.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// The same after some seconds. For one that needs a snapshot the leader reads that whole before each attempt.
@@ -56,6 +58,7 @@ type TransferLeaderResponse = openraft::raft::TransferLeaderResponse<TypeConfig>
 #[derive(Clone, Debug)]
 pub(super) struct Network {
     pub(super) own: Own,
+    pub(super) pacing: SharedPacing,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -66,6 +69,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             target,
             fallback: node.addr.clone(),
             own: self.own.clone(),
+            pacing: self.pacing.clone(),
             connected: None,
             keeps_stream: false,
             appends: None,
@@ -87,6 +91,7 @@ pub(super) struct Peer {
     /// The address in the membership.
     fallback: String,
     own: Own,
+    pacing: SharedPacing,
     connected: Option<(String, Channel)>,
     /// Whether this is for heartbeats: the stream of AppendEntries stays open between two calls. Where they are rare it
     /// costs more than it saves: its connection is tested while it is silent.
@@ -159,7 +164,6 @@ impl Peer {
     async fn call<Req, Resp, F>(
         &mut self,
         message: &Req,
-        option: &RPCOption,
         call: impl FnOnce(RaftClient, RaftMessage) -> F,
     ) -> Result<Resp, RPCError<TypeConfig>>
     where
@@ -170,7 +174,7 @@ impl Peer {
         let client = self.client()?;
         let answer = call(client, self.request(message));
         let answer = async { Ok(answer.await?.into_inner()) };
-        self.within(option.soft_ttl(), answer).await
+        self.within(VOTE_TIMEOUT, answer).await
     }
 
     /// Waits for the answer of the peer's openraft, and forgets the connection if it does not come.
@@ -234,20 +238,22 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(&rpc, &option, |mut client, message| async move {
-            client.vote(message).await
-        })
+        self.call(
+            &rpc,
+            |mut client, message| async move { client.vote(message).await },
+        )
         .await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(&rpc, &option, |mut client, message| async move {
+        check_pacing(&self.pacing).map_err(|status| Unreachable::new(&status))?;
+        self.call(&rpc, |mut client, message| async move {
             client.pre_vote(message).await
         })
         .await
@@ -256,9 +262,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse, RPCError<TypeConfig>> {
-        self.call(&req, &option, |mut client, message| async move {
+        self.call(&req, |mut client, message| async move {
             client.transfer_leader(message).await
         })
         .await
@@ -278,7 +284,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             let end = data.len().min((index + 1) * PIECE_BYTES);
             RaftMessage {
                 body: data[index * PIECE_BYTES..end].to_vec(),
-                member: 0,
+                ..RaftMessage::default()
             }
         });
         let messages = tokio_stream::iter(std::iter::once(head).chain(pieces));
@@ -303,6 +309,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 pub struct RaftService {
     pub(super) raft: RaftGroup,
     pub(super) shared: Arc<Shared>,
+    pub(super) pacing: SharedPacing,
 }
 
 impl RaftService {
@@ -326,10 +333,19 @@ impl RaftService {
     }
 }
 
+fn check_pacing(pacing: &SharedPacing) -> Result<(), Status> {
+    match pacing.lock().allows_election(Instant::now()) {
+        true => Ok(()),
+        false => Err(Status::unavailable(
+            "this member is not ready for another election",
+        )),
+    }
+}
+
 fn sealed<T: Serialize>(level: Level, message: &T) -> RaftMessage {
     RaftMessage {
         body: envelope::seal_at(level, Kind::RAFT, message),
-        member: 0,
+        ..RaftMessage::default()
     }
 }
 
@@ -349,7 +365,11 @@ impl grpc::raft_server::Raft for RaftService {
         let answers = requests.into_inner().then(move |request| {
             let service = service.clone();
             async move {
-                let request = service.read(&request?)?;
+                let request: AppendEntriesRequest<TypeConfig> = service.read(&request?)?;
+                service
+                    .pacing
+                    .lock()
+                    .received_append(request.vote, Instant::now());
                 service.reply(service.raft.append_entries(request).await)
             }
         });
@@ -362,6 +382,7 @@ impl grpc::raft_server::Raft for RaftService {
     }
 
     async fn pre_vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
+        check_pacing(&self.pacing)?;
         self.reply(self.raft.pre_vote(self.read(message.get_ref())?).await)
             .map(Response::new)
     }

@@ -8,7 +8,9 @@
     reason = "a test, helpers included, ends at the first thing that goes wrong"
 )]
 
+mod elections;
 mod healing;
+mod slow_disk;
 
 use std::collections::BTreeSet;
 use std::future::Future;

@@ -92,7 +92,8 @@ async fn peer(member: Echo) -> (Peer, tempfile::TempDir) {
         recorded: None,
         shared,
     };
-    let peer = Network { own }.new_heartbeat_client(2, &node).await;
+    let pacing = SharedPacing::default();
+    let peer = Network { own, pacing }.new_heartbeat_client(2, &node).await;
     (peer, directory)
 }
 
