@@ -83,6 +83,8 @@ pub enum Bug {
     RecoverListedBandsOnly,
     /// A drive whose write mark is below the recorded one is not scrubbed.
     TrustOutdatedDrive,
+    /// A reservation table from an older copy of the data directory keeps the incarnations that were fenced since.
+    KeepFencedRegistrants,
 }
 
 impl Bug {
@@ -126,6 +128,7 @@ impl Bug {
         Self::TrustOutdatedMetadata,
         Self::RecoverListedBandsOnly,
         Self::TrustOutdatedDrive,
+        Self::KeepFencedRegistrants,
     ];
 }
 
