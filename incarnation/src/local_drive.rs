@@ -2,11 +2,12 @@
 //! server does in the cluster's own name: the reservation is put in force, and what is dead is fenced.
 
 use futures_util::FutureExt as _;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, join_all};
 use weft_block::Device;
+use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{DriveId, HostId};
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction, ReservationStatus, ReservationType};
-use weft_state::map::{Cluster, ClusterMap, Registration};
+use weft_state::map::{Cluster, ClusterMap, DriveHome, Incarnation, Registration};
 use weft_target::reservation::table::Refused;
 use weft_target::reservation::{ReservationError, ReservedNamespace};
 
@@ -103,36 +104,84 @@ fn has_cluster_registration(report: &ReservationStatus, cluster: &Cluster) -> bo
     registrants.any(|found| found.hostid == host && found.key == key)
 }
 
-/// Registers the living again who are on record as registered on a drive of this server, if its table was lost with the
-/// server's data folder. To be called before [`enforce`]: once the reservation is in force, whoever misses its
-/// registration holds itself to be fenced.
+/// Reconciles the reservation table of a local drive with the map, because the table may have been lost or restored
+/// from an older copy. Registers the live incarnations, and removes the registrants that the map has fenced or
+/// forgotten. Dead ones whose fence is due are left to [`fence_dead`].
 ///
-/// `map` is from after the start of this agent. Only the dead are fenced, and after they are on record as such, so
-/// nobody who lives in `map` was fenced on this drive before.
+/// Call it before [`enforce`], and before the drive serves: an incarnation that misses its registration while the
+/// reservation is in force takes itself for fenced.
+///
+/// `map` must be from after the drive last served. An incarnation is fenced only after its death is committed, so none
+/// that is live in such a map was fenced on this drive.
 ///
 /// # Errors
-/// They could not be made to survive power loss.
+/// The table is full.
 pub async fn restore_registrations(
     namespace: &ReservedNamespace,
     cluster: &Cluster,
     map: &ClusterMap,
     drive: DriveId,
 ) -> Result<(), ReservationError> {
-    if has_cluster_registration(&namespace.report(), cluster) {
+    let report = namespace.report();
+    let Some(known) = map.drives.get(&drive) else {
         return Ok(());
+    };
+    let is_listed = |incarnation: &Incarnation| {
+        let mut registrants = report.registrants.iter();
+        registrants.any(|found| found.hostid == incarnation.host_id)
+    };
+    let record = |incarnation: &Incarnation| known.registrations.get(&incarnation.id).copied();
+    let is_own = |incarnation: &Incarnation| known.home == DriveHome::Node(incarnation.node);
+    let live = map.incarnations.values();
+    let live: Vec<&Incarnation> = live
+        .filter(|found| map.is_live(found.id) && record(found) != Some(Registration::Fenced))
+        .collect();
+    // This incarnation has served the drive before, so the table is current, and `map` may be older than a fence in it.
+    let is_current = live.iter().any(|found| is_own(found) && is_listed(found));
+    // A registration may not be committed yet, so those without a record count too.
+    let missing = live.iter().copied();
+    let missing: Vec<&Incarnation> = missing
+        .filter(|found| !is_current && !is_own(found) && !is_listed(found))
+        .collect();
+    let is_expected = |host: HostId| {
+        let mut expected = live.iter().copied().chain(map.fences_due(drive));
+        host == cluster.fencing_host_id || expected.any(|found| found.host_id == host)
+    };
+    let stale = report.registrants.iter().map(|found| found.hostid);
+    let stale: Vec<HostId> = stale
+        .filter(|host| !is_expected(*host) && !planted(Bug::KeepFencedRegistrants))
+        .collect();
+    let lost = missing.iter().filter(|found| record(found).is_some()).count();
+    if lost > 0 {
+        tracing::warn!(
+            drive = known.name,
+            restored = lost,
+            removed = stale.len(),
+            "the drive's reservation table was lost or outdated; correcting it from the cluster map"
+        );
+    } else if !stale.is_empty() {
+        tracing::info!(
+            drive = known.name,
+            removed = stale.len(),
+            "removing former incarnations from the drive's reservation table"
+        );
     }
-    let on_record = map.drives.get(&drive).into_iter();
-    let registered = on_record
-        .flat_map(|drive| &drive.registrations)
-        .filter(|(id, registration)| **registration == Registration::Registered && map.is_live(**id))
-        .filter_map(|(id, _)| map.incarnations.get(id));
-    for living in registered {
-        let (register, keep) = (RegisterAction::Register, PersistChange::Keep);
-        namespace
-            .register(living.host_id, register, true, 0, living.key, keep)
-            .await?;
-    }
-    Ok(())
+    let removals = stale.iter().map(|host| (*host, RegisterAction::Unregister, 0));
+    let additions = missing
+        .iter()
+        .map(|found| (found.host_id, RegisterAction::Register, found.key));
+    // Concurrent changes share one write of the table's file.
+    let changes = removals
+        .chain(additions)
+        .map(|(host, action, key)| namespace.register(host, action, true, 0, key, PersistChange::Keep));
+    join_all(changes)
+        .await
+        .into_iter()
+        .try_for_each(|changed| match changed {
+            // The change is in effect, and the next start makes it again.
+            Err(ReservationError::NotPersisted(_)) => Ok(()),
+            changed => changed,
+        })
 }
 
 /// Fences an incarnation that has died on a drive of this server. Done when nothing of it is left in execution there.
