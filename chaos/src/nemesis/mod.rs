@@ -8,6 +8,7 @@
 //! The seed decides which fault comes next, on whom, for how long and after which pause; when a node has healed is for
 //! the cluster to say, so two runs of one seed differ in time.
 
+mod backup;
 mod observer;
 mod restore;
 mod rot;
@@ -23,6 +24,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use weft_node::local_cluster::Agents;
 
+use self::backup::Backup;
 use self::observer::{Observer, View};
 use self::rot::flip_bits;
 use crate::clients::Volume;
@@ -30,6 +32,9 @@ use crate::isolation::{Networks, SmallFileSystem, Throttle};
 
 /// How long a cluster without faults may take to serve everything again. Generous: a slow machine is not a failure.
 const HEAL_LIMIT: Duration = Duration::from_secs(180);
+
+/// Victims that are drawn in search of one with a backup.
+const RESTORE_DRAWS: u32 = 16;
 
 /// What lasting harm a run does to one drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +86,8 @@ pub struct Nemesis {
     tools: Tools,
     /// Cuts in force, by the node that they are done to.
     cuts: Vec<(usize, usize, usize)>,
+    /// An older copy of each node's data directory, once the node has been killed.
+    backups: BTreeMap<usize, Backup>,
     observer: Observer,
     moves: Vec<JoinHandle<bool>>,
     /// Faults so far, by kind.
@@ -135,6 +142,7 @@ impl Nemesis {
             hurt_max: 2,
             tools,
             cuts: Vec::new(),
+            backups: BTreeMap::new(),
             moves: Vec::new(),
             faults: BTreeMap::new(),
             moved: 0,
@@ -225,7 +233,8 @@ impl Nemesis {
             return self.injure(node, scar);
         }
         match self.random.random_range(0..100) {
-            0..25 => self.kill(),
+            0..17 => self.kill(),
+            17..25 => self.restore(),
             25..45 => self.stop(),
             45..65 => self.cut(),
             65..73 => self.slow(),
@@ -248,6 +257,27 @@ impl Nemesis {
         let down = self.draw_ms(100, 15_000);
         self.fault("kill", &format!("{}, down for {down:?}", self.name(node)));
         self.agents.kill(node)?;
+        if !self.backups.contains_key(&node) {
+            let backup = Backup::take(&self.agents.list[node].config.data_dir)?;
+            self.backups.insert(node, backup);
+        }
+        self.health[node] = Health::Killed(Instant::now() + down);
+        Ok(())
+    }
+
+    /// Kills a node, and replaces its data directory with the copy that was taken when it was first killed.
+    fn restore(&mut self) -> anyhow::Result<()> {
+        let mut draw = |_| self.victim(false).filter(|node| self.backups.contains_key(node));
+        let Some(node) = (0..RESTORE_DRAWS).find_map(&mut draw) else {
+            return self.kill();
+        };
+        let down = self.draw_ms(100, 15_000);
+        self.fault(
+            "restore",
+            &format!("the data directory of {}, down for {down:?}", self.name(node)),
+        );
+        self.agents.kill(node)?;
+        self.backups[&node].restore()?;
         self.health[node] = Health::Killed(Instant::now() + down);
         Ok(())
     }

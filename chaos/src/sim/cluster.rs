@@ -24,6 +24,7 @@ use weft_volume::testing::drive::{DriveSpec, Health};
 use weft_volume::testing::rng::Rng;
 
 use super::agent::Agent;
+use super::backups::Backups;
 use super::drive::LocalDrive;
 use super::network::Network;
 use super::plan::Plan;
@@ -51,6 +52,7 @@ pub(super) struct Cluster {
     pub(super) steps: Rc<Steps>,
     pub(super) watch: Watch,
     pub(super) coverage: RefCell<Coverage>,
+    pub(super) backups: Backups,
     servers: RefCell<BTreeMap<NodeId, Server>>,
     rng: RefCell<Rng>,
     working: Cell<bool>,
@@ -83,6 +85,7 @@ impl Cluster {
             steps: Rc::default(),
             watch: Watch::default(),
             coverage: RefCell::default(),
+            backups: Backups::default(),
             servers: RefCell::default(),
             rng: RefCell::new(rng.fork(23)),
             working: Cell::new(true),
@@ -438,9 +441,17 @@ impl Cluster {
 
     /// Nobody serves the drive of a server any more.
     fn restart_drive(&self, node: NodeId, power: bool) {
-        self.local_drive(node).medium.restart(power);
+        // The other servers have not fenced the agent yet, which makes this the worst moment for their backups.
+        self.take_backups();
+        let drive = self.local_drive(node);
+        drive.medium.restart(power);
+        self.replace_drive(node, drive.restarted());
+    }
+
+    /// Sets what the next agent of a server finds.
+    pub(super) fn replace_drive(&self, node: NodeId, drive: LocalDrive) {
         if let Some(server) = self.servers.borrow_mut().get_mut(&node) {
-            server.drive = Rc::new(server.drive.restarted());
+            server.drive = Rc::new(drive);
         }
     }
 

@@ -15,7 +15,7 @@ use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
 use weft_buffer::Bytes;
 use weft_incarnation::published::Published;
 use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId};
-use weft_proto::nvme::reservation::{PersistChange, RegisterAction};
+use weft_proto::nvme::reservation::{PersistChange, RegisterAction, ReservationStatus};
 use weft_proto::units::{Lba, LbaRange};
 use weft_target::reservation::ReservedNamespace;
 use weft_volume::testing::answer::answer;
@@ -105,8 +105,12 @@ impl LocalDrive {
     /// The drive as the next agent of its server finds it: nothing in execution, and the reservations that its file
     /// tells of.
     pub(super) fn restarted(&self) -> Self {
+        self.with_table(&self.namespace.report())
+    }
+
+    /// The drive as the next agent finds it if its reservation file has these contents.
+    pub(super) fn with_table(&self, report: &ReservationStatus) -> Self {
         let restarted = Self::new(Rc::clone(&self.medium));
-        let report = self.namespace.report();
         for registrant in &report.registrants {
             let (host, key) = (registrant.hostid, registrant.key);
             let (register, keep) = (RegisterAction::Register, PersistChange::Keep);

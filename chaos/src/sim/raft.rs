@@ -9,7 +9,7 @@
 //! openraft).
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,6 +85,8 @@ pub(super) struct Raft {
     leader: RefCell<Option<Leader>>,
     term: Cell<u64>,
     voters: Vec<NodeId>,
+    /// Voters whose log is outdated. They count for no majority until a leader has taken them in as new members.
+    rejoining: RefCell<BTreeSet<NodeId>>,
     /// Since when nobody leads, and when the next election is decided.
     vacant: RefCell<Option<(Under, u64)>>,
     applied: Cell<u64>,
@@ -104,6 +106,7 @@ impl Raft {
             leader: RefCell::new(None),
             term: Cell::new(0),
             voters,
+            rejoining: RefCell::default(),
             vacant: RefCell::new(None),
             applied: Cell::new(0),
         }
@@ -148,6 +151,18 @@ impl Raft {
 
     pub(super) fn voters(&self) -> &[NodeId] {
         &self.voters
+    }
+
+    /// Takes a server's vote until it has rejoined. Returns `false`, and does nothing, if no majority would be left.
+    pub(super) fn outdate(&self, node: NodeId) -> bool {
+        let mut rejoining = self.rejoining.borrow_mut();
+        let others = rejoining.iter().filter(|other| **other != node).count();
+        let is_voter = self.voters.contains(&node);
+        let is_tolerated = !is_voter || others < self.voters.len() / 2;
+        if is_voter && is_tolerated {
+            rejoining.insert(node);
+        }
+        is_tolerated
     }
 
     /// Applies one committed command, and has every invariant of the state checked.
@@ -195,7 +210,9 @@ impl Cluster {
     fn commands_majority(&self, agent: &Agent) -> bool {
         let world = self.world();
         let runs = |agent: &Agent| !agent.process.is_dead() && !world.is_paused(agent.process.id);
-        let reached = self.raft.voters.iter().filter(|voter| {
+        let rejoining = self.raft.rejoining.borrow();
+        let voters = self.raft.voters.iter().filter(|voter| !rejoining.contains(voter));
+        let reached = voters.filter(|voter| {
             self.agent(**voter).is_some_and(|other| {
                 runs(&other)
                     && (other.node == agent.node
@@ -203,7 +220,7 @@ impl Cluster {
                             && !self.network.is_cut(other.node, agent.node))
             })
         });
-        runs(agent) && reached.count() > self.raft.voters.len() / 2
+        runs(agent) && !rejoining.contains(&agent.node) && reached.count() > self.raft.voters.len() / 2
     }
 
     fn elect(self: &Rc<Self>) {
@@ -216,6 +233,9 @@ impl Cluster {
         };
         if led {
             self.raft.vacant.borrow_mut().take();
+            let has_started = |agent: Rc<Agent>| agent.incarnation.get().is_some();
+            let mut rejoining = self.raft.rejoining.borrow_mut();
+            rejoining.retain(|node| !self.agent(*node).is_some_and(has_started));
             return;
         }
         let due = match &*self.raft.vacant.borrow() {

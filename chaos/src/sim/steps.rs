@@ -101,6 +101,8 @@ table_axis!(
         NoMetadata = "no metadata",
         /// A clock goes wrong by half a percent.
         Drift = "drift",
+        /// A server's data directory comes back as an older copy.
+        Restore = "old data dir",
     }
 );
 
