@@ -258,6 +258,9 @@ impl Agent {
             .clone()
             .expect("a cluster with an identity");
         self.process.spawn(local.namespace.finish_dropped());
+        let map = self.map.borrow().clone();
+        let restored = local_drive::restore_registrations(&local.namespace, &cluster, &map, local.id).await;
+        restored.expect("the table has room for every incarnation");
         // Its table has no file here: what survives its agent is carried over by `LocalDrive::restarted`.
         let enforced = local_drive::enforce(&local.namespace, &cluster, PersistChange::Keep).await;
         enforced.expect("nobody else reserves a drive of the cluster");
@@ -270,6 +273,7 @@ impl Agent {
         fabric.add(local.id, Rc::new(OwnDrive { reach, device }));
         let map = self.map.borrow().clone();
         self.fence_local(&local, &map).await;
+        self.cluster.check_restored_table(self.node);
         *self.served.borrow_mut() = Some(Rc::clone(&local));
         self.cluster.note_hurt(self.node);
         self.process.spawn(Rc::clone(self).watch_health(local));

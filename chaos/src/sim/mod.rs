@@ -33,6 +33,7 @@
 
 mod agent;
 mod association;
+mod backups;
 mod client;
 mod cluster;
 mod command;

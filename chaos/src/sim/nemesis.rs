@@ -303,6 +303,9 @@ impl Nemesis {
             Fault::OneWay => self.partition(true),
             Fault::NoMetadata => self.no_metadata(),
             Fault::Drift => self.drift(),
+            Fault::Restore => self
+                .victim(Duration::from_secs(2))
+                .filter(|node| self.cluster.restore_data_dir(*node)),
         };
         if let Some(whom) = struck {
             self.note_struck(fault, whom, &met);
