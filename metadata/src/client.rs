@@ -11,6 +11,7 @@
 //! requests may come from any other, a data core's included.
 
 mod report;
+mod seeds;
 mod session;
 
 use std::collections::{BTreeMap, BTreeSet};

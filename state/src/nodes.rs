@@ -118,6 +118,17 @@ impl ClusterState {
             data_dir,
             max_level: _,
         } = update;
+        // Two copies of a server would otherwise take the node from each other, over and over.
+        if self.map.level >= Level::RECOVERY
+            && node.state == NodeState::Up
+            && node.control_address != control_address
+        {
+            let running = &node.control_address;
+            return Err(invalid(
+                "control_address",
+                &format!("the node's agent still runs at {running}; stop it first"),
+            ));
+        }
         let updated = Node {
             name,
             rack,

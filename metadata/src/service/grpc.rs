@@ -19,6 +19,7 @@ use weft_state::map::node_of;
 use weft_state::propose;
 use weft_state::{ClusterState, Command, Level, Refusal, Reply};
 
+use super::addresses::Addresses;
 use super::driver::Event;
 use super::monitor::Monitor;
 use super::policies::unix_now;
@@ -48,6 +49,7 @@ pub struct ClientService {
     pub(super) rounds: Rounds,
     pub(super) reports: Arc<ReportStore>,
     pub(super) guide: Arc<OnceLock<MetadataClient>>,
+    pub(super) addresses: Addresses,
     /// The highest level that each incarnation has reported in a session with this member.
     pub(super) reported_levels: Arc<Mutex<BTreeMap<IncarnationId, Level>>>,
 }
@@ -182,8 +184,7 @@ impl ClientService {
 
     fn address_of(&self, member: Option<u64>) -> Option<String> {
         let node = node_of(member?);
-        self.shared
-            .read(|state| Some(state.map.nodes.get(&node)?.control_address.clone()))
+        self.shared.read(|state| self.addresses.of(&state.map, node))
     }
 
     /// `None` while this member leads; otherwise who does.

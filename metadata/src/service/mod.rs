@@ -4,6 +4,7 @@
 //! until the leader asks it to join. The first agent [`MetadataService::bootstrap`]s the group.
 //!
 //! - [`grpc`]: what clients call; [`network`]: what members call;
+//! - [`admission`]: whether this member may take part; [`addresses`]: where members that have moved are;
 //! - [`driver`]: the leader's duties; [`membership`]: who votes;
 //! - [`reports`]: what agents tell the leader; [`policies`]: what it decides from that.
 //!
@@ -12,6 +13,8 @@
 //!
 //! What drives openraft answers in boxes: an `async fn` is compiled by whoever awaits it, and openraft with it.
 
+mod addresses;
+mod admission;
 mod driver;
 mod grpc;
 mod membership;
@@ -38,6 +41,7 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::server::TcpIncoming;
+use weft_proto::grpc::metadata::admission_server::AdmissionServer;
 use weft_proto::grpc::metadata::metadata_server::MetadataServer;
 use weft_proto::grpc::metadata::raft_server::RaftServer;
 use weft_proto::id::{ClusterId, NodeId};
@@ -49,10 +53,11 @@ use weft_state::{ClusterMap, ClusterState, Command, Level, Refusal, Reply};
 use crate::belonging::Own;
 use crate::client::{MESSAGE_BYTES_MAX, MetadataClient};
 use crate::log::{LogStore, SEGMENT_BYTES};
-use crate::raft::pacing::SharedPacing;
 use crate::raft::{Proposal, TypeConfig};
 use crate::store::{Shared, StateMachine};
 
+pub use admission::record::{forget_incarnation, record_incarnation};
+pub use admission::{Admission, Exclusion, LIVE_ELSEWHERE_TIMEOUT};
 pub use grpc::ClientService;
 pub use monitor::Monitor;
 pub use network::RaftService;
@@ -156,7 +161,8 @@ pub struct MetadataService {
     raft: RaftGroup,
     shared: Arc<Shared>,
     own: Own,
-    pacing: SharedPacing,
+    network: network::Network,
+    greeter: admission::Greeter,
     events: mpsc::UnboundedSender<driver::Event>,
     rounds: rounds::Rounds,
     reports: Arc<reports::ReportStore>,
@@ -171,17 +177,30 @@ impl MetadataService {
     /// # Errors
     /// [`ServiceError`] if the storage does not open or is damaged.
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, ServiceError>> {
-        Self::open(config).boxed()
+        Self::open(config, None).boxed()
     }
 
-    async fn open(config: Config) -> Result<Self, ServiceError> {
+    /// Like [`MetadataService::start`], but the member takes part only after the other nodes have confirmed that it is
+    /// neither outdated nor a copy of a running node ([`MetadataService::admission`]). It tells them that it is at
+    /// `control_address`, and finds them through its own map and [`MetadataService::set_guide`].
+    ///
+    /// # Errors
+    /// As [`MetadataService::start`].
+    pub fn start_at(
+        config: Config,
+        control_address: String,
+    ) -> BoxFuture<'static, Result<Self, ServiceError>> {
+        Self::open(config, Some(control_address)).boxed()
+    }
+
+    async fn open(config: Config, control_address: Option<String>) -> Result<Self, ServiceError> {
         let Config {
             directory,
             member,
             cluster,
             timing,
         } = config;
-        let folder = directory.clone();
+        let (folder, files) = (directory.clone(), directory.clone());
         let (log, machine) = tokio::task::spawn_blocking(move || {
             let log = LogStore::open(&directory.join(LOG), SEGMENT_BYTES)?;
             // A restart replays an eighth of what a snapshot alone would leave to it.
@@ -198,18 +217,26 @@ impl MetadataService {
             _ => ServiceError::Storage(error),
         })?;
         let shared = machine.shared();
+        let reader = log.clone();
         let own = Own {
             recorded: cluster,
             shared: Arc::clone(&shared),
         };
-        let pacing = log.pacing();
         let network = network::Network {
             own: own.clone(),
-            pacing: pacing.clone(),
+            pacing: log.pacing(),
+            gate: admission::Gate::held(),
+            addresses: addresses::Addresses::default(),
         };
-        let raft = RaftGroup::new(member, Arc::new(raft_config(timing)?), network, log, machine)
-            .await
-            .map_err(|error| ServiceError::Raft(error.to_string()))?;
+        let raft = RaftGroup::new(
+            member,
+            Arc::new(raft_config(timing)?),
+            network.clone(),
+            log,
+            machine,
+        )
+        .await
+        .map_err(|error| ServiceError::Raft(error.to_string()))?;
         crate::metrics::no_deaths_yet();
         let (events, received) = mpsc::unbounded_channel();
         let rounds = rounds::Rounds::from_now();
@@ -222,7 +249,15 @@ impl MetadataService {
             reports: Arc::clone(&reports),
             voter_patience: timing.voter_patience,
         };
+        // openraft has aligned the log with the snapshot by now.
+        let log_end = reader.end();
+        let guide = Arc::default();
+        let greeter = admission::Greeter::new(raft.clone(), network.clone(), Arc::clone(&guide), files);
+        if control_address.is_none() {
+            greeter.admit(None);
+        }
         let tasks = vec![
+            tokio::spawn(greeter.clone().run(control_address, log_end)),
             tokio::spawn(driver.clone().run(received)),
             tokio::spawn(driver.clone().run_policies()),
             tokio::spawn(driver.run_membership()),
@@ -231,11 +266,12 @@ impl MetadataService {
             raft,
             shared,
             own,
-            pacing,
+            network,
+            greeter,
             events,
             rounds,
             reports,
-            guide: Arc::default(),
+            guide,
             tasks,
         })
     }
@@ -250,6 +286,7 @@ impl MetadataService {
     }
 
     async fn begin(&self, cluster: Cluster, first: NewNode) -> Result<NodeId, ServiceError> {
+        self.greeter.admit(None);
         let this = *self.raft.node_id();
         let member = BasicNode {
             addr: first.control_address.clone(),
@@ -299,18 +336,20 @@ impl MetadataService {
             rounds: self.rounds,
             reports: Arc::clone(&self.reports),
             guide: Arc::clone(&self.guide),
+            addresses: self.network.addresses.clone(),
             reported_levels: Arc::default(),
         })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let members = RaftServer::new(RaftService {
             raft: self.raft.clone(),
-            shared: Arc::clone(&self.shared),
-            pacing: self.pacing.clone(),
+            network: self.network.clone(),
         })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let greetings = AdmissionServer::new(self.greeter.clone());
         routes
+            .add_service(InterceptedService::new(greetings, self.own.clone()))
             .add_service(InterceptedService::new(clients, self.own.clone()))
             .add_service(InterceptedService::new(members, self.own.clone()))
     }
@@ -319,6 +358,12 @@ impl MetadataService {
     /// Raft group, and learns from that client where to send a command line that asks it for the leader.
     pub fn set_guide(&self, client: &MetadataClient) {
         self.guide.get_or_init(|| client.clone());
+    }
+
+    /// Returns a handle that follows whether this member takes part in Raft.
+    #[must_use]
+    pub fn admission(&self) -> Admission {
+        self.network.gate.watch()
     }
 
     /// Whether this member has ever been part of a group.
@@ -404,6 +449,7 @@ impl MetadataService {
             for task in self.tasks.drain(..) {
                 task.abort();
             }
+            self.network.gate.abandon();
             if let Err(error) = self.raft.shutdown().await {
                 tracing::warn!(%error, "the Raft member did not shut down cleanly");
             }
@@ -460,6 +506,14 @@ fn raft_config(timing: Timing) -> Result<openraft::Config, ServiceError> {
         replication_lag_threshold: timing.snapshot_entries * 2,
         // A member that was cut off must not depose a leader that works, when it comes back.
         enable_pre_vote: Some(true),
+        // Until the member is admitted.
+        enable_elect: false,
+        // A leader that was restored from an older copy would resume its term, and write other entries under log IDs
+        // that it has used before.
+        enable_leader_restore: Some(false),
+        // A follower that has lost entries and does not notice, such as one of an older release, catches up again.
+        // Otherwise its replication would be stuck until the next election.
+        allow_log_reversion: Some(true),
         ..openraft::Config::default()
     }
     .validate()

@@ -1,10 +1,10 @@
 //! Raft's messages between members: openraft's network traits over gRPC, and the other end.
 //!
 //! A message is an envelope with openraft's own type in CBOR. A member is reached at the control address that the
-//! cluster map has for it now; the address in the membership only counts until the map has one.
+//! cluster map has for it now, or that it has announced since; the address in the membership only counts until the map
+//! has one.
 
 use std::future::Future;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -31,14 +31,15 @@ use weft_state::Level;
 use weft_state::map::node_of;
 
 use super::RaftGroup;
+use super::addresses::Addresses;
+use super::admission::Gate;
 use crate::belonging::{For, Own};
 use crate::client::{self, MESSAGE_BYTES_MAX};
 use crate::envelope::{self, Kind};
 use crate::raft::TypeConfig;
 use crate::raft::pacing::SharedPacing;
 use crate::raft::runtime::VOTE_TIMEOUT;
-use crate::raft::types::{Snapshot, SnapshotMeta, Vote};
-use crate::store::Shared;
+use crate::raft::types::{LogId, Snapshot, SnapshotMeta, Vote};
 
 /// A snapshot travels in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
@@ -59,6 +60,21 @@ type TransferLeaderResponse = openraft::raft::TransferLeaderResponse<TypeConfig>
 pub(super) struct Network {
     pub(super) own: Own,
     pub(super) pacing: SharedPacing,
+    pub(super) gate: Gate,
+    pub(super) addresses: Addresses,
+}
+
+impl Network {
+    /// Checks that this member may send or grant a pre-vote for a candidate whose log ends at `last`.
+    fn check_pre_vote(&self, last: Option<LogId>) -> Result<(), Status> {
+        self.gate.check_candidate(last)?;
+        match self.pacing.lock().allows_election(Instant::now()) {
+            true => Ok(()),
+            false => Err(Status::unavailable(
+                "this member is not ready for another election",
+            )),
+        }
+    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -68,8 +84,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
         Peer {
             target,
             fallback: node.addr.clone(),
-            own: self.own.clone(),
-            pacing: self.pacing.clone(),
+            network: self.clone(),
+            acknowledged: None,
             connected: None,
             keeps_stream: false,
             appends: None,
@@ -90,8 +106,9 @@ pub(super) struct Peer {
     target: u64,
     /// The address in the membership.
     fallback: String,
-    own: Own,
-    pacing: SharedPacing,
+    network: Network,
+    /// The last entry that the member has acknowledged through this value.
+    acknowledged: Option<LogId>,
     connected: Option<(String, Channel)>,
     /// Whether this is for heartbeats: the stream of AppendEntries stays open between two calls. Where they are rare it
     /// costs more than it saves: its connection is tested while it is silent.
@@ -129,13 +146,13 @@ impl Appends {
 
 impl Peer {
     fn client(&mut self) -> Result<RaftClient, Unreachable<TypeConfig>> {
-        let address = self
-            .own
+        let Network {
+            own, gate, addresses, ..
+        } = &self.network;
+        gate.check().map_err(|status| Unreachable::new(&status))?;
+        let address = own
             .shared
-            .read(|state| {
-                let node = state.map.nodes.get(&node_of(self.target));
-                node.map(|node| node.control_address.clone())
-            })
+            .read(|state| addresses.of(&state.map, node_of(self.target)))
             .unwrap_or_else(|| self.fallback.clone());
         let channel = match &self.connected {
             Some((known, channel)) if *known == address => channel.clone(),
@@ -147,7 +164,7 @@ impl Peer {
                 channel
             }
         };
-        let channel = InterceptedService::new(channel, For(self.own.id()));
+        let channel = InterceptedService::new(channel, For(own.id()));
         Ok(RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
@@ -156,7 +173,7 @@ impl Peer {
     fn request<T: Serialize>(&self, message: &T) -> RaftMessage {
         RaftMessage {
             member: self.target,
-            ..sealed(self.own.shared.level(), message)
+            ..sealed(self.network.own.shared.level(), message)
         }
     }
 
@@ -208,7 +225,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let client = self.client()?;
-        let request = self.request(&rpc);
+        let request = RaftMessage {
+            // openraft's heartbeats name the last entry that the member has acknowledged.
+            previous_is_acknowledged: self.keeps_stream || rpc.prev_log_id <= self.acknowledged,
+            ..self.request(&rpc)
+        };
         // Not kept meanwhile: this may be given up half-way.
         let kept = self.appends.take();
         let mut appends = None;
@@ -231,6 +252,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             false => option.soft_ttl().max(APPEND_PATIENCE),
         };
         let response = self.within(patience, answer).await;
+        if let Ok(AppendEntriesResponse::Success) = response {
+            let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+            self.acknowledged = self.acknowledged.max(last);
+        }
         self.appends = appends.filter(|_| self.keeps_stream);
         response
     }
@@ -252,7 +277,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        check_pacing(&self.pacing).map_err(|status| Unreachable::new(&status))?;
+        let checked = self.network.check_pre_vote(rpc.last_log_id);
+        checked.map_err(|status| Unreachable::new(&status))?;
         self.call(&rpc, |mut client, message| async move {
             client.pre_vote(message).await
         })
@@ -308,14 +334,30 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 #[derive(Clone, Debug)]
 pub struct RaftService {
     pub(super) raft: RaftGroup,
-    pub(super) shared: Arc<Shared>,
-    pub(super) pacing: SharedPacing,
+    pub(super) network: Network,
 }
 
 impl RaftService {
+    async fn append(&self, message: RaftMessage) -> Result<RaftMessage, Status> {
+        let request: AppendEntriesRequest<TypeConfig> = self.read(&message)?;
+        let Network { pacing, gate, .. } = &self.network;
+        pacing.lock().received_append(request.vote, Instant::now());
+        let acknowledged = request.prev_log_id.filter(|_| message.previous_is_acknowledged);
+        let response = self.raft.append_entries(request).await;
+        // A conflict means that the sender is still this member's leader, so no other one has truncated the entry.
+        if let (Ok(AppendEntriesResponse::Conflict), Some(lost)) = (&response, acknowledged) {
+            gate.outdate(format!(
+                "the leader has this member's acknowledgement of entry {}, which its log lacks",
+                lost.index
+            ));
+            gate.check()?;
+        }
+        self.reply(response)
+    }
+
     fn reply<T: Serialize, E: std::fmt::Display>(&self, result: Result<T, E>) -> Result<RaftMessage, Status> {
         match result {
-            Ok(value) => Ok(sealed(self.shared.level(), &value)),
+            Ok(value) => Ok(sealed(self.network.own.shared.level(), &value)),
             Err(error) => Err(Status::internal(error.to_string())),
         }
     }
@@ -324,21 +366,13 @@ impl RaftService {
     /// what that one had.
     fn read<T: DeserializeOwned>(&self, request: &RaftMessage) -> Result<T, Status> {
         if request.member == *self.raft.node_id() {
+            self.network.gate.check()?;
             read(request)
         } else {
             Err(Status::not_found(
                 "another member of the metadata service is here now",
             ))
         }
-    }
-}
-
-fn check_pacing(pacing: &SharedPacing) -> Result<(), Status> {
-    match pacing.lock().allows_election(Instant::now()) {
-        true => Ok(()),
-        false => Err(Status::unavailable(
-            "this member is not ready for another election",
-        )),
     }
 }
 
@@ -364,27 +398,21 @@ impl grpc::raft_server::Raft for RaftService {
         let service = self.clone();
         let answers = requests.into_inner().then(move |request| {
             let service = service.clone();
-            async move {
-                let request: AppendEntriesRequest<TypeConfig> = service.read(&request?)?;
-                service
-                    .pacing
-                    .lock()
-                    .received_append(request.vote, Instant::now());
-                service.reply(service.raft.append_entries(request).await)
-            }
+            async move { service.append(request?).await }
         });
         Ok(Response::new(answers.boxed()))
     }
 
     async fn vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        self.reply(self.raft.vote(self.read(message.get_ref())?).await)
-            .map(Response::new)
+        let request: VoteRequest<TypeConfig> = self.read(message.get_ref())?;
+        self.network.gate.check_candidate(request.last_log_id)?;
+        self.reply(self.raft.vote(request).await).map(Response::new)
     }
 
     async fn pre_vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        check_pacing(&self.pacing)?;
-        self.reply(self.raft.pre_vote(self.read(message.get_ref())?).await)
-            .map(Response::new)
+        let request: VoteRequest<TypeConfig> = self.read(message.get_ref())?;
+        self.network.check_pre_vote(request.last_log_id)?;
+        self.reply(self.raft.pre_vote(request).await).map(Response::new)
     }
 
     async fn transfer_leader(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {

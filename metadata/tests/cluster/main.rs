@@ -10,6 +10,7 @@
 
 mod elections;
 mod healing;
+mod outdated;
 mod slow_disk;
 
 use std::collections::BTreeSet;

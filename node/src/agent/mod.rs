@@ -20,6 +20,8 @@ use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
+use weft_metadata::service::Exclusion;
+
 use crate::config::Config;
 use control::ExitReason;
 
@@ -35,17 +37,28 @@ pub(crate) fn main(config: &Path, exit_with_stdin: bool) -> u8 {
     match exit {
         Ok(ExitReason::Shutdown) => 0,
         Ok(ExitReason::Fenced) => {
-            // A fenced incarnation never serves again, so re-execute the same binary with the same arguments.
+            // A fenced incarnation never serves again.
             tracing::warn!("agent fenced; coming back as a new incarnation");
-            let error = std::process::Command::new(running_binary())
-                .args(std::env::args_os().skip(1))
-                .exec();
-            report_fatal(&format!(
-                "cannot re-execute the agent after it was fenced: {error}; start it again"
-            ))
+            restart("after it was fenced")
         }
-        Err(error) => report_fatal(&format!("{error:#}")),
+        Err(error) => match error.downcast_ref() {
+            Some(outdated @ Exclusion::Outdated { .. }) => {
+                tracing::warn!("{outdated}; the agent restarts");
+                restart("as a new Raft member")
+            }
+            _ => report_fatal(&format!("{error:#}")),
+        },
     }
+}
+
+/// Re-executes the same binary with the same arguments. Returns the exit code if that fails.
+fn restart(occasion: &str) -> u8 {
+    let error = std::process::Command::new(running_binary())
+        .args(std::env::args_os().skip(1))
+        .exec();
+    report_fatal(&format!(
+        "cannot re-execute the agent {occasion}: {error}; start it again"
+    ))
 }
 
 /// Prints a fatal error and returns the exit code. Does not panic if standard error is full or closed.

@@ -149,3 +149,28 @@ fn the_reserve_follows_the_replicated_constants() {
         "invalid MapDivisor: 2 to 273, not 0"
     );
 }
+
+#[test]
+fn from_level_3_on_a_node_changes_its_control_address_only_while_it_is_down() {
+    let moved = |address: &str| Command::UpdateNode {
+        node: NodeId(2),
+        update: NewNode {
+            control_address: address.to_owned(),
+            ..new_node(2)
+        },
+    };
+    let mut cluster = cluster();
+    assert_eq!(cluster.accept(moved("first:7420")), Reply::Applied);
+    let raise = cluster
+        .state
+        .map
+        .propose_level(Level::RECOVERY, &reports(&[3, 3, 3]));
+    cluster.accept(raise.unwrap());
+    let refusal = cluster.refuse(moved("second:7420")).to_string();
+    assert!(refusal.contains("first:7420"), "{refusal}");
+    assert_eq!(cluster.accept(moved("first:7420")), Reply::Unchanged);
+    cluster.accept(Command::MarkDead {
+        incarnation: IncarnationId(2),
+    });
+    assert_eq!(cluster.accept(moved("second:7420")), Reply::Applied);
+}

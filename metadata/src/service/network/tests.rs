@@ -92,8 +92,14 @@ async fn peer(member: Echo) -> (Peer, tempfile::TempDir) {
         recorded: None,
         shared,
     };
-    let pacing = SharedPacing::default();
-    let peer = Network { own, pacing }.new_heartbeat_client(2, &node).await;
+    let mut network = Network {
+        own,
+        pacing: SharedPacing::default(),
+        gate: Gate::held(),
+        addresses: Addresses::default(),
+    };
+    network.gate.admit(None);
+    let peer = network.new_heartbeat_client(2, &node).await;
     (peer, directory)
 }
 

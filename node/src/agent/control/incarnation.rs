@@ -1,25 +1,34 @@
 //! Registers a new incarnation with the metadata service, starts its data plane and waits for its end.
 
+use std::io;
 use std::net::TcpListener;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use tokio::sync::{mpsc, watch};
 use weft_incarnation::fabric::IncarnationIdentity;
 use weft_metadata::client::{ClientError, MetadataClient};
+use weft_metadata::service::{self, Admission, Exclusion, LIVE_ELSEWHERE_TIMEOUT};
 use weft_proto::id::{HostId, IncarnationId, NodeId};
 use weft_state::Command;
 use weft_state::command::{NewNode, Refusal, Reply};
-use weft_state::map::ClusterMap;
+use weft_state::map::{Cluster, ClusterMap, NodeState};
 
+use super::METADATA_DIR;
 use crate::agent::data::thread::DataThread;
 use crate::agent::data::{DataPlane, DataPlaneOptions, DataThreadState, random_reservation_key};
+
+/// Pause between two attempts at a step of the startup.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The inputs for starting an incarnation.
 pub(super) struct IncarnationStart {
     pub(super) client: MetadataClient,
+    /// `None` if the local metadata service is down.
+    pub(super) admission: Option<Admission>,
     pub(super) node: NodeId,
     pub(super) new_node: NewNode,
     pub(super) data_dir: std::path::PathBuf,
@@ -32,31 +41,83 @@ pub(super) struct IncarnationStart {
 
 impl IncarnationStart {
     /// Starts the incarnation and returns when it has been fenced or declared dead.
-    pub(super) async fn run(self, ended: &mpsc::Sender<anyhow::Result<()>>) -> anyhow::Result<()> {
-        let map = retry_until_reply(|| self.client.map())
-            .await
-            .context("read the cluster map")?;
-        let cluster = map.cluster.clone().context("the cluster map has no cluster ID")?;
-        let node = map.nodes.get(&self.node).with_context(|| {
-            format!(
-                "node {} is no longer in the cluster; remove its data_dir and run `weft join` again",
-                self.node
-            )
-        })?;
-        ensure!(
-            node.name == self.new_node.name,
-            "name = \"{}\": this data_dir belongs to node {}, and a node cannot be renamed; restore that \
-             name",
-            self.new_node.name,
-            node.name
-        );
-        let update = Command::UpdateNode {
-            node: self.node,
-            update: self.new_node.clone(),
+    ///
+    /// # Errors
+    /// An [`Exclusion`] if the data directory is outdated or a copy of a running node's; or the agent cannot serve.
+    pub(super) async fn run(mut self, ended: &mpsc::Sender<anyhow::Result<()>>) -> anyhow::Result<()> {
+        let Some(mut admission) = self.admission.take() else {
+            return self.serve(ended).await;
         };
-        retry_until_reply(|| self.client.propose(update.clone()))
-            .await
-            .context("update the node's addresses")?;
+        admission.granted().await?;
+        tokio::select! {
+            exclusion = admission.excluded() => Err(exclusion.into()),
+            outcome = self.serve(ended) => outcome,
+        }
+    }
+
+    /// Commits this agent's addresses as the node's, once no agent of the node is live at another address.
+    async fn update_node(&self) -> anyhow::Result<Cluster> {
+        let (mut live_since, mut refusal) = (None, None);
+        loop {
+            let asked = Instant::now();
+            let map = retry_until_reply(|| self.client.map())
+                .await
+                .context("read the cluster map")?;
+            let cluster = map.cluster.clone().context("the cluster map has no cluster ID")?;
+            let node = map.nodes.get(&self.node).with_context(|| {
+                format!(
+                    "node {} is no longer in the cluster; remove its data_dir and run `weft join` again",
+                    self.node
+                )
+            })?;
+            ensure!(
+                node.name == self.new_node.name,
+                "name = \"{}\": this data_dir belongs to node {}, and a node cannot be renamed; restore that \
+                 name",
+                self.new_node.name,
+                node.name
+            );
+            if node.state == NodeState::Up && node.control_address != self.new_node.control_address {
+                // Time without a leader does not count: no incarnation is declared dead then.
+                let since = live_since.filter(|_| asked.elapsed() < Duration::from_secs(1));
+                if live_since.insert(since.unwrap_or_else(Instant::now)).elapsed() > LIVE_ELSEWHERE_TIMEOUT {
+                    let address = node.control_address.clone();
+                    return Err(Exclusion::RunsElsewhere { address }.into());
+                }
+                refusal = None;
+                tokio::time::sleep(RETRY_PAUSE).await;
+                continue;
+            }
+            if let Some(refusal) = refusal {
+                return Err(refusal).context("update the node's addresses");
+            }
+            let update = Command::UpdateNode {
+                node: self.node,
+                update: self.new_node.clone(),
+            };
+            match retry_until_reply(|| self.client.propose(update.clone())).await {
+                Ok(_) => return Ok(cluster),
+                // The next map shows whether a copy of this node has started meanwhile.
+                Err(refused) => refusal = Some(refused),
+            }
+        }
+    }
+
+    /// Changes the record of the node's last incarnation. A failure does not keep drives and volumes out of service.
+    async fn change_record(&self, change: impl FnOnce(&Path) -> io::Result<()> + Send + 'static) {
+        let directory = self.data_dir.join(METADATA_DIR);
+        let changed = tokio::task::spawn_blocking(move || change(&directory)).await;
+        if let Err(error) = changed.map_err(io::Error::other).flatten() {
+            tracing::warn!(
+                %error,
+                "cannot record the incarnation in data_dir; the next start may misjudge whether it is outdated"
+            );
+        }
+    }
+
+    async fn serve(self, ended: &mpsc::Sender<anyhow::Result<()>>) -> anyhow::Result<()> {
+        let cluster = self.update_node().await?;
+        self.change_record(service::forget_incarnation).await;
         let (host_id, key) = (HostId(rand::random()), random_reservation_key());
         let start = Command::StartIncarnation {
             node: self.node,
@@ -72,6 +133,8 @@ impl IncarnationStart {
         };
         tracing::info!(node = %self.node, %incarnation, "incarnation started");
         let mut live = self.client.session(incarnation);
+        self.change_record(move |directory| service::record_incarnation(directory, incarnation))
+            .await;
         let map = tokio::select! {
             map = self.follow_map(incarnation) => map?,
             // An incarnation that dies before it has registered on a drive is dropped at once, and never appears in a
@@ -84,6 +147,15 @@ impl IncarnationStart {
                 return Ok(());
             }
         };
+        // A copy of this node that started at the same moment may have committed its address in between.
+        let mapped = map
+            .borrow()
+            .nodes
+            .get(&self.node)
+            .map(|node| node.control_address.clone());
+        if let Some(address) = mapped.filter(|address| *address != self.new_node.control_address) {
+            return Err(Exclusion::RunsElsewhere { address }.into());
+        }
         let options = DataPlaneOptions {
             cluster,
             node: self.node,
@@ -155,7 +227,7 @@ where
                 if !std::mem::replace(&mut logged, true) {
                     tracing::warn!("metadata service unavailable; startup waits for a leader: {error}");
                 }
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
     }
