@@ -30,6 +30,8 @@ pub struct Membership {
     pub cluster: String,
     /// The ID of the agent's node.
     pub node: NodeId,
+    /// Whether the agent was in this cluster before the request.
+    pub already_member: bool,
 }
 
 /// Health and capacity of a cluster.
@@ -120,6 +122,31 @@ impl Client {
     /// # Errors
     /// `Invalid` for a malformed argument. `Refused` if the agent is in a cluster, or a drive is unusable or not empty.
     pub async fn init(&self, agent: &str, name: &str, voters: u32, force: bool) -> Result<Membership> {
+        self.send_init(agent, name, voters, force, false).await
+    }
+
+    /// Like [`Client::init`], but succeeds without a change if the agent is already in a cluster of this name.
+    ///
+    /// # Errors
+    /// As [`Client::init`].
+    pub async fn init_if_not_exists(
+        &self,
+        agent: &str,
+        name: &str,
+        voters: u32,
+        force: bool,
+    ) -> Result<Membership> {
+        self.send_init(agent, name, voters, force, true).await
+    }
+
+    async fn send_init(
+        &self,
+        agent: &str,
+        name: &str,
+        voters: u32,
+        force: bool,
+        if_not_exists: bool,
+    ) -> Result<Membership> {
         validate::address(agent)?;
         validate::cluster_name(name)?;
         validate::voters(voters)?;
@@ -127,15 +154,18 @@ impl Client {
             cluster_name: name.to_owned(),
             voters,
             force,
+            if_not_exists,
         };
         let reply = agent::reply(agent, agent::connect(agent).await?.init(request).await)?;
         Ok(Membership {
             cluster: reply.cluster_id,
             node: NodeId(reply.node_id),
+            already_member: reply.already_member,
         })
     }
 
     /// Adds the agent at the control address `agent`, and the drives in its configuration, to this client's cluster.
+    /// An agent that is in that cluster already only learns this client's addresses.
     ///
     /// # Errors
     /// As [`Client::init`].
@@ -149,6 +179,7 @@ impl Client {
         Ok(Membership {
             cluster: reply.cluster_id,
             node: NodeId(reply.node_id),
+            already_member: reply.already_member,
         })
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail, ensure};
-use weft_metadata::client::MetadataClient;
+use weft_metadata::client::{ClientError, MetadataClient};
 use weft_metadata::service::{self, MetadataService, ServiceError};
 use weft_proto::band::Geometry;
 use weft_proto::grpc::admin::{InitReply, InitRequest, JoinReply, JoinRequest};
@@ -25,13 +25,15 @@ const DEFAULT_POOL: &str = "default";
 impl ControlPlane {
     /// Creates a new cluster.
     pub(super) async fn init(&mut self, request: InitRequest) -> anyhow::Result<InitReply> {
-        self.expect_no_cluster()?;
         crate::config::check_name("cluster name", &request.cluster_name)?;
         ensure!(
             matches!(request.voters, 1 | 3 | 5),
             "voters is {}, expected 1, 3 or 5",
             request.voters
         );
+        if let Some(membership) = &self.membership {
+            return self.init_again(membership, &request).await;
+        }
         let service = self.start_metadata(None, FIRST_NODE, 0).await?;
         let (identity, client) = match self.bootstrap_cluster(&service, request).await {
             Ok(bootstrapped) => bootstrapped,
@@ -52,6 +54,7 @@ impl ControlPlane {
         let reply = InitReply {
             cluster_id: identity.cluster.to_string(),
             node_id: identity.node.0,
+            already_member: false,
         };
         self.start_incarnation(Membership {
             identity,
@@ -72,6 +75,7 @@ impl ControlPlane {
             cluster_name,
             voters,
             force,
+            if_not_exists: _,
         } = request;
         let mut cluster = new_cluster(cluster_name.clone(), u8::try_from(voters)?);
         let is_bootstrapped = service.is_initialized().await?;
@@ -125,11 +129,15 @@ impl ControlPlane {
 
     /// Joins an existing cluster.
     pub(super) async fn join(&mut self, request: JoinRequest) -> anyhow::Result<JoinReply> {
-        self.expect_no_cluster()?;
         ensure!(
             !request.members.is_empty(),
             "no node to join was given; pass the control address of a node of the cluster"
         );
+        if let Some(membership) = &self.membership {
+            let reply = self.join_again(membership, &request.members).await?;
+            self.persist_seeds().await?;
+            return Ok(reply);
+        }
         // The leftover Raft log would be mistaken for a part of the other cluster's log.
         ensure!(
             !service::has_log(&self.data_dir.join(METADATA_DIR)),
@@ -181,20 +189,71 @@ impl ControlPlane {
         Ok(JoinReply {
             cluster_id: cluster.id.to_string(),
             node_id: node.0,
+            already_member: false,
         })
     }
 
-    fn expect_no_cluster(&self) -> anyhow::Result<()> {
-        if let Some(membership) = &self.membership {
-            bail!(
-                "this agent is already node {} of cluster {}; to use it elsewhere, stop it and remove its \
-                 data_dir {}",
-                membership.identity.node,
-                membership.identity.cluster,
-                self.config.data_dir.display()
-            );
+    /// Handles `weft init` on an agent that is in a cluster. It changes nothing.
+    async fn init_again(&self, membership: &Membership, request: &InitRequest) -> anyhow::Result<InitReply> {
+        let NodeIdentity { cluster, node, .. } = membership.identity;
+        ensure!(
+            request.if_not_exists,
+            "this agent is already node {node} of cluster {cluster}; pass --if-not-exists to accept that. {}",
+            self.how_to_leave()
+        );
+        let local = membership.service.as_ref();
+        let known = match local.and_then(|service| service.local_map().borrow().cluster.clone()) {
+            Some(known) => Some(known),
+            // Only Raft members have a map of their own.
+            None => {
+                let client = membership.client.clone().with_deadline(LEADER_TIMEOUT);
+                client.map().await.context("read the cluster's name")?.cluster
+            }
+        };
+        let name = known.context("the cluster map has no cluster ID")?.name;
+        ensure!(
+            name == request.cluster_name,
+            "this agent is already node {node} of cluster `{name}`, not of `{}`. {}",
+            request.cluster_name,
+            self.how_to_leave()
+        );
+        Ok(InitReply {
+            cluster_id: cluster.to_string(),
+            node_id: node.0,
+            already_member: true,
+        })
+    }
+
+    /// Handles `weft join` on an agent that is in a cluster. If the seeds are in the same one, the agent learns them,
+    /// which lets nodes find each other whose addresses have all changed.
+    async fn join_again(&self, membership: &Membership, seeds: &[String]) -> anyhow::Result<JoinReply> {
+        let NodeIdentity { cluster, node, .. } = membership.identity;
+        let client = membership.client.clone().with_deadline(LEADER_TIMEOUT);
+        match client.add_seeds(seeds).await {
+            Err(ClientError::AnotherCluster { last }) => bail!(
+                "this agent is already node {node} of cluster {cluster}, and --cluster names another one \
+                 ({last}). {}",
+                self.how_to_leave()
+            ),
+            added => added.with_context(|| {
+                format!(
+                    "this agent is node {node} of cluster {cluster}, but cannot reach {}",
+                    seeds.join(", ")
+                )
+            })?,
         }
-        Ok(())
+        Ok(JoinReply {
+            cluster_id: cluster.to_string(),
+            node_id: node.0,
+            already_member: true,
+        })
+    }
+
+    fn how_to_leave(&self) -> String {
+        format!(
+            "To use it in another cluster, drain and remove the node, and then remove its data_dir {}",
+            self.config.data_dir.display()
+        )
     }
 }
 
