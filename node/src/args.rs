@@ -92,8 +92,12 @@ pub(crate) enum Command {
         /// Overwrite drives that are not empty. Destroys file systems, data of other clusters and any other data.
         #[arg(long)]
         force: bool,
+        /// Succeed without a change if the agent is already in a cluster of this name.
+        #[arg(long)]
+        if_not_exists: bool,
     },
-    /// Add a running agent and the drives in its configuration to the cluster given by --cluster.
+    /// Add a running agent and the drives in its configuration to the cluster given by --cluster. An agent that is
+    /// already in that cluster only learns these addresses.
     Join {
         /// Control address of the joining agent.
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]

@@ -20,6 +20,7 @@ mod identify;
 mod interrupted;
 mod listeners;
 mod log_budget;
+mod members;
 mod operations;
 mod ordinary_input;
 mod recovery;

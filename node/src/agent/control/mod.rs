@@ -366,9 +366,11 @@ impl ControlPlane {
         let raft_member = member_number(node, data_dir);
         let mut config = weft_metadata::Config::new(self.data_dir.join(METADATA_DIR), raft_member);
         config.cluster = cluster;
-        MetadataService::start(config)
-            .await
-            .context("start the metadata service")
+        let started = match cluster {
+            Some(_) => MetadataService::start_at(config, self.control_address()),
+            None => MetadataService::start(config),
+        };
+        started.await.context("start the metadata service")
     }
 
     /// Restarts the local metadata service if it has stopped. Drives and volumes stay in service meanwhile: they need a
@@ -439,6 +441,7 @@ impl ControlPlane {
         }
         let start = IncarnationStart {
             client: membership.client.clone(),
+            admission: membership.service.as_ref().map(MetadataService::admission),
             node: membership.identity.node,
             new_node: self.new_node(membership.identity.data_dir),
             data_dir: self.config.data_dir.clone(),
