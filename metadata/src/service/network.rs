@@ -43,9 +43,16 @@ use crate::raft::types::{LogId, Snapshot, SnapshotMeta, Vote};
 
 /// A snapshot travels in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
-/// How long entries may take to be on a member's disk. Heartbeats, which need no disk, have openraft's time: less than
-/// their interval. A new leader's first entry waits for two syncs.
+/// How long entries may take to be on a member's disk. A new leader's first entry waits for two syncs.
 const APPEND_PATIENCE: Duration = Duration::from_secs(3);
+/// How long the reply to a heartbeat is waited for: as long as it can renew the leader's lease with the default timing.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(250);
+/// A connection without a reply for this long is replaced. Not after one late heartbeat: a member that is short of CPU
+/// would spend it on new connections, and none of them would deliver a heartbeat in time.
+const RECONNECT_AFTER: Duration = Duration::from_secs(1);
+/// AppendEntries of one stream that a member works on at once, so that a heartbeat whose reply waits for a sync does
+/// not hold up the next ones.
+const PIPELINE_DEPTH: usize = 16;
 /// Between attempts to reach a member that does not answer. Short: a restarted member should not wait for it.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// The same after some seconds. For one that needs a snapshot the leader reads that whole before each attempt.
@@ -89,6 +96,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             connected: None,
             keeps_stream: false,
             appends: None,
+            waiting_since: None,
         }
     }
 
@@ -115,33 +123,53 @@ pub(super) struct Peer {
     keeps_stream: bool,
     /// Over `connected`, between two calls.
     appends: Option<Appends>,
+    /// Since when a request on `connected` has been waiting, without a reply to any.
+    waiting_since: Option<Instant>,
 }
 
-/// AppendEntries and their answers, one at a time, on one stream: most of what an idle leader does is to send
-/// heartbeats, and a call for each would have a stream of its own, with headers both ways.
+/// AppendEntries and their answers, in order, on one stream: most of what an idle leader does is to send heartbeats, and
+/// a call for each would have a stream of its own, with headers both ways.
 #[derive(Debug)]
 struct Appends {
     requests: mpsc::Sender<RaftMessage>,
     answers: Streaming<RaftMessage>,
+    /// Requests that were sent and have no answer yet.
+    pending: usize,
 }
 
 impl Appends {
-    async fn open(mut client: RaftClient) -> Result<Self, Status> {
-        let (requests, sent) = mpsc::channel(1);
-        let answers = client.append_entries(ReceiverStream::new(sent)).await?;
+    /// Opens a stream. The first request goes with it, which saves a round trip.
+    async fn open(mut client: RaftClient, first: RaftMessage) -> Result<Self, Status> {
+        let (requests, sent) = mpsc::channel(PIPELINE_DEPTH);
+        let outbound = tokio_stream::once(first).chain(ReceiverStream::new(sent));
+        let answers = client.append_entries(outbound).await?;
         Ok(Self {
             requests,
             answers: answers.into_inner(),
+            pending: 1,
         })
     }
 
-    /// Sends one request and waits for its answer. To be dropped unless it has one: the next answer would be this
-    /// one's.
-    async fn call(&mut self, request: RaftMessage) -> Result<RaftMessage, Status> {
-        let ended = || Status::unavailable("the stream of AppendEntries has ended");
-        self.requests.send(request).await.map_err(|_| ended())?;
-        self.answers.message().await?.ok_or_else(ended)
+    fn send(&mut self, request: RaftMessage) -> Result<(), Status> {
+        self.requests.try_send(request).map_err(|_| stream_ended())?;
+        self.pending += 1;
+        Ok(())
     }
+
+    /// Waits for the answer to the last request, and skips those to earlier ones. Cancel safe.
+    async fn last_answer(&mut self) -> Result<RaftMessage, Status> {
+        loop {
+            let answer = self.answers.message().await?.ok_or_else(stream_ended)?;
+            self.pending -= 1;
+            if self.pending == 0 {
+                return Ok(answer);
+            }
+        }
+    }
+}
+
+fn stream_ended() -> Status {
+    Status::unavailable("the stream of AppendEntries has ended")
 }
 
 impl Peer {
@@ -157,7 +185,7 @@ impl Peer {
         let channel = match &self.connected {
             Some((known, channel)) if *known == address => channel.clone(),
             _ => {
-                self.appends = None;
+                (self.appends, self.waiting_since) = (None, None);
                 let channel = client::connect(&address)
                     .ok_or_else(|| Unreachable::new(&Status::invalid_argument("not an address")))?;
                 self.connected = Some((address, channel.clone()));
@@ -194,14 +222,16 @@ impl Peer {
         self.within(VOTE_TIMEOUT, answer).await
     }
 
-    /// Waits for the answer of the peer's openraft, and forgets the connection if it does not come.
+    /// Waits for the answer of the peer's openraft, and forgets a connection that has failed or stays silent.
     async fn within<Resp: DeserializeOwned>(
         &mut self,
         patience: Duration,
         answer: impl Future<Output = Result<RaftMessage, Status>>,
     ) -> Result<Resp, RPCError<TypeConfig>> {
+        let waiting_since = *self.waiting_since.get_or_insert_with(Instant::now);
         match tokio::time::timeout(patience, answer).await {
             Ok(Ok(answer)) => {
+                self.waiting_since = None;
                 envelope::open(Kind::RAFT, &answer.body).map_err(|error| NetworkError::new(&error).into())
             }
             Ok(Err(status)) => {
@@ -209,7 +239,8 @@ impl Peer {
                 Err(Unreachable::new(&status).into())
             }
             Err(elapsed) => {
-                self.connected = None;
+                self.connected
+                    .take_if(|_| waiting_since.elapsed() >= RECONNECT_AFTER);
                 Err(NetworkError::new(&elapsed).into())
             }
         }
@@ -230,28 +261,31 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             previous_is_acknowledged: self.keeps_stream || rpc.prev_log_id <= self.acknowledged,
             ..self.request(&rpc)
         };
-        // Not kept meanwhile: this may be given up half-way.
-        let kept = self.appends.take();
-        let mut appends = None;
+        let mut appends = self.appends.take();
+        // With this request.
+        let pending = appends.as_ref().map_or(0, |kept| kept.pending) + 1;
         let answer = async {
-            if let Some(mut kept) = kept
-                && let Ok(answer) = kept.call(request.clone()).await
+            if let Some(kept) = &mut appends
+                && kept.send(request.clone()).is_ok()
+                && let Ok(answer) = kept.last_answer().await
             {
-                appends = Some(kept);
                 return Ok(answer);
             }
             // What was kept may have ended long ago, with the peer's process. Entries may be sent twice.
-            let mut opened = Appends::open(client).await?;
-            let answer = opened.call(request).await?;
-            appends = Some(opened);
-            Ok(answer)
+            appends = None;
+            let opened = Appends::open(client, request).await?;
+            appends.insert(opened).last_answer().await
         };
         let patience = match self.keeps_stream {
-            true => option.soft_ttl(),
+            true => option.soft_ttl().max(HEARTBEAT_TIMEOUT),
             // Given up, they would only be sent again, with those that have come since.
             false => option.soft_ttl().max(APPEND_PATIENCE),
         };
         let response = self.within(patience, answer).await;
+        // A late answer shows that the connection works, too.
+        if appends.as_ref().is_some_and(|kept| kept.pending < pending) {
+            self.waiting_since = None;
+        }
         if let Ok(AppendEntriesResponse::Success) = response {
             let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
             self.acknowledged = self.acknowledged.max(last);
@@ -396,11 +430,11 @@ impl grpc::raft_server::Raft for RaftService {
         requests: Request<Streaming<RaftMessage>>,
     ) -> Result<Response<Self::AppendEntriesStream>, Status> {
         let service = self.clone();
-        let answers = requests.into_inner().then(move |request| {
+        let answers = requests.into_inner().map(move |request| {
             let service = service.clone();
             async move { service.append(request?).await }
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(answers.buffered(PIPELINE_DEPTH).boxed()))
     }
 
     async fn vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {

@@ -171,3 +171,21 @@ async fn an_answer_that_comes_too_late_is_nobody_elses() {
     now.send_replace(true);
     assert!(call(&mut peer, 4, PATIENCE).await.unwrap());
 }
+
+#[tokio::test]
+async fn a_late_heartbeat_does_not_cost_its_stream() {
+    let (now, watched) = watch::channel(false);
+    let member = Echo {
+        late: Some((2, watched)),
+        ..Echo::default()
+    };
+    let streams = Arc::clone(&member.streams);
+    let (mut peer, _directory) = peer(member).await;
+    assert!(call(&mut peer, 1, PATIENCE).await.unwrap());
+    let sent = Instant::now();
+    call(&mut peer, 2, Duration::ZERO).await.unwrap_err();
+    let may_reconnect = sent.elapsed() >= RECONNECT_AFTER;
+    now.send_replace(true);
+    assert!(call(&mut peer, 3, PATIENCE).await.unwrap());
+    assert!(streams.load(Ordering::Relaxed) == 1 || may_reconnect);
+}
