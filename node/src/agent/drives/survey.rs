@@ -136,8 +136,11 @@ impl DataThreadState {
             generation: cluster.generation,
             serial: 0,
         };
-        let mut drives = self.drives.borrow().clone();
-        drives.retain(|drive| drive.expect_no_foreign_data().is_ok());
+        // The others would keep the agent from joining. The operator can add them afterwards.
+        let takes_part = |drive: &Rc<LocalDrive>| drive.uuid().is_some_and(|uuid| ids.contains_key(&uuid));
+        self.drives.borrow_mut().append(&mut self.reopened.take());
+        self.drives.borrow_mut().retain(takes_part);
+        let drives = self.drives.borrow().clone();
         for drive in drives {
             let Some(id) = drive.uuid().and_then(|uuid| ids.get(&uuid)) else {
                 continue;
