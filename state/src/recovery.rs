@@ -13,7 +13,6 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::DriveId;
 
 use crate::command::DriveCommand;
-use crate::command::DriveCommand;
 use crate::events::Sender;
 use crate::{ClusterMap, ClusterState, Command, Level, Refusal, Reply, invalid};
 
@@ -74,11 +73,6 @@ impl ClusterMap {
                 | Command::Drive(DriveCommand::Claim { .. } | DriveCommand::Release { .. })
                 | Command::RecordRegistrations { .. }
                 | Command::RecordFenced { .. }
-                | Command::Drive(
-                    DriveCommand::Claim { .. }
-                        | DriveCommand::Release { .. }
-                        | DriveCommand::RecordWriteMark { .. }
-                )
         );
         match &self.outdated {
             Some(outdated) if !is_harmless => {

@@ -70,7 +70,7 @@ impl Agent {
         let reply = reply?.into_inner();
         let result = serde_json::from_str(&reply.json)
             .map_err(|error| Error::Refused(format!("agent {address} runs another release: {error}")))?;
-        Ok((result, reply.data.into()))
+        Ok((result, reply.data))
     }
 }
 

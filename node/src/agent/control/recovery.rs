@@ -362,7 +362,7 @@ async fn read_drive(data: DataThread<DataThreadState>, step: Step) -> anyhow::Re
                 .await
             {
                 Ok(bytes) => Ok(RecoverReply {
-                    data: bytes.to_vec().into(),
+                    data: bytes.to_vec(),
                     ..json(&true)?
                 }),
                 Err(BlockError::Unrecovered { .. }) => json(&false),
