@@ -1,5 +1,7 @@
 //! A volume that has lost more than m drives is salvaged: each block reads as it was written, or is listed and fails.
 
+#![allow(clippy::unwrap_used, reason = "test code")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
@@ -290,7 +292,7 @@ impl Scene {
     /// Fills a volume at random, and kills m + 1 drives of one of its bands.
     fn after_losses(seed: u64) -> Self {
         let (drives, k, m) = [(5, 2, 1), (9, 4, 2), (4, 1, 1), (4, 2, 0)][seed as usize % 4];
-        let mut scene = Self::new(seed, drives, Geometry { k, m }, seed % 3 == 0);
+        let mut scene = Self::new(seed, drives, Geometry { k, m }, seed.is_multiple_of(3));
         for _ in 0..3 {
             scene.churn(50, BLOCKS);
             scene.checkpoint();
