@@ -3,6 +3,7 @@
 
 mod healing;
 pub(crate) mod judge;
+mod recovery;
 
 use std::collections::BTreeSet;
 
@@ -256,7 +257,11 @@ pub fn envelope_seeds() -> Vec<(u8, Vec<u8>)> {
             .values()
             .map(|layout| (4, envelope::seal(Kind::PART, layout))),
     );
-    for command in commands().into_iter().chain(healing::commands()) {
+    for command in commands()
+        .into_iter()
+        .chain(healing::commands())
+        .chain(recovery::commands())
+    {
         let proposed = Proposed::Command(Box::new(command));
         seeds.push((5, envelope::seal(Kind::PROPOSAL, &proposed)));
     }

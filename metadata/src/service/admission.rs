@@ -176,6 +176,7 @@ impl Gate {
 }
 
 fn move_aside(directory: &Path) -> std::io::Result<PathBuf> {
+    #[expect(clippy::disallowed_methods, reason = "for a name, not for an interval")]
     let seconds = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let aside = directory.with_extension(format!("outdated-{seconds}"));
     disk::rename(directory, &aside)?;

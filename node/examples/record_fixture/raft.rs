@@ -16,9 +16,11 @@ use weft_metadata::{ClientError, MetadataClient};
 use weft_node::local_cluster::{Agents, Options};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, DriveClass, Geometry, RootPointer, RootUpdate};
 use weft_proto::id::{DriveUuid, HostId, NodeId, StripeNumber, VolumeId};
+use weft_state::command::DriveCommand;
 use weft_state::command::{BandProposal, NewDrive, NewNode, NewPool, NewVolume, ReplacementRequest};
 use weft_state::healing::HealCommand;
 use weft_state::map::{DomainLevel, DriveHome, IncarnationState, Origin, Phase, Presentation, Volume};
+use weft_state::recovery::RecoveryCommand;
 use weft_state::{ClusterMap, Command, Level, Reply};
 
 const NODES: u8 = 7;
@@ -246,9 +248,27 @@ impl Driver {
                 bands: bands.last().map(|band| band.id).into_iter().collect(),
             },
             (_, 89..101, _) if map.level >= Level::HEALING => self.heal(&map, volume, node).await?,
+            (_, 101..104, _) if map.level >= Level::RECOVERY => self.change(&map, volume)?,
             _ => self.grant(&map, volume, BandPurpose::User),
         };
         self.propose(command).await.map(drop)
+    }
+
+    /// Draws a command of level 3.
+    fn change(&mut self, map: &ClusterMap, volume: &Volume) -> anyhow::Result<Command> {
+        let drive = map.drives.values().choose(&mut self.random).context("no drive")?;
+        let (end_mib, drive) = (drive.end_mib + 3, drive.id);
+        let number = self.random.random_range(1..1000);
+        Ok(match self.random.random_range(0..5) {
+            0 => Command::RenameVolume {
+                volume: volume.id,
+                name: format!("renamed_{number}"),
+            },
+            1 => Command::Drive(DriveCommand::Grow { drive, end_mib }),
+            2 => Command::Drive(DriveCommand::RecordWriteMark { drive, mark: number }),
+            3 => Command::Drive(DriveCommand::SetOutdated { drive, at: number }),
+            _ => Command::Recovery(RecoveryCommand::CheckMarks([(drive, Default::default())].into())),
+        })
     }
 
     /// Draws a command of level 2. Most marks are taken back soon, so that the pools keep granting.

@@ -208,6 +208,7 @@ impl DataPlane {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "for a date, not for an interval")]
 fn unix_now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
