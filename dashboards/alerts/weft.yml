@@ -155,6 +155,13 @@ groups:
         annotations:
           summary: "an upgrade to cluster level {{ $value }} was started a week ago and is not finished"
           runbook: "docs/operating/alerts.md#weftupgradenotfinished"
+      - alert: WeftMetadataOutdated
+        expr: "max by (subject) (weft_health_check{code=\"metadata_outdated\"})"
+        labels:
+          severity: critical
+        annotations:
+          summary: "the metadata is older than drive {{ $labels.subject }}, and no volume is served"
+          runbook: "docs/operating/alerts.md#weftmetadataoutdated"
       - alert: WeftVolumeLost
         expr: "max by (subject) (weft_health_check{code=\"volume_lost\"})"
         labels:
@@ -171,7 +178,7 @@ groups:
           summary: "volume {{ $labels.subject }} is unavailable"
           runbook: "docs/operating/alerts.md#weftvolumeunavailable"
       - alert: WeftDataDamaged
-        expr: "max by (subject) (weft_health_check{code=\"data_damaged\"})"
+        expr: "max by (subject) (weft_health_check{code=~\"data_damaged|blocks_lost\"})"
         labels:
           severity: critical
         annotations:
