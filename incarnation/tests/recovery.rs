@@ -279,7 +279,9 @@ impl Scene {
         self.recorder.borrow_mut().all_unknown();
     }
 
-    fn script(&self) -> Result<(), Stopped> {
+    /// Runs until write number `stop_after` has landed.
+    fn script(&self, stop_after: u64) -> Result<(), Stopped> {
+        self.world.crash_after(stop_after);
         self.restart_agents();
         let (process, engine) = self.open()?;
         let checkpoint = |engine: Engine| async move { engine.checkpoint().await.unwrap() };
@@ -306,6 +308,7 @@ impl Scene {
         let _in_flight = self.world.start(process, self.io(&engine, 9, 8));
         self.world.run_until(|| self.world.effects() > before + 2)?;
         self.crash();
+        self.world.crash_after(stop_after);
         self.restart_agents();
         let owner = self.open()?;
         self.read_all(&owner)?;
@@ -384,13 +387,12 @@ impl Scene {
 #[test]
 fn every_acknowledged_write_returns_wherever_the_metadata_is_lost() {
     let whole = Scene::new();
-    whole.script().unwrap();
+    whole.script(u64::MAX).unwrap();
     let (mut stopped, mut recovered) = (0, 0);
     for effect in 1..=whole.world.effects() {
         let scene = Scene::new();
-        scene.world.crash_after(effect);
         // The script's own crash passes over the writes that land in it.
-        stopped += u32::from(scene.script().is_err());
+        stopped += u32::from(scene.script(effect).is_err());
         scene.world.go_on();
         scene.crash();
         let mut rng = Rng::new(effect);
@@ -418,7 +420,7 @@ fn every_acknowledged_write_returns_wherever_the_metadata_is_lost() {
         }
     }
     assert!(
-        stopped > 80 && recovered > 160,
+        u64::from(stopped) + 10 > whole.world.effects() && recovered > 160,
         "{stopped} crash points, {recovered} recoveries"
     );
 }
