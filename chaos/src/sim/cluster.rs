@@ -432,10 +432,11 @@ impl Cluster {
         self.restart_agent(node, restart_ms);
     }
 
-    /// Gives a server's drive an empty reservation table.
+    /// Powers a server on, with an empty reservation table for its drive.
     pub(super) fn clear_reservations(&self, node: NodeId) {
         if let Some(server) = self.servers.borrow_mut().get_mut(&node) {
             server.drive = Rc::new(LocalDrive::new(Rc::clone(&server.drive.medium)));
+            server.dark = false;
         }
     }
 
