@@ -124,6 +124,16 @@ pub(crate) fn on_host<T>(work: impl Future<Output = T>) -> T {
     runtime.block_on(work)
 }
 
+/// Returns the leader's cluster map, if a leader replies.
+pub(crate) fn cluster_map(agents: &Agents) -> Option<weft_state::ClusterMap> {
+    on_host(async {
+        weft_metadata::client::MetadataClient::new(agents.control_addresses())
+            .map()
+            .await
+            .ok()
+    })
+}
+
 /// Whether exactly `drives` drives are online.
 pub(crate) fn online(agents: &Agents, drives: u32) -> bool {
     agents

@@ -304,11 +304,11 @@ fn an_external_drive_that_returns_larger_and_with_an_older_list_of_registrants_i
         }
     };
     agents.wait_until("all are on record", are_on_record(3)).unwrap();
-    let before = registrants().unwrap();
+    let identity = crate::common::cluster_map(&agents).unwrap().cluster.unwrap();
 
     // The list lacks the two live agents and the dead one, and has a host that was fenced long ago.
     agents.kill(2).unwrap();
-    let list = [&before[..1], &[FORMER]].concat();
+    let list = vec![(identity.fencing_host_id, identity.fencing_key), FORMER];
     target.failures.send(Failure::ListAndGrowth(list)).unwrap();
     wait_for_event(&agents, "drive_grown");
     agents

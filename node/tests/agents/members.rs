@@ -123,6 +123,18 @@ fn a_restored_voter_rejoins_as_a_new_member_and_fences_no_other_agent() {
         "a restart is no reason to rejoin"
     );
     write(&agents, &subnqn, 1);
+    let all_are_registered = |agents: &Agents| {
+        crate::common::cluster_map(agents).is_some_and(|map| {
+            let is_on = |drive: &weft_state::map::Drive| {
+                let mut current = map.nodes.values().map(|node| node.incarnation);
+                current.all(|id| id.is_some_and(|id| drive.registrations.contains_key(&id)))
+            };
+            map.drives.values().all(is_on)
+        })
+    };
+    agents
+        .wait_until("all are registered", all_are_registered)
+        .unwrap();
 
     agents.kill(restored).unwrap();
     let data_dir = agents.list[restored].config.data_dir.clone();
