@@ -62,6 +62,8 @@ pub(super) struct Cluster {
     hurt_at: RefCell<BTreeMap<NodeId, u64>>,
     /// Nodes whose drive is gone for good. The end of an earlier fault does not bring it back.
     lost: RefCell<BTreeSet<NodeId>>,
+    /// Nodes whose server is gone for good.
+    gone: RefCell<BTreeSet<NodeId>>,
     /// No agent may start.
     pub(super) is_halted: Cell<bool>,
     /// How wrong clocks go, in parts in a million.
@@ -92,6 +94,7 @@ impl Cluster {
             lanes: Cell::new(0),
             hurt_at: RefCell::default(),
             lost: RefCell::default(),
+            gone: RefCell::default(),
             is_halted: Cell::new(false),
             drift_ppm: Cell::new(0),
             plan,
@@ -340,6 +343,11 @@ impl Cluster {
         self.servers.borrow().get(&node).is_some_and(|server| server.dark)
     }
 
+    /// Whether a server is gone for good.
+    pub(super) fn is_gone(&self, node: NodeId) -> bool {
+        self.gone.borrow().contains(&node)
+    }
+
     /// Whether a server or its drive is gone for good.
     pub(super) fn is_lost(&self, node: NodeId) -> bool {
         self.lost.borrow().contains(&node)
@@ -358,7 +366,7 @@ impl Cluster {
 
     pub(super) fn start_agent(self: &Rc<Self>, node: NodeId) {
         let has_one = self.agent(node).is_some();
-        if has_one || self.is_halted.get() || self.is_lost(node) && self.is_dark(node) {
+        if has_one || self.is_halted.get() || self.is_gone(node) {
             return;
         }
         let agent = Agent::start(self, node);
@@ -409,6 +417,7 @@ impl Cluster {
     /// A server loses power and never comes back. It must have an agent.
     pub(super) fn lose_server(self: &Rc<Self>, node: NodeId) {
         self.power_off(node, None);
+        self.gone.borrow_mut().insert(node);
         self.lose_drive(node);
     }
 

@@ -241,7 +241,7 @@ fn settle(cluster: &Rc<Cluster>, host: &Rc<Host>, failures: &mut Vec<String>) {
         let (done, failed) = (Rc::clone(&done), Rc::clone(&failed));
         host.spawn(async move {
             let mut nodes: Vec<NodeId> = (1..=cluster.plan.nodes).map(NodeId).collect();
-            nodes.retain(|node| !(cluster.is_lost(*node) && cluster.is_dark(*node)));
+            nodes.retain(|node| !cluster.is_gone(*node));
             let index = cluster.draw(0, nodes.len() as u64 - 1) as usize;
             let (first, second) = (nodes[index], nodes[(index + 1) % nodes.len()]);
             let mut served = Rc::clone(&this).write_once(volume, first, HEALED).await;
