@@ -27,8 +27,10 @@ impl Level {
     /// The drives hold enough to notice outdated metadata and to recover without it. Drives move and grow, and volumes
     /// are renamed.
     pub const RECOVERY: Self = Self(3);
+    /// The cluster can require certificates, and hosts can have secrets.
+    pub const SECURITY: Self = Self(4);
     /// The highest level that this release supports.
-    pub const MAX: Self = Self::RECOVERY;
+    pub const MAX: Self = Self::SECURITY;
 }
 
 impl fmt::Display for Level {

@@ -1,0 +1,1 @@
+//! Certificates, credentials and TLS settings of a secure cluster.
