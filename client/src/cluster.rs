@@ -155,6 +155,7 @@ impl Client {
             voters,
             force,
             if_not_exists,
+            ..InitRequest::default()
         };
         let reply = agent::reply(agent, agent::connect(agent).await?.init(request).await)?;
         Ok(Membership {
@@ -174,6 +175,7 @@ impl Client {
         let request = JoinRequest {
             members: self.seeds.clone(),
             force,
+            ..JoinRequest::default()
         };
         let reply = agent::reply(agent, agent::connect(agent).await?.join(request).await)?;
         Ok(Membership {

@@ -307,6 +307,7 @@ pub(crate) fn fuzz_seeds(state: &ClusterState) -> [Vec<u8>; 3] {
         map: state.map.clone(),
         next: state.next,
         retired_nqns: state.retired_nqns.clone(),
+        security: state.security.clone(),
     };
     let snapshot = SnapshotBody {
         applied: applied.clone(),

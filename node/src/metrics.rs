@@ -71,6 +71,7 @@ pub fn list() -> Vec<Metric> {
         weft_block::metrics::METRICS,
         weft_initiator::METRICS,
         weft_metadata::metrics::METRICS,
+        weft_security::denials::METRICS,
         weft_target::metrics::METRICS,
         weft_volume::metrics::METRICS,
         health::METRICS,
@@ -106,6 +107,7 @@ pub(crate) fn serve(listen: SocketAddr) -> anyhow::Result<()> {
             Kind::Histogram => metrics::describe_histogram!(metric.name, metric.help),
         }
     }
+    weft_security::denials::register();
     metrics::gauge!(BUILD_INFO, "version" => crate::VERSION).set(1);
     metrics::gauge!(MAX_LEVEL).set(weft_state::Level::MAX.0);
     let scrape = move || async move {

@@ -322,6 +322,8 @@ pub enum Command {
     Recovery(RecoveryCommand),
     /// Moves or grows a drive, or tracks its write mark. Level 3.
     Drive(DriveCommand),
+    /// Changes who may call a secure cluster. Level 4.
+    Security(crate::security::SecurityCommand),
 }
 
 /// A server as the operator names it.

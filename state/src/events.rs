@@ -9,6 +9,7 @@
 mod changes;
 mod observations;
 mod salvage;
+mod security;
 #[cfg(test)]
 mod tests;
 
@@ -54,7 +55,7 @@ pub struct Event {
     /// A stable code for the cause, in events of the kinds `owner_changed` and `node_down`.
     #[serde(default)]
     pub cause: Option<String>,
-    /// Who the client claimed to be. `None` if the cluster acted by itself.
+    /// The client's [`Actor::name`]. `None` if the cluster acted by itself.
     #[serde(default)]
     pub actor: Option<String>,
     /// The IP address from which the actor's command came.
@@ -65,7 +66,7 @@ pub struct Event {
 /// The client that sent a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Actor {
-    /// As the client stated it, usually `user@host`. Nothing verifies it.
+    /// The name of the client's credential. In an open cluster it is what the client stated, usually `user@host`.
     pub name: String,
     /// The IP address of the connection.
     pub address: Option<String>,
@@ -265,6 +266,7 @@ impl Command {
             | Self::Drive(_)
             | Self::Heal(_) => Some(Sender::Cluster),
             Self::Recovery(command) => command.sender(),
+            Self::Security(command) => command.sender(),
             Self::Batch(commands) => commands.iter().filter_map(Self::sender).max(),
             _ => Some(Sender::Operator),
         }
@@ -313,12 +315,21 @@ impl ClusterState {
             return Reply::Refused(Refusal::NestedBatch);
         }
         let before = self.map.clone();
+        let trust = (command.level() >= Level::SECURITY).then(|| self.security.trust.clone());
         let reply = self.apply(command);
         if matches!(reply, Reply::Refused(_) | Reply::Unchanged) {
             return reply;
         }
         let head = &mut self.history.head;
         let mut drafts = changes::between(&before, &self.map, &stamp, head);
+        if let Some(trust) = trust.filter(|trust| trust.version != self.security.trust.version) {
+            drafts.extend(security::between(
+                &trust,
+                &self.security.trust,
+                &self.map,
+                stamp.time,
+            ));
+        }
         for observation in &stamp.observations {
             drafts.extend(head.observe(&self.map, observation));
         }

@@ -6,6 +6,7 @@ mod check;
 mod drives;
 mod nodes;
 mod pools;
+mod security;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -154,6 +155,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     nodes::check_agents(map, reports, &mut found);
     nodes::check_releases(map, reports, &mut found);
     nodes::check_voters(map, reports, raft, &mut found);
+    security::check(state, unix_now, &mut found);
     let pools = pools::assess_all(state, reports, &mut found);
     ClusterHealth::new(found, volumes, pools)
 }

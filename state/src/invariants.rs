@@ -34,6 +34,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         healing_starts_at_level_2,
         quarantine_tickets_are_unique,
         drives_know_their_grants,
+        the_trust_list_is_usable,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(state))
@@ -104,6 +105,44 @@ pub fn outdated_metadata_changes_no_layout(before: &ClusterState, after: &Cluste
     let has_changed = before.map.outdated.is_some()
         && (before.map.outdated != after.map.outdated || before.layouts != after.layouts);
     Vec::from_iter(has_changed.then(|| "outdated metadata has changed its layouts".to_owned()))
+}
+
+/// A secure cluster can sign certificates, has an administrator, and requires none before every node has a key.
+#[must_use]
+pub fn the_trust_list_is_usable(state: &ClusterState) -> Vec<Violation> {
+    use crate::security::{Phase, Role};
+    let (trust, keys) = (&state.security.trust, &state.security.keys);
+    let is_open = trust.phase == Phase::Open;
+    let mut roles = trust.credentials.values().map(|grant| &grant.role);
+    // A recovery restores the nodes before they join.
+    let mut started = state.map.nodes.values().filter(|node| node.incarnation.is_some());
+    [
+        (
+            (state.map.security.phase, state.map.security.version) == (trust.phase, trust.version),
+            "the map does not name the trust list",
+        ),
+        (
+            trust
+                .authorities
+                .iter()
+                .map(|authority| &authority.number)
+                .eq(keys.keys())
+                && keys.is_empty() == is_open,
+            "the authorities and their keys differ",
+        ),
+        (
+            is_open || roles.any(|role| *role == Role::Administrator),
+            "there is no administrator",
+        ),
+        (
+            trust.phase <= Phase::Enrolling || started.all(|node| trust.nodes.contains_key(&node.id)),
+            "a node has no key",
+        ),
+    ]
+    .into_iter()
+    .filter(|(holds, _)| !holds)
+    .map(|(_, violation)| violation.to_owned())
+    .collect()
 }
 
 /// A host that reconnects to a deleted volume must not reach another one.

@@ -108,6 +108,7 @@ impl Command {
             Self::RenameVolume { .. } => Level::RECOVERY,
             Self::Salvage(_) => Level::RECOVERY,
             Self::Drive(_) => Level::RECOVERY,
+            Self::Security(_) => Level::SECURITY,
         }
     }
 

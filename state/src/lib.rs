@@ -11,6 +11,7 @@
 //! - [`healing`], [`scrub`]: the state of self-healing; [`redundancy`]: how many failures a volume can still take;
 //! - [`report`]: what agents tell the leader outside the log; [`health`], [`capacity`]: what operators are told;
 //! - [`recovery`]: noticing that the state is older than the drives, and restoring it from them;
+//! - [`security`]: who may call a secure cluster, and what each role may do;
 //! - [`events`]: the cluster's recent history;
 //! - [`reserve`]: the space that host writes never get;
 //! - [`invariants`]: what is true after every command, each as one function;
@@ -40,6 +41,7 @@ pub mod report;
 pub mod reserve;
 pub mod salvage;
 pub mod scrub;
+pub mod security;
 pub mod space;
 pub mod subsystems;
 
@@ -84,6 +86,9 @@ pub struct ClusterState {
     /// The NQNs of deleted volumes. Stored with the map, whose changes include every deletion.
     #[serde(default, skip_serializing_if = "subsystems::RetiredNqns::is_empty")]
     pub retired_nqns: subsystems::RetiredNqns,
+    /// Authorities and registered keys. Stored with the map, which changes with them.
+    #[serde(default, skip_serializing_if = "security::Security::is_unused")]
+    pub security: security::Security,
     /// Parts changed since they were last taken.
     #[serde(skip)]
     touched: Touched,
@@ -281,6 +286,7 @@ impl ClusterState {
             } => self.record_scrub(volume, epoch, pass, progress, finished),
             Command::Recovery(command) => self.recovery(command),
             Command::Salvage(command) => self.salvage(command),
+            Command::Security(command) => self.change_security(command),
             Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }
     }

@@ -20,6 +20,7 @@ use crate::level::Level;
 use crate::recovery::Outdated;
 use crate::salvage::SalvageState;
 use crate::scrub::ScrubState;
+use crate::security::Summary;
 
 pub use weft_placement::{Domain, DomainLevel, DriveClass, Home};
 
@@ -52,6 +53,9 @@ pub struct ClusterMap {
     /// Set once a drive has shown that this state is older than the drives. Nothing is served, granted or freed then.
     #[serde(default)]
     pub outdated: Option<Outdated>,
+    /// Whether certificates are required, and the version of the trust list.
+    #[serde(default, skip_serializing_if = "Summary::is_open")]
+    pub security: Summary,
 }
 
 impl Default for ClusterMap {
@@ -68,6 +72,7 @@ impl Default for ClusterMap {
             constants: Constants::INITIAL,
             policy: Policy::default(),
             outdated: None,
+            security: Summary::default(),
         }
     }
 }

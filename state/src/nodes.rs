@@ -49,6 +49,17 @@ impl ClusterState {
     }
 
     pub(super) fn add_node(&mut self, new: NewNode) -> Result<Reply, Refusal> {
+        let is_known = |known: &Node| known.data_dir == new.data_dir;
+        if !self.map.security.is_open() && !self.map.node_named(&new.name).is_some_and(is_known) {
+            return Err(invalid(
+                "node",
+                "the cluster is secure; run `weft join` with an administrator's credential or a token",
+            ));
+        }
+        self.register_node(new)
+    }
+
+    pub(super) fn register_node(&mut self, new: NewNode) -> Result<Reply, Refusal> {
         self.check_agent_level(new.max_level)?;
         check_node(self.map.level, &new)?;
         if let Some(known) = self.map.node_named(&new.name) {

@@ -269,6 +269,7 @@ fn blank_catalog(env: &dyn Env, survey: &Survey) -> Catalog {
         drives: Vec::new(),
         pools: Vec::new(),
         policy: Policy::default(),
+        is_secure: false,
         constants: Constants::INITIAL,
         volumes: BTreeSet::new(),
         last_volume: VolumeId(0),

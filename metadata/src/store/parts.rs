@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use weft_proto::id::{DriveId, VolumeId};
+use weft_state::security::Security;
 use weft_state::subsystems::RetiredNqns;
 use weft_state::{ClusterMap, ClusterState, Level, NextIds, Touched};
 
@@ -52,6 +53,8 @@ pub(super) struct MapPart {
     pub(super) next: NextIds,
     #[serde(default, skip_serializing_if = "RetiredNqns::is_empty")]
     pub(super) retired_nqns: RetiredNqns,
+    #[serde(default, skip_serializing_if = "Security::is_unused")]
+    pub(super) security: Security,
 }
 
 /// The database with its tree. As long as one of these lives, no other member is started on the same files.
@@ -149,6 +152,7 @@ impl Changes {
         if touched.map {
             (state.map, state.next) = (all.map.clone(), all.next);
             state.retired_nqns = all.retired_nqns.clone();
+            state.security = all.security.clone();
         }
         let drives = touched.drives.iter();
         state.chunks = drives
@@ -219,6 +223,7 @@ impl Changes {
                 map: std::mem::take(&mut state.map),
                 next: state.next,
                 retired_nqns: std::mem::take(&mut state.retired_nqns),
+                security: std::mem::take(&mut state.security),
             };
             batch.insert(KEY_MAP, envelope::seal_at(level, Kind::PART, &part));
         }
@@ -322,6 +327,7 @@ fn load(tree: &sled::Tree, log_end: Option<LogId>) -> io::Result<Inner> {
     if let Some(part) = tree.get(KEY_MAP).map_err(unreadable)? {
         let part: MapPart = envelope::open(Kind::PART, &part)?;
         (state.map, state.next, state.retired_nqns) = (part.map, part.next, part.retired_nqns);
+        state.security = part.security;
     }
     for pair in tree.scan_prefix([PREFIX_DRIVE]) {
         let (key, part) = pair.map_err(unreadable)?;

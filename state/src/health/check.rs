@@ -137,6 +137,11 @@ codes! {
     PoolGeometry = "pool_geometry", "pools whose default erasure code does not fit";
     QuarantineLarge = "quarantine_large", "pools with much space in quarantine";
     ScrubOverdue = "scrub_overdue", "volumes whose scrub is overdue";
+    ClusterOpen = "cluster_open", "anybody who reaches these nodes can read and delete all data";
+    SecurityUnfinished = "security_unfinished", "the cluster is still open, because it waits for these nodes";
+    CertificateExpiring = "certificate_expiring", "nodes whose certificate expires soon";
+    CredentialExpiring = "credential_expiring", "credentials that expire soon";
+    AuthorityExposed = "authority_exposed", "a removed node may have the key of an authority that cannot be rotated";
     MixedVersions = "mixed_versions", "the agents run different versions";
     UpgradeUnfinished = "upgrade_unfinished", "the upgrade is not finished";
 }

@@ -33,6 +33,9 @@ pub struct Catalog {
     pub volumes: BTreeSet<VolumeId>,
     /// The highest volume that is known to have existed. Those up to it that are not in `volumes` were deleted.
     pub last_volume: VolumeId,
+    /// Whether the cluster requires certificates.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_secure: bool,
 }
 
 /// A server in a [`Catalog`].
@@ -100,6 +103,7 @@ impl Catalog {
             drives: drives.collect(),
             pools: pools.collect(),
             policy: map.policy,
+            is_secure: !map.security.is_open(),
             constants: map.constants,
             volumes: existing.map(|volume| volume.id).collect(),
             last_volume: map

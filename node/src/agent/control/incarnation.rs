@@ -37,6 +37,7 @@ pub(super) struct IncarnationStart {
     pub(super) engine: crate::config::EngineConfig,
     pub(super) fabric: crate::config::FabricConfig,
     pub(super) data: DataThread<DataThreadState>,
+    pub(super) security: weft_security::Identity,
 }
 
 impl IncarnationStart {
@@ -172,6 +173,7 @@ impl IncarnationStart {
             discovery: self.discovery,
             engine: self.engine,
             keep_alive: Duration::from_millis(self.fabric.keep_alive_ms),
+            security: self.security,
         };
         let ended = ended.clone();
         self.data

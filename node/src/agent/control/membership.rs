@@ -55,6 +55,7 @@ impl ControlPlane {
             cluster_id: identity.cluster.to_string(),
             node_id: identity.node.0,
             already_member: false,
+            trust_list: String::new(),
         };
         self.start_incarnation(Membership {
             identity,
@@ -75,7 +76,7 @@ impl ControlPlane {
             cluster_name,
             voters,
             force,
-            if_not_exists: _,
+            ..
         } = request;
         let mut cluster = new_cluster(cluster_name.clone(), u8::try_from(voters)?);
         let is_bootstrapped = service.is_initialized().await?;
@@ -221,6 +222,7 @@ impl ControlPlane {
             cluster_id: cluster.to_string(),
             node_id: node.0,
             already_member: true,
+            trust_list: String::new(),
         })
     }
 

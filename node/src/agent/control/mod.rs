@@ -23,6 +23,7 @@ use weft_metadata::service::{self, MetadataService};
 use weft_proto::grpc::admin::admin_server::AdminServer;
 use weft_proto::grpc::admin::{AttachGuestReply, AttachGuestRequest, DetachGuestReply, DetachGuestRequest};
 use weft_proto::id::{ClusterId, NodeId};
+use weft_security::Identity;
 use weft_state::Command;
 use weft_state::command::{NewNode, Reply};
 use weft_state::map::member as member_number;
@@ -115,6 +116,8 @@ pub(super) struct ControlPlane {
     pub(super) config: Config,
     pub(super) data_dir: DataDir,
     pub(super) data: DataThread<DataThreadState>,
+    /// This agent's certificate, and whom it trusts.
+    pub(super) security: Identity,
     control_listener: TcpListener,
     nvme_listener: TcpListener,
     discovery_listener: TcpListener,
@@ -153,6 +156,7 @@ impl ControlPlane {
         let control_listener = listen("control_listen", config.control_listen)?;
         let nvme_listener = listen("nvme_listen", config.nvme_listen)?;
         let discovery_listener = listen("discovery_listen", config.discovery_listen)?;
+        let security = Identity::default();
         crate::metrics::serve(config.metrics_listen)?;
         let inspector = Inspector::new(data.clone(), data_dir.join(persisted_guests::FILE));
         let (admin, requests) = AdminService::new(inspector.clone());
@@ -162,6 +166,7 @@ impl ControlPlane {
             config,
             data_dir,
             data,
+            security,
             control_listener,
             nvme_listener,
             discovery_listener,
@@ -456,6 +461,7 @@ impl ControlPlane {
             engine: self.config.engine.clone(),
             fabric: self.config.fabric.clone(),
             data: self.data.clone(),
+            security: self.security.clone(),
         };
         let ended = self.ended.clone();
         tokio::spawn(async move {

@@ -91,6 +91,8 @@ pub(crate) struct DataPlaneOptions {
     pub(crate) engine: EngineConfig,
     /// Keep-alive timeout of associations with remote drives.
     pub(crate) keep_alive: Duration,
+    /// This agent's certificate, and whom it trusts.
+    pub(crate) security: weft_security::Identity,
 }
 
 /// The data plane of one incarnation. Its drive handling is in [`lifecycle`](super::drives::lifecycle).
@@ -104,6 +106,7 @@ pub(crate) struct DataPlane {
     followed: Rc<Published<Arc<ClusterMap>>>,
     pub(super) data_dir: PathBuf,
     pub(super) keep_alive: Duration,
+    pub(super) security: weft_security::Identity,
     pub(super) fabric: Rc<Fabric>,
     pub(super) presenter: Rc<Presenter>,
     ownership: Rc<Ownership>,
@@ -143,6 +146,7 @@ impl DataPlane {
             discovery,
             engine,
             keep_alive,
+            security,
         } = options;
         let first = Node::place(node) * CNTLIDS_PER_NODE;
         let registry = Registry::new(RegistryConfig {
@@ -187,6 +191,7 @@ impl DataPlane {
             followed,
             data_dir,
             keep_alive,
+            security,
             fabric,
             presenter,
             ownership,

@@ -1,0 +1,288 @@
+//! Who may call a secure cluster (`docs/design/security.md`). Level 4.
+//!
+//! The state registers the public key of every node, credential and join token. Keys and certificates are opaque bytes
+//! here: the leader signs them with `weft-security` and proposes the result. The [`TrustList`] is public, and every
+//! agent keeps a copy. The map has only its version.
+
+mod commands;
+pub mod rights;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{ClusterId, NodeId, PoolId};
+
+pub use commands::{SecurityCommand, check_lifetime};
+
+/// Most authorities that are trusted at a time.
+pub const AUTHORITIES_MAX: usize = 8;
+/// Most credentials.
+pub const CREDENTIALS_MAX: usize = 256;
+/// Most join tokens that have not expired.
+pub const TOKENS_MAX: usize = 256;
+/// The shortest and the longest lifetime of a certificate or token, in seconds.
+pub const LIFETIME_SECONDS: std::ops::RangeInclusive<u64> = 3..=3650 * DAY;
+/// The default lifetime of a node's certificate, in seconds.
+pub const NODE_LIFETIME_SECONDS: u64 = 90 * DAY;
+/// The default lifetime of a credential's certificate, in seconds.
+pub const CREDENTIAL_LIFETIME_SECONDS: u64 = 365 * DAY;
+
+const DAY: u64 = 86_400;
+
+/// How far a cluster is on its way from open to secure. It advances when every node has confirmed it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Phase {
+    /// Nobody has a certificate.
+    #[default]
+    Open,
+    /// Agents get certificates, and accept connections with and without TLS.
+    Enrolling,
+    /// Each agent checks that it reaches all others securely.
+    Checking,
+    /// Agents connect securely, and replace their other connections.
+    Switching,
+    /// Callers without a certificate are refused.
+    Required,
+}
+
+impl Phase {
+    /// Returns the name in JSON and messages.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Open => "open",
+            Self::Enrolling => "enrolling",
+            Self::Checking => "checking",
+            Self::Switching => "switching",
+            Self::Required => "required",
+        }
+    }
+}
+
+/// What the cluster map says about security.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    /// As in the trust list.
+    pub phase: Phase,
+    /// The trust list's version.
+    pub version: u64,
+}
+
+impl Summary {
+    /// Whether the cluster has never begun to be secure.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.phase == Phase::Open
+    }
+}
+
+/// What the holder of a credential may do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    /// Everything but what agents do.
+    Administrator,
+    /// Read the cluster's state, without secrets.
+    ReadOnly,
+    /// Manage the volumes of these pools.
+    VolumeOperator(BTreeSet<PoolId>),
+}
+
+impl Role {
+    /// Returns the name in certificates, JSON and messages.
+    #[must_use]
+    pub fn label(&self) -> &'static str {
+        match self {
+            Self::Administrator => "administrator",
+            Self::ReadOnly => "read-only",
+            Self::VolumeOperator(_) => "volume-operator",
+        }
+    }
+}
+
+/// The holder of a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Subject {
+    /// A node's agent.
+    Node(NodeId),
+    /// The credential of this name.
+    Credential(String),
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(node) => write!(f, "node {node}"),
+            Self::Credential(name) => write!(f, "credential `{name}`"),
+        }
+    }
+}
+
+/// A public key: an uncompressed P-256 point, or the Ed25519 key of a join token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct PublicKey(pub Vec<u8>);
+
+/// An authority's private key in PKCS #8.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct AuthorityKey(pub Vec<u8>);
+
+impl fmt::Debug for AuthorityKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AuthorityKey(..)")
+    }
+}
+
+/// A certificate authority of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Authority {
+    /// Counts the cluster's authorities, from 1.
+    pub number: u32,
+    /// Its self-signed certificate, in DER.
+    pub certificate: Vec<u8>,
+    /// Its key as certified by each earlier authority, for those who know only that one.
+    pub cross_certificates: Vec<Vec<u8>>,
+    /// Somebody outside the cluster may have its key. Its certificates count only for registered keys then.
+    pub is_exposed: bool,
+}
+
+/// A certificate and what it says. Times count seconds since 1970.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificate {
+    /// The certificate.
+    pub der: Vec<u8>,
+    /// The number of the authority that has signed it.
+    pub authority: u32,
+    /// When it was signed.
+    pub issued_at: u64,
+    /// When it expires.
+    pub expires_at: u64,
+}
+
+impl Certificate {
+    /// Whether less than `thirds` thirds of its lifetime are left.
+    #[must_use]
+    pub fn has_less_left_than(&self, thirds: u64, unix_now: u64) -> bool {
+        let lifetime = self.expires_at.saturating_sub(self.issued_at);
+        self.expires_at.saturating_sub(unix_now).saturating_mul(3) < lifetime.saturating_mul(thirds)
+    }
+}
+
+/// A registered key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    /// It stays the same when the certificate is renewed.
+    pub key: PublicKey,
+    /// The latest certificate. `None` until the leader has signed one.
+    pub certificate: Option<Certificate>,
+}
+
+/// The credential of a person or a program.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// Its key and certificate.
+    pub holder: Holder,
+    /// What it may do.
+    pub role: Role,
+    /// The lifetime of each of its certificates.
+    pub lifetime_seconds: u64,
+    /// Whether its holder may extend it.
+    pub renews: bool,
+}
+
+/// Lets one node join.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Token {
+    /// The key that is derived from the token's secret.
+    pub key: PublicKey,
+    /// When it expires, in seconds since 1970.
+    pub expires_at: u64,
+    /// The node that has used it, which may repeat its request.
+    pub used_by: Option<NodeId>,
+}
+
+/// The authorities and the registered keys. It has no secret.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrustList {
+    /// Counts changes.
+    pub version: u64,
+    /// `None` in an open cluster.
+    pub cluster: Option<ClusterId>,
+    /// Whether certificates are required.
+    pub phase: Phase,
+    /// The nodes that have confirmed the phase.
+    pub confirmed: BTreeSet<NodeId>,
+    /// Oldest first. The last one signs.
+    pub authorities: Vec<Authority>,
+    /// The lifetime of nodes' certificates.
+    pub node_lifetime_seconds: u64,
+    /// The nodes' keys.
+    pub nodes: BTreeMap<NodeId, Holder>,
+    /// The credentials, by name.
+    pub credentials: BTreeMap<String, Grant>,
+    /// The join tokens, by ID.
+    pub tokens: BTreeMap<String, Token>,
+}
+
+impl TrustList {
+    /// Returns the authority that signs.
+    #[must_use]
+    pub fn authority(&self) -> Option<&Authority> {
+        self.authorities.last()
+    }
+
+    /// Returns the key that is registered for `subject`.
+    #[must_use]
+    pub fn holder(&self, subject: &Subject) -> Option<&Holder> {
+        match subject {
+            Subject::Node(node) => self.nodes.get(node),
+            Subject::Credential(name) => self.credentials.get(name).map(|grant| &grant.holder),
+        }
+    }
+
+    /// Returns the token with this key, unless it has expired.
+    #[must_use]
+    pub fn token(&self, key: &PublicKey, unix_now: u64) -> Option<(&str, &Token)> {
+        let mut tokens = self.tokens.iter();
+        let found = tokens.find(|(_, token)| token.key == *key && unix_now < token.expires_at);
+        found.map(|(id, token)| (id.as_str(), token))
+    }
+
+    /// Returns the nodes whose certificate is missing, of a former authority, past a third of its lifetime, or longer
+    /// than certificates should be now.
+    pub fn nodes_due(&self, unix_now: u64) -> impl Iterator<Item = NodeId> {
+        let current = self.authority().map(|authority| authority.number);
+        let is_due = move |certificate: &Certificate| {
+            Some(certificate.authority) != current
+                || certificate.has_less_left_than(2, unix_now)
+                || certificate.expires_at.saturating_sub(certificate.issued_at) != self.node_lifetime_seconds
+        };
+        let nodes = self.nodes.iter();
+        nodes
+            .filter(move |(_, holder)| holder.certificate.as_ref().is_none_or(is_due))
+            .map(|(node, _)| *node)
+    }
+}
+
+/// The part of the state that only Raft members hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Security {
+    /// What every agent gets.
+    pub trust: TrustList,
+    /// The keys of the trusted authorities, by number. No call returns them.
+    pub keys: BTreeMap<u32, AuthorityKey>,
+}
+
+impl Security {
+    /// Whether the cluster has never begun to be secure.
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        self.trust.version == 0
+    }
+}

@@ -1,0 +1,194 @@
+//! Which commands each role may propose, and what it may see of the map. A command that is not listed is refused.
+
+use std::collections::BTreeSet;
+
+use weft_proto::id::{DriveId, Epoch, HostId, IncarnationId, NodeId, PoolId, VolumeId};
+
+use super::{Role, SecurityCommand};
+use crate::command::DriveCommand;
+use crate::healing::HealCommand;
+use crate::map::DriveHome;
+use crate::recovery::RecoveryCommand;
+use crate::salvage::SalvageCommand;
+use crate::{ClusterMap, Command};
+
+impl ClusterMap {
+    /// Whether the agent of `node` may propose `command`: it must be an agent's command, in that node's own name.
+    #[must_use]
+    pub fn node_may(&self, node: NodeId, command: &Command) -> bool {
+        let is_own = |incarnation: &IncarnationId| self.is_incarnation_of(node, *incarnation);
+        let owns = |volume: &VolumeId, epoch: &Epoch| self.may_act_as_owner(node, *volume, *epoch);
+        let serves = |home: &DriveHome| !matches!(home, DriveHome::Node(other) if *other != node);
+        let serves_drive = |drive: &DriveId| self.drives.get(drive).is_none_or(|drive| serves(&drive.home));
+        match command {
+            Command::Batch(commands) => commands.iter().all(|command| self.node_may(node, command)),
+            Command::UpdateNode { node: named, update } => {
+                *named == node && self.nodes.get(named).is_none_or(|own| own.name == update.name)
+            }
+            Command::StartIncarnation { node: named, .. }
+            | Command::Security(
+                SecurityCommand::Enroll { node: named, .. } | SecurityCommand::Confirm { node: named, .. },
+            ) => *named == node,
+            Command::BeginTakeover {
+                node: named,
+                incarnation,
+                ..
+            } => *named == node && is_own(incarnation),
+            Command::MarkDead { incarnation }
+            | Command::RecordRegistrations { incarnation, .. }
+            | Command::Heal(HealCommand::ReleaseQuarantine { incarnation, .. })
+            | Command::Drive(
+                DriveCommand::Claim { by: incarnation, .. } | DriveCommand::Release { by: incarnation, .. },
+            ) => is_own(incarnation),
+            Command::AddDrive(drive) => serves(&drive.home),
+            Command::SetDriveState { drive, .. }
+            | Command::Drive(
+                DriveCommand::Grow { drive, .. }
+                | DriveCommand::RecordWriteMark { drive, .. }
+                | DriveCommand::SetOutdated { drive, .. },
+            ) => serves_drive(drive),
+            // Observations of drives, which every agent uses.
+            Command::RecordFenced { .. }
+            | Command::Heal(HealCommand::RecordDriveErrors { .. })
+            | Command::Recovery(RecoveryCommand::CheckMarks(_))
+            | Command::Drive(DriveCommand::CheckRecovery { .. }) => true,
+            Command::FinishDelete { volume, epoch, .. }
+            | Command::GrantBands { volume, epoch, .. }
+            | Command::ReturnBands { volume, epoch, .. }
+            | Command::InstallReplacement { volume, epoch, .. }
+            | Command::ReturnReplacement { volume, epoch, .. }
+            | Command::Handover { volume, epoch, .. }
+            | Command::RecordScrub { volume, epoch, .. }
+            | Command::Salvage(
+                SalvageCommand::Answer { volume, epoch, .. }
+                | SalvageCommand::RecordLoss { volume, epoch, .. },
+            ) => owns(volume, epoch),
+            Command::GrantReplacement { request, .. } => owns(&request.volume, &request.epoch),
+            Command::PublishRoot { update } | Command::FinishTakeover { update, .. } => {
+                owns(&update.volume, &update.epoch)
+            }
+            Command::RequestMove { volume, .. } => {
+                let volume = self.volumes.get(volume);
+                volume.is_none_or(|volume| owns(&volume.id, &volume.epoch))
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether `incarnation` is one of `node`, or unknown. `apply` tells the sender of an unknown one that it is dead.
+    #[must_use]
+    pub fn is_incarnation_of(&self, node: NodeId, incarnation: IncarnationId) -> bool {
+        let known = self.incarnations.get(&incarnation);
+        known.is_none_or(|known| known.node == node)
+    }
+
+    /// Whether `node` owns `volume` at `epoch`, or that epoch is over. `apply` tells a former owner that it is stale.
+    #[must_use]
+    pub fn may_act_as_owner(&self, node: NodeId, volume: VolumeId, epoch: Epoch) -> bool {
+        self.volumes.get(&volume).is_none_or(|volume| {
+            epoch < volume.epoch || volume.phase.owner().is_some_and(|owner| owner.node == node)
+        })
+    }
+
+    /// Whether the holder of a credential with `role` may propose `command`.
+    #[must_use]
+    pub fn role_may(&self, role: &Role, command: &Command) -> bool {
+        match (role, command) {
+            (Role::ReadOnly, _) => false,
+            (_, Command::Batch(commands)) => commands.iter().all(|command| self.role_may(role, command)),
+            (Role::VolumeOperator(pools), _) => self.is_volume_command_in(pools, command),
+            (Role::Administrator, _) => is_administrators(command),
+        }
+    }
+
+    fn is_volume_command_in(&self, pools: &BTreeSet<PoolId>, command: &Command) -> bool {
+        match command {
+            Command::CreateVolume(volume) => {
+                // Another name would let it take the place of a subsystem that is not its own.
+                let own = format!(":volume:{}", volume.name);
+                pools.contains(&volume.pool) && volume.subnqn.as_str().ends_with(&own)
+            }
+            Command::ResizeVolume { volume, .. }
+            | Command::RenameVolume { volume, .. }
+            | Command::DeleteVolume { volume }
+            | Command::AllowHost { volume, .. }
+            | Command::DisallowHost { volume, .. }
+            | Command::SetPresentation { volume, .. }
+            | Command::RequestMove { volume, .. }
+            | Command::SetPin { volume, .. } => {
+                let known = self.volumes.get(volume);
+                // An ID above all that exist could be that of a volume which is being created.
+                let is_deleted = || {
+                    self.volumes
+                        .last_key_value()
+                        .is_some_and(|(last, _)| volume < last)
+                };
+                known.map_or_else(is_deleted, |volume| pools.contains(&volume.pool))
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns the map as the holder of a credential gets it: without the keys for headers and fencing, and for a volume
+    /// operator without the volumes of other pools.
+    #[must_use]
+    pub fn as_seen_by(mut self, role: &Role) -> Self {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.authentication_key = [0; 32];
+            (cluster.fencing_host_id, cluster.fencing_key) = (HostId([0; 16]), 0);
+        }
+        for incarnation in self.incarnations.values_mut() {
+            (incarnation.host_id, incarnation.key) = (HostId([0; 16]), 0);
+        }
+        if let Role::VolumeOperator(pools) = role {
+            self.pools.retain(|pool, _| pools.contains(pool));
+            self.volumes.retain(|_, volume| pools.contains(&volume.pool));
+        }
+        self
+    }
+}
+
+/// Whether `command` is one that operators send. Those of agents and of the leader are not.
+fn is_administrators(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::SetSettings(_)
+            | Command::SetConstant { .. }
+            | Command::SetVoters { .. }
+            | Command::RemoveNode { .. }
+            | Command::MarkDead { .. }
+            | Command::SetDriveState { .. }
+            | Command::CreatePool(_)
+            | Command::SetPoolGeometry { .. }
+            | Command::DeletePool { .. }
+            | Command::CreateVolume(_)
+            | Command::ResizeVolume { .. }
+            | Command::RenameVolume { .. }
+            | Command::DeleteVolume { .. }
+            | Command::AllowHost { .. }
+            | Command::DisallowHost { .. }
+            | Command::SetPresentation { .. }
+            | Command::RequestMove { .. }
+            | Command::SetGeometry { .. }
+            | Command::SetPin { .. }
+            | Command::StartScrub { .. }
+            | Command::Heal(
+                HealCommand::SetOut { .. }
+                    | HealCommand::SetDraining { .. }
+                    | HealCommand::SetNodeDraining { .. }
+                    | HealCommand::SetMaintenance { .. }
+                    | HealCommand::SetPolicy { .. }
+            )
+            | Command::Salvage(SalvageCommand::Preview { .. } | SalvageCommand::Start { .. })
+            | Command::Recovery(
+                RecoveryCommand::RestoreCluster(_)
+                    | RecoveryCommand::RestoreVolume(_)
+                    | RecoveryCommand::RestoreBands(_)
+            )
+            | Command::Security(
+                SecurityCommand::RevokeCredential { .. }
+                    | SecurityCommand::RemoveTokens(_)
+                    | SecurityCommand::SetNodeLifetime(_)
+            )
+    )
+}
