@@ -8,11 +8,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
+use weft_metadata::access::denial_reason;
 use weft_metadata::client::reason;
+use weft_metadata::transport;
 use weft_proto::grpc::admin::InspectRequest;
 use weft_proto::grpc::admin::admin_client::AdminClient;
 use weft_proto::id::{DriveId, VolumeId};
 use weft_proto::nqn::Nqn;
+use weft_security::Identity;
 use weft_state::Level;
 use weft_state::health::ClusterHealth;
 
@@ -90,6 +93,12 @@ impl AgentState {
         self.0["stopping"] == true
     }
 
+    /// What keeps the agent from its certificate, or from its part of `weft security enable`.
+    #[must_use]
+    pub fn security_obstacle(&self) -> Option<&str> {
+        self.0["security_obstacle"].as_str()
+    }
+
     /// The agent's connection to `drive`, if it knows that drive.
     #[must_use]
     pub fn drive(&self, drive: DriveId) -> Option<DriveConnection> {
@@ -148,12 +157,22 @@ impl Client {
     /// `Invalid` if the address is malformed.
     pub async fn inspect_agent(&self, address: &str) -> Result<AgentState> {
         validate::address(address)?;
-        inspect(address).await
+        self.inspect(address).await
+    }
+
+    /// Connects to the admin service of the agent at `address`.
+    pub(crate) async fn admin(&self, address: &str) -> Result<AdminClient<Channel>> {
+        connect(address, self.identity()).await
+    }
+
+    /// Reads the live state of the agent at `address`.
+    pub(crate) async fn inspect(&self, address: &str) -> Result<AgentState> {
+        inspect(address, self.identity()).await
     }
 }
 
 /// Connects to the admin service of the agent at `address`.
-pub(crate) async fn connect(address: &str) -> Result<AdminClient<Channel>> {
+pub(crate) async fn connect(address: &str, identity: &Identity) -> Result<AdminClient<Channel>> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| Error::invalid(format!("agent address `{address}`: {}", root_cause(&error))))?
         .connect_timeout(CONNECT_TIMEOUT)
@@ -161,7 +180,7 @@ pub(crate) async fn connect(address: &str) -> Result<AdminClient<Channel>> {
         // hangs or speaks another protocol.
         .http2_keep_alive_interval(CONNECT_TIMEOUT)
         .keep_alive_timeout(CONNECT_TIMEOUT);
-    let channel = endpoint.connect().await.map_err(|error| {
+    let channel = transport::connect(&endpoint, identity).await.map_err(|error| {
         Error::unreachable(format!(
             "cannot connect to the agent at {address} ({})",
             root_cause(&error)
@@ -172,9 +191,9 @@ pub(crate) async fn connect(address: &str) -> Result<AdminClient<Channel>> {
 }
 
 /// Reads the live state of the agent at `address`.
-pub(crate) async fn inspect(address: &str) -> Result<AgentState> {
+pub(crate) async fn inspect(address: &str, identity: &Identity) -> Result<AgentState> {
     let request = async {
-        let result = connect(address).await?.inspect(InspectRequest {}).await;
+        let result = connect(address, identity).await?.inspect(InspectRequest {}).await;
         serde_json::from_str(&reply(address, result)?.json).map_err(|error| {
             let message = format!("the agent at {address} sent malformed state: {error}");
             Error::new(ErrorKind::Other, message)
@@ -195,6 +214,9 @@ pub(crate) fn reply<T>(address: &str, result: Result<tonic::Response<T>, tonic::
         // Only a transport error has a source; a status sent by the agent has none.
         if status.source().is_some() {
             return Error::unreachable(format!("{address} {}", reason(&status)));
+        }
+        if let Some(reason) = denial_reason(&status) {
+            return Error::denied(reason, status.message());
         }
         let kind = match status.code() {
             Code::NotFound => ErrorKind::NotFound,

@@ -11,37 +11,37 @@ use weft_state::redundancy::{MissingDrives, VolumeHealth};
 use weft_state::report::AgentReport;
 use weft_state::{ClusterMap, Level};
 
-use crate::agent::{self, AgentState};
+use crate::agent::AgentState;
 use crate::health::check;
 use crate::owners::Owners;
 use crate::{Client, Result, unix_now, view};
 
-/// Marks the external drives unreachable that half of the agents cannot reach. From level 2 on the leader does that.
-pub(crate) async fn observe_external_drives(mut map: ClusterMap) -> ClusterMap {
-    let is_external = |home: &DriveHome| matches!(home, DriveHome::ThirdParty { .. });
-    if map.level >= Level::HEALING || !view::drives(&map).any(|drive| is_external(&drive.home)) {
-        return map;
-    }
-    let up = map.nodes.values().filter(|node| view::node_is_up(node));
-    let agents = join_all(up.map(|node| agent::inspect(&node.control_address))).await;
-    let agents: Vec<AgentState> = agents.into_iter().flatten().collect();
-    for drive in map.drives.values_mut().filter(|drive| is_external(&drive.home)) {
-        let connections: Vec<_> = agents.iter().filter_map(|agent| agent.drive(drive.id)).collect();
-        let broken = connections
-            .iter()
-            .filter(|connection| !connection.reachable)
-            .count();
-        if broken > 0 && 2 * broken >= connections.len() {
-            drive.condition = DriveCondition::Unreachable;
-        }
-    }
-    map
-}
-
 impl Client {
+    /// Marks the external drives unreachable that half of the agents cannot reach. From level 2 on the leader does that.
+    pub(crate) async fn observe_external_drives(&self, mut map: ClusterMap) -> ClusterMap {
+        let is_external = |home: &DriveHome| matches!(home, DriveHome::ThirdParty { .. });
+        if map.level >= Level::HEALING || !view::drives(&map).any(|drive| is_external(&drive.home)) {
+            return map;
+        }
+        let up = map.nodes.values().filter(|node| view::node_is_up(node));
+        let agents = join_all(up.map(|node| self.inspect(&node.control_address))).await;
+        let agents: Vec<AgentState> = agents.into_iter().flatten().collect();
+        for drive in map.drives.values_mut().filter(|drive| is_external(&drive.home)) {
+            let connections: Vec<_> = agents.iter().filter_map(|agent| agent.drive(drive.id)).collect();
+            let broken = connections
+                .iter()
+                .filter(|connection| !connection.reachable)
+                .count();
+            if broken > 0 && 2 * broken >= connections.len() {
+                drive.condition = DriveCondition::Unreachable;
+            }
+        }
+        map
+    }
+
     /// Assesses nodes, drives and redundancy from the map and the bands, including bands without live data.
     pub(crate) async fn assess_for_old_leader(&self, map: &ClusterMap) -> Result<ClusterHealth> {
-        let map = &observe_external_drives(map.clone()).await;
+        let map = &self.observe_external_drives(map.clone()).await;
         let no_report = AgentReport::new(IncarnationId(0));
         let mut health = health::assess_agent(map, NodeId(0), &no_report, unix_now());
         let missing = MissingDrives::of(map);
@@ -51,7 +51,7 @@ impl Client {
             .values()
             .filter(|volume| !matches!(volume.phase, Phase::Deleting { .. }));
         let volumes: Vec<_> = volumes.collect();
-        let owners = Owners::query(map, &volumes).await;
+        let owners = Owners::query(self, map, &volumes).await;
         let mut by_health: BTreeMap<VolumeHealth, Vec<String>> = BTreeMap::new();
         for volume in volumes {
             let bands = match is_any_missing {

@@ -6,10 +6,11 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use weft_metadata::Status;
 use weft_metadata::client::{ClientError, MetadataClient};
+use weft_security::{BootstrapSecret, Identity};
 use weft_state::{ClusterMap, Command, Level, Reply};
 
-use crate::agent::{self, IN_NO_CLUSTER};
-use crate::{Error, Result, below_level, events, refusal, validate};
+use crate::agent::IN_NO_CLUSTER;
+use crate::{Error, ErrorKind, Result, events, refusal, validate};
 
 /// Default for [`Client::with_timeout`].
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -33,6 +34,9 @@ pub struct Client {
     pub(crate) seeds: Vec<String>,
     pub(crate) metadata: MetadataClient,
     pub(crate) timeout: Duration,
+    actor: String,
+    /// Of the agents that are in no cluster.
+    pub(crate) bootstrap_secret: Option<BootstrapSecret>,
 }
 
 impl Client {
@@ -52,7 +56,70 @@ impl Client {
                 .with_actor(&events::local_actor()),
             seeds,
             timeout: DEFAULT_TIMEOUT,
+            actor: events::local_actor(),
+            bootstrap_secret: None,
         })
+    }
+
+    /// Sets the credentials that the client presents, such as [`CredentialStore::identity`](crate::CredentialStore).
+    /// Without any it can call only open clusters.
+    #[must_use]
+    pub fn with_identity(mut self, identity: Identity) -> Self {
+        self.metadata = MetadataClient::new(self.seeds.clone())
+            .with_identity(identity)
+            .with_deadline(self.timeout)
+            .with_actor(&self.actor);
+        self
+    }
+
+    /// Sets the secret to prove to agents that are in no cluster.
+    #[must_use]
+    pub fn with_bootstrap_secret(mut self, secret: BootstrapSecret) -> Self {
+        self.bootstrap_secret = Some(secret);
+        self
+    }
+
+    /// Returns a client with the same settings that begins at other addresses.
+    ///
+    /// # Errors
+    /// As [`Client::new`].
+    pub fn at(&self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Result<Self> {
+        let seeds = Self::new(addresses)?.seeds;
+        Ok(Self {
+            seeds,
+            ..self.clone()
+        }
+        .with_identity(self.identity().clone()))
+    }
+
+    /// Returns the credentials that the client presents.
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        self.metadata.identity()
+    }
+
+    /// Returns the identity for an agent that may be in no cluster. It does without TLS where [`Self::identity`] does.
+    #[must_use]
+    pub fn identity_for_any_agent(&self) -> Identity {
+        self.bootstrap_identity(self.identity().is_tls_optional() || !self.identity().dials_tls())
+    }
+
+    pub(crate) fn bootstrap_identity(&self, is_tls_optional: bool) -> Identity {
+        let secret = self
+            .bootstrap_secret
+            .clone()
+            .unwrap_or_else(BootstrapSecret::none);
+        self.identity().with_bootstrap(secret, is_tls_optional)
+    }
+
+    /// Fails if agents refuse this client, and none lets it in.
+    pub(crate) async fn check_access(&self) -> Result<()> {
+        let replies = join_all(self.seeds.iter().map(|address| self.inspect(address))).await;
+        let is_any_open = replies.iter().any(Result::is_ok);
+        let mut denied = replies.into_iter().filter_map(Result::err);
+        denied
+            .find(|error| !is_any_open && error.kind() == ErrorKind::Refused)
+            .map_or(Ok(()), Err)
     }
 
     /// Sets how long each request searches for a leader, and how long a move or a deletion is waited for. The default
@@ -65,21 +132,24 @@ impl Client {
     }
 
     /// Sets the name under which the cluster's history records this client's changes. The default is `user@host` of
-    /// this process. The cluster does not verify it.
+    /// this process. A secure cluster records the name of the credential instead.
     #[must_use]
     pub fn with_actor(mut self, actor: &str) -> Self {
         self.metadata = self.metadata.with_actor(actor);
+        actor.clone_into(&mut self.actor);
         self
     }
 
-    /// Reads the current cluster map. It contains the cluster's authentication key, so do not pass it on to users.
+    /// Reads the current cluster map. That of an open cluster has its authentication key, so do not pass it on to users.
     pub async fn map(&self) -> Result<ClusterMap> {
         let first_attempt = FIRST_ATTEMPT_TIMEOUT.min(self.timeout);
-        if let Ok(map) = self.metadata.clone().with_deadline(first_attempt).map().await {
-            return Ok(map);
+        match self.metadata.clone().with_deadline(first_attempt).map().await {
+            Ok(map) => return Ok(map),
+            Err(ClientError::Denied { reason, message }) => return Err(Error::denied(&reason, &message)),
+            Err(_) => {}
         }
         let address = &self.seeds[0];
-        if let Ok(agent) = agent::inspect(address).await
+        if let Ok(agent) = self.inspect(address).await
             && agent.state() == Some(IN_NO_CLUSTER)
         {
             return Err(Error::in_no_cluster(address));
@@ -89,7 +159,7 @@ impl Client {
 
     /// Reads the map, in which unreachable external drives are marked at every level.
     pub(crate) async fn observed_map(&self) -> Result<ClusterMap> {
-        Ok(below_level::observe_external_drives(self.map().await?).await)
+        Ok(self.observe_external_drives(self.map().await?).await)
     }
 
     /// Reads the Raft membership and the space usage.
@@ -156,6 +226,7 @@ impl Client {
                 let map = self.metadata.map().await.unwrap_or_default();
                 Err(refusal::to_error(&refusal, &map))
             }
+            Err(ClientError::Denied { reason, message }) => Err(Error::denied(&reason, &message)),
             Err(error) => Err(self.diagnose(&error).await),
         }
     }
@@ -163,11 +234,11 @@ impl Client {
     /// Finds out why no leader replied. Any reachable agent knows which other agents should be running.
     async fn diagnose(&self, error: &ClientError) -> Error {
         for address in &self.seeds {
-            let Ok(agent) = agent::inspect(address).await else {
+            let Ok(agent) = self.inspect(address).await else {
                 continue;
             };
             let probes = agent.nodes().into_iter().map(|(name, address)| async move {
-                let is_down = agent::inspect(&address).await.is_err();
+                let is_down = self.inspect(&address).await.is_err();
                 is_down.then(|| format!("{name} ({address})"))
             });
             let down: Vec<String> = join_all(probes).await.into_iter().flatten().collect();

@@ -293,7 +293,7 @@ impl Client {
             force: spec.force,
             source: Some(source),
         };
-        let reply = agent::reply(agent, agent::connect(agent).await?.add_drive(request).await)?;
+        let reply = agent::reply(agent, self.admin(agent).await?.add_drive(request).await)?;
         Ok(AddedDrive {
             bytes: reply.bytes,
             drive: DriveId(reply.drive_id),

@@ -65,7 +65,7 @@ impl Client {
                 "the node of drive {name} has been removed, so no agent can erase the drive"
             ))
         })?;
-        if let Err(error) = agent::inspect(&node.control_address).await {
+        if let Err(error) = self.inspect(&node.control_address).await {
             let message = format!("drive {name} cannot be erased: {}", error.message());
             let hint = format!(
                 "start the agent of {}, or remove the drive without --erase",
@@ -98,7 +98,7 @@ impl Client {
             path: drive.path.clone(),
         };
         let reply = async {
-            match agent::connect(&drive.agent).await?.erase_drive(request).await {
+            match self.admin(&drive.agent).await?.erase_drive(request).await {
                 Err(status) if status.code() == Code::Unimplemented => Err(Error::refused(
                     "its agent runs a release that cannot erase drives",
                 )),

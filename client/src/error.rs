@@ -71,6 +71,20 @@ impl Error {
         Self::new(ErrorKind::Unreachable, message)
     }
 
+    /// `reason` is a [`Denial::reason`](weft_security::Denial::reason).
+    pub(crate) fn denied(reason: &str, message: &str) -> Self {
+        let error = Self::refused(format!("access denied: {message}"));
+        match reason {
+            "no_certificate" => error.with_hint(
+                "pass one with --credential FILE or WEFT_CREDENTIAL, or put it into ~/.config/weft/credentials",
+            ),
+            "expired" | "revoked" | "unknown_authority" => error.with_hint(
+                "get a new credential from an administrator, or run `weft credential rescue` on the leader's server",
+            ),
+            _ => error,
+        }
+    }
+
     pub(crate) fn in_no_cluster(address: &str) -> Self {
         Self::unreachable(format!("the agent at {address} is in no cluster yet"))
             .with_hint("run `weft init` or `weft join`")

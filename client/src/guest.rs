@@ -76,8 +76,8 @@ impl Client {
         let volume = volume_named(&map, volume)?;
         let host = view::guest_nqn_of(cluster_id(&map)?, volume);
         if !spec.shared {
-            let own = node_at(&map, agent).await;
-            for (node, socket) in locate(&map, &volume.name).await {
+            let own = node_at(self, &map, agent).await;
+            for (node, socket) in locate(self, &map, &volume.name).await {
                 // An unreachable node does not block the attachment: it may be dead, with its guest restarting here.
                 if let Some(socket) = socket
                     && own != Some(node)
@@ -95,7 +95,7 @@ impl Client {
         if !was_allowed {
             self.allow_host(volume, &host).await?;
         }
-        let attach = async { agent::reply(agent, agent::connect(agent).await?.attach_guest(request).await) };
+        let attach = async { agent::reply(agent, self.admin(agent).await?.attach_guest(request).await) };
         if let Err(error) = attach.await {
             // Roll back the access granted above.
             if !was_allowed {
@@ -126,11 +126,11 @@ impl Client {
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
         let host = view::guest_nqn_of(cluster_id(&map)?, volume);
-        let before = Owners::query_all(&map).await;
-        let own = node_at(&map, agent).await;
-        let reply = agent::reply(agent, agent::connect(agent).await?.detach_guest(request).await)?;
+        let before = Owners::query_all(self, &map).await;
+        let own = node_at(self, &map, agent).await;
+        let reply = agent::reply(agent, self.admin(agent).await?.detach_guest(request).await)?;
         // Both sentences are released JSON values.
-        let elsewhere = match locate(&map, &volume.name).await.first() {
+        let elsewhere = match locate(self, &map, &volume.name).await.first() {
             Some((node, Some(socket))) => Some(format!("node {} has a guest of it at {socket}", node.name)),
             Some((node, None)) => Some(format!(
                 "node {} does not say whether it has a guest of it",
@@ -169,22 +169,26 @@ impl Client {
 }
 
 /// Returns the node whose agent is at `address`, which may be another name or address than the one it advertises.
-async fn node_at<'a>(map: &'a ClusterMap, address: &str) -> Option<&'a Node> {
+async fn node_at<'a>(client: &Client, map: &'a ClusterMap, address: &str) -> Option<&'a Node> {
     if let Some(node) = map.nodes.values().find(|node| node.control_address == address) {
         return Some(node);
     }
-    let agent = agent::inspect(address).await.ok()?;
+    let agent = client.inspect(address).await.ok()?;
     let incarnation = agent.incarnation()?;
     let mut nodes = map.nodes.values();
     nodes.find(|node| node.incarnation.is_some_and(|id| id.to_string() == incarnation))
 }
 
 /// Returns the nodes that have a guest of `volume`, each with its socket path, and the unreachable nodes with `None`.
-pub(crate) async fn locate<'a>(map: &'a ClusterMap, volume: &str) -> Vec<(&'a Node, Option<String>)> {
+pub(crate) async fn locate<'a>(
+    client: &Client,
+    map: &'a ClusterMap,
+    volume: &str,
+) -> Vec<(&'a Node, Option<String>)> {
     let queries: Vec<_> = map
         .nodes
         .values()
-        .map(|node| agent::inspect(&node.control_address))
+        .map(|node| client.inspect(&node.control_address))
         .collect();
     let replies = join_all(queries).await;
     map.nodes

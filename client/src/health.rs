@@ -10,7 +10,7 @@ use weft_state::health::{Check, ClusterHealth, Code, HealthStatus, Severity};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::{ClusterMap, Refusal};
 
-use crate::agent::{self, AgentState, IN_NO_CLUSTER};
+use crate::agent::{AgentState, IN_NO_CLUSTER};
 use crate::{Client, ClusterStatus, Error, Result};
 
 /// Time to search for a leader before the agents are asked one by one.
@@ -60,6 +60,9 @@ pub struct NoLeader {
     pub health: HealthReport,
 }
 
+/// The code of the check that a client makes if the cluster refuses it.
+pub const ACCESS_DENIED: &str = "access_denied";
+
 /// The reply of the agent at each address; `None` if there was none.
 type Survey = BTreeMap<String, Option<AgentState>>;
 
@@ -105,32 +108,44 @@ impl Client {
             return Ok(reply);
         }
         // Addresses that hang may have used up the first search.
-        let mut survey = self.survey().await;
-        if let Ok(client) = Self::new(members(&survey))
+        let (access, mut survey) = tokio::join!(self.check_access(), self.survey());
+        if let Err(error) = access {
+            let (message, action) = (error.message(), error.hint().unwrap_or_default());
+            let denied = check(
+                ACCESS_DENIED,
+                Severity::Error,
+                message,
+                action,
+                self.seeds.clone(),
+            );
+            let health = HealthReport::new(vec![denied]);
+            return Err(Box::new(NoLeader { error, health }));
+        }
+        if let Ok(client) = self.at(members(&survey))
             && let Some(reply) = attempt(client, SECOND_SEARCH_TIMEOUT).await
         {
             return Ok(reply);
         }
         // The agents have had a few seconds more to notice what is missing.
-        survey.extend(inspect_all(members(&survey)).await);
+        survey.extend(inspect_all(self, members(&survey)).await);
         Err(Box::new(NoLeader::new(&self.seeds, &survey)))
     }
 
     /// Asks the agents at the given addresses, and then all others that those know.
     async fn survey(&self) -> Survey {
-        let mut survey = inspect_all(self.seeds.clone()).await;
+        let mut survey = inspect_all(self, self.seeds.clone()).await;
         let others: Vec<String> = names(&survey)
             .into_keys()
             .filter(|address| !survey.contains_key(address))
             .collect();
-        survey.extend(inspect_all(others).await);
+        survey.extend(inspect_all(self, others).await);
         survey
     }
 }
 
-async fn inspect_all(addresses: Vec<String>) -> Survey {
+async fn inspect_all(client: &Client, addresses: Vec<String>) -> Survey {
     let replies = addresses.into_iter().map(|address| async move {
-        let agent = agent::inspect(&address).await.ok();
+        let agent = client.inspect(&address).await.ok();
         (address, agent)
     });
     join_all(replies).await.into_iter().collect()

@@ -108,7 +108,7 @@ impl Client {
             let attached = volume.allowed_hosts.iter().map(Nqn::to_string);
             return Err(Error::not_found("attached host", host, attached));
         };
-        let connections = Owners::query_all(&map).await.connections(&map, volume);
+        let connections = Owners::query_all(self, &map).await.connections(&map, volume);
         self.disallow_host(volume, host).await?;
         Ok(Detachment {
             host: host.clone(),

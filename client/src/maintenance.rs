@@ -12,7 +12,7 @@ use weft_state::map::{Drive, DriveHome, Phase, Volume};
 use weft_state::redundancy::MissingDrives;
 use weft_state::{ClusterMap, Command};
 
-use crate::agent::{self, AgentState};
+use crate::agent::AgentState;
 use crate::node::node_named;
 use crate::{Client, Error, ErrorKind, Result, format_count, format_duration, quorum, unix_now, view};
 
@@ -105,7 +105,7 @@ impl Client {
         // The map lags a failure by seconds, so every agent is asked.
         let up = map.nodes.values().filter(|node| view::node_is_up(node));
         let probes =
-            up.map(|node| async { Some((node.id, agent::inspect(&node.control_address).await.ok()?)) });
+            up.map(|node| async { Some((node.id, self.inspect(&node.control_address).await.ok()?)) });
         let agents: BTreeMap<NodeId, AgentState> = join_all(probes).await.into_iter().flatten().collect();
         for (node, agent) in agents.iter().filter(|(node, _)| stopped.contains(node)) {
             let node = view::node_name(&map, *node);

@@ -4,7 +4,7 @@ use serde::Serialize;
 use weft_state::map::Node;
 use weft_state::{ClusterMap, Command};
 
-use crate::agent::{self, AgentState, DriveConnection, OwnedVolume};
+use crate::agent::{AgentState, DriveConnection, OwnedVolume};
 use crate::{Client, Error, ErrorKind, NodeInfo, Result, quorum, view};
 
 /// A node in a list.
@@ -70,7 +70,7 @@ impl Client {
     pub async fn node(&self, name: &str) -> Result<NodeDetails> {
         let map = self.map().await?;
         let node = node_named(&map, name)?;
-        let live = match agent::inspect(&node.control_address).await {
+        let live = match self.inspect(&node.control_address).await {
             Err(error) if error.kind() == ErrorKind::Unreachable => None,
             result => Some(result?),
         };

@@ -10,7 +10,8 @@ use weft_state::health::ClusterHealth;
 use weft_state::map::{Node, Phase, Volume};
 use weft_state::redundancy::VolumeHealth;
 
-use crate::agent::{self, AgentState, OwnedVolume};
+use crate::Client;
+use crate::agent::{AgentState, OwnedVolume};
 use crate::{ConnectedHost, view};
 
 /// The live state of the agents that own a set of volumes.
@@ -38,19 +39,19 @@ impl Connections {
 
 impl Owners {
     /// Queries the owners of `volumes` concurrently.
-    pub(crate) async fn query(map: &ClusterMap, volumes: &[&Volume]) -> Self {
+    pub(crate) async fn query(client: &Client, map: &ClusterMap, volumes: &[&Volume]) -> Self {
         let owners = volumes
             .iter()
             .filter_map(|volume| map.nodes.get(&volume.phase.owner()?.node));
-        Self::query_nodes(owners.collect()).await
+        Self::query_nodes(client, owners.collect()).await
     }
 
     /// Queries every node that is up concurrently, since a host may be connected to any.
-    pub(crate) async fn query_all(map: &ClusterMap) -> Self {
-        Self::query_nodes(map.nodes.values().collect()).await
+    pub(crate) async fn query_all(client: &Client, map: &ClusterMap) -> Self {
+        Self::query_nodes(client, map.nodes.values().collect()).await
     }
 
-    async fn query_nodes(nodes: Vec<&Node>) -> Self {
+    async fn query_nodes(client: &Client, nodes: Vec<&Node>) -> Self {
         let addresses: BTreeMap<NodeId, String> = nodes
             .into_iter()
             .filter(|node| view::node_is_up(node))
@@ -58,7 +59,7 @@ impl Owners {
             .collect();
         let queries = addresses
             .into_iter()
-            .map(|(node, address)| async move { (node, agent::inspect(&address).await.ok()) });
+            .map(|(node, address)| async move { (node, client.inspect(&address).await.ok()) });
         Self {
             agents: join_all(queries).await.into_iter().collect(),
         }

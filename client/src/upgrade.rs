@@ -9,7 +9,7 @@ use weft_metadata::ClientError;
 use weft_state::map::Node;
 use weft_state::{Level, Refusal};
 
-use crate::agent::{self, AgentState};
+use crate::agent::AgentState;
 use crate::{Client, Error, Result, view};
 
 /// The version of an agent that reports none.
@@ -62,7 +62,7 @@ impl Client {
     pub async fn upgrade_status(&self) -> Result<UpgradeStatus> {
         let map = self.map().await?;
         let nodes = map.nodes.values().map(|node| async move {
-            NodeVersion::new(node, agent::inspect(&node.control_address).await.ok().as_ref())
+            NodeVersion::new(node, self.inspect(&node.control_address).await.ok().as_ref())
         });
         Ok(UpgradeStatus::new(map.level, join_all(nodes).await))
     }

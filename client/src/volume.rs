@@ -205,7 +205,7 @@ impl Client {
     pub async fn volumes(&self) -> Result<Vec<VolumeDetails>> {
         let map = self.map().await?;
         let volumes: Vec<_> = map.volumes.values().collect();
-        let owners = Owners::query_all(&map).await;
+        let owners = Owners::query_all(self, &map).await;
         let health = self.assessment(&map).await?;
         Ok(volumes
             .iter()
@@ -217,7 +217,7 @@ impl Client {
     pub async fn volume(&self, name: &str) -> Result<VolumeDetails> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
-        let owners = Owners::query_all(&map).await;
+        let owners = Owners::query_all(self, &map).await;
         Ok(VolumeDetails::new(
             &map,
             volume,
@@ -357,7 +357,7 @@ impl Client {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
         if !force && !volume.allowed_hosts.is_empty() {
-            let users = users(&map, volume).await.join(", ");
+            let users = users(self, &map, volume).await.join(", ");
             return Err(Error::refused(format!("volume {name} is in use by {users}"))
                 .with_hint("run `weft volume detach` first, or delete it with --force"));
         }
@@ -415,7 +415,7 @@ pub(crate) fn volume_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Vo
 }
 
 /// Describes the users of a volume that has allowed hosts: hosts by NQN, guests by node and socket.
-async fn users(map: &ClusterMap, volume: &Volume) -> Vec<String> {
+async fn users(client: &Client, map: &ClusterMap, volume: &Volume) -> Vec<String> {
     let guest = cluster_id(map)
         .ok()
         .map(|cluster| view::guest_nqn_of(cluster, volume));
@@ -426,7 +426,7 @@ async fn users(map: &ClusterMap, volume: &Volume) -> Vec<String> {
         .map(ToString::to_string)
         .collect();
     if guest.is_some_and(|guest| volume.allowed_hosts.contains(&guest)) {
-        for (node, socket) in guest::locate(map, &volume.name).await {
+        for (node, socket) in guest::locate(client, map, &volume.name).await {
             users.push(match socket {
                 Some(socket) => format!("a guest on {} at {socket}", node.name),
                 None => format!("possibly a guest on {} (its agent is unreachable)", node.name),

@@ -1,10 +1,12 @@
 //! How a client states who it is, for the history. It travels in gRPC headers, which a leader of an older release
-//! ignores. It is a claim: nothing authenticates it.
+//! ignores. It is a claim, which the name of the client's credential replaces if it has one.
 
 use tonic::Request;
 use tonic::metadata::{AsciiMetadataValue, BinaryMetadataValue};
+use weft_security::Access;
 use weft_state::Command;
 use weft_state::events::{ACTOR_BYTES_MAX, Actor, MoveCause, Sender, Stamp};
+use weft_state::security::Subject;
 
 /// The actor in UTF-8.
 const ACTOR_HEADER: &str = "weft-actor-bin";
@@ -56,15 +58,30 @@ impl Caller {
                 .take(ACTOR_BYTES_MAX)
                 .collect()
         });
-        Self {
-            claim: Claim {
-                actor: actor.filter(|actor: &String| !actor.is_empty()),
-                is_shutdown: headers.contains_key(SHUTDOWN_HEADER),
+        let actor = actor.filter(|actor: &String| !actor.is_empty());
+        let is_shutdown = headers.contains_key(SHUTDOWN_HEADER);
+        let (actor, is_shutdown) = match request.extensions().get() {
+            Some(Access::Peer(peer)) => match &peer.claims().subject {
+                Subject::Credential(name) => (Some(name.clone()), false),
+                // The node comes first, where a long claim cannot push it out.
+                Subject::Node(node) => (actor.map(|actor| format!("node {node} for {actor}")), is_shutdown),
             },
+            _ => (actor, is_shutdown),
+        };
+        Self {
+            claim: Claim { actor, is_shutdown },
             address: request
                 .remote_addr()
                 .map(|peer| peer.ip().to_canonical().to_string()),
         }
+    }
+
+    /// Returns the actor of a request that only operators make.
+    pub(crate) fn operator(&self) -> Option<Actor> {
+        Some(Actor {
+            name: self.claim.actor.clone().unwrap_or_else(|| UNKNOWN.to_owned()),
+            address: self.address.clone(),
+        })
     }
 
     /// Returns the stamp of `command`, proposed at `time`. `apply` makes its texts safe to print.

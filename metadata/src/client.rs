@@ -11,6 +11,7 @@
 //! requests may come from any other, a data core's included.
 
 mod report;
+mod security;
 mod seeds;
 mod session;
 
@@ -34,6 +35,7 @@ use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
 use weft_proto::id::{ClusterId, IncarnationId, MapVersion, VolumeId};
+use weft_security::{Denial, Identity};
 use weft_state::command::ReplacementRequest;
 use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
@@ -41,6 +43,7 @@ use weft_state::health::ClusterHealth;
 use weft_state::propose::BandRequest;
 use weft_state::{BandPage, ClusterMap, Command, Level, Refusal, Reply};
 
+use crate::access::denial_reason;
 use crate::actor::Claim;
 use crate::belonging::{self, For};
 use crate::envelope::{self, EnvelopeError, Kind};
@@ -61,7 +64,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(1000));
 
 /// One member, asked for one cluster.
-type Stub = GrpcClient<InterceptedService<Channel, For>>;
+type Stub = GrpcClient<Route>;
+type Route = InterceptedService<Channel, For>;
 
 /// Why a call has failed, as the end of a sentence that begins with who was asked.
 #[must_use]
@@ -105,6 +109,14 @@ pub enum ClientError {
         /// What the last attempt met.
         last: String,
     },
+    /// The cluster is secure, and this client's identity does not allow the call.
+    #[error("access denied: {message}")]
+    Denied {
+        /// The [`Denial::reason`].
+        reason: String,
+        /// What the member said.
+        message: String,
+    },
     /// An answer that is none: a member of another version.
     #[error("cannot decode the reply of the metadata service: {0}")]
     Answer(#[from] EnvelopeError),
@@ -126,6 +138,7 @@ pub struct MetadataClient {
     news: Arc<Notify>,
     /// Sent with every proposal.
     claim: Claim,
+    identity: Identity,
 }
 
 #[derive(Debug, Default)]
@@ -167,7 +180,21 @@ impl MetadataClient {
             attempt: ATTEMPT,
             news: Arc::default(),
             claim: Claim::default(),
+            identity: Identity::default(),
         }
+    }
+
+    /// The same client, which proves and expects what `identity` says. Call it before the first request.
+    #[must_use]
+    pub fn with_identity(mut self, identity: Identity) -> Self {
+        self.identity = identity;
+        self
+    }
+
+    /// The identity with which it connects.
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        &self.identity
     }
 
     /// The same client with another deadline for each request.
@@ -178,7 +205,7 @@ impl MetadataClient {
     }
 
     /// The same client, whose commands the history attributes to `actor`, usually `user@host`. The leader keeps the
-    /// first 64 bytes, and does not verify them.
+    /// first 64 bytes, and does not verify them. A secure cluster records the name of the credential instead.
     #[must_use]
     pub fn with_actor(mut self, actor: &str) -> Self {
         self.claim.actor = Some(actor.to_owned());
@@ -405,6 +432,12 @@ impl MetadataClient {
         receiver
     }
 
+    /// The cluster that it calls, as [`Cluster::group_id`](weft_state::map::Cluster::group_id), once that is known.
+    #[must_use]
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.lock().cluster
+    }
+
     /// Control addresses of the members known so far.
     #[must_use]
     pub fn addresses(&self) -> BTreeSet<String> {
@@ -510,6 +543,15 @@ impl MetadataClient {
     where
         F: Future<Output = Result<Attempt<T>, tonic::Status>>,
     {
+        self.ask_on(|route| call(stub(route))).await
+    }
+
+    /// Like [`Self::ask`], for any service.
+    async fn ask_on<T, F>(&self, mut call: impl FnMut(Route) -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<Attempt<T>, tonic::Status>>,
+    {
+        let mut was_denied = false;
         let until = Instant::now() + self.deadline;
         let mut last = "no member is known".to_owned();
         loop {
@@ -517,8 +559,8 @@ impl MetadataClient {
             if left.is_zero() {
                 return Err(ClientError::Unavailable { last });
             }
-            if let Some((address, stub)) = self.pick() {
-                let asked = tokio::time::timeout(left.min(self.attempt), call(stub));
+            if let Some((address, route)) = self.pick_route() {
+                let asked = tokio::time::timeout(left.min(self.attempt), call(route));
                 let outcome = tokio::select! {
                     biased;
                     outcome = asked => outcome,
@@ -540,7 +582,16 @@ impl MetadataClient {
                     }
                     Ok(Err(status)) => {
                         last = format!("{address} {}", reason(&status));
-                        self.failed(&address);
+                        // A call beyond this client's rights says nothing about the connection.
+                        if status.code() != Code::PermissionDenied {
+                            self.failed(&address);
+                        }
+                        if let Some(reason) = denial_reason(&status)
+                            && !self.may_pass_later(reason, std::mem::replace(&mut was_denied, true))
+                        {
+                            let (reason, message) = (reason.to_owned(), status.message().to_owned());
+                            return Err(ClientError::Denied { reason, message });
+                        }
                         if status.code() == belonging::REFUSED {
                             if !self.forget(&address) {
                                 return Err(ClientError::AnotherCluster { last });
@@ -565,7 +616,20 @@ impl MetadataClient {
         }
     }
 
+    /// Whether a call that was denied for `reason` is worth repeating.
+    fn may_pass_later(&self, reason: &str, was_denied_before: bool) -> bool {
+        // The connection may be from before the cluster required TLS.
+        let was_plain = reason == Denial::NoCertificate.reason() && self.identity.dials_tls();
+        // An agent's certificate is renewed while it waits.
+        let is_renewed = reason == Denial::Expired.reason() && self.identity.trust_list().is_some();
+        was_plain && !was_denied_before || is_renewed
+    }
+
     fn pick(&self) -> Option<(String, Stub)> {
+        self.pick_route().map(|(address, route)| (address, stub(route)))
+    }
+
+    fn pick_route(&self) -> Option<(String, Route)> {
         let mut peers = self.lock();
         let address = match &peers.leader {
             Some(leader) => leader.clone(),
@@ -580,15 +644,12 @@ impl MetadataClient {
             Some(channel) => channel.clone(),
             None => {
                 let _at_home = self.home.as_ref().map(Handle::enter);
-                let channel = connect(&address)?;
+                let channel = connect(&address, &self.identity)?;
                 peers.channels.insert(address.clone(), channel.clone());
                 channel
             }
         };
-        let stub = Stub::new(InterceptedService::new(channel, For(peers.cluster)))
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Some((address, stub))
+        Some((address, InterceptedService::new(channel, For(peers.cluster))))
     }
 
     /// Whether somebody else is known to lead, and can be asked at once.
@@ -708,18 +769,21 @@ impl MetadataClient {
     }
 }
 
-/// A connection to a control port, made when it is first used. Mutual TLS belongs here, and beside the listener.
-pub(crate) fn connect(address: &str) -> Option<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-    Some(
-        endpoint
-            .connect_timeout(ATTEMPT)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(KEEP_ALIVE.0)
-            .keep_alive_timeout(KEEP_ALIVE.1)
-            .keep_alive_while_idle(false)
-            .connect_lazy(),
-    )
+fn stub(route: Route) -> Stub {
+    Stub::new(route)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+/// A connection to a control port, made when it is first used.
+pub(crate) fn connect(address: &str, identity: &Identity) -> Option<Channel> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .ok()?
+        .connect_timeout(ATTEMPT)
+        .http2_keep_alive_interval(KEEP_ALIVE.0)
+        .keep_alive_timeout(KEEP_ALIVE.1)
+        .keep_alive_while_idle(false);
+    Some(crate::transport::connect_lazily(&endpoint, identity))
 }
 
 fn attempt<T>(result: Option<Result<T, grpc::Redirect>>) -> Result<Attempt<T>, tonic::Status> {

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! - `log`, `store`: the write-ahead log, the state machine and its snapshots; [`envelope`]: how bytes are wrapped;
-//! - [`service`]: a member of the group, over gRPC; [`client`]: everybody else's way to it.
+//! - [`service`]: a member of the group, over gRPC; [`client`]: everybody else's way to it;
+//! - [`transport`]: connections with TLS; [`access`]: who may make which call.
 //!
 //! Architecture invariant: metadata is off the data path. It is asked per band, per root and per change of owner,
 //! never per I/O; and what it has answered survives the restart of any or all members.
@@ -18,6 +19,8 @@
     allow(dead_code, unused_imports, reason = "used by the two that are left out")
 )]
 
+#[cfg(not(fuzzing))]
+pub mod access;
 #[cfg(not(fuzzing))]
 mod actor;
 #[cfg(not(fuzzing))]
@@ -36,6 +39,8 @@ mod raft;
 #[cfg(not(fuzzing))]
 pub mod service;
 mod store;
+#[cfg(not(fuzzing))]
+pub mod transport;
 mod wire;
 
 #[cfg(not(fuzzing))]

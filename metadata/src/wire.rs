@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{Band, EpochGrant};
 use weft_proto::id::{DriveId, IncarnationId, NodeId, PoolId, VolumeId};
-use weft_state::command::ReplacementRequest;
+use weft_state::command::{NewNode, Refusal, ReplacementRequest};
 use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
 use weft_state::health::ClusterHealth;
 use weft_state::propose::BandRequest;
 use weft_state::reserve::PoolSpace;
+use weft_state::security::{Grant, PublicKey, TrustList};
 use weft_state::{BandPage, ClusterMap, ClusterState, Command};
 
 /// What a client proposes.
@@ -24,6 +25,45 @@ pub(crate) enum Proposed {
     Replacement(ReplacementRequest),
     /// The highest level that the leader supports, if every node has reported it.
     RaiseLevel,
+}
+
+/// A call of the security service. The leader signs what it needs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SecurityRequest {
+    TrustList,
+    Enable {
+        administrator: String,
+        key: PublicKey,
+    },
+    AddCredential {
+        name: String,
+        grant: Grant,
+    },
+    /// The caller's own credential.
+    Renew,
+    AddToken {
+        id: String,
+        key: PublicKey,
+        lifetime_seconds: u64,
+    },
+    Rotate {
+        current: u32,
+    },
+    /// The map, for a node that is about to join.
+    Invitation,
+    Join {
+        node: NewNode,
+        key: PublicKey,
+    },
+}
+
+/// What the security service answers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SecurityAnswer {
+    TrustList(Box<TrustList>),
+    Map(Box<ClusterMap>),
+    Joined(NodeId, Box<TrustList>),
+    Refused(Refusal),
 }
 
 /// A linearizable read.

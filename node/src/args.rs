@@ -8,6 +8,7 @@ mod node;
 mod pool;
 mod recover;
 mod salvage;
+mod security;
 mod values;
 mod volume;
 
@@ -25,12 +26,18 @@ pub(crate) use node::{MaintenanceCommand, NodeCommand};
 pub(crate) use pool::PoolCommand;
 pub(crate) use recover::RecoverArgs;
 pub(crate) use salvage::SalvageArgs;
+pub(crate) use security::{CredentialCommand, RoleName, SecurityCommand, TokenCommand};
 use values::{one_of, parse_address, parse_size};
 pub(crate) use volume::{AttachArgs, AttachmentArgs, VolumeCommand, VolumeSetArgs};
 
 /// The environment variables that `weft` reads, with their meanings.
-pub(crate) const ENVIRONMENT: [(&str, &str); 2] = [
+pub(crate) const ENVIRONMENT: [(&str, &str); 4] = [
     ("WEFT_CLUSTER", "Default for --cluster"),
+    ("WEFT_CREDENTIAL", "Default for --credential"),
+    (
+        "XDG_CONFIG_HOME",
+        "Credentials are kept in weft/credentials under it; the default is ~/.config",
+    ),
     (
         "WEFT_LOG",
         "Log level: error, warn, info, debug or trace, or a comma-separated list of MODULE=LEVEL",
@@ -53,6 +60,15 @@ pub(crate) struct Cli {
         env = "WEFT_CLUSTER"
     )]
     pub(crate) cluster: Vec<String>,
+
+    /// The credential to present. Without it the command finds the cluster's own in ~/.config/weft/credentials, and also
+    /// calls open clusters.
+    #[arg(long, global = true, value_name = "FILE", env = "WEFT_CREDENTIAL")]
+    pub(crate) credential: Option<PathBuf>,
+
+    /// A file with the bootstrap secret of agents that are in no cluster, for `init`, `join` and `recover`.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) bootstrap_secret_file: Option<PathBuf>,
 
     /// Print JSON instead of text.
     #[arg(long, global = true)]
@@ -95,6 +111,13 @@ pub(crate) enum Command {
         /// Succeed without a change if the agent is already in a cluster of this name.
         #[arg(long)]
         if_not_exists: bool,
+        /// Require certificates from all nodes and operators, and store the first administrator's credential under
+        /// ~/.config/weft/credentials. Without this, anybody who reaches a node can read and delete all data.
+        #[arg(long)]
+        secure: bool,
+        /// The name of that credential.
+        #[arg(long, value_name = "NAME", default_value = weft_client::FIRST_ADMINISTRATOR, requires = "secure")]
+        administrator: String,
     },
     /// Add a running agent and the drives in its configuration to the cluster given by --cluster. An agent that is
     /// already in that cluster only learns these addresses.
@@ -105,6 +128,9 @@ pub(crate) enum Command {
         /// Overwrite drives that are not empty. Destroys file systems, data of other clusters and any other data.
         #[arg(long)]
         force: bool,
+        /// A file with a join token, or - for standard input, to join a secure cluster without a credential.
+        #[arg(long, value_name = "FILE")]
+        token_file: Option<PathBuf>,
     },
     /// Show the cluster's health, capacity, I/O and recovery progress.
     Status,
@@ -140,6 +166,15 @@ pub(crate) enum Command {
     /// Print QEMU settings for virtual machines that use volumes as NVMe drives.
     #[command(subcommand)]
     Vm(VmCommand),
+    /// Make the cluster secure, and manage its certificates.
+    #[command(subcommand)]
+    Security(SecurityCommand),
+    /// Manage the credentials of people and programs.
+    #[command(subcommand)]
+    Credential(CredentialCommand),
+    /// Manage the tokens with which nodes join a secure cluster.
+    #[command(subcommand)]
+    Token(TokenCommand),
     /// Follow and finish a rolling upgrade.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),

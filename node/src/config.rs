@@ -30,7 +30,7 @@ pub struct Config {
     pub rack: String,
     /// Directory for the agent's identity, Raft log and reservation tables. One agent per directory.
     pub data_dir: PathBuf,
-    /// gRPC for cluster, administration and watch. Bind beyond loopback only on a trusted network: there is no TLS yet.
+    /// gRPC for cluster, administration and watch. In an open cluster anybody who reaches it is an administrator.
     #[serde(default = "default_control", deserialize_with = "addresses::listen_address")]
     pub control_listen: SocketAddr,
     /// The control address that other nodes and clients are told: `HOST` or `HOST:PORT`. Once parsed it has a port, and
@@ -59,6 +59,27 @@ pub struct Config {
     /// This node's NVMe/TCP associations and its data thread.
     #[serde(default)]
     pub fabric: FabricConfig,
+    /// How the agent gets into a cluster.
+    #[serde(default, skip_serializing_if = "JoinConfig::is_unused")]
+    pub join: JoinConfig,
+}
+
+/// How an agent that is in no cluster gets into one. A member ignores it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct JoinConfig {
+    /// A file with a secret that `weft init`, `weft join` and `weft recover` have to prove.
+    pub bootstrap_secret_file: Option<PathBuf>,
+    /// A file with a join token, with which the agent joins by itself.
+    pub token_file: Option<PathBuf>,
+    /// Control addresses of the cluster that the token is for.
+    pub cluster: Vec<String>,
+}
+
+impl JoinConfig {
+    fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// One drive of this server.
@@ -208,9 +229,11 @@ const KEYS: &[(&str, &[&str])] = &[
             "drive",
             "engine",
             "fabric",
+            "join",
         ],
     ),
     ("drive", &["path", "class"]),
+    ("join", &["bootstrap_secret_file", "token_file", "cluster"]),
     (
         "engine",
         &[
@@ -292,6 +315,13 @@ impl Config {
     fn check(&self) -> anyhow::Result<()> {
         check_name("name", &self.name)?;
         check_name("rack", &self.rack)?;
+        ensure!(
+            self.join.token_file.is_some() != self.join.cluster.is_empty(),
+            "join.token_file and join.cluster belong together; set both or neither"
+        );
+        for address in &self.join.cluster {
+            weft_client::validate::address(address).context("join.cluster")?;
+        }
         for (index, drive) in self.drives.iter().enumerate() {
             if self.drives[..index]
                 .iter()

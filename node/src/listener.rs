@@ -3,6 +3,7 @@
 //! A connection is *idle* while it has no request in progress, and is closed after a while. At the limit, a new connection
 //! replaces an idle one, so that a flood of those keeps neither Raft members nor operators out.
 
+mod caller;
 mod grpc;
 #[cfg(test)]
 mod tests;
@@ -90,6 +91,7 @@ struct Usage {
     used_at: Option<Instant>,
     is_evicted: bool,
     waker: Waker,
+    caller: caller::Caller,
 }
 
 type SharedUsage = Arc<Mutex<Usage>>;
@@ -195,6 +197,7 @@ impl BoundedListener {
             used_at: None,
             is_evicted: false,
             waker: Waker::noop().clone(),
+            caller: caller::Caller::default(),
         }));
         lock(&self.table).insert(addresses, Arc::clone(&usage));
         Connection {

@@ -12,8 +12,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 
+use weft_client::CredentialStore;
+use weft_metadata::client::MetadataClient;
 use weft_metadata::service::voters_among;
 use weft_proto::band::DriveClass;
+use weft_security::Identity;
 
 use crate::config::{Config, DriveConfig, EngineConfig, FabricConfig};
 
@@ -42,6 +45,7 @@ pub struct Agents {
     /// By index, in the order they were added.
     pub list: Vec<Agent>,
     released: bool,
+    is_secure: bool,
 }
 
 /// What the agents are made of.
@@ -102,6 +106,7 @@ impl Agents {
             options,
             list: Vec::new(),
             released: false,
+            is_secure: false,
         }
     }
 
@@ -150,6 +155,7 @@ impl Agents {
             drives,
             engine: self.options.engine.clone(),
             fabric: self.options.fabric.clone(),
+            join: Default::default(),
         };
         let config_path = folder.join("agent.toml");
         fs::write(
@@ -289,6 +295,27 @@ impl Agents {
         Ok(child.wait()?)
     }
 
+    /// Sets whether [`Agents::form`] makes a secure cluster.
+    pub fn set_secure(&mut self, is_secure: bool) {
+        self.is_secure = is_secure;
+    }
+
+    /// The `XDG_CONFIG_HOME` of commands, under which the administrator's credential is stored.
+    pub fn config_home(&self) -> PathBuf {
+        self.folder.join("config")
+    }
+
+    /// The administrator's identity, for clients in this process. It is empty while the cluster is open.
+    pub fn identity(&self) -> Identity {
+        let store = CredentialStore::in_directory(&self.config_home().join("weft/credentials"));
+        store.identity()
+    }
+
+    /// A client of the metadata service with [`Agents::identity`].
+    pub fn metadata_client(&self) -> MetadataClient {
+        MetadataClient::new(self.control_addresses()).with_identity(self.identity())
+    }
+
     /// Sets the `weft` binary for commands, and for agents that start from now on.
     pub fn set_program(&mut self, program: &Path) {
         program.clone_into(&mut self.options.program);
@@ -319,6 +346,8 @@ impl Agents {
             .arg("--cluster")
             .arg(self.control_addresses().join(","))
             .args(arguments)
+            .env("XDG_CONFIG_HOME", self.config_home())
+            .env_remove("WEFT_CREDENTIAL")
             .stdin(Stdio::null());
         command
     }
@@ -359,7 +388,9 @@ impl Agents {
         let refused = RefCell::new(String::new());
         self.wait_while_all_run("the first agent answers", |agents| {
             let voters = voters.to_string();
-            let output = agents.weft(&["init", "--agent", first, "--name", "local", "--voters", &voters]);
+            let mut init = vec!["init", "--agent", first, "--name", "local", "--voters", &voters];
+            init.extend(agents.is_secure.then_some("--secure"));
+            let output = agents.weft(&init);
             output.is_ok_and(|output| {
                 refused.replace(String::from_utf8_lossy(&output.stderr).into_owned());
                 output.status.success()

@@ -102,7 +102,7 @@ pub fn sign(
     parameters.is_ca = IsCa::ExplicitNoCa;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let uri = format!("weft://{cluster}/{role}/{name}/{}", trust.version);
+    let uri = format!("weft://{cluster}/{role}/{name}/{}/{issued_at}", trust.version);
     parameters.subject_alt_names = vec![SanType::URI(uri.try_into()?)];
     if let Subject::Node(_) = subject {
         parameters

@@ -1,6 +1,6 @@
 //! What a certificate says, and whether an authority has signed it.
 //!
-//! A certificate names its holder in a URI: `weft://CLUSTER/ROLE/NAME/VERSION`. For a node the role is `node` and the name
+//! A certificate names its holder in a URI: `weft://CLUSTER/ROLE/NAME/VERSION/ISSUED`. For a node the role is `node` and the name
 //! its ID. The version is that of the trust list when it was signed.
 
 use std::time::Duration;
@@ -30,6 +30,8 @@ pub struct Claims {
     pub version: u64,
     /// The holder's key.
     pub key: PublicKey,
+    /// When the certificate was signed.
+    pub issued_at: u64,
     /// When the certificate expires.
     pub expires_at: u64,
     /// The authority's name, in DER.
@@ -46,7 +48,7 @@ impl Claims {
             GeneralName::URI(uri) => uri.strip_prefix("weft://"),
             _ => None,
         })?;
-        let [cluster, role, name, version] = uri.split('/').collect::<Vec<_>>()[..] else {
+        let [cluster, role, name, version, issued_at] = uri.split('/').collect::<Vec<_>>()[..] else {
             return None;
         };
         // Both end up in logs.
@@ -62,6 +64,7 @@ impl Claims {
             role: role.to_owned(),
             version: version.parse().ok()?,
             key: key_of(&certificate),
+            issued_at: issued_at.parse().ok()?,
             expires_at: certificate.validity().not_after.timestamp().try_into().ok()?,
             issuer: certificate.issuer().as_raw().to_vec(),
         })

@@ -13,7 +13,8 @@ use crate::{Claims, Error, Key};
 
 /// What a node or an operator presents, and the authority that it expects of others.
 ///
-/// Its file is PEM: the private key, the holder's certificate, the cross-certificates, and last the authority's own.
+/// Its file is PEM: the private key, the holder's certificate, the cross-certificates, the earlier authorities (which
+/// a join token may name), and last the authority's own.
 #[derive(Clone, Debug)]
 pub struct Credential {
     key: Key,
@@ -65,7 +66,11 @@ impl Credential {
         let chain = [&certificate.der]
             .into_iter()
             .chain(&authority.cross_certificates);
-        let chain = chain.chain([&authority.certificate]);
+        let so_far = trust
+            .authorities
+            .iter()
+            .filter(|known| known.number <= authority.number);
+        let chain = chain.chain(so_far.map(|known| &known.certificate));
         Self::new(key.clone(), chain.map(|der| der.clone().into()).collect())
     }
 

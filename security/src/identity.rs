@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 use weft_proto::id::NodeId;
-use weft_state::security::{Phase, Subject, TrustList};
+use weft_state::security::{Phase, PublicKey, Subject, TrustList};
 
 use crate::certificate::{self, public_key};
 use crate::secrets::BareKey;
@@ -23,6 +23,7 @@ struct Shared {
     view: RwLock<Arc<View>>,
     changes: watch::Sender<u64>,
     has_met_newer_authority: AtomicBool,
+    presented: RwLock<Option<PublicKey>>,
 }
 
 /// An identity at one moment.
@@ -80,7 +81,7 @@ impl Identity {
     #[must_use]
     pub fn with_bootstrap(&self, secret: BootstrapSecret, is_optional: bool) -> Self {
         Self::of(View {
-            is_optional: is_optional && secret.is_public,
+            is_optional,
             bootstrap: Some(secret),
             ..View::clone(&self.view())
         })
@@ -118,6 +119,11 @@ impl Identity {
                 ..View::default()
             }
         });
+    }
+
+    /// Takes over what `other` has.
+    pub fn adopt(&self, other: &Self) {
+        self.update(|view| *view = View::clone(&other.view()));
     }
 
     /// Replaces the credential that has the same key.
@@ -183,6 +189,21 @@ impl Identity {
     #[must_use]
     pub fn is_tls_optional(&self) -> bool {
         self.view().is_optional
+    }
+
+    /// Returns the key of the credential that this client has last presented to a server of that credential's cluster.
+    #[must_use]
+    pub fn presented(&self) -> Option<PublicKey> {
+        self.0
+            .presented
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    pub(crate) fn note_presented(&self, credential: &Credential) {
+        *self.0.presented.write().unwrap_or_else(PoisonError::into_inner) =
+            Some(credential.claims().key.clone());
     }
 
     /// Whether a server had a certificate of another authority than this client's credential, which is then due for

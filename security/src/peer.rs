@@ -69,6 +69,18 @@ impl Access {
         }
     }
 
+    /// Returns the name of the caller's credential, if it has one.
+    #[must_use]
+    pub fn credential_name(&self) -> Option<&str> {
+        match self {
+            Self::Peer(peer) => match &peer.claims.subject {
+                Subject::Credential(name) => Some(name),
+                Subject::Node(_) => None,
+            },
+            _ => None,
+        }
+    }
+
     /// Checks that the caller is `node`, or that nobody needs a certificate.
     ///
     /// # Errors

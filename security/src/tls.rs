@@ -94,6 +94,9 @@ impl ResolvesClientCert for Identity {
         };
         // Of equals, the first.
         let best = view.credentials.iter().rev().max_by_key(fit)?;
+        if fit(&best).1 {
+            self.note_presented(best);
+        }
         Some(Arc::clone(&best.certified))
     }
 

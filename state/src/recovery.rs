@@ -73,6 +73,7 @@ impl ClusterMap {
                 | Command::Drive(DriveCommand::Claim { .. } | DriveCommand::Release { .. })
                 | Command::RecordRegistrations { .. }
                 | Command::RecordFenced { .. }
+                | Command::Security(_)
         );
         match &self.outdated {
             Some(outdated) if !is_harmless => {

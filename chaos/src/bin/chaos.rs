@@ -368,6 +368,8 @@ fn form(args: &Args, folder: &std::path::Path, tools: &Tools) -> anyhow::Result<
     for _ in 0..NODES {
         agents.add()?;
     }
+    // The release that is upgraded from has no secure clusters.
+    agents.set_secure(args.upgrade_from.is_none());
     agents.form(VOTERS)?;
     Ok(agents)
 }

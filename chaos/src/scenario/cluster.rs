@@ -95,6 +95,7 @@ impl Cluster {
             namespaces: Vec::new(),
         };
         let mut agents = Agents::new(directory, options)?;
+        agents.set_secure(true);
         for _ in 0..NODES {
             agents.add()?;
         }
@@ -102,7 +103,7 @@ impl Cluster {
             interrupts.check()?;
             return Err(agents.explain(error));
         }
-        let observer = Observer::new(&agents.control_addresses(), WAIT_LIMIT)?;
+        let observer = Observer::new(&agents.control_addresses(), agents.identity(), WAIT_LIMIT)?;
         for spec in &specs {
             observer.block_on(observer.client.create_volume(spec))?;
             agents.wait_until_served(&spec.name)?;

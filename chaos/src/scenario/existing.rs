@@ -47,7 +47,7 @@ pub struct Settings {
 /// The load did not start, or its check was skipped. Every other failure is in the report.
 pub fn run(settings: &Settings) -> anyhow::Result<Report> {
     let began = Instant::now();
-    let observer = Observer::new(&settings.addresses, QUERY_TIMEOUT)?;
+    let observer = Observer::new(&settings.addresses, identity()?, QUERY_TIMEOUT)?;
     // Not from the seed, so that several runs can share a cluster.
     let mut specs = settings
         .load
@@ -137,7 +137,7 @@ fn load_and_check(
     interrupts: &Interrupts,
     began: Instant,
 ) -> anyhow::Result<Report> {
-    let observer = Observer::new(&settings.addresses, QUERY_TIMEOUT)?;
+    let observer = Observer::new(&settings.addresses, identity()?, QUERY_TIMEOUT)?;
     let map = observer.map()?;
     let mut load = Load::new(&settings.load, specs, &map, began)?;
     let mut report = Report::new("existing cluster", settings.load.seed);
@@ -190,4 +190,10 @@ fn delete(observer: &Observer, names: &[String], interrupts: &Interrupts, began:
         }
     };
     names.iter().filter_map(delete).collect()
+}
+
+/// Returns the credentials that `weft` would present.
+fn identity() -> anyhow::Result<weft_security::Identity> {
+    let explicit = std::env::var_os("WEFT_CREDENTIAL").map(std::path::PathBuf::from);
+    Ok(weft_client::CredentialStore::open(explicit.as_deref())?.identity())
 }

@@ -10,6 +10,7 @@ use weft_client::{Client, view};
 use weft_metadata::{MetadataClient, Status};
 use weft_proto::id::DriveId;
 use weft_proto::units::MIB;
+use weft_security::Identity;
 use weft_state::ClusterMap;
 use weft_state::health::ClusterHealth;
 
@@ -22,13 +23,15 @@ pub(super) struct Observer {
 
 impl Observer {
     /// Each query searches for a leader for up to `timeout`.
-    pub(super) fn new(addresses: &[String], timeout: Duration) -> anyhow::Result<Self> {
+    pub(super) fn new(addresses: &[String], identity: Identity, timeout: Duration) -> anyhow::Result<Self> {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build()?;
         let _context = runtime.enter();
         Ok(Self {
-            client: Client::new(addresses)?,
-            metadata: MetadataClient::new(addresses).with_deadline(timeout),
+            client: Client::new(addresses)?.with_identity(identity.clone()),
+            metadata: MetadataClient::new(addresses)
+                .with_identity(identity)
+                .with_deadline(timeout),
             runtime,
         })
     }

@@ -58,7 +58,11 @@ fn lose_metadata(cluster: &mut Cluster, restores: bool) -> anyhow::Result<()> {
     cluster.operate(&["recover", "--yes"])?;
     let recovered = cluster.load.now();
     // A client belongs to one generation.
-    cluster.observer = Observer::new(&cluster.agents.control_addresses(), WAIT_LIMIT)?;
+    cluster.observer = Observer::new(
+        &cluster.agents.control_addresses(),
+        cluster.agents.identity(),
+        WAIT_LIMIT,
+    )?;
     let mut round = Round::new(name.to_owned());
     let resumed = cluster.measure_failover(&mut round, stopped, recovered)?;
     cluster.wait_until_complete()?;

@@ -42,7 +42,7 @@ impl MetadataClient {
                 Ok(reply) => reply.into_inner().redirect,
                 Err(status) if status.code() == Code::Unimplemented => None,
                 Err(status) => {
-                    if status.code() == Code::Unavailable {
+                    if matches!(status.code(), Code::Unavailable | Code::Unauthenticated) {
                         self.failed(&address);
                     }
                     return Err(format!("{address} {}", reason(&status)));

@@ -57,7 +57,8 @@ impl MetadataClient {
 
     /// Succeeds if a node of this cluster is at `address`. Every release replies to a query, if only with a redirect.
     async fn probe(&self, address: &str) -> Result<(), tonic::Status> {
-        let channel = connect(address).ok_or_else(|| tonic::Status::invalid_argument("not an address"))?;
+        let channel = connect(address, &self.identity)
+            .ok_or_else(|| tonic::Status::invalid_argument("not an address"))?;
         let cluster = For(self.lock().cluster);
         let mut stub =
             Stub::new(InterceptedService::new(channel, cluster)).max_decoding_message_size(MESSAGE_BYTES_MAX);

@@ -17,6 +17,7 @@ use weft_proto::id::IncarnationId;
 use weft_state::events::Observation;
 use weft_state::map::node_of;
 use weft_state::propose;
+use weft_state::report::AgentReport;
 use weft_state::{ClusterState, Command, Level, Refusal, Reply};
 
 use super::addresses::Addresses;
@@ -25,7 +26,8 @@ use super::monitor::Monitor;
 use super::policies::unix_now;
 use super::reports::{REPORT_BYTES_MAX, ReportStore};
 use super::rounds::Rounds;
-use super::{RaftGroup, has_stopped};
+use super::{RaftGroup, has_stopped, rights};
+use crate::access::Origin;
 use crate::actor::Caller;
 use crate::belonging::is_of_a_stranger;
 use crate::client::MetadataClient;
@@ -55,6 +57,25 @@ pub struct ClientService {
 }
 
 impl ClientService {
+    async fn write_proposed(
+        &self,
+        caller: &Caller,
+        proposed: &Proposed,
+    ) -> Result<Result<Reply, GrpcStatus>, Redirected> {
+        match proposed {
+            Proposed::Command(command) => self.write_checked(caller, Command::clone(command)).await,
+            Proposed::RaiseLevel => self.raise_level(caller).await,
+            Proposed::Bands(request) => {
+                self.write_placed(|state| propose::propose_bands(state, request))
+                    .await
+            }
+            Proposed::Replacement(request) => {
+                self.write_placed(|state| propose::propose_replacement(state, request))
+                    .await
+            }
+        }
+    }
+
     /// Commits a client's command, unless some member might be unable to decode it.
     async fn write_checked(
         &self,
@@ -158,7 +179,7 @@ impl ClientService {
         }
     }
 
-    async fn ensure_leader(&self) -> Result<(), Redirected> {
+    pub(super) async fn ensure_leader(&self) -> Result<(), Redirected> {
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Err(forward.into()),
@@ -166,7 +187,7 @@ impl ClientService {
         }
     }
 
-    fn redirect(&self, redirected: Redirected, hearsay: Option<String>) -> grpc::Redirect {
+    pub(super) fn redirect(&self, redirected: Redirected, hearsay: Option<String>) -> grpc::Redirect {
         grpc::Redirect {
             leader_address: self
                 .address_of(redirected.node)
@@ -178,7 +199,7 @@ impl ClientService {
 
     /// Whom this node's agent holds to lead, for a stranger. Agents are told nothing second-hand: they know every node,
     /// and would send each other to a leader that is dead.
-    fn hearsay<T>(&self, request: &Request<T>) -> Option<String> {
+    pub(super) fn hearsay<T>(&self, request: &Request<T>) -> Option<String> {
         self.guide.get().filter(|_| is_of_a_stranger(request))?.leader()
     }
 
@@ -232,6 +253,34 @@ impl ClientService {
         while self.elsewhere().is_none() && !is_complete() && tokio::time::Instant::now() < until {
             tokio::time::sleep(REPORT_WAIT / 24).await;
         }
+    }
+
+    /// Checks that `origin` may make a proposal. Only the leader's current state counts: a follower could miss a new
+    /// owner, or not know a volume at all.
+    async fn authorise(
+        &self,
+        origin: &Origin,
+        proposed: &Proposed,
+    ) -> Result<Result<(), GrpcStatus>, Redirected> {
+        let check = || {
+            self.shared
+                .read(|state| rights::check_proposal(state, &origin.access, proposed))
+        };
+        // Agents' commands are checked against epochs by `apply`, and must not wait for a round of heartbeats.
+        if origin.access.role().is_some() || check().is_err() {
+            self.ensure_leader().await?;
+        }
+        Ok(check().map_err(|denial| origin.refuse(&denial)))
+    }
+
+    fn require_incarnation(&self, origin: &Origin, incarnation: IncarnationId) -> Result<(), GrpcStatus> {
+        self.shared.read(|state| {
+            let is_own = |node| state.map.is_incarnation_of(node, incarnation);
+            origin.require(
+                |peer| peer.node().is_some_and(is_own),
+                "speak for another node's incarnation",
+            )
+        })
     }
 
     fn answer(&self, query: Query) -> Answer {
@@ -311,7 +360,7 @@ impl grpc::metadata_server::Metadata for ClientService {
         request: Request<grpc::ProposeRequest>,
     ) -> Result<Response<grpc::ProposeReply>, GrpcStatus> {
         let hearsay = self.hearsay(&request);
-        let caller = Caller::of(&request);
+        let (caller, origin) = (Caller::of(&request), Origin::of(&request));
         let proposal = request.into_inner().proposal;
         if proposal.len() > ENTRIES_BYTES_MAX {
             return Err(GrpcStatus::invalid_argument(format!(
@@ -321,17 +370,12 @@ impl grpc::metadata_server::Metadata for ClientService {
         }
         let proposed: Proposed = envelope::open(Kind::PROPOSAL, &proposal)
             .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
-        let written = match &proposed {
-            Proposed::Command(command) => self.write_checked(&caller, Command::clone(command)).await,
-            Proposed::RaiseLevel => self.raise_level(&caller).await,
-            Proposed::Bands(request) => {
-                self.write_placed(|state| propose::propose_bands(state, request))
-                    .await
+        let written = match self.authorise(&origin, &proposed).await {
+            Ok(authorised) => {
+                authorised?;
+                self.write_proposed(&caller, &proposed).await
             }
-            Proposed::Replacement(request) => {
-                self.write_placed(|state| propose::propose_replacement(state, request))
-                    .await
-            }
+            Err(redirected) => Err(redirected),
         };
         let result = match written {
             Ok(reply) => grpc::propose_reply::Result::Reply(envelope::seal(Kind::PROPOSAL, &reply?)),
@@ -344,14 +388,24 @@ impl grpc::metadata_server::Metadata for ClientService {
         &self,
         request: Request<grpc::QueryRequest>,
     ) -> Result<Response<grpc::QueryReply>, GrpcStatus> {
-        let hearsay = self.hearsay(&request);
+        let (hearsay, origin) = (self.hearsay(&request), Origin::of(&request));
         let query: Query = envelope::open(Kind::QUERY, &request.into_inner().query)
             .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
         if query == Query::Health {
             self.wait_for_reports().await;
         }
         let result = match self.ensure_leader().await {
-            Ok(()) => grpc::query_reply::Result::Answer(envelope::seal(Kind::QUERY, &self.answer(query))),
+            Ok(()) => {
+                let checked = self
+                    .shared
+                    .read(|state| rights::check_query(state, &origin.access, query));
+                checked.map_err(|denial| origin.refuse(&denial))?;
+                let mut answer = self.answer(query);
+                if let Some(role) = origin.access.role() {
+                    answer = self.shared.read(|state| rights::redact(state, role, answer));
+                }
+                grpc::query_reply::Result::Answer(envelope::seal(Kind::QUERY, &answer))
+            }
             Err(redirected) => grpc::query_reply::Result::Redirect(self.redirect(redirected, hearsay)),
         };
         Ok(Response::new(grpc::QueryReply { result: Some(result) }))
@@ -361,6 +415,7 @@ impl grpc::metadata_server::Metadata for ClientService {
         &self,
         request: Request<grpc::ReportRequest>,
     ) -> Result<Response<grpc::ReportReply>, GrpcStatus> {
+        let origin = Origin::of(&request);
         let report = request.into_inner().report;
         if report.len() > REPORT_BYTES_MAX {
             return Err(GrpcStatus::invalid_argument(format!(
@@ -370,8 +425,9 @@ impl grpc::metadata_server::Metadata for ClientService {
         }
         let redirect = self.elsewhere();
         if redirect.is_none() {
-            let report = envelope::open(Kind::REPORT, &report)
+            let report: AgentReport = envelope::open(Kind::REPORT, &report)
                 .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
+            self.require_incarnation(&origin, report.incarnation)?;
             let map = Arc::clone(&self.shared.watch_map().borrow());
             self.reports.insert(tokio::time::Instant::now(), &map, report);
         }
@@ -384,6 +440,7 @@ impl grpc::metadata_server::Metadata for ClientService {
         &self,
         request: Request<grpc::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, GrpcStatus> {
+        let role = Origin::of(&request).access.role().cloned();
         let mut have_version = request.into_inner().have_version;
         let (sender, receiver) = mpsc::channel(2);
         let service = self.clone();
@@ -399,7 +456,10 @@ impl grpc::metadata_server::Metadata for ClientService {
                 let map = Arc::clone(&maps.borrow_and_update());
                 if map.version.0 > have_version {
                     have_version = map.version.0;
-                    let result = grpc::watch_reply::Result::Map(envelope::seal(Kind::MAP, &*map));
+                    let result = grpc::watch_reply::Result::Map(match &role {
+                        Some(role) => envelope::seal(Kind::MAP, &(*map).clone().as_seen_by(role)),
+                        None => envelope::seal(Kind::MAP, &*map),
+                    });
                     let sent = sender.send(Ok(grpc::WatchReply { result: Some(result) })).await;
                     if sent.is_err() {
                         return;
@@ -424,13 +484,13 @@ impl grpc::metadata_server::Metadata for ClientService {
     ) -> Result<Response<Self::SessionStream>, GrpcStatus> {
         let session = Session {
             service: self.clone(),
+            origin: Origin::of(&request),
             beats: request.into_inner(),
             incarnation: None,
             ended: false,
         };
         let replies = futures_util::stream::unfold(session, |mut session| async move {
-            let reply = session.next().await?;
-            Some((Ok(reply), session))
+            Some((session.next().await?, session))
         });
         Ok(Response::new(replies.boxed()))
     }
@@ -439,19 +499,24 @@ impl grpc::metadata_server::Metadata for ClientService {
 /// One agent's session. Dropped when its connection breaks, and reports that.
 struct Session {
     service: ClientService,
+    origin: Origin,
     beats: Streaming<grpc::Heartbeat>,
     incarnation: Option<IncarnationId>,
     ended: bool,
 }
 
 impl Session {
-    async fn next(&mut self) -> Option<grpc::HeartbeatReply> {
+    async fn next(&mut self) -> Option<Result<grpc::HeartbeatReply, GrpcStatus>> {
         if self.ended {
             return None;
         }
         loop {
             let beat = self.beats.message().await.ok()??;
             let incarnation = IncarnationId(beat.incarnation);
+            if let Err(denied) = self.service.require_incarnation(&self.origin, incarnation) {
+                (self.incarnation, self.ended) = (None, true);
+                return Some(Err(denied));
+            }
             if self.incarnation.replace(incarnation) != Some(incarnation) {
                 self.service.note_level(incarnation, Level(beat.max_level));
             }
@@ -482,7 +547,7 @@ impl Session {
                     })
                 }
             };
-            return Some(grpc::HeartbeatReply { result: Some(result) });
+            return Some(Ok(grpc::HeartbeatReply { result: Some(result) }));
         }
     }
 }

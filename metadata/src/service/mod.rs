@@ -6,10 +6,10 @@
 //! - [`grpc`]: what clients call; [`network`]: what members call;
 //! - [`admission`]: whether this member may take part; [`addresses`]: where members that have moved are;
 //! - [`driver`]: the leader's duties; [`membership`]: who votes;
-//! - [`reports`]: what agents tell the leader; [`policies`]: what it decides from that.
+//! - [`reports`]: what agents tell the leader; [`policies`]: what it decides from that;
+//! - [`issuer`], [`security`]: certificates; [`rights`]: what each caller may propose and read.
 //!
-//! Its listener is the agent's: [`MetadataService::add_to`] puts the services beside others. Mutual TLS will come with
-//! the listener, there and in [`crate::client`]'s one place that connects.
+//! Its listener is the agent's, and authenticates callers: [`MetadataService::add_to`] puts the services beside others.
 //!
 //! What drives openraft answers in boxes: an `async fn` is compiled by whoever awaits it, and openraft with it.
 
@@ -17,12 +17,15 @@ mod addresses;
 mod admission;
 mod driver;
 mod grpc;
+mod issuer;
 mod membership;
 mod monitor;
 mod network;
 mod policies;
 mod reports;
+mod rights;
 mod rounds;
+mod security;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -44,7 +47,9 @@ use tonic::transport::server::TcpIncoming;
 use weft_proto::grpc::metadata::admission_server::AdmissionServer;
 use weft_proto::grpc::metadata::metadata_server::MetadataServer;
 use weft_proto::grpc::metadata::raft_server::RaftServer;
+use weft_proto::grpc::metadata::security_server::SecurityServer;
 use weft_proto::id::{ClusterId, NodeId};
+use weft_security::Identity;
 use weft_state::command::NewNode;
 use weft_state::health::ClusterHealth;
 use weft_state::map::{Cluster, node_of};
@@ -59,6 +64,7 @@ use crate::store::{Shared, StateMachine};
 pub use admission::record::{forget_incarnation, record_incarnation};
 pub use admission::{Admission, Exclusion, LIVE_ELSEWHERE_TIMEOUT};
 pub use grpc::ClientService;
+pub use issuer::Issuer;
 pub use monitor::Monitor;
 pub use network::RaftService;
 
@@ -81,6 +87,8 @@ pub struct Config {
     pub cluster: Option<ClusterId>,
     /// Raft's times.
     pub timing: Timing,
+    /// With which it connects to other members.
+    pub identity: Identity,
 }
 
 impl Config {
@@ -92,6 +100,7 @@ impl Config {
             member,
             cluster: None,
             timing: Timing::default(),
+            identity: Identity::default(),
         }
     }
 }
@@ -199,6 +208,7 @@ impl MetadataService {
             member,
             cluster,
             timing,
+            identity,
         } = config;
         let (folder, files) = (directory.clone(), directory.clone());
         let (log, machine) = tokio::task::spawn_blocking(move || {
@@ -227,6 +237,7 @@ impl MetadataService {
             pacing: log.pacing(),
             gate: admission::Gate::held(),
             addresses: addresses::Addresses::default(),
+            identity,
         };
         let raft = RaftGroup::new(
             member,
@@ -329,7 +340,7 @@ impl MetadataService {
     /// Puts its services beside others of the same server.
     #[must_use]
     pub fn add_to(&self, routes: Routes) -> Routes {
-        let clients = MetadataServer::new(ClientService {
+        let service = ClientService {
             raft: self.raft.clone(),
             shared: Arc::clone(&self.shared),
             events: self.events.clone(),
@@ -338,9 +349,12 @@ impl MetadataService {
             guide: Arc::clone(&self.guide),
             addresses: self.network.addresses.clone(),
             reported_levels: Arc::default(),
-        })
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        };
+        let certificates =
+            SecurityServer::new(service.clone()).max_decoding_message_size(security::REQUEST_BYTES_MAX);
+        let clients = MetadataServer::new(service)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let members = RaftServer::new(RaftService {
             raft: self.raft.clone(),
             network: self.network.clone(),
@@ -350,6 +364,7 @@ impl MetadataService {
         let greetings = AdmissionServer::new(self.greeter.clone());
         routes
             .add_service(InterceptedService::new(greetings, self.own.clone()))
+            .add_service(InterceptedService::new(certificates, self.own.clone()))
             .add_service(InterceptedService::new(clients, self.own.clone()))
             .add_service(InterceptedService::new(members, self.own.clone()))
     }
@@ -395,6 +410,27 @@ impl MetadataService {
     pub fn has_stopped(&self) -> bool {
         // The leader's duties rest on the others, and end with openraft.
         self.tasks.iter().any(JoinHandle::is_finished)
+    }
+
+    /// Returns the certificate authority in this member's state.
+    #[must_use]
+    pub fn issuer(&self) -> Issuer {
+        Issuer {
+            raft: self.raft.clone(),
+            shared: Arc::clone(&self.shared),
+        }
+    }
+
+    /// Commits a command of the agent that has bootstrapped this member, before any client can.
+    ///
+    /// # Errors
+    /// This member does not lead, or the state refuses.
+    pub fn commit(&self, command: Command) -> BoxFuture<'_, Result<Reply, ServiceError>> {
+        let stamp = weft_state::events::Stamp {
+            time: policies::unix_now(),
+            ..Default::default()
+        };
+        self.write(command.stamped(self.shared.level(), stamp)).boxed()
     }
 
     /// Returns a read-only view for metrics and reports. It describes this member, not one that is started later.

@@ -33,6 +33,7 @@ use weft_state::map::node_of;
 use super::RaftGroup;
 use super::addresses::Addresses;
 use super::admission::Gate;
+use crate::access::Origin;
 use crate::belonging::{For, Own};
 use crate::client::{self, MESSAGE_BYTES_MAX};
 use crate::envelope::{self, Kind};
@@ -69,6 +70,7 @@ pub(super) struct Network {
     pub(super) pacing: SharedPacing,
     pub(super) gate: Gate,
     pub(super) addresses: Addresses,
+    pub(super) identity: weft_security::Identity,
 }
 
 impl Network {
@@ -186,7 +188,7 @@ impl Peer {
             Some((known, channel)) if *known == address => channel.clone(),
             _ => {
                 (self.appends, self.waiting_since) = (None, None);
-                let channel = client::connect(&address)
+                let channel = client::connect(&address, &self.network.identity)
                     .ok_or_else(|| Unreachable::new(&Status::invalid_argument("not an address")))?;
                 self.connected = Some((address, channel.clone()));
                 channel
@@ -372,8 +374,9 @@ pub struct RaftService {
 }
 
 impl RaftService {
-    async fn append(&self, message: RaftMessage) -> Result<RaftMessage, Status> {
+    async fn append(&self, origin: &Origin, message: RaftMessage) -> Result<RaftMessage, Status> {
         let request: AppendEntriesRequest<TypeConfig> = self.read(&message)?;
+        origin.require_member(request.vote.leader_id.node_id)?;
         let Network { pacing, gate, .. } = &self.network;
         pacing.lock().received_append(request.vote, Instant::now());
         let acknowledged = request.prev_log_id.filter(|_| message.previous_is_acknowledged);
@@ -429,28 +432,31 @@ impl grpc::raft_server::Raft for RaftService {
         &self,
         requests: Request<Streaming<RaftMessage>>,
     ) -> Result<Response<Self::AppendEntriesStream>, Status> {
-        let service = self.clone();
+        let (service, origin) = (self.clone(), std::sync::Arc::new(Origin::of(&requests)));
         let answers = requests.into_inner().map(move |request| {
-            let service = service.clone();
-            async move { service.append(request?).await }
+            let (service, origin) = (service.clone(), origin.clone());
+            async move { service.append(&origin, request?).await }
         });
         Ok(Response::new(answers.buffered(PIPELINE_DEPTH).boxed()))
     }
 
     async fn vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let request: VoteRequest<TypeConfig> = self.read(message.get_ref())?;
+        Origin::of(&message).require_member(request.vote.leader_id.node_id)?;
         self.network.gate.check_candidate(request.last_log_id)?;
         self.reply(self.raft.vote(request).await).map(Response::new)
     }
 
     async fn pre_vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let request: VoteRequest<TypeConfig> = self.read(message.get_ref())?;
+        Origin::of(&message).require_member(request.vote.leader_id.node_id)?;
         self.network.check_pre_vote(request.last_log_id)?;
         self.reply(self.raft.pre_vote(request).await).map(Response::new)
     }
 
     async fn transfer_leader(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let request = self.read(message.get_ref())?;
+        let request: TransferLeaderRequest<TypeConfig> = self.read(message.get_ref())?;
+        Origin::of(&message).require_member(request.from_leader().leader_id.node_id)?;
         self.reply(self.raft.handle_transfer_leader(request).await)
             .map(Response::new)
     }
@@ -459,12 +465,14 @@ impl grpc::raft_server::Raft for RaftService {
         &self,
         messages: Request<Streaming<RaftMessage>>,
     ) -> Result<Response<RaftMessage>, Status> {
+        let origin = Origin::of(&messages);
         let mut messages = messages.into_inner();
         let head = messages
             .next()
             .await
             .ok_or_else(|| Status::invalid_argument("an empty snapshot"))??;
         let (vote, meta): (Vote, SnapshotMeta) = self.read(&head)?;
+        origin.require_member(vote.leader_id.node_id)?;
         let mut data = Vec::new();
         while let Some(piece) = messages.next().await {
             data.extend_from_slice(&piece?.body);

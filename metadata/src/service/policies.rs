@@ -54,6 +54,10 @@ impl Driver {
                 ..Policies::default()
             });
             self.decide(started.elapsed(), policies).await;
+            let (raft, shared) = (self.raft.clone(), Arc::clone(&self.shared));
+            if let Err(error) = (super::Issuer { raft, shared }).maintain().await {
+                tracing::debug!(%error, "certificates were not brought up to date");
+            }
             self.log_events(&mut policies.logged);
         }
     }

@@ -24,6 +24,7 @@ use weft_metadata::service::Exclusion;
 
 use crate::config::Config;
 use control::ExitReason;
+pub(crate) use control::rescue;
 
 /// Runs the agent until it is shut down. Returns the exit code.
 pub(crate) fn main(config: &Path, exit_with_stdin: bool) -> u8 {

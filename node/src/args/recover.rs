@@ -14,6 +14,9 @@ pub(crate) struct RecoverArgs {
     /// Go on although acknowledged writes may be lost: restore doubtful volumes as they are, and give up lost ones.
     #[arg(long)]
     pub(crate) accept_loss: bool,
+    /// Make the recovered cluster secure even if it was open. A secure one stays secure without this.
+    #[arg(long)]
+    pub(crate) secure: bool,
     /// Leave a volume out, by name or ID. Its space is reused. May be repeated.
     #[arg(long, value_name = "VOLUME")]
     pub(crate) without: Vec<String>,

@@ -1,34 +1,81 @@
 //! `weft init` and `weft join`.
 
-use super::{Result, Session};
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+use weft_client::{CredentialStore, InitSpec, Membership};
+use weft_security::{JoinToken, files};
+
+use super::exit::Exit;
+use super::{Failure, Result, Session};
+
+#[derive(Serialize)]
+struct Created {
+    #[serde(flatten)]
+    membership: Membership,
+    /// The file with the administrator's credential.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    credential: Option<PathBuf>,
+}
 
 impl Session {
+    /// With an `administrator` the cluster is secure.
     pub(super) async fn init(
         &self,
         agent: &str,
-        name: &str,
-        voters: u32,
-        force: bool,
-        if_not_exists: bool,
+        spec: InitSpec<'_>,
+        administrator: Option<&str>,
     ) -> Result<()> {
-        let created = if if_not_exists {
-            self.client.init_if_not_exists(agent, name, voters, force).await?
-        } else {
-            self.client.init(agent, name, voters, force).await?
-        };
-        self.output.one(&created, |created| {
-            let (cluster, node) = (&created.cluster, created.node);
-            if created.already_member {
-                format!("cluster {cluster} exists; this agent is its node {node}\n")
-            } else {
-                format!("cluster {cluster} created; its first node is {node}\n")
+        let InitSpec {
+            name, voters, force, ..
+        } = spec;
+        let (membership, credential) = match administrator {
+            Some(administrator) => {
+                let directory = CredentialStore::prepare_directory()?;
+                let (membership, credential) = self.client.init_secure(agent, spec, administrator).await?;
+                let stored = credential.map(|credential| super::credential::store(&directory, &credential));
+                (membership, stored.transpose()?)
             }
-        });
+            None if spec.if_not_exists => (
+                self.client.init_if_not_exists(agent, name, voters, force).await?,
+                None,
+            ),
+            None => (self.client.init(agent, name, voters, force).await?, None),
+        };
+        let is_new_and_open = administrator.is_none() && !membership.already_member;
+        self.output.one(
+            &Created {
+                membership,
+                credential,
+            },
+            |created| {
+                let (cluster, node) = (&created.membership.cluster, created.membership.node);
+                let text = match created.membership.already_member {
+                    true => format!("cluster {cluster} exists; this agent is its node {node}\n"),
+                    false => format!("cluster {cluster} created; its first node is {node}\n"),
+                };
+                text + &super::credential::stored_text(created.credential.as_deref())
+            },
+        );
+        if is_new_and_open {
+            eprintln!(
+                "weft: warning: the cluster is open, so anybody who reaches a node can read and delete all data; \
+                 `weft security enable` changes that"
+            );
+        }
         Ok(())
     }
 
-    pub(super) async fn join(&self, agent: &str, force: bool) -> Result<()> {
-        let joined = self.client.join(agent, force).await?;
+    pub(super) async fn join(&self, agent: &str, force: bool, token_file: Option<&Path>) -> Result<()> {
+        let joined = match token_file {
+            Some(path) => {
+                self.client
+                    .join_with_token(agent, force, &read_token(path)?)
+                    .await?
+            }
+            None => self.client.join(agent, force).await?,
+        };
         self.output.one(&joined, |joined| {
             let (cluster, node) = (&joined.cluster, joined.node);
             if joined.already_member {
@@ -39,4 +86,22 @@ impl Session {
         });
         Ok(())
     }
+}
+
+fn read_token(path: &Path) -> Result<JoinToken> {
+    // An error would print it.
+    if path.to_string_lossy().parse::<JoinToken>().is_ok() {
+        let message = "--token-file takes a file, or - for standard input, and not the token itself";
+        return Err(Failure::Error(Exit::Usage, message.into()));
+    }
+    let mut bytes = Vec::new();
+    if path == Path::new("-") {
+        let read = std::io::stdin()
+            .take(files::FILE_BYTES_MAX)
+            .read_to_end(&mut bytes);
+        read.map_err(|error| Failure::Error(Exit::Failed, format!("cannot read standard input: {error}")))?;
+    } else {
+        bytes = files::read(path)?;
+    }
+    Ok(String::from_utf8_lossy(&bytes).parse()?)
 }

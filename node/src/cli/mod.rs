@@ -6,6 +6,7 @@
 mod attach;
 mod cluster;
 mod config;
+mod credential;
 mod drain;
 mod drive;
 mod events;
@@ -20,13 +21,15 @@ mod recover;
 mod reference;
 mod salvage;
 mod scrub;
+mod security;
 mod settings;
 mod status;
 mod upgrade;
 mod volume;
 mod wait;
 
-use weft_client::Client;
+use weft_client::{Client, CredentialStore, InitSpec};
+use weft_security::BootstrapSecret;
 
 use crate::args::{Cli, Command, MetricsCommand};
 use exit::Exit;
@@ -35,10 +38,20 @@ use output::Output;
 /// Runs one client command and returns the process's exit code.
 pub(crate) async fn run(cli: Cli) -> u8 {
     let output = Output { json: cli.json };
-    let result = match (Client::new(&cli.cluster), cli.command) {
-        (Ok(_), Command::Recover(args)) => recover::run(output, &cli.cluster, args).await,
-        (Ok(client), command) => Session { client, output }.run(command).await,
-        (Err(error), _) => Err(error.into()),
+    let result = match (Session::new(&cli, output), cli.command) {
+        (Ok(session), Command::Recover(args)) => {
+            recover::run(output, &session.client, &cli.cluster, args).await
+        }
+        (Ok(session), command) => {
+            let result = session.run(command).await;
+            if !matches!(result, Err(Failure::Error(..)))
+                && session.credentials.is_renewal_due(&session.client)
+            {
+                session.renew_credential().await;
+            }
+            result
+        }
+        (Err(failure), _) => Err(failure),
     };
     let (exit, message) = match result {
         Ok(()) => return Exit::Success.code(),
@@ -69,13 +82,33 @@ impl From<weft_client::Error> for Failure {
     }
 }
 
+impl From<weft_security::Error> for Failure {
+    fn from(error: weft_security::Error) -> Self {
+        weft_client::Error::from(error).into()
+    }
+}
+
 /// The state of one invocation: the cluster to call and the output format.
 struct Session {
     client: Client,
+    credentials: CredentialStore,
     output: Output,
 }
 
 impl Session {
+    fn new(cli: &Cli, output: Output) -> Result<Self> {
+        let credentials = CredentialStore::open(cli.credential.as_deref())?;
+        let mut client = Client::new(&cli.cluster)?.with_identity(credentials.identity());
+        if let Some(path) = &cli.bootstrap_secret_file {
+            client = client.with_bootstrap_secret(BootstrapSecret::load(path)?);
+        }
+        Ok(Self {
+            client,
+            credentials,
+            output,
+        })
+    }
+
     async fn run(&self, command: Command) -> Result<()> {
         match command {
             Command::Init {
@@ -84,8 +117,25 @@ impl Session {
                 voters,
                 force,
                 if_not_exists,
-            } => self.init(&agent, &name, voters, force, if_not_exists).await,
-            Command::Join { agent, force } => self.join(&agent, force).await,
+                secure,
+                administrator,
+            } => {
+                let spec = InitSpec {
+                    name: &name,
+                    voters,
+                    force,
+                    if_not_exists,
+                };
+                self.init(&agent, spec, secure.then_some(&administrator)).await
+            }
+            Command::Join {
+                agent,
+                force,
+                token_file,
+            } => self.join(&agent, force, token_file.as_deref()).await,
+            Command::Security(command) => self.security(command).await,
+            Command::Credential(command) => self.credential(command).await,
+            Command::Token(command) => self.token(command).await,
             Command::Config(command) => self.config(command),
             Command::Status => self.status().await,
             Command::Health => self.health().await,

@@ -4,6 +4,7 @@ use std::io::IsTerminal as _;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+use weft_client::{CredentialStore, FIRST_ADMINISTRATOR};
 use weft_incarnation::recovery::{Choices, Finding, Plan, Verdict};
 
 use super::exit::Exit;
@@ -38,6 +39,8 @@ struct Report {
     /// Why the recovery cannot go on as it is.
     obstacle: Option<String>,
     recovered: bool,
+    /// The file with the new administrator's credential, if the cluster is secure.
+    credential: Option<std::path::PathBuf>,
     /// Restored volumes that are not served yet.
     not_serving: Vec<String>,
 }
@@ -52,13 +55,18 @@ struct VolumeReport {
     notes: Vec<String>,
 }
 
-pub(super) async fn run(output: Output, addresses: &[String], args: RecoverArgs) -> Result<()> {
+pub(super) async fn run(
+    output: Output,
+    client: &weft_client::Client,
+    addresses: &[String],
+    args: RecoverArgs,
+) -> Result<()> {
     if !args.dry_run && !args.yes && (output.json || !std::io::stdin().is_terminal()) {
         let message =
             "there is no terminal to ask for confirmation on; add --dry-run to look, or --yes to recover";
         return Err(Failure::Error(Exit::Usage, message.into()));
     }
-    let mut site = Site::find(addresses).await?;
+    let mut site = Site::find(client, addresses).await?;
     if let Some(working) = site.working_agent() {
         return finish_interrupted(output, &site, working, args.dry_run).await;
     }
@@ -90,6 +98,11 @@ pub(super) async fn run(output: Output, addresses: &[String], args: RecoverArgs)
             "not confirmed; nothing was changed".into(),
         ));
     }
+    let directory = (args.secure || site.was_secure())
+        .then(CredentialStore::prepare_directory)
+        .transpose()?;
+    let name = format!("{}-generation{}.pem", plan.cluster.id, plan.cluster.generation);
+    let credential = directory.map(|directory| directory.join(name));
     let resumable = |error: recover::Error| match Failure::from(error) {
         Failure::Error(exit, message) => Failure::Error(
             exit,
@@ -107,7 +120,19 @@ pub(super) async fn run(output: Output, addresses: &[String], args: RecoverArgs)
         }
         plan = again;
     }
-    let client = site.restore(&plan).await.map_err(resumable)?;
+    let client = site.restore(
+        &plan,
+        credential.as_deref().map(|path| (FIRST_ADMINISTRATOR, path)),
+    );
+    let client = client.await.map_err(resumable)?;
+    if let Some(path) = &credential {
+        output.note(&format!(
+            "\nThe cluster has a new authority. The credential of its administrator is {}; all others have to be \
+             created again.\n",
+            path.display()
+        ));
+    }
+    report.credential = credential;
     report.recovered = true;
     report.not_serving = recover::wait_until_served(&client).await?;
     output.one(&report, |report| match &report.not_serving[..] {
@@ -199,6 +224,7 @@ impl Report {
             deleted_volumes: plan.deleted.iter().map(ToString::to_string).collect(),
             obstacle: obstacle.map(str::to_owned),
             recovered: false,
+            credential: None,
             not_serving: Vec::new(),
         }
     }

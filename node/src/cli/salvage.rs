@@ -15,7 +15,7 @@ use crate::signals::Signals;
 
 impl Session {
     pub(super) async fn salvage(&self, args: SalvageArgs) -> Result<()> {
-        let Self { client, output } = self;
+        let Self { client, output, .. } = self;
         let (name, powered_off) = (&args.name, args.powered_off.as_deref());
         let pending = client.preview_salvage(name).await?;
         output.note(&format!(

@@ -35,7 +35,7 @@ impl Session {
             }
         });
         eprintln!("weft: {}", no_leader.error);
-        Err(Failure::Verdict(Exit::Unreachable.code()))
+        Err(Failure::Verdict(Exit::from(no_leader.error.kind()).code()))
     }
 }
 

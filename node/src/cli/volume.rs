@@ -13,7 +13,7 @@ use crate::args::{VolumeCommand, VolumeSetArgs};
 
 impl Session {
     pub(super) async fn volume(&self, command: VolumeCommand) -> Result<()> {
-        let Self { client, output } = self;
+        let Self { client, output, .. } = self;
         match command {
             VolumeCommand::List => output.rows(
                 &[

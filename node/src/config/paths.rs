@@ -54,6 +54,10 @@ impl Bases {
         for drive in &mut config.drives {
             drive.path = self.choose("drive.path", &drive.path, Path::exists, is_old_layout, warnings)?;
         }
+        let join = &mut config.join;
+        for path in join.bootstrap_secret_file.iter_mut().chain(&mut join.token_file) {
+            *path = self.expand(path)?;
+        }
         Ok(())
     }
 

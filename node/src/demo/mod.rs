@@ -157,15 +157,16 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
     for _ in 0..args.nodes {
         agents.add()?;
     }
-    let client = Client::new(agents.control_addresses())?;
+    agents.set_secure(true);
     let begin = async {
         // Blocking is harmless here, because no other task has started.
         agents.form(VOTERS)?;
+        let client = Client::new(agents.control_addresses())?.with_identity(agents.identity());
         let volume = create_volume(&client, input.bytes()).await?;
         let host = Host::connect(&volume, &agents).await?;
-        Ok((volume, host))
+        Ok((client, volume, host))
     };
-    let (volume, host) = signals
+    let (client, volume, host) = signals
         .interrupt(begin)
         .await
         .map_err(|error| explain(&mut agents, error))?;
@@ -174,7 +175,7 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
     let load = Load::new(host.device(), input);
     let tasks = load.start();
     let mut demo = Demo {
-        metadata: MetadataClient::new(agents.control_addresses()).with_deadline(STEP_TIMEOUT),
+        metadata: agents.metadata_client().with_deadline(STEP_TIMEOUT),
         agents,
         client,
         host,
@@ -577,6 +578,12 @@ async fn print_keep(demo: &Demo<'_>, volume: &Volume, directory: PathBuf) -> any
     eprintln!("\nthe cluster keeps running in {}", directory.display());
     let program = std::env::current_exe()?;
     let weft = format!("{} --cluster {cluster}", program.display());
+    let stored = std::fs::read_dir(demo.agents.config_home().join("weft/credentials"))?;
+    let credential = stored
+        .flatten()
+        .next()
+        .context("the administrator's credential is missing")?;
+    eprintln!("  export WEFT_CREDENTIAL={}", credential.path().display());
     eprintln!("  {weft} status");
     eprintln!("  {weft} volume attach {VOLUME} --host \"$(cat /etc/nvme/hostnqn)\"");
     eprintln!("then, as root on this machine:");

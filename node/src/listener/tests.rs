@@ -17,7 +17,12 @@ async fn endless_server(limits: Limits) -> (SocketAddr, Table) {
     let table = Arc::clone(&listener.table);
     let endless = async || Body::from_stream(futures_util::stream::pending::<Result<Bytes, Infallible>>());
     let routes = Router::new().fallback(endless).into();
-    tokio::spawn(grpc::serve(listener, routes, std::future::pending()));
+    tokio::spawn(grpc::serve(
+        listener,
+        routes,
+        Default::default(),
+        std::future::pending(),
+    ));
     (address, table)
 }
 

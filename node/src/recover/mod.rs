@@ -7,13 +7,16 @@ pub(crate) mod protocol;
 mod remote;
 mod survey;
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use weft_client::Client;
 use weft_incarnation::recovery::Plan;
 use weft_metadata::client::MetadataClient;
+use weft_security::{Credential, Key};
 use weft_state::map::Phase;
+use weft_state::security::TrustList;
 
 use protocol::{Progress, Step};
 pub(crate) use survey::Site;
@@ -58,7 +61,7 @@ impl Site {
         let generation = maps
             .filter_map(|map| Some(map.cluster.as_ref()?.generation))
             .max();
-        let client = Client::new([working])?;
+        let client = self.client.at([working])?;
         let mut joined = Vec::new();
         for (agent, report) in &self.agents {
             if Some(report.progress) == generation.map(Progress::Prepared) {
@@ -98,7 +101,12 @@ impl Site {
     }
 
     /// Begins the new generation with the state of `plan`, and joins all agents to it. They must be stopped.
-    pub(crate) async fn restore(&self, plan: &Plan) -> Result<Client, Error> {
+    /// With `administrator`, a name and a file for its credential, the generation is secure and has a new authority.
+    pub(crate) async fn restore(
+        &self,
+        plan: &Plan,
+        administrator: Option<(&str, &Path)>,
+    ) -> Result<Client, Error> {
         let cluster = || Box::new(plan.cluster.clone());
         let prepare = Step::Prepare {
             cluster: cluster(),
@@ -106,14 +114,29 @@ impl Site {
         };
         try_join_all(self.agents.iter().map(|(agent, _)| agent.perform::<()>(&prepare))).await?;
         let first = &self.agents[0].0;
-        first.perform::<()>(&Step::Begin(cluster())).await?;
-        let leader = MetadataClient::new([first.address.clone()]).with_deadline(COMMAND_TIMEOUT);
+        let key = Key::generate();
+        let begin = Step::Begin {
+            cluster: cluster(),
+            administrator: administrator.map(|(name, _)| (name.to_owned(), key.public())),
+        };
+        let trust: Option<TrustList> = first.perform(&begin).await?;
+        let mut client = self.client.at([&first.address])?;
+        if let Some((trust, (_, path))) = trust.zip(administrator) {
+            let credential = Credential::from_trust_list(&key, &trust).map_err(weft_client::Error::from)?;
+            // Agents that have not joined yet know only the former credential, so that one stays.
+            credential.save(path).map_err(weft_client::Error::from)?;
+            let identity = client.identity().with_credential(credential);
+            client = client.with_identity(identity);
+        }
+        let first = remote::Agent::new(&first.address, &client.identity_for_any_agent())?;
+        let leader = MetadataClient::new([first.address.clone()])
+            .with_identity(client.identity().clone())
+            .with_deadline(COMMAND_TIMEOUT);
         for command in plan.commands.iter().cloned() {
             let proposed = leader.propose(command).await;
             proposed.map_err(|error| Error::Refused(format!("cannot restore the metadata: {error}")))?;
         }
         first.perform::<()>(&Step::Start).await?;
-        let client = Client::new([&first.address])?;
         try_join_all(
             self.agents[1..]
                 .iter()

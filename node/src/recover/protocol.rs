@@ -8,6 +8,7 @@ use weft_proto::id::{ClusterId, DriveId, DriveUuid};
 use weft_state::ClusterMap;
 use weft_state::map::Cluster;
 use weft_state::recovery::{Catalog, CatalogDrive, CatalogNode};
+use weft_state::security::PublicKey;
 
 /// The most that one step scans. A multiple of the largest chunk.
 pub(crate) const SCAN_MIB_MAX: u32 = 1024;
@@ -38,7 +39,11 @@ pub(crate) enum Step {
         ids: Vec<(DriveUuid, DriveId)>,
     },
     /// Begins the new generation's Raft group.
-    Begin(Box<Cluster>),
+    Begin {
+        cluster: Box<Cluster>,
+        /// The first administrator, if the generation is secure. The reply is the trust list then.
+        administrator: Option<(String, PublicKey)>,
+    },
     /// Puts the agent that began it into service.
     Start,
 }
@@ -60,6 +65,8 @@ pub(crate) struct AgentReport {
     pub(crate) progress: Progress,
     /// Its cluster has a leader and is not outdated. No drives are listed then.
     pub(crate) is_working: bool,
+    /// Whether it has a certificate.
+    pub(crate) is_secure: bool,
     /// The last map that it knows.
     pub(crate) hint: Option<ClusterMap>,
     pub(crate) drives: Vec<DriveReport>,

@@ -33,7 +33,7 @@ pub(super) struct Agent {
 
 impl Agent {
     /// Connects with the first step, and again after the agent has restarted.
-    pub(super) fn new(address: &str) -> Result<Self, Error> {
+    pub(super) fn new(address: &str, identity: &weft_security::Identity) -> Result<Self, Error> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|_| Error::Refused(format!("`{address}` is not HOST:PORT")))?
             .connect_timeout(CONNECT_TIMEOUT)
@@ -41,7 +41,8 @@ impl Agent {
             .timeout(STEP_TIMEOUT);
         Ok(Self {
             address: address.to_owned(),
-            client: AdminClient::new(endpoint.connect_lazy()).max_decoding_message_size(REPLY_BYTES_MAX),
+            client: AdminClient::new(weft_metadata::transport::connect_lazily(&endpoint, identity))
+                .max_decoding_message_size(REPLY_BYTES_MAX),
         })
     }
 
@@ -58,7 +59,9 @@ impl Agent {
             .recover(RecoverRequest { json })
             .await
             .map_err(|status| match status.code() {
-                Code::FailedPrecondition => Error::Refused(format!("agent {address}: {}", status.message())),
+                Code::FailedPrecondition | Code::Unauthenticated | Code::PermissionDenied => {
+                    Error::Refused(format!("agent {address}: {}", status.message()))
+                }
                 Code::Unimplemented => Error::Refused(format!(
                     "agent {address} cannot recover; install this release there"
                 )),

@@ -31,6 +31,8 @@ struct Drive {
 pub(crate) struct Site {
     pub(super) agents: Vec<(Agent, AgentReport)>,
     drives: Vec<Drive>,
+    /// The operator's credentials and bootstrap secret.
+    pub(super) client: weft_client::Client,
     /// Agents and drives that cannot take part, and why.
     pub(crate) skipped: Vec<String>,
 }
@@ -60,15 +62,23 @@ pub(super) async fn survey_agent(agent: Agent) -> Result<(Agent, AgentReport), E
 }
 
 impl Site {
+    /// Whether the cluster was secure, by its agents or its drives.
+    pub(crate) fn was_secure(&self) -> bool {
+        let has_certificate = self.agents.iter().any(|(_, report)| report.is_secure);
+        has_certificate || self.catalog().is_some_and(|catalog| catalog.is_secure)
+    }
+
     /// Surveys the agents at `addresses`, which must all respond, and the others that they know of.
-    pub(crate) async fn find(addresses: &[String]) -> Result<Self, Error> {
+    pub(crate) async fn find(client: &weft_client::Client, addresses: &[String]) -> Result<Self, Error> {
+        let identity = client.identity_for_any_agent();
         let agents = addresses
             .iter()
-            .map(|address| Agent::new(address))
+            .map(|address| Agent::new(address, &identity))
             .collect::<Result<Vec<_>, _>>()?;
         let mut site = Self {
             agents: Vec::new(),
             drives: Vec::new(),
+            client: client.clone(),
             skipped: Vec::new(),
         };
         for surveyed in try_join_all(agents.into_iter().map(survey_agent)).await? {
@@ -83,7 +93,7 @@ impl Site {
         });
         let surveys = others
             .iter()
-            .map(async |node| survey_agent(Agent::new(&node.control_address)?).await);
+            .map(async |node| survey_agent(Agent::new(&node.control_address, &identity)?).await);
         for (node, surveyed) in others.iter().zip(join_all(surveys).await) {
             match surveyed {
                 // An address outlives its server.

@@ -12,7 +12,7 @@ use crate::common::{
 };
 use weft_block::{BlockError, Device};
 use weft_initiator::{Controller, Multipath};
-use weft_metadata::{ClientError, MetadataClient};
+use weft_metadata::ClientError;
 use weft_node::local_cluster::Agents;
 use weft_proto::nvme::log::AnaState;
 use weft_state::command::{Command, NewNode};
@@ -246,7 +246,7 @@ fn an_agent_survives_an_unwritable_raft_log_and_restarts_its_metadata_service() 
         max_level: weft_state::Level::MAX,
     };
     let refused = on_host(async {
-        let client = MetadataClient::new(agents.control_addresses()).with_deadline(IO_TIMEOUT);
+        let client = agents.metadata_client().with_deadline(IO_TIMEOUT);
         client.propose(Command::AddNode(node)).await.unwrap_err()
     });
     assert!(matches!(refused, ClientError::Refused(_)), "{refused}");

@@ -63,6 +63,8 @@ fn agents_with(
         namespaces: Vec::new(),
     };
     let mut agents = Agents::new(folder, options).unwrap();
+    // For a run of all tests on secure clusters.
+    agents.set_secure(std::env::var_os("WEFT_TEST_SECURE").is_some());
     for _ in 0..nodes {
         agents.add().unwrap();
     }
@@ -72,6 +74,14 @@ fn agents_with(
 /// A cluster of `nodes` nodes with one drive each.
 pub(crate) fn cluster(folder: &Path, nodes: u32, drive_mib: u64) -> Agents {
     let agents = agents(folder, nodes, drive_mib);
+    agents.form(3).unwrap();
+    agents
+}
+
+/// Like [`cluster`], made by `weft init --secure`.
+pub(crate) fn secure_cluster(folder: &Path, nodes: u32, drive_mib: u64) -> Agents {
+    let mut agents = agents(folder, nodes, drive_mib);
+    agents.set_secure(true);
     agents.form(3).unwrap();
     agents
 }
@@ -126,12 +136,7 @@ pub(crate) fn on_host<T>(work: impl Future<Output = T>) -> T {
 
 /// Returns the leader's cluster map, if a leader replies.
 pub(crate) fn cluster_map(agents: &Agents) -> Option<weft_state::ClusterMap> {
-    on_host(async {
-        weft_metadata::client::MetadataClient::new(agents.control_addresses())
-            .map()
-            .await
-            .ok()
-    })
+    on_host(async { agents.metadata_client().map().await.ok() })
 }
 
 /// Whether exactly `drives` drives are online.

@@ -14,9 +14,7 @@ use weft_state::map::Phase;
 use crate::common::{agents, cluster, connect_by, expect_chunk, folder, on_host, volume_with, write_chunk};
 
 fn ask<T>(agents: &Agents, call: impl AsyncFnOnce(MetadataClient) -> T) -> T {
-    on_host(async {
-        call(MetadataClient::new(agents.control_addresses()).with_deadline(Duration::from_secs(60))).await
-    })
+    on_host(async { call(agents.metadata_client().with_deadline(Duration::from_secs(60))).await })
 }
 
 fn events(agents: &Agents) -> Vec<Event> {

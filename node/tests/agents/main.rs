@@ -27,4 +27,5 @@ mod recovery;
 mod replaced;
 mod resize;
 mod salvage;
+mod security;
 mod sigterm;

@@ -61,7 +61,7 @@ fn lose_data_dir(agents: &Agents, node: usize) {
 }
 
 /// Waits until every label's catalog has `text`.
-fn wait_for_catalogs(agents: &Agents, text: &str) {
+pub(crate) fn wait_for_catalogs(agents: &Agents, text: &str) {
     let has_it = |agent: &weft_node::local_cluster::Agent| {
         let mut body = vec![0; 8192];
         let drive = fs::File::open(&agent.config.drives[0].path).unwrap();
@@ -77,6 +77,7 @@ fn wait_for_catalogs(agents: &Agents, text: &str) {
 fn recover(agents: &Agents, arguments: &[&str]) -> (i32, Value) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
     command.args(["--json", "--cluster", &agents.control_addresses()[0], "recover"]);
+    command.env("XDG_CONFIG_HOME", agents.config_home());
     let output = command.args(arguments).output().unwrap();
     (
         output.status.code().unwrap(),

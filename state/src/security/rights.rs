@@ -148,6 +148,24 @@ impl ClusterMap {
     }
 }
 
+impl Command {
+    /// Whether a caller without a certificate may propose this while none is required. It must not gain a credential.
+    #[must_use]
+    pub fn is_open_to_all(&self) -> bool {
+        match self {
+            Self::Batch(commands) => commands.iter().all(Self::is_open_to_all),
+            Self::Record(record) => record.command.is_open_to_all(),
+            Self::Security(command) => {
+                matches!(
+                    command,
+                    SecurityCommand::Enroll { .. } | SecurityCommand::Confirm { .. }
+                )
+            }
+            _ => true,
+        }
+    }
+}
+
 /// Whether `command` is one that operators send. Those of agents and of the leader are not.
 fn is_administrators(command: &Command) -> bool {
     matches!(

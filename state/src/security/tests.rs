@@ -1,1 +1,285 @@
-//! Tests of the trust list.
+//! Tests of the trust list and of the roles' rights.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, PoolId, VolumeId};
+
+use super::*;
+use crate::command::NewNode;
+use crate::health::{RaftView, assess};
+use crate::map::DriveState;
+use crate::tests::{Checked, geometry, new_node, new_volume};
+use crate::{Command, Level, Refusal, Reply};
+
+fn key(byte: u8) -> PublicKey {
+    PublicKey(vec![byte; 65])
+}
+
+fn authority(number: u32) -> (Authority, AuthorityKey) {
+    let authority = Authority {
+        number,
+        certificate: vec![number as u8],
+        cross_certificates: Vec::new(),
+        is_exposed: false,
+    };
+    (authority, AuthorityKey(b"secret".to_vec()))
+}
+
+fn enable(administrator: u8) -> SecurityCommand {
+    SecurityCommand::Enable {
+        authority: authority(1),
+        administrator: ("admin".into(), key(administrator)),
+        lifetime_seconds: 300,
+        first_node: None,
+    }
+}
+
+impl Checked {
+    fn change(&mut self, command: SecurityCommand) -> Result<Reply, Refusal> {
+        self.apply(Command::Security(command)).accepted()
+    }
+
+    fn at_level_4(mut self) -> Self {
+        let reports: BTreeMap<_, _> = self
+            .state
+            .map
+            .incarnations
+            .keys()
+            .map(|id| (*id, Level::SECURITY))
+            .collect();
+        self.accept(self.state.map.propose_level(Level::SECURITY, &reports).unwrap());
+        self
+    }
+
+    /// Three nodes that require certificates.
+    pub(crate) fn secure() -> Self {
+        let mut cluster = Self::cluster(3, 256, geometry(1, 1)).at_level_4();
+        cluster.change(enable(100)).unwrap();
+        for index in 1..=3 {
+            let (node, key) = (NodeId(index), key(index as u8));
+            cluster.change(SecurityCommand::Enroll { node, key }).unwrap();
+        }
+        for phase in [Phase::Enrolling, Phase::Checking, Phase::Switching] {
+            for node in (1..=3).map(NodeId) {
+                assert_eq!(cluster.state.map.security.phase, phase);
+                cluster.change(SecurityCommand::Confirm { node, phase }).unwrap();
+            }
+        }
+        assert_eq!(cluster.state.map.security.phase, Phase::Required);
+        cluster
+    }
+
+    fn add_token(&mut self, byte: u8) -> PublicKey {
+        let (id, key) = (format!("t{byte}"), PublicKey(vec![byte; 32]));
+        self.change(SecurityCommand::AddToken {
+            id,
+            key: key.clone(),
+            expires_at: 100,
+        })
+        .unwrap();
+        key
+    }
+
+    fn join(&mut self, token: &PublicKey, node: u32, own: u8, now: u64) -> Result<Reply, Refusal> {
+        let node = NewNode {
+            data_dir: own.into(),
+            ..new_node(node)
+        };
+        self.change(SecurityCommand::Join {
+            token: token.clone(),
+            node,
+            key: key(own),
+            now,
+        })
+    }
+
+    fn certify_admin(&mut self, authority: u32, expires_at: u64) -> Result<Reply, Refusal> {
+        self.change(SecurityCommand::Certify {
+            subject: Subject::Credential("admin".into()),
+            key: key(100),
+            certificate: Certificate {
+                der: Vec::new(),
+                authority,
+                issued_at: 0,
+                expires_at,
+            },
+        })
+    }
+
+    fn rotate(&mut self, number: u32, now: u64) -> Result<Reply, Refusal> {
+        self.change(SecurityCommand::Rotate {
+            authority: authority(number),
+            now,
+        })
+    }
+
+    fn has_check(&self, code: &str, now: u64) -> bool {
+        let health = assess(&self.state, &BTreeMap::new(), &RaftView::default(), now);
+        health.checks.iter().any(|check| check.code == code)
+    }
+}
+
+#[test]
+fn enabling_waits_for_every_node_and_cannot_be_taken_over_once_it_is_done() {
+    let mut cluster = Checked::cluster(2, 256, geometry(1, 1));
+    assert!(matches!(
+        cluster.change(enable(100)),
+        Err(Refusal::NeedsLevel { .. })
+    ));
+    let mut cluster = cluster.at_level_4();
+    assert!(cluster.has_check("cluster_open", 0));
+    cluster.change(enable(100)).unwrap();
+    let (node, phase) = (NodeId(1), Phase::Enrolling);
+    assert_eq!(
+        cluster.change(SecurityCommand::Confirm { node, phase }),
+        Ok(Reply::Unchanged)
+    );
+    cluster
+        .change(SecurityCommand::Enroll { node, key: key(1) })
+        .unwrap();
+    cluster
+        .change(SecurityCommand::Enroll { node, key: key(9) })
+        .unwrap_err();
+    cluster.change(SecurityCommand::Confirm { node, phase }).unwrap();
+    assert!(cluster.has_check("security_unfinished", 0) && cluster.state.map.security.phase == phase);
+    cluster.add_token(1);
+    cluster.change(enable(101)).unwrap();
+    let trust = &cluster.state.security.trust;
+    assert!(trust.credentials["admin"].holder.key == key(101) && trust.tokens.is_empty());
+
+    let mut secure = Checked::secure();
+    secure.change(enable(101)).unwrap_err();
+    secure.refuse(Command::AddNode(new_node(4)));
+    assert!(!format!("{:?}{:?}", secure.state, enable(1)).contains("115, 101, 99"));
+}
+
+#[test]
+fn a_token_admits_one_node_until_it_expires() {
+    let mut cluster = Checked::secure();
+    let token = cluster.add_token(1);
+    cluster.join(&token, 4, 4, 100).unwrap_err();
+    cluster.join(&PublicKey(vec![2; 32]), 4, 4, 99).unwrap_err();
+    assert!(matches!(
+        cluster.join(&token, 1, 4, 99),
+        Err(Refusal::NameTaken(_))
+    ));
+    for _ in ["once", "repeated"] {
+        assert_eq!(cluster.join(&token, 4, 4, 99), Ok(Reply::Node(NodeId(4))));
+    }
+    cluster.join(&token, 4, 5, 99).unwrap_err();
+    cluster.join(&token, 5, 4, 99).unwrap_err();
+    assert!(!cluster.state.security.trust.authorities[0].is_exposed);
+
+    // A server that has lost its data directory.
+    cluster.accept(Command::MarkDead {
+        incarnation: IncarnationId(1),
+    });
+    let token = cluster.add_token(2);
+    assert_eq!(cluster.join(&token, 1, 6, 99), Ok(Reply::Node(NodeId(1))));
+    let trust = &cluster.state.security.trust;
+    assert!(trust.nodes[&NodeId(1)].key == key(6) && trust.authorities[0].is_exposed);
+}
+
+#[test]
+fn an_authority_is_dropped_only_when_nobody_depends_on_it() {
+    let mut cluster = Checked::secure();
+    cluster.certify_admin(1, 300).unwrap();
+    assert!(!cluster.has_check("credential_expiring", 199) && cluster.has_check("credential_expiring", 201));
+    cluster
+        .change(SecurityCommand::RevokeNode(NodeId(3)))
+        .unwrap_err();
+    for number in 2..=8 {
+        cluster.rotate(number, 0).unwrap();
+    }
+    cluster.certify_admin(7, 300).unwrap_err();
+    cluster.accept(Command::RemoveNode { node: NodeId(3) });
+    cluster.change(SecurityCommand::RevokeNode(NodeId(3))).unwrap();
+    assert!(
+        cluster
+            .rotate(9, 0)
+            .unwrap_err()
+            .to_string()
+            .contains("credential `admin`")
+    );
+    assert!(cluster.has_check("authority_exposed", 0));
+    cluster.certify_admin(8, 300).unwrap();
+    cluster.accept(Command::MarkDead {
+        incarnation: IncarnationId(1),
+    });
+    assert!(cluster.rotate(9, 0).unwrap_err().to_string().contains("is down"));
+    cluster.start(NodeId(1));
+    cluster.rotate(9, 0).unwrap();
+    assert!(cluster.state.security.keys.keys().copied().eq(2..=9));
+    assert_eq!(cluster.state.security.trust.nodes_due(0).count(), 2);
+}
+
+#[test]
+fn a_node_acts_only_for_itself_and_an_operator_only_in_its_pools() {
+    let (mut cluster, volume, band) = Checked::serving();
+    let publish = |cluster: &Checked, epoch| Command::PublishRoot {
+        update: weft_proto::band::RootUpdate {
+            epoch: Epoch(epoch),
+            ..cluster.root(volume, band.id, &[])
+        },
+    };
+    let of_node_1 = [
+        publish(&cluster, 1),
+        // An epoch that may begin before the command is applied.
+        publish(&cluster, 2),
+        Command::RequestMove { volume, to: None },
+        Command::SetDriveState {
+            drive: DriveId(1),
+            state: DriveState::Failed,
+        },
+        Command::RecordRegistrations {
+            incarnation: IncarnationId(1),
+            drives: BTreeSet::new(),
+        },
+        Command::UpdateNode {
+            node: NodeId(1),
+            update: new_node(1),
+        },
+    ];
+    let map = &cluster.state.map;
+    for command in of_node_1 {
+        assert!(
+            map.node_may(NodeId(1), &command) && !map.node_may(NodeId(2), &command),
+            "{command:?}"
+        );
+    }
+    assert!(!map.node_may(
+        NodeId(1),
+        &Command::UpdateNode {
+            node: NodeId(1),
+            update: new_node(7)
+        }
+    ));
+    assert!(!map.role_may(&Role::Administrator, &publish(&cluster, 1)));
+    assert!(!map.role_may(&Role::Administrator, &Command::Security(enable(1))));
+    assert!(!Command::Batch(vec![Command::Security(enable(1))]).is_open_to_all());
+
+    let [own, other] = [1, 2].map(|pool| Role::VolumeOperator([PoolId(pool)].into()));
+    let mut create = new_volume("new");
+    create.subnqn = "nqn.2026-11.io.weft:c:volume:new".parse().unwrap();
+    for command in [
+        Command::DeleteVolume { volume },
+        Command::CreateVolume(create.clone()),
+    ] {
+        assert!(
+            map.role_may(&own, &command) && !map.role_may(&other, &command),
+            "{command:?}"
+        );
+    }
+    create.subnqn = "nqn.2026-11.io.weft:c:drive:1".parse().unwrap();
+    let future = Command::DeleteVolume { volume: VolumeId(2) };
+    for command in [
+        Command::CreateVolume(create),
+        future,
+        Command::SetVoters { voters: 1 },
+    ] {
+        assert!(!map.role_may(&own, &command), "{command:?}");
+    }
+    cluster.volume("second");
+    assert_eq!(cluster.state.map.clone().as_seen_by(&own).volumes.len(), 2);
+    assert!(cluster.state.map.as_seen_by(&other).volumes.is_empty());
+}

@@ -202,7 +202,8 @@ impl Greeter {
     }
 
     async fn greet(&self, address: &str, request: GreetRequest) -> Result<GreetReply, Status> {
-        let channel = client::connect(address).ok_or_else(|| Status::invalid_argument("not an address"))?;
+        let channel = client::connect(address, &self.network.identity)
+            .ok_or_else(|| Status::invalid_argument("not an address"))?;
         let mut client = AdmissionClient::new(InterceptedService::new(channel, For(self.network.own.id())));
         let reply = tokio::time::timeout(REPLY_TIMEOUT, client.greet(request)).await;
         Ok(reply
@@ -264,6 +265,7 @@ fn addresses_in(reply: &GreetReply) -> impl Iterator<Item = String> {
 #[tonic::async_trait]
 impl admission_server::Admission for Greeter {
     async fn greet(&self, request: Request<GreetRequest>) -> Result<Response<GreetReply>, Status> {
+        crate::access::Origin::of(&request).require_member(request.get_ref().member)?;
         let GreetRequest {
             member,
             instance,

@@ -93,6 +93,7 @@ async fn peer(member: Echo) -> (Peer, tempfile::TempDir) {
         shared,
     };
     let mut network = Network {
+        identity: Default::default(),
         own,
         pacing: SharedPacing::default(),
         gate: Gate::held(),

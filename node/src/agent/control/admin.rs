@@ -1,14 +1,18 @@
 //! The admin gRPC service, for operations on this one server. It passes requests to the
-//! [`ControlPlane`](super::ControlPlane) and returns the replies. It makes no decisions.
+//! [`ControlPlane`](super::ControlPlane) and returns the replies. It keeps volume operators to their pools.
+
+use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status};
+use weft_metadata::access::Origin;
 use weft_proto::grpc::admin::admin_server::Admin;
 use weft_proto::grpc::admin::{
     AddDriveReply, AddDriveRequest, AttachGuestReply, AttachGuestRequest, DetachGuestReply,
     DetachGuestRequest, EraseDriveReply, EraseDriveRequest, InitReply, InitRequest, InspectReply,
     InspectRequest, JoinReply, JoinRequest, RecoverReply, RecoverRequest,
 };
+use weft_state::security::Role;
 
 use super::inspector::Inspector;
 
@@ -16,7 +20,8 @@ use super::inspector::Inspector;
 pub(crate) enum AdminRequest {
     Init(InitRequest, ReplySender<InitReply>),
     Join(JoinRequest, ReplySender<JoinReply>),
-    AddDrive(AddDriveRequest, ReplySender<AddDriveReply>),
+    /// With the name of the caller's credential.
+    AddDrive(AddDriveRequest, Option<String>, ReplySender<AddDriveReply>),
     EraseDrive(EraseDriveRequest, ReplySender<EraseDriveReply>),
     AttachGuest(AttachGuestRequest, ReplySender<AttachGuestReply>),
     DetachGuest(DetachGuestRequest, ReplySender<DetachGuestReply>),
@@ -58,6 +63,27 @@ impl AdminService {
         (Self { requests, inspector }, receiver)
     }
 
+    /// Checks that a volume operator names a volume of its pools.
+    async fn check_pool(&self, origin: Origin, volume: &str) -> Result<(), Status> {
+        let Some(Role::VolumeOperator(pools)) = origin.access.role() else {
+            return Ok(());
+        };
+        // This agent's map may lag behind the volume's creation.
+        for _ in 0..20 {
+            if self
+                .inspector
+                .volumes_in(pools)
+                .await
+                .values()
+                .any(|own| own == volume)
+            {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        origin.require(|_| false, "use a volume outside its pools")
+    }
+
     async fn submit<T>(
         &self,
         request: impl FnOnce(ReplySender<T>) -> AdminRequest,
@@ -85,7 +111,8 @@ impl Admin for AdminService {
     }
 
     async fn add_drive(&self, request: Request<AddDriveRequest>) -> Result<Response<AddDriveReply>, Status> {
-        self.submit(|reply| AdminRequest::AddDrive(request.into_inner(), reply))
+        let actor = Origin::of(&request).access.credential_name().map(str::to_owned);
+        self.submit(|reply| AdminRequest::AddDrive(request.into_inner(), actor, reply))
             .await
     }
 
@@ -101,6 +128,8 @@ impl Admin for AdminService {
         &self,
         request: Request<AttachGuestRequest>,
     ) -> Result<Response<AttachGuestReply>, Status> {
+        self.check_pool(Origin::of(&request), &request.get_ref().volume)
+            .await?;
         self.submit(|reply| AdminRequest::AttachGuest(request.into_inner(), reply))
             .await
     }
@@ -109,6 +138,8 @@ impl Admin for AdminService {
         &self,
         request: Request<DetachGuestRequest>,
     ) -> Result<Response<DetachGuestReply>, Status> {
+        self.check_pool(Origin::of(&request), &request.get_ref().volume)
+            .await?;
         self.submit(|reply| AdminRequest::DetachGuest(request.into_inner(), reply))
             .await
     }
@@ -118,9 +149,12 @@ impl Admin for AdminService {
             .await
     }
 
-    async fn inspect(&self, _: Request<InspectRequest>) -> Result<Response<InspectReply>, Status> {
+    async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectReply>, Status> {
         let tree = self.inspector.inspect().await;
-        let tree = tree.map_err(|ended| Status::unavailable(ended.to_string()))?;
+        let mut tree = tree.map_err(|ended| Status::unavailable(ended.to_string()))?;
+        if let Some(Role::VolumeOperator(pools)) = Origin::of(&request).access.role() {
+            self.inspector.restrict(&mut tree, pools).await;
+        }
         Ok(Response::new(InspectReply {
             json: tree.to_string(),
         }))

@@ -68,7 +68,7 @@ pub(super) async fn hand_over(membership: &Membership) {
     }
     if let Some(service) = membership.service.as_ref().filter(|service| service.is_leader()) {
         match service
-            .transfer_leadership(peers(&map, node).await.available)
+            .transfer_leadership(peers(&client, &map, node).await.available)
             .await
         {
             Some(leader) => tracing::info!(node = %leader, "Raft leadership handed over"),
@@ -96,7 +96,7 @@ async fn move_volumes(client: &MetadataClient, node: NodeId) -> anyhow::Result<(
         }
         // A move whose target goes down is withdrawn by the owner, and planned again here.
         if owned.iter().any(|volume| volume.move_to.is_none()) {
-            let Peers { available, undecided } = peers(&map, node).await;
+            let Peers { available, undecided } = peers(client, &map, node).await;
             ensure!(undecided || !available.is_empty(), "no other node can take them");
             let request = |(volume, to)| Command::RequestMove { volume, to: Some(to) };
             let requests: Vec<Command> = plan_moves(&map, node, &available)
@@ -112,14 +112,19 @@ async fn move_volumes(client: &MetadataClient, node: NodeId) -> anyhow::Result<(
 }
 
 /// Asks the agents, because the map does not say which of them are stopping too.
-async fn peers(map: &ClusterMap, own: NodeId) -> Peers {
+async fn peers(client: &MetadataClient, map: &ClusterMap, own: NodeId) -> Peers {
     let others = map
         .nodes
         .values()
         .filter(|node| node.id != own && view::node_is_up(node));
     let replies = others.map(async |node| {
         let address = &node.control_address;
-        let reply = async { Client::new([address])?.inspect_agent(address).await };
+        let reply = async {
+            Client::new([address])?
+                .with_identity(client.identity().clone())
+                .inspect_agent(address)
+                .await
+        };
         (node.id, reply.await)
     });
     let mut peers = Peers::default();

@@ -38,6 +38,7 @@ pub(super) struct IncarnationStart {
     pub(super) fabric: crate::config::FabricConfig,
     pub(super) data: DataThread<DataThreadState>,
     pub(super) security: weft_security::Identity,
+    pub(super) shared_map: super::certificates::SharedMap,
 }
 
 impl IncarnationStart {
@@ -206,7 +207,7 @@ impl IncarnationStart {
         &self,
         incarnation: IncarnationId,
     ) -> anyhow::Result<watch::Receiver<Arc<ClusterMap>>> {
-        let mut map = self.client.watch();
+        let mut map = self.shared_map.get_or_init(|| self.client.watch()).clone();
         map.wait_for(|map| map.incarnations.contains_key(&incarnation))
             .await
             .context("follow the cluster map")?;
@@ -225,6 +226,14 @@ where
         match request().await {
             Ok(reply) => return Ok(reply),
             Err(ClientError::Refused(refusal)) => return Err(refusal),
+            Err(ClientError::Denied { reason, message })
+                if ["revoked", "no_certificate"].contains(&&*reason) =>
+            {
+                return Err(Refusal::Invalid {
+                    field: "data_dir".to_owned(),
+                    reason: format!("{message}; move data_dir away, start the agent and run `weft join`"),
+                });
+            }
             Err(error) => {
                 if !std::mem::replace(&mut logged, true) {
                     tracing::warn!("metadata service unavailable; startup waits for a leader: {error}");

@@ -3,7 +3,7 @@
 
 mod reporter;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use weft_client::{IN_NO_CLUSTER, unix_now};
 use weft_metadata::service::{MetadataService, Monitor};
+use weft_proto::id::PoolId;
 use weft_state::health::assess_agent;
 use weft_state::report::REPORT_LIFETIME;
 use weft_state::{ClusterMap, Level};
@@ -39,6 +40,8 @@ struct ControlState {
     /// The local metadata service, unless it has never started.
     monitor: Option<Monitor>,
     data_dir_free_bytes: Option<u64>,
+    /// What keeps the agent from its certificate, or from confirming the security phase.
+    security_obstacle: Option<String>,
     /// The latest report, and when it was taken.
     sample: Option<(Instant, Arc<Sample>)>,
 }
@@ -94,6 +97,36 @@ impl Inspector {
         self.control().stopping = true;
     }
 
+    pub(super) fn set_security_obstacle(&self, obstacle: Option<String>) {
+        self.control().security_obstacle = obstacle;
+    }
+
+    /// Returns the ID and the name of each volume in `pools`, by the data plane's map.
+    pub(super) async fn volumes_in(&self, pools: &BTreeSet<PoolId>) -> BTreeMap<String, String> {
+        let map = self
+            .data
+            .call(async |state| Some(state.data_plane.borrow().as_ref()?.map.borrow().clone()));
+        let map = map.await.ok().flatten().unwrap_or_default();
+        let own = map.volumes.values().filter(|volume| pools.contains(&volume.pool));
+        own.map(|volume| (volume.id.to_string(), volume.name.clone()))
+            .collect()
+    }
+
+    /// Removes from the live state what concerns other pools.
+    pub(super) async fn restrict(&self, tree: &mut Value, pools: &BTreeSet<PoolId>) {
+        let own = self.volumes_in(pools).await;
+        let Some(tree) = tree.as_object_mut() else { return };
+        tree.retain(|field, value| {
+            match (field.as_str(), value.as_object_mut()) {
+                ("volumes" | "connected_hosts", Some(by_id)) => by_id.retain(|id, _| own.contains_key(id)),
+                ("guests", Some(by_name)) => by_name.retain(|name, _| own.values().any(|own| own == name)),
+                ("state" | "incarnation" | "version" | "max_level" | "stopping" | "members", _) => {}
+                _ => return false,
+            }
+            true
+        });
+    }
+
     /// Notes that the local metadata service is running.
     pub(super) fn set_metadata_service(&self, service: &MetadataService) {
         let mut control = self.control();
@@ -114,6 +147,9 @@ impl Inspector {
         tree["version"] = json!(crate::VERSION);
         tree["max_level"] = json!(Level::MAX);
         tree["stopping"] = json!(self.control().stopping);
+        if let Some(obstacle) = &self.control().security_obstacle {
+            tree["security_obstacle"] = json!(obstacle);
+        }
         Ok(tree)
     }
 

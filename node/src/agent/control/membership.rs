@@ -8,9 +8,11 @@ use weft_metadata::service::{self, MetadataService, ServiceError};
 use weft_proto::band::Geometry;
 use weft_proto::grpc::admin::{InitReply, InitRequest, JoinReply, JoinRequest};
 use weft_proto::id::{ClusterId, HostId, NodeId};
+use weft_security::{Identity, JoinToken};
 use weft_state::Command;
 use weft_state::command::{NewPool, Refusal, Reply};
 use weft_state::map::{Cluster, DomainLevel, DriveClass, Settings};
+use weft_state::security::PublicKey;
 
 use super::identity::NodeIdentity;
 use super::{ControlPlane, LEADER_TIMEOUT, METADATA_DIR, Membership, propose};
@@ -38,6 +40,7 @@ impl ControlPlane {
         let (identity, client) = match self.bootstrap_cluster(&service, request).await {
             Ok(bootstrapped) => bootstrapped,
             Err(error) => {
+                self.load_security(false)?;
                 // Release the metadata service's files, so that a retry can continue from them.
                 self.serve_control(None)?;
                 let is_bootstrapped = service.is_initialized().await.unwrap_or(true);
@@ -55,7 +58,10 @@ impl ControlPlane {
             cluster_id: identity.cluster.to_string(),
             node_id: identity.node.0,
             already_member: false,
-            trust_list: String::new(),
+            trust_list: match self.security.trust_list() {
+                Some(trust) => serde_json::to_string(&*trust)?,
+                None => String::new(),
+            },
         };
         self.start_incarnation(Membership {
             identity,
@@ -76,8 +82,12 @@ impl ControlPlane {
             cluster_name,
             voters,
             force,
-            ..
+            administrator_key,
+            administrator_name,
+            if_not_exists: _,
         } = request;
+        let administrator =
+            (!administrator_key.is_empty()).then_some((administrator_name, PublicKey(administrator_key)));
         let mut cluster = new_cluster(cluster_name.clone(), u8::try_from(voters)?);
         let is_bootstrapped = service.is_initialized().await?;
         if !is_bootstrapped {
@@ -105,6 +115,7 @@ impl ControlPlane {
         if is_bootstrapped {
             self.check_drives(&cluster, force).await?;
         }
+        self.begin_security(service, administrator).await?;
         self.serve_control(Some(service))?;
         let identity = NodeIdentity {
             cluster: cluster.id,
@@ -122,8 +133,9 @@ impl ControlPlane {
             domain: DomainLevel::Node,
             classes,
         };
-        propose(&client, Command::CreatePool(pool)).await?;
+        service.commit(Command::CreatePool(pool)).await?;
         self.label_drives(&client, &cluster, FIRST_NODE, force).await?;
+        self.save_security(&self.security).await?;
         self.data_dir.write_identity(&identity).await?;
         Ok((identity, client))
     }
@@ -146,13 +158,26 @@ impl ControlPlane {
              remove data_dir {} and start it again",
             self.config.data_dir.display()
         );
-        let client = MetadataClient::new(request.members.clone());
-        let map = client
-            .clone()
-            .with_deadline(LEADER_TIMEOUT)
-            .map()
-            .await
-            .with_context(|| format!("read the cluster map from {}", request.members.join(", ")))?;
+        let seeds = request.members.clone();
+        let client_as = |identity| {
+            MetadataClient::new(seeds.clone())
+                .with_identity(identity)
+                .with_deadline(LEADER_TIMEOUT)
+        };
+        let token: Option<JoinToken> = (!request.token.is_empty())
+            .then(|| request.token.parse())
+            .transpose()?;
+        let client = client_as(token.as_ref().map(Identity::of_token).unwrap_or_default());
+        let map = match token {
+            Some(_) => client.map_for_joining().await,
+            None => client.map().await,
+        };
+        if let (None, Err(ClientError::Denied { .. })) = (&token, &map) {
+            bail!(
+                "the cluster is secure; run `weft join` with an administrator's credential, or with --token-file"
+            );
+        }
+        let map = map.with_context(|| format!("read the cluster map from {}", seeds.join(", ")))?;
         let cluster = map
             .cluster
             .clone()
@@ -171,10 +196,16 @@ impl ControlPlane {
         // A new Raft member ID: if an earlier node had this name, its votes and acknowledgements are lost and must not
         // count for this one.
         let data_dir = random_data_dir_id();
-        let Reply::Node(node) = propose(&client, Command::AddNode(self.new_node(data_dir))).await? else {
-            bail!("unexpected metadata reply to adding the node");
+        let (node, security) = match token {
+            Some(_) => self.join_by_token(&client, self.new_node(data_dir)).await?,
+            None => match propose(&client, Command::AddNode(self.new_node(data_dir))).await? {
+                Reply::Node(node) => (node, Identity::default()),
+                _ => bail!("unexpected metadata reply to adding the node"),
+            },
         };
-        self.label_drives(&client, &cluster, node, request.force).await?;
+        self.label_drives(&client_as(security.clone()), &cluster, node, request.force)
+            .await?;
+        self.save_security(&security).await?;
         // The operator's seeds come first, since they are known to be reachable.
         let mut members = request.members;
         members.extend(map.nodes.values().map(|node| node.control_address.clone()));
@@ -186,6 +217,7 @@ impl ControlPlane {
             generation: cluster.generation,
         };
         self.data_dir.write_identity(&identity).await?;
+        self.security.adopt(&security);
         self.start_cluster_services(identity).await?;
         Ok(JoinReply {
             cluster_id: cluster.id.to_string(),
@@ -201,6 +233,10 @@ impl ControlPlane {
             request.if_not_exists,
             "this agent is already node {node} of cluster {cluster}; pass --if-not-exists to accept that. {}",
             self.how_to_leave()
+        );
+        ensure!(
+            request.administrator_key.is_empty() || self.security.phase() > weft_state::security::Phase::Open,
+            "this agent is already node {node} of the open cluster {cluster}; run `weft security enable`"
         );
         let local = membership.service.as_ref();
         let known = match local.and_then(|service| service.local_map().borrow().cluster.clone()) {

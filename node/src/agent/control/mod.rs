@@ -1,12 +1,16 @@
 //! The control plane: starts the agent, handles admin requests, runs the metadata service and shuts the agent down.
 
 mod admin;
+mod certificates;
+mod enrollment;
 mod handover;
 mod identity;
 mod incarnation;
 mod inspector;
+mod key_store;
 mod membership;
 mod recovery;
+pub(crate) mod rescue;
 
 use std::net::TcpListener;
 use std::rc::Rc;
@@ -21,7 +25,10 @@ use tonic::service::Routes;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_metadata::service::{self, MetadataService};
 use weft_proto::grpc::admin::admin_server::AdminServer;
-use weft_proto::grpc::admin::{AttachGuestReply, AttachGuestRequest, DetachGuestReply, DetachGuestRequest};
+use weft_proto::grpc::admin::{
+    AddDriveReply, AddDriveRequest, AttachGuestReply, AttachGuestRequest, DetachGuestReply,
+    DetachGuestRequest,
+};
 use weft_proto::id::{ClusterId, NodeId};
 use weft_security::Identity;
 use weft_state::Command;
@@ -118,6 +125,9 @@ pub(super) struct ControlPlane {
     pub(super) data: DataThread<DataThreadState>,
     /// This agent's certificate, and whom it trusts.
     pub(super) security: Identity,
+    keys: key_store::KeyStore,
+    /// The authority in the local metadata service, while that runs.
+    issuer: tokio::sync::watch::Sender<Option<service::Issuer>>,
     control_listener: TcpListener,
     nvme_listener: TcpListener,
     discovery_listener: TcpListener,
@@ -163,6 +173,8 @@ impl ControlPlane {
         let (ended, has_ended) = mpsc::channel(1);
         let mut control_plane = Self {
             recovery: Recovery::load(&data_dir)?,
+            keys: key_store::KeyStore::new(&config.data_dir),
+            issuer: tokio::sync::watch::Sender::new(None),
             config,
             data_dir,
             data,
@@ -177,6 +189,7 @@ impl ControlPlane {
             erasures: Erasures::default(),
             ended,
         };
+        control_plane.load_security(control_plane.data_dir.identity()?.is_some())?;
         control_plane.open_drives().await?;
         match control_plane.data_dir.identity()? {
             _ if control_plane.recovery.is_under_way() => control_plane.wait_for_recovery()?,
@@ -224,6 +237,9 @@ impl ControlPlane {
                         None => break,
                     },
                     _ = poll.tick() => {
+                        if let Err(error) = self.join_as_configured().await {
+                            tracing::warn!("cannot join with join.token_file; will retry: {error:#}");
+                        }
                         if let Err(error) = self.persist_seeds().await {
                             tracing::warn!(
                                 "cannot persist the nodes' control addresses; will retry: {error:#}"
@@ -285,8 +301,8 @@ impl ControlPlane {
                 let _ = reply.send(self.join(request).await.map_err(admin_error));
             }
             AdminRequest::Recover(request, reply) => self.recover(request, reply).await,
-            AdminRequest::AddDrive(request, reply) => {
-                let _ = reply.send(self.add_drive(request).await.map_err(admin_error));
+            AdminRequest::AddDrive(request, actor, reply) => {
+                let _ = reply.send(self.add_drive_for(actor, request).await.map_err(admin_error));
             }
             AdminRequest::EraseDrive(request, reply) => {
                 let _ = reply.send(self.erase_drive(request).await.map_err(admin_error));
@@ -312,11 +328,13 @@ impl ControlPlane {
             routes = service.add_to(routes);
             self.inspector.set_metadata_service(service);
         }
+        self.issuer.send_replace(service.map(MetadataService::issuer));
+        let security = self.security.clone();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         // The previous server, if any, finishes its requests in flight and closes its clone of the listener.
         self.server = Some(stop);
         tokio::spawn(async move {
-            let ended = crate::listener::serve_grpc(listener, routes, stopped.map(drop)).await;
+            let ended = crate::listener::serve_grpc(listener, routes, security, stopped.map(drop)).await;
             if let Err(error) = ended {
                 tracing::error!(%error, "gRPC server failed; control_listen is no longer served");
             }
@@ -371,6 +389,7 @@ impl ControlPlane {
         let raft_member = member_number(node, data_dir);
         let mut config = weft_metadata::Config::new(self.data_dir.join(METADATA_DIR), raft_member);
         config.cluster = cluster;
+        config.identity = self.security.clone();
         let started = match cluster {
             Some(_) => MetadataService::start_at(config, self.control_address()),
             None => MetadataService::start(config),
@@ -385,6 +404,7 @@ impl ControlPlane {
             return Ok(());
         };
         if let Some(stopped) = membership.service.take_if(|service| service.has_stopped()) {
+            self.issuer.send_replace(None);
             stopped.shutdown().await;
         }
         if membership.service.is_some() {
@@ -430,7 +450,9 @@ impl ControlPlane {
     fn client(&self, identity: &NodeIdentity, service: Option<&MetadataService>) -> MetadataClient {
         // Any node's address may have changed since the identity was written, including this node's.
         let members = identity.members.iter().cloned().chain([self.control_address()]);
-        let client = MetadataClient::new(members).for_cluster(identity.group());
+        let client = MetadataClient::new(members)
+            .with_identity(self.security.clone())
+            .for_cluster(identity.group());
         if let Some(service) = service {
             client.learn(&service.local_map().borrow());
         }
@@ -444,7 +466,20 @@ impl ControlPlane {
         if let Some(service) = &membership.service {
             service.set_guide(&membership.client);
         }
+        let map = certificates::SharedMap::default();
+        let certificates = certificates::Certificates {
+            node: membership.identity.node,
+            identity: self.security.clone(),
+            store: self.keys.clone(),
+            client: membership.client.clone(),
+            map: map.clone(),
+            issuer: self.issuer.subscribe(),
+            data: self.data.clone(),
+            inspector: self.inspector.clone(),
+        };
+        tokio::spawn(certificates.run());
         let start = IncarnationStart {
+            shared_map: map,
             client: membership.client.clone(),
             admission: membership.service.as_ref().map(MetadataService::admission),
             node: membership.identity.node,
@@ -472,6 +507,23 @@ impl ControlPlane {
         self.membership = Some(membership);
         self.inspector.set_in_cluster();
         Ok(())
+    }
+
+    /// Adds a drive, and has the history name the holder of the credential that asks for it.
+    async fn add_drive_for(
+        &mut self,
+        actor: Option<String>,
+        request: AddDriveRequest,
+    ) -> anyhow::Result<AddDriveReply> {
+        let own = self.membership.as_mut().zip(actor).map(|(membership, actor)| {
+            let acting = membership.client.clone().with_actor(&actor);
+            std::mem::replace(&mut membership.client, acting)
+        });
+        let added = self.add_drive(request).await;
+        if let Some((membership, own)) = self.membership.as_mut().zip(own) {
+            membership.client = own;
+        }
+        added
     }
 
     async fn attach_guest(&self, request: AttachGuestRequest) -> anyhow::Result<AttachGuestReply> {

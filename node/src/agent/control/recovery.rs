@@ -165,16 +165,25 @@ impl ControlPlane {
                 );
                 json(&())
             }
-            Step::Begin(cluster) => {
+            Step::Begin {
+                cluster,
+                administrator,
+            } => {
                 let is_prepared = self.progress() == Progress::Prepared(cluster.generation);
                 ensure!(is_prepared, "the agent is not prepared; run `weft recover` again");
                 let service = self.start_metadata(None, FIRST_NODE, 0).await?;
                 let bootstrapped = service.bootstrap((*cluster).clone(), self.new_node(0)).await;
-                let served = self.serve_control(Some(&service));
+                let secured = match &bootstrapped {
+                    Ok(_) => self.begin_security(&service, administrator).await,
+                    Err(_) => Ok(None),
+                };
+                let served =
+                    self.serve_control(Some(&service).filter(|_| bootstrapped.is_ok() && secured.is_ok()));
                 // Also after an error, so that the next attempt restarts the agent.
                 self.recovery.begun = Some((*cluster, service));
                 bootstrapped.context("bootstrap the metadata service")?;
-                json(&served?)
+                served?;
+                json(&secured?)
             }
             Step::Start => {
                 let (cluster, service) = self
@@ -190,6 +199,7 @@ impl ControlPlane {
                     generation: cluster.generation,
                 };
                 let client = self.client(&identity, Some(&service));
+                self.save_security(&self.security).await?;
                 self.data_dir.write_identity(&identity).await?;
                 let service = Some(service);
                 json(
@@ -274,6 +284,7 @@ impl ControlPlane {
             },
             progress: self.progress(),
             is_working: working.is_some(),
+            is_secure: self.security.trust_list().is_some(),
             hint: match working {
                 None => self.hint().await?,
                 some => some,

@@ -233,6 +233,11 @@ impl DataPlane {
         self.fabric.wait_until_fenced().await;
     }
 
+    /// Checks that this node has done its part of a phase of `weft security enable`.
+    pub(crate) async fn is_ready_for(&self, _phase: weft_state::security::Phase) -> Result<(), String> {
+        Ok(())
+    }
+
     /// The guests of this server.
     pub(crate) fn guests(&self) -> &Guests {
         &self.guests

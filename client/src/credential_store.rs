@@ -1,0 +1,146 @@
+//! Where an operator's credentials are kept, and their renewal.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use weft_security::{Credential, Identity, files};
+
+use crate::{Client, Error, ErrorKind, Result, unix_now};
+
+/// The credentials that a command may present, each with its file.
+#[derive(Clone, Debug, Default)]
+pub struct CredentialStore {
+    files: Vec<(PathBuf, Credential)>,
+    /// One file was named, so nothing but its cluster may be called.
+    is_explicit: bool,
+}
+
+impl From<weft_security::Error> for Error {
+    fn from(error: weft_security::Error) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
+
+impl CredentialStore {
+    /// Returns the directory in which commands look: `weft/credentials` under `$XDG_CONFIG_HOME` or `~/.config`.
+    #[must_use]
+    pub fn directory() -> Option<PathBuf> {
+        let stated = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
+        let home = || Some(std::env::home_dir()?.join(".config"));
+        let base = stated.filter(|path| path.is_absolute()).or_else(home);
+        Some(base.filter(|path| path.is_absolute())?.join("weft/credentials"))
+    }
+
+    /// Creates [`Self::directory`] and checks that a credential can be stored there, before one is issued.
+    ///
+    /// # Errors
+    /// `Invalid` if there is no such directory, or it cannot be written.
+    pub fn prepare_directory() -> Result<PathBuf> {
+        let hint = "set XDG_CONFIG_HOME to a directory where the credential can be stored";
+        let directory =
+            Self::directory().ok_or_else(|| Error::invalid("there is no home directory").with_hint(hint))?;
+        Self::check_writable(&directory.join("credential")).map_err(|error| error.with_hint(hint))?;
+        Ok(directory)
+    }
+
+    /// Checks that a credential can be stored at `path`.
+    ///
+    /// # Errors
+    /// `Invalid` if its directory cannot be written.
+    pub fn check_writable(path: &Path) -> Result<()> {
+        let probe = path.with_extension(format!("{:x}.probe", rand::random::<u32>()));
+        files::write_private(&probe, b"probe")?;
+        fs::remove_file(probe).map_err(|error| Error::new(ErrorKind::Other, error.to_string()))
+    }
+
+    /// Loads the credential at `explicit`, or else all in [`Self::directory`].
+    ///
+    /// # Errors
+    /// `Invalid` if `explicit` is no credential.
+    pub fn open(explicit: Option<&Path>) -> Result<Self> {
+        let Some(path) = explicit else {
+            return Ok(Self::directory()
+                .map(|directory| Self::in_directory(&directory))
+                .unwrap_or_default());
+        };
+        Ok(Self {
+            files: vec![(path.to_owned(), Credential::load(path)?)],
+            is_explicit: true,
+        })
+    }
+
+    /// Loads the `*.pem` files of `directory`. Of several for one cluster, the latest that was signed is presented.
+    #[must_use]
+    pub fn in_directory(directory: &Path) -> Self {
+        let paths = fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        let load = |path: PathBuf| match Credential::load(&path) {
+            Ok(credential) => Some((path, credential)),
+            Err(error) => {
+                tracing::warn!("{error}; it is ignored");
+                None
+            }
+        };
+        let pem = paths.filter(|path| path.extension().is_some_and(|extension| extension == "pem"));
+        let mut files: Vec<_> = pem.filter_map(load).collect();
+        files.sort_by_key(|(_, credential)| {
+            std::cmp::Reverse((credential.claims().issued_at, credential.claims().version))
+        });
+        Self {
+            files,
+            is_explicit: false,
+        }
+    }
+
+    /// Returns the identity that presents these credentials.
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        let mut credentials: Vec<_> = self
+            .files
+            .iter()
+            .map(|(_, credential)| credential.clone())
+            .collect();
+        match self.is_explicit {
+            true => Identity::of_credential(credentials.remove(0)),
+            false => Identity::of_any(credentials),
+        }
+    }
+
+    /// Returns the credential that `client` has presented, and its file.
+    fn used_by(&self, client: &Client) -> Option<&(PathBuf, Credential)> {
+        let presented = client.identity().presented()?;
+        self.files.iter().find(|(_, own)| own.claims().key == presented)
+    }
+
+    /// Renews the credential that `client` presents, and replaces its file.
+    ///
+    /// # Errors
+    /// `Invalid` if there is none, or its file cannot be replaced.
+    pub async fn renew(&self, client: &Client) -> Result<(PathBuf, Credential)> {
+        client.secure_map().await?;
+        let (path, own) = self
+            .used_by(client)
+            .ok_or_else(|| Error::invalid("there is no credential to renew"))?;
+        // Through a symbolic link. The cluster must not take a credential for renewed whose file stays as it is.
+        let target = fs::canonicalize(path).unwrap_or_else(|_| path.clone());
+        Self::check_writable(&target)?;
+        let trust = client.explain(client.metadata.renew_credential().await).await?;
+        let renewed = Credential::from_trust_list(own.key(), &trust)?;
+        renewed.save(&target)?;
+        client.identity().renew(&renewed);
+        Ok((path.clone(), renewed))
+    }
+
+    /// Whether `client` has used a credential that is past half its lifetime, or of a former authority.
+    #[must_use]
+    pub fn is_renewal_due(&self, client: &Client) -> bool {
+        self.used_by(client).is_some_and(|(_, own)| {
+            let (issued_at, expires_at) = (own.claims().issued_at, own.claims().expires_at);
+            let is_old = (issued_at.midpoint(expires_at)..expires_at).contains(&unix_now());
+            is_old || client.identity().has_met_newer_authority()
+        })
+    }
+}

@@ -1,0 +1,192 @@
+//! Credentials and join tokens.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use weft_security::{Credential, JoinToken, Key, fingerprint};
+use weft_state::security::{Grant, Holder, Role, SecurityCommand, TrustList};
+use weft_state::{ClusterMap, Command};
+
+use crate::{Client, Error, Result, unix_now, validate, view};
+
+/// What a new credential may do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RoleSpec {
+    /// Everything.
+    Administrator,
+    /// Read the cluster's state.
+    ReadOnly,
+    /// Manage the volumes of the pools with these names.
+    VolumeOperator(Vec<String>),
+}
+
+/// A registered credential.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct CredentialInfo {
+    /// Its name, under which the history records its changes.
+    pub name: String,
+    /// `administrator`, `read-only` or `volume-operator`.
+    pub role: &'static str,
+    /// The pools of a volume operator.
+    pub pools: Vec<String>,
+    /// When its latest certificate expires, in seconds since 1970.
+    pub expires_at: Option<u64>,
+    /// Whether it is extended when it is used.
+    pub renews: bool,
+    /// The number of the authority that has signed it.
+    pub authority: Option<u32>,
+    /// The fingerprint of its public key.
+    pub fingerprint: String,
+}
+
+/// A join token, without its secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct TokenInfo {
+    /// Its name.
+    pub id: String,
+    /// When it expires, in seconds since 1970.
+    pub expires_at: u64,
+    /// The node that has used it.
+    pub used_by: Option<String>,
+}
+
+impl CredentialInfo {
+    fn new(map: &ClusterMap, name: &str, grant: &Grant) -> Self {
+        let certificate = grant.holder.certificate.as_ref();
+        Self {
+            name: name.to_owned(),
+            role: grant.role.label(),
+            pools: match &grant.role {
+                Role::VolumeOperator(pools) => pools.iter().map(|pool| view::pool_name(map, *pool)).collect(),
+                _ => Vec::new(),
+            },
+            expires_at: certificate.map(|certificate| certificate.expires_at),
+            renews: grant.renews,
+            authority: certificate.map(|certificate| certificate.authority),
+            fingerprint: fingerprint(&grant.holder.key.0),
+        }
+    }
+}
+
+impl Client {
+    /// Reads the map of a cluster that is secure or on its way there.
+    pub(crate) async fn secure_map(&self) -> Result<ClusterMap> {
+        let map = self.map().await?;
+        match map.security.is_open() {
+            true => Err(Error::refused("the cluster is open, and has no credentials")
+                .with_hint("run `weft security enable`")),
+            false => Ok(map),
+        }
+    }
+
+    pub(crate) async fn trust_list(&self) -> Result<(ClusterMap, TrustList)> {
+        let map = self.secure_map().await?;
+        Ok((map, self.explain(self.metadata.trust_list().await).await?))
+    }
+
+    /// Creates a credential. Its key is made here and never sent. With `renews`, each use extends its `lifetime`.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed name. `Refused` if the name is taken, or the cluster is open.
+    pub async fn create_credential(
+        &self,
+        name: &str,
+        role: &RoleSpec,
+        lifetime: Duration,
+        renews: bool,
+    ) -> Result<(CredentialInfo, Credential)> {
+        validate::name("credential name", name)?;
+        let (map, key) = (self.secure_map().await?, Key::generate());
+        let pool = |name: &String| {
+            let names = map.pools.values().map(|pool| &pool.name);
+            map.pool_named(name)
+                .map(|pool| pool.id)
+                .ok_or_else(|| Error::not_found("pool", name, names))
+        };
+        let grant = Grant {
+            holder: Holder {
+                key: key.public(),
+                certificate: None,
+            },
+            role: match role {
+                RoleSpec::Administrator => Role::Administrator,
+                RoleSpec::ReadOnly => Role::ReadOnly,
+                RoleSpec::VolumeOperator(pools) => {
+                    Role::VolumeOperator(pools.iter().map(pool).collect::<Result<_>>()?)
+                }
+            },
+            lifetime_seconds: lifetime.as_secs(),
+            renews,
+        };
+        let trust = self
+            .explain(self.metadata.add_credential(name, grant.clone()).await)
+            .await?;
+        let info = CredentialInfo::new(&map, name, trust.credentials.get(name).unwrap_or(&grant));
+        Ok((info, Credential::from_trust_list(&key, &trust)?))
+    }
+
+    /// Lists the credentials by name.
+    pub async fn credentials(&self) -> Result<Vec<CredentialInfo>> {
+        let (map, trust) = self.trust_list().await?;
+        let info = |(name, grant): (&String, _)| CredentialInfo::new(&map, name, grant);
+        Ok(trust.credentials.iter().map(info).collect())
+    }
+
+    /// Revokes a credential. Its connections are closed.
+    ///
+    /// # Errors
+    /// `Refused` for the last administrator.
+    pub async fn revoke_credential(&self, name: &str) -> Result<CredentialInfo> {
+        let (map, trust) = self.trust_list().await?;
+        let grant = trust.credentials.get(name);
+        let grant = grant.ok_or_else(|| Error::not_found("credential", name, trust.credentials.keys()))?;
+        let revoke = SecurityCommand::RevokeCredential {
+            name: name.to_owned(),
+        };
+        self.propose(Command::Security(revoke)).await?;
+        Ok(CredentialInfo::new(&map, name, grant))
+    }
+
+    /// Creates a token with which one node can join within `lifetime`. Its secret is made here and never sent.
+    pub async fn create_token(&self, lifetime: Duration) -> Result<(TokenInfo, JoinToken)> {
+        let (_, trust) = self.trust_list().await?;
+        let token = JoinToken::generate(trust.authority().map_or(&[], |authority| &authority.certificate));
+        let added = self
+            .metadata
+            .add_token(token.id(), token.public_key(), lifetime.as_secs())
+            .await;
+        let registered = self.explain(added).await?.tokens.remove(&token.id());
+        let info = TokenInfo {
+            id: token.id(),
+            expires_at: registered.map_or(0, |registered| registered.expires_at),
+            used_by: None,
+        };
+        Ok((info, token))
+    }
+
+    /// Lists the join tokens that have not expired.
+    pub async fn tokens(&self) -> Result<Vec<TokenInfo>> {
+        let (map, trust) = self.trust_list().await?;
+        let valid = trust
+            .tokens
+            .into_iter()
+            .filter(|(_, token)| unix_now() < token.expires_at);
+        let info = valid.map(|(id, token)| TokenInfo {
+            id,
+            expires_at: token.expires_at,
+            used_by: token.used_by.map(|node| view::node_name(&map, node)),
+        });
+        Ok(info.collect())
+    }
+
+    /// Revokes a join token.
+    pub async fn revoke_token(&self, id: &str) -> Result<TokenInfo> {
+        let tokens = self.tokens().await?;
+        let token = tokens.iter().find(|token| token.id == id);
+        let token =
+            token.ok_or_else(|| Error::not_found("token", id, tokens.iter().map(|token| &token.id)))?;
+        let remove = SecurityCommand::RemoveTokens([id.to_owned()].into());
+        self.propose(Command::Security(remove)).await?;
+        Ok(token.clone())
+    }
+}

@@ -1,0 +1,139 @@
+//! Making a cluster secure, and its authority.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::Serialize;
+use weft_security::files::certificate_pem;
+use weft_security::{Credential, Key, fingerprint};
+use weft_state::security::{Phase, SecurityCommand, TrustList};
+use weft_state::{ClusterMap, Command, Level};
+
+use crate::{Client, Error, Result, refusal, validate, view};
+
+/// The default name of a cluster's first administrator.
+pub const FIRST_ADMINISTRATOR: &str = "admin";
+
+/// How secure a cluster is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct SecurityStatus {
+    /// Whether certificates are required, or how far `weft security enable` is.
+    pub phase: Phase,
+    /// The number of the authority that signs.
+    pub authority: Option<u32>,
+    /// The fingerprint of its certificate.
+    pub authority_fingerprint: Option<String>,
+    /// The lifetime of nodes' certificates.
+    pub node_lifetime_seconds: Option<u64>,
+    /// The nodes, unless the cluster is open.
+    pub nodes: Vec<NodeSecurity>,
+}
+
+/// The certificate of one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct NodeSecurity {
+    /// The node's name.
+    pub name: String,
+    /// The fingerprint of its public key.
+    pub fingerprint: Option<String>,
+    /// When its certificate expires, in seconds since 1970.
+    pub expires_at: Option<u64>,
+    /// Why it has not confirmed the present phase.
+    pub waiting_for: Option<String>,
+}
+
+impl Client {
+    /// Returns how secure the cluster is.
+    pub async fn security_status(&self) -> Result<SecurityStatus> {
+        if self.map().await?.security.is_open() {
+            return Ok(self
+                .describe_security(&ClusterMap::default(), &TrustList::default())
+                .await);
+        }
+        let (map, trust) = self.trust_list().await?;
+        Ok(self.describe_security(&map, &trust).await)
+    }
+
+    async fn describe_security(&self, map: &ClusterMap, trust: &TrustList) -> SecurityStatus {
+        let nodes = map.nodes.values().map(async |node| {
+            let holder = trust.nodes.get(&node.id);
+            let waiting_for = match trust.phase == Phase::Required || trust.confirmed.contains(&node.id) {
+                true => None,
+                false => Some(match self.inspect(&node.control_address).await {
+                    Ok(agent) => agent.security_obstacle().unwrap_or("its next step").to_owned(),
+                    Err(error) => error.message().to_owned(),
+                }),
+            };
+            NodeSecurity {
+                name: node.name.clone(),
+                fingerprint: holder.map(|holder| fingerprint(&holder.key.0)),
+                expires_at: holder.and_then(|holder| Some(holder.certificate.as_ref()?.expires_at)),
+                waiting_for,
+            }
+        });
+        let authority = trust.authority();
+        SecurityStatus {
+            phase: trust.phase,
+            authority: authority.map(|authority| authority.number),
+            authority_fingerprint: authority.map(|authority| fingerprint(&authority.certificate)),
+            node_lifetime_seconds: authority.map(|_| trust.node_lifetime_seconds),
+            nodes: join_all(nodes).await,
+        }
+    }
+
+    /// Begins to make an open cluster secure, and returns the credential of its only administrator. The agents do the
+    /// rest by themselves. Returns `None` if it has begun before and this client has a credential.
+    ///
+    /// # Errors
+    /// `Refused` if a node is down, or the cluster is below level 4.
+    pub async fn enable_security(&self, administrator: &str) -> Result<Option<Credential>> {
+        validate::name("administrator's name", administrator)?;
+        let map = self.map().await?;
+        if !map.security.is_open() && self.identity().presented().is_some() {
+            return Ok(None);
+        }
+        map.require_level(Level::SECURITY)
+            .map_err(|refusal| refusal::to_error(&refusal, &map))?;
+        if let Some(down) = map.nodes.values().find(|node| !view::node_is_up(node)) {
+            let message = format!("node {} is down, and every node needs a certificate", down.name);
+            return Err(Error::refused(message).with_hint("start its agent, or remove the node"));
+        }
+        let key = Key::generate();
+        let trust = self
+            .explain(self.metadata.enable_security(administrator, key.public()).await)
+            .await?;
+        Ok(Some(Credential::from_trust_list(&key, &trust)?))
+    }
+
+    /// Replaces the certificate authority. Nodes get new certificates at once, and credentials when they are next used.
+    ///
+    /// # Errors
+    /// `Refused` if somebody still depends on the oldest authority that is kept.
+    pub async fn rotate_authority(&self) -> Result<SecurityStatus> {
+        let (map, trust) = self.trust_list().await?;
+        let current = trust.authority().map_or(0, |authority| authority.number);
+        let trust = self
+            .explain(self.metadata.rotate_authority(current).await)
+            .await?;
+        Ok(self.describe_security(&map, &trust).await)
+    }
+
+    /// Sets the lifetime of nodes' certificates, which are then signed anew.
+    pub async fn set_node_lifetime(&self, lifetime: Duration) -> Result<SecurityStatus> {
+        self.secure_map().await?;
+        self.propose(Command::Security(SecurityCommand::SetNodeLifetime(
+            lifetime.as_secs(),
+        )))
+        .await?;
+        self.security_status().await
+    }
+
+    /// Returns the certificate of the authority that signs, as PEM text.
+    pub async fn authority_certificate(&self) -> Result<String> {
+        let (_, trust) = self.trust_list().await?;
+        Ok(trust
+            .authority()
+            .map(|authority| certificate_pem(&authority.certificate))
+            .unwrap_or_default())
+    }
+}

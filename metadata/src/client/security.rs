@@ -1,0 +1,111 @@
+//! The calls about certificates, credentials and join tokens.
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use weft_proto::grpc::metadata as grpc;
+use weft_proto::grpc::metadata::security_client::SecurityClient;
+use weft_proto::id::NodeId;
+use weft_state::command::NewNode;
+use weft_state::security::{Grant, PublicKey, TrustList};
+use weft_state::{ClusterMap, Level};
+
+use super::{ClientError, MESSAGE_BYTES_MAX, MetadataClient, attempt, open};
+use crate::envelope::{self, Kind};
+use crate::wire::{SecurityAnswer, SecurityRequest};
+
+type Result<T> = std::result::Result<T, ClientError>;
+
+/// Each of these fails as [`MetadataClient::propose`] does, and returns the trust list as it is afterwards.
+#[expect(clippy::missing_errors_doc, reason = "stated once for all")]
+impl MetadataClient {
+    /// Reads the trust list. The leader must be at level 4.
+    pub async fn trust_list(&self) -> Result<TrustList> {
+        self.change_trust(SecurityRequest::TrustList).await
+    }
+
+    /// Begins to make an open cluster secure, with the holder of `key` as its only administrator.
+    pub async fn enable_security(&self, administrator: &str, key: PublicKey) -> Result<TrustList> {
+        self.require_level(Level::SECURITY).await?;
+        let administrator = administrator.to_owned();
+        self.change_trust(SecurityRequest::Enable { administrator, key })
+            .await
+    }
+
+    /// Registers a credential, and has its certificate signed.
+    pub async fn add_credential(&self, name: &str, grant: Grant) -> Result<TrustList> {
+        let name = name.to_owned();
+        self.change_trust(SecurityRequest::AddCredential { name, grant })
+            .await
+    }
+
+    /// Has a new certificate signed for this client's credential.
+    pub async fn renew_credential(&self) -> Result<TrustList> {
+        self.change_trust(SecurityRequest::Renew).await
+    }
+
+    /// Registers a join token.
+    pub async fn add_token(&self, id: String, key: PublicKey, lifetime_seconds: u64) -> Result<TrustList> {
+        let request = SecurityRequest::AddToken {
+            id,
+            key,
+            lifetime_seconds,
+        };
+        self.change_trust(request).await
+    }
+
+    /// Replaces the authority with the number `current`.
+    pub async fn rotate_authority(&self, current: u32) -> Result<TrustList> {
+        self.change_trust(SecurityRequest::Rotate { current }).await
+    }
+
+    /// Reads the map, as the holder of an unused join token.
+    pub async fn map_for_joining(&self) -> Result<ClusterMap> {
+        match self.call_security(SecurityRequest::Invitation).await? {
+            SecurityAnswer::Map(map) => Ok(*map),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
+    /// Adds a node with `key`, as the holder of a join token.
+    pub async fn join(&self, node: NewNode, key: PublicKey) -> Result<(NodeId, TrustList)> {
+        match self.call_security(SecurityRequest::Join { node, key }).await? {
+            SecurityAnswer::Joined(node, trust) => Ok((node, *trust)),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
+    async fn change_trust(&self, request: SecurityRequest) -> Result<TrustList> {
+        match self.call_security(request).await? {
+            SecurityAnswer::TrustList(trust) => Ok(*trust),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
+    fn call_security(&self, request: SecurityRequest) -> BoxFuture<'_, Result<SecurityAnswer>> {
+        let proposal = envelope::seal(Kind::PROPOSAL, &request);
+        let asked = self.ask_on(move |channel| {
+            let proposal = proposal.clone();
+            let request = self.claim.request(grpc::ProposeRequest { proposal });
+            async move {
+                let mut stub = SecurityClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                attempt(
+                    stub.call(request)
+                        .await?
+                        .into_inner()
+                        .result
+                        .map(|result| match result {
+                            grpc::propose_reply::Result::Reply(reply) => Ok(reply),
+                            grpc::propose_reply::Result::Redirect(redirect) => Err(redirect),
+                        }),
+                )
+            }
+        });
+        async move {
+            match open(Kind::PROPOSAL, &asked.await?)? {
+                SecurityAnswer::Refused(refusal) => Err(refusal.into()),
+                answer => Ok(answer),
+            }
+        }
+        .boxed()
+    }
+}

@@ -1,0 +1,101 @@
+//! What each caller of the metadata service may propose and read.
+
+use weft_security::{Access, Denial, Peer};
+use weft_state::security::{Phase, Role};
+use weft_state::{ClusterState, Command};
+
+use crate::access::is_administrator;
+use crate::wire::{Answer, Proposed, Query};
+
+/// Checks the caller against the state, which may be newer than the listener's copy of the trust list.
+pub(super) fn check_caller(state: &ClusterState, access: &Access) -> Result<(), Denial> {
+    let trust = &state.security.trust;
+    match access {
+        Access::Open if trust.phase == Phase::Required => Err(Denial::NoCertificate),
+        Access::Peer(peer) if peer.claims().version <= trust.version => {
+            let holder = trust.holder(&peer.claims().subject);
+            let is_registered = holder.is_some_and(|holder| holder.key == peer.claims().key);
+            is_registered.then_some(()).ok_or(Denial::Revoked)
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn check_proposal(
+    state: &ClusterState,
+    access: &Access,
+    proposed: &Proposed,
+) -> Result<(), Denial> {
+    check_caller(state, access)?;
+    if let (Access::Open, Proposed::Command(command)) = (access, proposed)
+        && !command.is_open_to_all()
+    {
+        return Err(Denial::NoCertificate);
+    }
+    let map = &state.map;
+    let may = |peer: &Peer| match (proposed, peer.node(), peer.role()) {
+        (_, Some(node), _) if !map.nodes.contains_key(&node) => false,
+        (Proposed::Command(command), Some(node), _) => map.node_may(node, command),
+        (Proposed::Command(command), _, Some(role)) => map.role_may(role, command),
+        (Proposed::Bands(request), Some(node), _) => {
+            map.may_act_as_owner(node, request.volume, request.epoch)
+        }
+        (Proposed::Replacement(request), Some(node), _) => {
+            map.may_act_as_owner(node, request.volume, request.epoch)
+        }
+        (Proposed::RaiseLevel, ..) => is_administrator(peer),
+        _ => false,
+    };
+    match access {
+        Access::Peer(peer) if may(peer) => Ok(()),
+        _ => access.require(|_| false, &format!("propose {}", name_of(proposed))),
+    }
+}
+
+/// Returns the name of a proposal's variant, without its contents.
+fn name_of(proposed: &Proposed) -> String {
+    let text = match proposed {
+        Proposed::Command(command) => match &**command {
+            Command::Batch(commands) if !commands.is_empty() => format!("{:?}", commands[0]),
+            command => format!("{command:?}"),
+        },
+        other => format!("{other:?}"),
+    };
+    text.chars().take_while(char::is_ascii_alphanumeric).collect()
+}
+
+pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -> Result<(), Denial> {
+    check_caller(state, access)?;
+    let (may, what): (fn(&Peer) -> bool, _) = match query {
+        Query::Map | Query::Status | Query::Health => (|_| true, ""),
+        Query::Events { .. } | Query::Bands(..) => (
+            |peer| !matches!(peer.role(), Some(Role::VolumeOperator(_))),
+            "read events or bands",
+        ),
+        Query::EpochGrant(..) | Query::Quarantined(_) => {
+            (|peer| peer.node().is_some(), "read what owners read")
+        }
+    };
+    access.require(may, what)
+}
+
+/// Removes from `answer` what the holder of a credential with `role` may not see.
+pub(super) fn redact(state: &ClusterState, role: &Role, answer: Answer) -> Answer {
+    match (answer, role) {
+        (Answer::Map(map), _) => Answer::Map(Box::new(map.as_seen_by(role))),
+        (Answer::Status(mut status), Role::VolumeOperator(pools)) => {
+            status.pools.retain(|pool, _| pools.contains(pool));
+            Answer::Status(status)
+        }
+        (Answer::Health(mut health), Role::VolumeOperator(pools)) => {
+            let volumes = &state.map.volumes;
+            let is_own = |id: &_| volumes.get(id).is_some_and(|volume| pools.contains(&volume.pool));
+            health.volumes.retain(|id, _| is_own(id));
+            health.pools.retain(|pool, _| pools.contains(pool));
+            // They name the volumes of all pools.
+            health.checks.clear();
+            Answer::Health(health)
+        }
+        (answer, _) => answer,
+    }
+}

@@ -1,0 +1,185 @@
+//! `weft credential` and `weft token`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::json;
+use weft_client::{CredentialStore, RoleSpec, format_duration, unix_now};
+use weft_security::Credential;
+use weft_state::security::Subject;
+
+use super::exit::Exit;
+use super::output::or_dash;
+use super::{Failure, Result, Session};
+use crate::args::{CredentialCommand, RoleName, TokenCommand};
+use crate::config::Config;
+
+/// Stores an administrator's credential where later commands find it.
+pub(super) fn store(directory: &Path, credential: &Credential) -> Result<PathBuf> {
+    let claims = credential.claims();
+    let path = directory.join(match &claims.subject {
+        Subject::Credential(name) => format!("{}-{name}.pem", claims.cluster),
+        Subject::Node(_) => format!("{}.pem", claims.cluster),
+    });
+    credential.save(&path).map_err(|error| {
+        let message = format!("{error}; get another credential with `weft credential rescue`");
+        Failure::Error(Exit::Failed, message)
+    })?;
+    Ok(path)
+}
+
+pub(super) fn stored_text(path: Option<&Path>) -> String {
+    let text = |path: &Path| {
+        format!(
+            "the administrator's credential is {}; keep a copy of it\n",
+            path.display()
+        )
+    };
+    path.map(text).unwrap_or_default()
+}
+
+/// Formats the time that is left until `expires_at`.
+pub(super) fn expiry(expires_at: Option<u64>) -> String {
+    or_dash(expires_at.map(|at| match at.saturating_sub(unix_now()) {
+        0 => "expired".to_owned(),
+        left => format!("in {}", format_duration(Duration::from_secs(left))),
+    }))
+}
+
+fn usage(message: &str) -> Failure {
+    Failure::Error(Exit::Usage, message.into())
+}
+
+impl Session {
+    pub(super) async fn credential(&self, command: CredentialCommand) -> Result<()> {
+        match command {
+            CredentialCommand::Create {
+                name,
+                role,
+                pool,
+                out,
+                lifetime,
+                no_renew,
+            } => {
+                let role = match (role, pool.is_empty()) {
+                    (RoleName::Administrator, true) => RoleSpec::Administrator,
+                    (RoleName::ReadOnly, true) => RoleSpec::ReadOnly,
+                    (RoleName::VolumeOperator, false) => RoleSpec::VolumeOperator(pool),
+                    (RoleName::VolumeOperator, true) => return Err(usage("a volume operator needs --pool")),
+                    (_, false) => return Err(usage("--pool is only for --role volume-operator")),
+                };
+                weft_client::validate::name("credential name", &name)?;
+                let path = out.unwrap_or_else(|| format!("{name}.pem").into());
+                self.create_credential(&name, &role, lifetime, !no_renew, &path)
+                    .await?;
+            }
+            CredentialCommand::List => {
+                let header = ["NAME", "ROLE", "POOLS", "EXPIRES", "RENEWS", "KEY"];
+                self.output
+                    .rows(&header, &self.client.credentials().await?, |own| {
+                        vec![
+                            own.name.clone(),
+                            own.role.to_owned(),
+                            or_dash((!own.pools.is_empty()).then(|| own.pools.join(","))),
+                            expiry(own.expires_at),
+                            if own.renews { "yes" } else { "no" }.to_owned(),
+                            own.fingerprint.clone(),
+                        ]
+                    });
+            }
+            CredentialCommand::Revoke { name } => {
+                let revoked = self.client.revoke_credential(&name).await?;
+                self.output
+                    .one(&revoked, |own| format!("credential {} revoked\n", own.name));
+            }
+            CredentialCommand::Renew => {
+                let (path, renewed) = self.credentials.renew(&self.client).await?;
+                let expires_at = renewed.claims().expires_at;
+                self.output
+                    .one(&json!({ "file": path, "expires_at": expires_at }), |_| {
+                        format!(
+                            "{} renewed; it expires {}\n",
+                            path.display(),
+                            expiry(Some(expires_at))
+                        )
+                    });
+            }
+            CredentialCommand::Rescue { config, name } => {
+                let failed = |exit, error: anyhow::Error| Failure::Error(exit, format!("{error:#}"));
+                let config = Config::load(&config).map_err(|error| failed(Exit::Failed, error))?;
+                let directory = CredentialStore::prepare_directory()?;
+                let credential = crate::agent::rescue::request(&config.data_dir, &name).await;
+                let path = store(
+                    &directory,
+                    &credential.map_err(|error| failed(Exit::Refused, error))?,
+                )?;
+                self.output
+                    .one(&json!({ "name": name, "credential": path }), |_| {
+                        stored_text(Some(&path))
+                    });
+            }
+        }
+        Ok(())
+    }
+
+    async fn create_credential(
+        &self,
+        name: &str,
+        role: &RoleSpec,
+        lifetime: Duration,
+        renews: bool,
+        path: &Path,
+    ) -> Result<()> {
+        if path.symlink_metadata().is_ok() {
+            let message = format!("{} exists; name another file with --out", path.display());
+            return Err(Failure::Error(Exit::Failed, message));
+        }
+        CredentialStore::check_writable(path)?;
+        let (info, credential) = self
+            .client
+            .create_credential(name, role, lifetime, renews)
+            .await?;
+        credential.save(path)?;
+        let mut created = json!(info);
+        created["file"] = json!(path);
+        self.output.one(&created, |_| {
+            format!(
+                "credential {name} ({}) written to {}\n",
+                info.role,
+                path.display()
+            )
+        });
+        Ok(())
+    }
+
+    pub(super) async fn token(&self, command: TokenCommand) -> Result<()> {
+        match command {
+            TokenCommand::Create { lifetime } => {
+                let (info, token) = self.client.create_token(lifetime).await?;
+                let mut created = json!(info);
+                created["token"] = json!(token.reveal());
+                // Nothing else, so that it can go to a file.
+                self.output.one(&created, |_| format!("{}\n", token.reveal()));
+            }
+            TokenCommand::List => {
+                self.output.rows(
+                    &["ID", "EXPIRES", "USED BY"],
+                    &self.client.tokens().await?,
+                    |token| {
+                        vec![
+                            token.id.clone(),
+                            expiry(Some(token.expires_at)),
+                            or_dash(token.used_by.clone()),
+                        ]
+                    },
+                );
+            }
+            TokenCommand::Revoke { id } => {
+                let revoked = self.client.revoke_token(&id).await?;
+                self.output
+                    .one(&revoked, |token| format!("token {} revoked\n", token.id));
+            }
+        }
+        Ok(())
+    }
+}

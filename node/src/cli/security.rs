@@ -1,0 +1,105 @@
+//! `weft security`.
+
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use weft_client::{CredentialStore, SecurityStatus, format_duration};
+use weft_state::security::Phase;
+
+use super::credential::{expiry, store, stored_text};
+use super::exit::Exit;
+use super::output::{or_dash, table};
+use super::{Failure, Result, Session};
+use crate::args::SecurityCommand;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Session {
+    pub(super) async fn security(&self, command: SecurityCommand) -> Result<()> {
+        let status = match command {
+            SecurityCommand::Status => self.client.security_status().await?,
+            SecurityCommand::Enable {
+                administrator,
+                timeout,
+            } => return self.enable(&administrator, timeout).await,
+            SecurityCommand::Rotate => {
+                let status = self.client.rotate_authority().await?;
+                self.renew_credential().await;
+                status
+            }
+            SecurityCommand::Set { node_lifetime } => self.client.set_node_lifetime(node_lifetime).await?,
+            SecurityCommand::Authority => {
+                let certificate = self.client.authority_certificate().await?;
+                self.output
+                    .one(&json!({ "certificate": certificate }), |_| certificate.clone());
+                return Ok(());
+            }
+        };
+        self.output.one(&status, status_text);
+        Ok(())
+    }
+
+    async fn enable(&self, administrator: &str, timeout: Duration) -> Result<()> {
+        let (directory, started) = (CredentialStore::prepare_directory()?, Instant::now());
+        let (mut client, mut path) = (self.client.clone(), None);
+        if let Some(credential) = self.client.enable_security(administrator).await? {
+            path = Some(store(&directory, &credential)?);
+            self.output.note(&stored_text(path.as_deref()));
+            client = client.with_identity(self.client.identity().with_credential(credential));
+        }
+        while client.map().await?.security.phase < Phase::Required && started.elapsed() < timeout {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let status = client.security_status().await?;
+        let mut result = json!(status);
+        result["credential"] = json!(path);
+        self.output.one(&result, |_| status_text(&status));
+        match status.phase {
+            Phase::Required => Ok(()),
+            _ => Err(Failure::Verdict(Exit::Refused.code())),
+        }
+    }
+
+    /// Renews the credential in use. A failure is no reason to fail the command.
+    pub(super) async fn renew_credential(&self) {
+        let client = self.client.clone().with_timeout(Duration::from_secs(3));
+        if let Err(error) = self.credentials.renew(&client).await {
+            eprintln!("weft: warning: the credential is due for renewal, which failed: {error}");
+        }
+    }
+}
+
+fn status_text(status: &SecurityStatus) -> String {
+    let mut text = match status.phase {
+        Phase::Open => {
+            return "security   open: anybody is an administrator; run `weft security enable`\n".to_owned();
+        }
+        Phase::Required => "security   certificates are required\n".to_owned(),
+        phase => format!(
+            "security   still open, in the phase `{}`; the nodes go on by themselves\n",
+            phase.label()
+        ),
+    };
+    let lifetime = status
+        .node_lifetime_seconds
+        .map(Duration::from_secs)
+        .map(format_duration);
+    text += &format!(
+        "authority  {} ({}); nodes' certificates last {}\n\n",
+        or_dash(status.authority),
+        or_dash(status.authority_fingerprint.clone()),
+        or_dash(lifetime)
+    );
+    let rows = status.nodes.iter().map(|node| {
+        vec![
+            node.name.clone(),
+            or_dash(node.fingerprint.clone()),
+            expiry(node.expires_at),
+            or_dash(node.waiting_for.clone()),
+        ]
+    });
+    text + &table(
+        &["NODE", "KEY", "EXPIRES", "WAITS FOR"],
+        &rows.collect::<Vec<_>>(),
+    )
+}
