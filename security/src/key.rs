@@ -21,7 +21,7 @@ impl Key {
     #[must_use]
     pub fn generate() -> Self {
         Self(Arc::new(
-            KeyPair::generate().expect("the system has random numbers"),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("the system has random numbers"),
         ))
     }
 

@@ -115,8 +115,8 @@ fn a_removed_voter_gains_nothing_from_the_authority_key() {
 #[test]
 fn a_node_that_was_away_accepts_new_nodes_and_authorities_but_no_new_operator() {
     let mut cluster = TestCluster::new(CLUSTER);
-    let away = frozen(&cluster.node(NodeId(1)));
     let old = Identity::of_credential(cluster.credential("old", Role::Administrator, 600));
+    let away = frozen(&cluster.node(NodeId(1)));
     let mut cluster = cluster.rotated().rotated();
     let new = cluster.node(NodeId(2));
     assert_eq!(seen(&new, &away).unwrap(), "node n2");

@@ -120,7 +120,7 @@ fn under_io(agents: &Agents, subnqn: &Nqn, work: impl FnOnce() + Send) {
 #[test]
 fn nodes_join_by_an_administrator_or_a_token_and_a_bootstrap_secret_keeps_others_from_them() {
     let directory = folder();
-    let mut agents = agents(directory.path(), 4, 64);
+    let mut agents = agents(directory.path(), 4, 128);
     let addresses = agents.control_addresses();
     let file = |name: &str, text: &str| {
         fs::write(directory.path().join(name), text).unwrap();

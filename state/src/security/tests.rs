@@ -127,6 +127,8 @@ fn enabling_waits_for_every_node_and_cannot_be_taken_over_once_it_is_done() {
         Err(Refusal::NeedsLevel { .. })
     ));
     let mut cluster = cluster.at_level_4();
+    assert!(!cluster.has_check("cluster_open", 0));
+    cluster.state.map.nodes.get_mut(&NodeId(2)).unwrap().nvme_address = "192.0.2.2:4420".into();
     assert!(cluster.has_check("cluster_open", 0));
     cluster.change(enable(100)).unwrap();
     let (node, phase) = (NodeId(1), Phase::Enrolling);

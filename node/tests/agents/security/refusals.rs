@@ -11,7 +11,7 @@ use weft_node::local_cluster::Agents;
 use weft_proto::grpc::metadata::admission_client::AdmissionClient;
 use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
 use weft_proto::grpc::metadata::{GreetRequest, Heartbeat};
-use weft_proto::id::{ClusterId, HostId, NodeId};
+use weft_proto::id::{HostId, NodeId};
 use weft_security::files::certificate_pem;
 use weft_security::testing::TestCluster;
 use weft_security::{Credential, Identity, JoinToken, Key, unix_now};
@@ -118,7 +118,8 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
     volume_with(&agents, "other", "16MiB", "1+1");
 
     // It takes the server for its own, so that it gets to make its calls.
-    let foreign = TestCluster::new(ClusterId([7; 16])).credential("admin", Role::Administrator, 3600);
+    let foreign =
+        TestCluster::new(load(&reader).claims().cluster).credential("admin", Role::Administrator, 3600);
     let foreign = foreign.to_pem() + &certificate_pem(load(&reader).authority());
     let foreign = Identity::of_credential(Credential::from_pem(foreign.as_bytes()).unwrap());
     let guessed_token = Identity::of_token(&JoinToken::generate(load(&reader).authority()));
