@@ -274,7 +274,12 @@ impl Issuer {
         if is_due {
             self.certify_due().await?;
         }
-        if !expired.is_empty() {
+        // The removal of a node can leave a phase confirmed by all. Any command then ends it.
+        let is_confirmed = self.shared.read(|state| {
+            let confirmed = &state.security.trust.confirmed;
+            !confirmed.is_empty() && state.map.nodes.keys().all(|node| confirmed.contains(node))
+        });
+        if !expired.is_empty() || is_confirmed {
             self.commit(SecurityCommand::RemoveTokens(expired), None).await?;
         }
         // Refusing a node that still votes could cost the majority that has to replace it.

@@ -14,7 +14,7 @@ use weft_block::{Device, Durability};
 use weft_metadata::MetadataClient;
 use weft_node::local_cluster::Agents;
 use weft_proto::units::Lba;
-use weft_state::Command;
+use weft_state::{Command, Level};
 
 use crate::contents::{self, COMMAND_BYTES, Contents, HOSTNQN, Image, NODES};
 
@@ -81,6 +81,35 @@ impl Load {
     }
 }
 
+/// Gives the trust list and the secrets one entry of each kind.
+fn make_secure(agents: &Agents, directory: &Path) -> anyhow::Result<()> {
+    let operator = directory.join("operator.pem").display().to_string();
+    for command in [
+        &["security", "enable"][..],
+        &[
+            "credential",
+            "create",
+            "csi",
+            "--role=volume-operator",
+            "--pool=default",
+            "--out",
+            &operator,
+        ],
+        &["token", "create", "--lifetime", "3650d"],
+        &["security", "rotate"],
+        &[
+            "host",
+            "secret",
+            "generate",
+            contents::HOST_WITH_SECRET,
+            "--mutual",
+        ],
+    ] {
+        agents.weft_ok(command)?;
+    }
+    Ok(())
+}
+
 /// Leaves the drives, the data directories and `contents.json` in `directory`.
 pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> anyhow::Result<()> {
     let mut agents = Agents::in_subnet(directory, contents::options(weft.to_owned()), subnet);
@@ -91,6 +120,9 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
     let client = MetadataClient::new(agents.control_addresses());
     for _ in 0..PADDING_ENTRIES {
         client.propose(Command::Batch(Vec::new())).await?;
+    }
+    if client.map().await?.level >= Level::SECURITY {
+        make_secure(&agents, directory)?;
     }
     let load = Load {
         random: RefCell::new(SmallRng::seed_from_u64(1)),

@@ -16,11 +16,13 @@ use weft_metadata::{ClientError, MetadataClient};
 use weft_node::local_cluster::{Agents, Options};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, DriveClass, Geometry, RootPointer, RootUpdate};
 use weft_proto::id::{DriveUuid, HostId, NodeId, StripeNumber, VolumeId};
+use weft_security::Key;
 use weft_state::command::DriveCommand;
 use weft_state::command::{BandProposal, NewDrive, NewNode, NewPool, NewVolume, ReplacementRequest};
 use weft_state::healing::HealCommand;
 use weft_state::map::{DomainLevel, DriveHome, IncarnationState, Origin, Phase, Presentation, Volume};
 use weft_state::recovery::RecoveryCommand;
+use weft_state::security::SecurityCommand;
 use weft_state::{ClusterMap, Command, Level, Reply};
 
 const NODES: u8 = 7;
@@ -88,6 +90,9 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
         ensure!(step < 20_000, "no snapshot was written");
         if metadata.join("snapshots/current.snapshot").exists() {
             break;
+        }
+        if step == 500 {
+            driver.begin_security().await?;
         }
         driver.step().await?;
     }
@@ -252,6 +257,22 @@ impl Driver {
             _ => self.grant(&map, volume, BandPurpose::User),
         };
         self.propose(command).await.map(drop)
+    }
+
+    /// Adds commands of level 4. The simulated nodes never confirm, so the cluster stays open.
+    async fn begin_security(&mut self) -> anyhow::Result<()> {
+        let map = self.client.map().await?;
+        if map.level >= Level::SECURITY {
+            self.client
+                .enable_security("admin", Key::generate().public())
+                .await?;
+            for node in map.nodes.into_keys().skip(1) {
+                let key = Key::generate().public();
+                self.propose(Command::Security(SecurityCommand::Enroll { node, key }))
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     /// Draws a command of level 3.

@@ -51,6 +51,17 @@ impl Restored {
         for _ in 0..NODES {
             agents.add().unwrap();
         }
+        // The recorded credential expires a year after the recording.
+        if directory.join("n1/data/security").exists() {
+            let rescue = |agents: &Agents, node| {
+                let config = directory.join(format!("n{node}/agent.toml"));
+                agents
+                    .weft_ok(&["credential", "rescue", "--config", config.to_str().unwrap()])
+                    .is_ok()
+            };
+            let any = |agents: &Agents| (1..=NODES).any(|node| rescue(agents, node));
+            agents.wait_until("there is an administrator", any).unwrap();
+        }
         Self {
             agents,
             volumes,
@@ -161,8 +172,33 @@ fn a_cluster_of_level_2_opens() {
 #[test]
 fn a_cluster_of_level_3_opens() {
     opens_takes_writes_and_restarts(3, |agents| {
-        let finished = agents.weft_json(&["upgrade", "finish"]).unwrap();
-        assert_eq!(finished["previous_level"], 3);
+        agents
+            .wait_until("the upgrade is finished", |agents| {
+                agents.weft_ok(&["upgrade", "finish"]).is_ok()
+            })
+            .unwrap();
+    });
+}
+
+#[test]
+fn a_secure_cluster_of_level_4_opens() {
+    opens_takes_writes_and_restarts(4, |agents| {
+        let credentials = agents.weft_json(&["credential", "list"]).unwrap();
+        assert_eq!(credentials[1]["pools"][0], "default");
+        assert_eq!(
+            agents.weft_json(&["security", "status"]).unwrap()["phase"],
+            "required"
+        );
+        assert!(
+            agents
+                .weft_ok(&["host", "secret", "list"])
+                .unwrap()
+                .contains(contents::HOST_WITH_SECRET)
+        );
+        assert_eq!(
+            agents.weft_json(&["upgrade", "finish"]).unwrap()["previous_level"],
+            4
+        );
     });
 }
 

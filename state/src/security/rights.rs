@@ -105,8 +105,11 @@ impl ClusterMap {
         match command {
             Command::CreateVolume(volume) => {
                 // Another name would let it take the place of a subsystem that is not its own.
-                let own = format!(":volume:{}", volume.name);
-                pools.contains(&volume.pool) && volume.subnqn.as_str().ends_with(&own)
+                let own = self
+                    .cluster
+                    .as_ref()
+                    .map(|cluster| format!("nqn.2026-11.io.weft:{}:volume:{}", cluster.id, volume.name));
+                pools.contains(&volume.pool) && Some(volume.subnqn.as_str()) == own.as_deref()
             }
             Command::ResizeVolume { volume, .. }
             | Command::RenameVolume { volume, .. }

@@ -262,7 +262,8 @@ fn a_node_acts_only_for_itself_and_an_operator_only_in_its_pools() {
 
     let [own, other] = [1, 2].map(|pool| Role::VolumeOperator([PoolId(pool)].into()));
     let mut create = new_volume("new");
-    create.subnqn = "nqn.2026-11.io.weft:c:volume:new".parse().unwrap();
+    let id = map.cluster.as_ref().unwrap().id;
+    create.subnqn = format!("nqn.2026-11.io.weft:{id}:volume:new").parse().unwrap();
     for command in [
         Command::DeleteVolume { volume },
         Command::CreateVolume(create.clone()),
@@ -272,7 +273,9 @@ fn a_node_acts_only_for_itself_and_an_operator_only_in_its_pools() {
             "{command:?}"
         );
     }
-    create.subnqn = "nqn.2026-11.io.weft:c:drive:1".parse().unwrap();
+    create.subnqn = format!("nqn.2026-11.io.weft:{id}:volume:volume:new")
+        .parse()
+        .unwrap();
     let future = Command::DeleteVolume { volume: VolumeId(2) };
     for command in [
         Command::CreateVolume(create),
@@ -284,4 +287,75 @@ fn a_node_acts_only_for_itself_and_an_operator_only_in_its_pools() {
     cluster.volume("second");
     assert_eq!(cluster.state.map.clone().as_seen_by(&own).volumes.len(), 2);
     assert!(cluster.state.map.as_seen_by(&other).volumes.is_empty());
+}
+
+/// `Checked` asserts the invariants after each command, and that a refusal has changed nothing.
+#[test]
+fn any_order_of_commands_and_removals_keeps_the_trust_list_usable() {
+    let mut secured = 0;
+    for seed in 1..=40_u64 {
+        let mut cluster = Checked::cluster(3, 64, geometry(1, 1)).at_level_4();
+        let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mut draw = |bound: u8| {
+            random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
+            ((random >> 33) % u64::from(bound)) as u8
+        };
+        for _ in 0..300 {
+            let (trust, byte) = (&cluster.state.security.trust, draw(4) + 1);
+            let (node, name, phase) = (NodeId(byte.into()), format!("c{byte}"), trust.phase);
+            let next = trust.authority().map_or(1, |authority| authority.number + 1);
+            let (token, own) = (PublicKey(vec![byte; 32]), key(byte + 4 * (draw(8) / 7)));
+            let command = match draw(24) {
+                0 => enable(100 + byte),
+                1..5 => SecurityCommand::Enroll { node, key: own },
+                5..15 => SecurityCommand::Confirm { node, phase },
+                15 => SecurityCommand::AddToken {
+                    id: name,
+                    key: token,
+                    expires_at: 100,
+                },
+                16 => SecurityCommand::Join {
+                    token,
+                    node: new_node(node.0),
+                    key: own,
+                    now: draw(120).into(),
+                },
+                17 => SecurityCommand::RevokeNode(node),
+                18 => SecurityCommand::Rotate {
+                    authority: authority(next),
+                    now: 0,
+                },
+                19 => SecurityCommand::RevokeCredential {
+                    name: if byte < 3 { "admin".into() } else { name },
+                },
+                20 => {
+                    let grant = Grant {
+                        holder: Holder {
+                            key: own,
+                            certificate: None,
+                        },
+                        role: if draw(2) == 0 {
+                            Role::Administrator
+                        } else {
+                            Role::ReadOnly
+                        },
+                        lifetime_seconds: 300,
+                        renews: true,
+                    };
+                    SecurityCommand::AddCredential { name, grant }
+                }
+                21 if byte > 2 => {
+                    cluster.apply(Command::RemoveNode { node });
+                    continue;
+                }
+                _ => SecurityCommand::RemoveTokens([name].into()),
+            };
+            let _ = cluster.change(command);
+            assert!(cluster.state.map.security.phase >= phase, "seed {seed}");
+        }
+        secured += u32::from(cluster.state.map.security.phase == Phase::Required);
+    }
+    assert!(secured >= 10, "only {secured} runs have reached the last phase");
 }
