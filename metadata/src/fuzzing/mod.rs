@@ -25,7 +25,7 @@ use self::judge::Judge;
 use crate::envelope::{self, Kind};
 use crate::raft::TypeConfig;
 use crate::raft::types::{SnapshotMeta, Vote};
-use crate::wire::{Answer, Proposed, Query};
+use crate::wire::{Answer, Proposed, Query, SecurityRequest};
 
 /// Bytes of an envelope before its body.
 pub const ENVELOPE_HEADER_BYTES: usize = 24;
@@ -57,7 +57,11 @@ pub fn envelope(kind: u8, bytes: &[u8], sealed: bool) {
                 assert!(found.is_empty(), "{found:#?}");
             }
         }
-        6 => judge.judge::<Query>(Kind::QUERY),
+        6 => {
+            judge.judge::<Query>(Kind::QUERY);
+            // Callers without a certificate can send this one.
+            Judge::new(bytes, sealed).judge::<SecurityRequest>(Kind::PROPOSAL);
+        }
         7 => judge.judge::<Answer>(Kind::QUERY),
         8 => judge.judge::<ClusterMap>(Kind::MAP),
         9 => judge.judge::<AppendEntriesRequest<TypeConfig>>(Kind::RAFT),
@@ -270,6 +274,11 @@ pub fn envelope_seeds() -> Vec<(u8, Vec<u8>)> {
     seeds.extend(healing::seeds(&state));
     let query = Query::EpochGrant(VolumeId(1), BandPage::ALL);
     seeds.push((6, envelope::seal(Kind::QUERY, &query)));
+    let enable = SecurityRequest::Enable {
+        administrator: "admin".to_owned(),
+        key: weft_state::security::PublicKey(vec![4; 65]),
+    };
+    seeds.push((6, envelope::seal(Kind::PROPOSAL, &enable)));
     let grant = state.epoch_grant(VolumeId(1), BandPage::ALL);
     seeds.push((7, envelope::seal(Kind::QUERY, &Answer::EpochGrant(grant))));
     seeds.push((8, envelope::seal(Kind::MAP, &state.map)));
