@@ -59,6 +59,7 @@ pub mod memory;
 pub mod metrics;
 pub mod polling;
 pub mod reply;
+pub mod stream;
 #[cfg(feature = "testing")]
 pub mod testing;
 

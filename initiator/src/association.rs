@@ -6,15 +6,19 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::io;
 use std::rc::{Rc, Weak};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use weft_block::stream::Stream;
 use weft_proto::nvme::command::submit;
 use weft_proto::nvme::event::AsyncEvent;
 
 use crate::connection::Connection;
+use crate::dial::{Link, connect_tcp};
+use crate::options::ConnectOptions;
 use crate::qpair::{CloseReason, Command, Payload};
 
 /// Events remembered per listener. More different ones than a controller can mean; the rest is dropped.
@@ -24,6 +28,8 @@ const EVENTS_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Association {
     connections: RefCell<Vec<Rc<Connection>>>,
+    /// Set from the first queue to the end, if the association has a dialer.
+    link: RefCell<Option<Rc<dyn Link>>>,
     /// Why it has ended, for those who ask with every command; `watch` is for those who wait for it.
     closed: Cell<Option<CloseReason>>,
     watch: watch::Sender<Option<CloseReason>>,
@@ -38,12 +44,33 @@ impl Association {
     pub(crate) fn new() -> Rc<Self> {
         Rc::new(Self {
             connections: RefCell::default(),
+            link: RefCell::default(),
             closed: Cell::new(None),
             watch: watch::Sender::new(None),
             listeners: RefCell::default(),
             ending: Cell::new(false),
             traffic_based: Cell::new(false),
         })
+    }
+
+    /// Opens the stream of the next queue pair. Queues are opened one after the other.
+    pub(crate) async fn open_stream(&self, options: &ConnectOptions) -> io::Result<Stream> {
+        let Some(dialer) = &options.dialer else {
+            return Ok(connect_tcp(options.address).await?.into());
+        };
+        if self.closed().is_some() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        let link = match self.link() {
+            Some(link) => link,
+            None => dialer.dial(options.address).await?,
+        };
+        self.link.replace(Some(Rc::clone(&link)));
+        link.open().await
+    }
+
+    pub(crate) fn link(&self) -> Option<Rc<dyn Link>> {
+        self.link.borrow().clone()
     }
 
     /// Makes `connection` part of it. One that comes after the end ends at once: nobody would do it later.
@@ -77,6 +104,7 @@ impl Association {
             return;
         }
         self.closed.set(Some(reason));
+        self.link.take();
         self.watch.send_replace(Some(reason));
         // A TermReq is on its way on the connection that met the error, and on no other: those are cut off.
         let others = match reason {
@@ -295,7 +323,7 @@ mod tests {
             };
             let association = Association::new();
             association.close(CloseReason::KeepAliveTimeout);
-            let connection = Connection::spawn(stream, options);
+            let connection = Connection::spawn(stream.into(), options);
             association.add(connection.clone());
             assert_eq!(connection.closed(), Some(CloseReason::KeepAliveTimeout));
             // Its socket goes with it: read to the end, or reset.

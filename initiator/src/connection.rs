@@ -1,4 +1,4 @@
-//! One TCP connection: a [`HostQueue`] with its socket.
+//! One connection: a [`HostQueue`] with its byte stream.
 //!
 //! One task drives both directions. Commands that are submitted in one turn of the runtime leave with one vectored
 //! write, and everything that a read of the socket brought is parsed before anybody is woken. The task ends with the
@@ -12,14 +12,12 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
-use tokio::io::AsyncWrite;
-use tokio::net::TcpStream;
-use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
-use weft_block::polling::{look, note_answer, receive, serves_one};
+use weft_block::polling::{note_answer, serves_one};
 use weft_block::reply::{self, Reply};
+use weft_block::stream::{ByteStream as _, Stream};
 use weft_proto::tcp::Slices;
 
 use crate::qpair::{CloseReason, Command, CommandError, Completion, HostQueue, QueueOptions};
@@ -54,7 +52,7 @@ impl std::fmt::Debug for Connection {
 
 impl Connection {
     /// Drives `stream` until it ends. Commands may be submitted at once; they leave after the ICResp.
-    pub(crate) fn spawn(stream: TcpStream, options: QueueOptions) -> Rc<Self> {
+    pub(crate) fn spawn(stream: Stream, options: QueueOptions) -> Rc<Self> {
         let connection = Rc::new(Self {
             queue: RefCell::new(HostQueue::new(options)),
             waker: Cell::new(None),
@@ -121,7 +119,7 @@ impl Connection {
     }
 
     /// Moves whatever can be moved now. Ready when the connection has ended.
-    fn turn(&self, cx: &mut Context<'_>, socket: &mut Socket<'_>) -> Poll<()> {
+    fn turn(&self, cx: &mut Context<'_>, socket: &mut Socket) -> Poll<()> {
         let queue = &mut *self.queue.borrow_mut();
         self.waker.set(Some(cx.waker().clone()));
         // What was submitted goes out before anything else is done.
@@ -157,11 +155,9 @@ fn deliver(queue: &mut HostQueue<Reply<Outcome>>) {
     }
 }
 
-async fn drive(connection: Rc<Connection>, mut stream: TcpStream) {
-    let (reader, writer) = stream.split();
+async fn drive(connection: Rc<Connection>, stream: Stream) {
     let mut socket = Socket {
-        reader,
-        writer,
+        stream,
         timer: Box::pin(tokio::time::sleep(std::time::Duration::ZERO)),
         timer_armed: false,
         look_is_due: false,
@@ -173,35 +169,29 @@ async fn drive(connection: Rc<Connection>, mut stream: TcpStream) {
         Some(CloseReason::Disconnected | CloseReason::Protocol(_))
     );
     if !is_orderly {
-        // Its commands may be sent again elsewhere: the kernel is not to go on delivering them. An error says that it
-        // has nothing to deliver to.
-        let _ = stream.set_zero_linger();
+        // Its commands may be sent again elsewhere: no layer may go on delivering them.
+        socket.stream.abort();
     }
 }
 
-/// The socket's halves and the timer of the task that drives it.
-struct Socket<'a> {
-    reader: ReadHalf<'a>,
-    writer: WriteHalf<'a>,
+/// The stream and the timer of the task that drives it.
+struct Socket {
+    stream: Stream,
     timer: Pin<Box<Sleep>>,
     timer_armed: bool,
     /// The next read does not wait for the event queue to say that there is something.
     look_is_due: bool,
 }
 
-impl Socket<'_> {
+impl Socket {
     /// Writes until there is nothing left or the socket is full. After the end, what is left (a TermReq) is
     /// offered once.
     fn write(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Reply<Outcome>>) {
         while !queue.transmit().is_empty() {
-            let writer = Pin::new(&mut self.writer);
             let written = {
                 let mut slices = Slices::new();
                 queue.transmit().fill(&mut slices);
-                match &slices[..] {
-                    [only] => writer.poll_write(cx, only),
-                    slices => writer.poll_write_vectored(cx, slices),
-                }
+                self.stream.poll_send(cx, &slices)
             };
             match written {
                 Poll::Ready(Ok(bytes)) => queue.handle_written(bytes),
@@ -211,6 +201,11 @@ impl Socket<'_> {
                 }
                 Poll::Pending => return,
             }
+        }
+        if queue.closed().is_none()
+            && let Poll::Ready(Err(error)) = self.stream.poll_flush(cx)
+        {
+            queue.handle_closed(CloseReason::Socket(error.kind()));
         }
     }
 
@@ -242,11 +237,11 @@ impl Socket<'_> {
         cx: &mut Context<'_>,
         queue: &mut HostQueue<Reply<Outcome>>,
     ) -> Poll<io::Result<bool>> {
-        let stream: &TcpStream = self.reader.as_ref();
-        if stream.poll_read_ready(cx)?.is_ready() {
-            return receive(&mut self.reader, cx, queue.receive_buffer()).map_ok(|bytes| bytes > 0);
+        if self.stream.poll_receive_ready(cx)?.is_ready() {
+            let received = self.stream.poll_receive(cx, queue.receive_buffer());
+            return received.map_ok(|bytes| bytes > 0);
         }
-        if std::mem::take(&mut self.look_is_due) && look(stream, queue.receive_buffer(), 1)? {
+        if std::mem::take(&mut self.look_is_due) && self.stream.try_receive(queue.receive_buffer(), 1)? {
             return Poll::Ready(Ok(true));
         }
         Poll::Pending

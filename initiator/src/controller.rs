@@ -145,6 +145,17 @@ impl Controller {
         self.io.iter().chain(&self.reservations)
     }
 
+    /// Completes when the [`Link`](crate::dial::Link) asks for a new association in place of this one.
+    pub fn superseded(&self) -> impl Future<Output = ()> + use<> {
+        let superseded = self.association.link().map(|link| link.superseded());
+        async move {
+            match superseded {
+                Some(superseded) => superseded.await,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
     /// Asynchronous events from now on.
     #[must_use]
     pub fn events(&self) -> Events {

@@ -16,21 +16,19 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
-use rustix::event::{self, PollFd, PollFlags, Timespec};
-use rustix::io::ioctl_fionread;
-use tokio::io::{AsyncWriteExt, Interest};
-use tokio::net::TcpStream;
 use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
 use weft_block::batch::Batch;
-use weft_block::polling::{Source, look, note_activity, receive};
-use weft_buffer::Bytes;
+use weft_block::polling::{Source, note_activity};
+use weft_block::stream::{ByteStream as _, Stream};
+use weft_buffer::{Bytes, BytesMut};
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
 use weft_proto::tcp::{Framer, FromHost, Slices};
 
+use crate::accept::{Accepted, AssociationHandle, Authorizer, ConnectNames};
 use crate::admission::Ticket;
 use crate::connect::{self, Connected};
 use crate::controller::{AdminAnswer, Controller, IoRequest};
@@ -116,7 +114,8 @@ enum Done {
 }
 
 struct Connection {
-    stream: TcpStream,
+    stream: Stream,
+    authorizer: Option<Rc<dyn Authorizer>>,
     source: Source,
     registry: Rc<Registry>,
     framer: Framer<FromHost>,
@@ -137,6 +136,8 @@ struct Connection {
     read_closed: bool,
     /// The last turn left nothing in the socket, which wakes this task when there is more.
     is_drained: bool,
+    /// The stream holds nothing that still needs this task to be sent.
+    is_flushed: bool,
     /// When something was read last.
     read_at: Instant,
     /// The host has closed the connection: what is still in it has been given up.
@@ -153,20 +154,23 @@ struct Queue {
     heard: Heard,
 }
 
-/// Serves a connection until it ends and its last command has left the device.
-pub(crate) async fn run(stream: TcpStream, peer: SocketAddr, registry: Rc<Registry>, ticket: Ticket) {
-    let _open = metrics::Open::connection();
-    // Answers are written whole, in one piece: waiting for more only adds latency.
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%peer, %error, "cannot disable Nagle's algorithm");
-    }
+/// Serves a connection until it ends and its last command has left the device. The deadline for its Connect counts from
+/// `opened_at`.
+pub(crate) async fn run(
+    accepted: Accepted,
+    peer: SocketAddr,
+    registry: Rc<Registry>,
+    ticket: Ticket,
+    opened_at: Instant,
+) {
     let mut shutdown = registry.shutdown_receiver();
     let mut connection = Connection {
-        stream,
+        stream: accepted.stream,
+        authorizer: accepted.authorizer,
         source: Source::new(),
         registry,
         framer: Framer::new(),
-        qpair: QueuePair::new(Instant::now()),
+        qpair: QueuePair::new(opened_at),
         ticket: Some(ticket),
         queue: None,
         running: RunningSet::new(),
@@ -179,6 +183,7 @@ pub(crate) async fn run(stream: TcpStream, peer: SocketAddr, registry: Rc<Regist
         shutting_down: false,
         read_closed: false,
         is_drained: false,
+        is_flushed: true,
         read_at: Instant::now(),
         is_deserted: false,
         closing: None,
@@ -206,7 +211,7 @@ impl Connection {
             progress |= self.poll_read(cx)?;
             progress |= self.poll_running(cx);
             progress |= self.poll_write(cx)?;
-            let idle = self.qpair.transmits().is_empty();
+            let idle = self.qpair.transmits().is_empty() && self.is_flushed;
             if self.qpair.is_closing() {
                 // A host that takes no bytes may not keep the end of its connection, and its next Connect, waiting.
                 let now = Instant::now();
@@ -324,7 +329,7 @@ impl Connection {
                     if let Some(queue) = &mut self.queue {
                         let read_empty = queue.controller.read_empty();
                         // Something may have come since the last look at the event queue.
-                        if queue.read_empty != read_empty && ioctl_fionread(&self.stream) == Ok(0) {
+                        if queue.read_empty != read_empty && self.stream.is_drained(cx) {
                             queue.read_empty = read_empty;
                         }
                     }
@@ -354,15 +359,15 @@ impl Connection {
     }
 
     fn look(&mut self) -> io::Result<bool> {
-        look(&self.stream, self.framer.buffer(READ_BYTES), LOOKS)
+        self.stream.try_receive(self.framer.buffer(READ_BYTES), LOOKS)
     }
 
     /// Receives what has come, and answers how many bytes that was. A buffer is taken only where there is something.
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         // A read that does not fill the buffer says that there is no more: the next one asks only once there is.
         let received = poll_fn(|cx| {
-            ready!(self.stream.poll_read_ready(cx))?;
-            receive(&mut self.stream, cx, self.framer.buffer(READ_BYTES))
+            ready!(self.stream.poll_receive_ready(cx))?;
+            self.stream.poll_receive(cx, self.framer.buffer(READ_BYTES))
         });
         // Pending has to mean an empty socket, not that the runtime wants somebody else to have a turn.
         pin!(unconstrained(received)).poll(cx)
@@ -403,14 +408,8 @@ impl Connection {
 
     /// A host that has closed the connection behind its commands has given them up, and may be repeating them.
     fn is_closed_by_host(&mut self, now: Instant, cx: &mut Context<'_>) -> bool {
-        let ready = pin!(self.stream.ready(Interest::READABLE)).poll(cx);
-        self.is_deserted |= matches!(ready, Poll::Ready(Ok(ready)) if ready.is_read_closed());
-        if !self.is_deserted && now.saturating_duration_since(self.read_at) > PAUSE {
-            let mut files = [PollFd::new(&self.stream, PollFlags::RDHUP)];
-            // An error says that it cannot be known; the next read tells.
-            self.is_deserted =
-                event::poll(&mut files, Some(&Timespec::default())).is_ok_and(|ready| ready > 0);
-        }
+        let may_have_paused = now.saturating_duration_since(self.read_at) > PAUSE;
+        self.is_deserted = self.is_deserted || self.stream.is_closed_by_peer(cx, may_have_paused);
         self.read_at = now;
         self.is_deserted
     }
@@ -470,7 +469,14 @@ impl Connection {
             None => {
                 metrics::command_started();
                 let registry = Rc::clone(&self.registry);
-                let connect = connect::connect(registry, request, self.is_deserted);
+                let (authorizer, is_deserted) = (self.authorizer.clone(), self.is_deserted);
+                let connect = async move {
+                    if let Some((authorizer, names)) = authorizer.zip(ConnectNames::of(&request)) {
+                        let authorized = authorizer.authorize(names).await;
+                        authorized.map_err(|status| request.complete(status))?;
+                    }
+                    connect::connect(registry, request, is_deserted).await
+                };
                 let connected = async move { Done::Connect(Box::new(connect.await)) };
                 self.running.push(Task::Other(Box::pin(connected)));
             }
@@ -591,6 +597,9 @@ impl Connection {
                     Some(ticket) if controller.is_discovery() => ticket.set_discovery(),
                     ticket => *ticket = None,
                 }
+                if let Some(authorizer) = &self.authorizer {
+                    authorizer.connected(AssociationHandle(Rc::downgrade(&controller)));
+                }
                 self.queue = Some(Queue {
                     read_empty: controller.read_empty(),
                     controller,
@@ -610,25 +619,16 @@ impl Connection {
     fn poll_write(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let mut progress = false;
         while !self.qpair.transmits().is_empty() {
-            match self.stream.poll_write_ready(cx) {
-                Poll::Ready(ready) => ready?,
-                Poll::Pending => break,
-            }
             let written = {
                 let mut slices = Slices::new();
                 self.qpair.transmits().fill(&mut slices);
-                match &slices[..] {
-                    [only] => self.stream.try_write(only),
-                    slices => self.stream.try_write_vectored(slices),
-                }
+                self.stream.poll_send(cx, &slices)?
             };
-            match written {
-                Ok(written) => self.qpair.transmits().advance(written),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
-                Err(error) => return Err(error),
-            }
+            let Poll::Ready(written) = written else { break };
+            self.qpair.transmits().advance(written);
             progress = true;
         }
+        self.is_flushed = self.stream.poll_flush(cx)?.is_ready();
         Ok(progress)
     }
 
@@ -665,11 +665,10 @@ impl Connection {
             }
         };
         let close = async {
-            // Whatever went wrong here, the connection is over.
-            let _ = stream.shutdown().await;
+            stream.close_write();
             if !read_closed {
                 // Unread bytes would turn the close into a reset, and the host would lose the TermReq.
-                let _ = tokio::time::timeout(LINGER, discard(&stream)).await;
+                let _ = tokio::time::timeout(LINGER, discard(&mut stream)).await;
             }
             drop(stream);
         };
@@ -686,16 +685,13 @@ fn commands_started(is_pair: bool) {
 }
 
 /// Reads until the host closes.
-async fn discard(stream: &TcpStream) -> io::Result<()> {
-    let mut scratch = [0; 4096];
-    loop {
-        stream.readable().await?;
-        match stream.try_read(&mut scratch) {
-            Ok(0) => return Ok(()),
-            // So that a limit in time is looked at, however fast they come.
-            Ok(_) => yield_now().await,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => return Err(error),
-        }
+async fn discard(stream: &mut Stream) -> io::Result<()> {
+    let mut scratch = BytesMut::with_capacity(4096);
+    while poll_fn(|cx| stream.poll_receive(cx, &mut scratch)).await? > 0 {
+        scratch.clear();
+        scratch.try_reclaim(4096);
+        // So that a limit in time is looked at, however fast they come.
+        yield_now().await;
     }
+    Ok(())
 }

@@ -1,8 +1,11 @@
 //! Accepting connections.
 
+use std::future::poll_fn;
 use std::io;
+use std::net::SocketAddr;
 use std::rc::Rc;
-use std::time::Duration;
+use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
@@ -11,8 +14,11 @@ use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::connection;
+use crate::accept::{Accepted, Acceptor};
+use crate::admission::Ticket;
+use crate::qpair::CONNECT_TIMEOUT;
 use crate::registry::Registry;
+use crate::{connection, metrics};
 
 /// Pause after an accept that failed for want of resources, so that it is not tried in a loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -32,10 +38,41 @@ const PROBES: u32 = 6;
 /// Never for what a peer did; only if the listener itself is broken.
 pub fn serve(listener: TcpListener, registry: Rc<Registry>) -> LocalBoxFuture<'static, io::Result<()>> {
     // In a box, so that connections are compiled here, and not by everybody who serves.
-    accept(listener, registry).boxed_local()
+    accept(listener, registry, None).boxed_local()
 }
 
-async fn accept(listener: TcpListener, registry: Rc<Registry>) -> io::Result<()> {
+/// As [`serve`], with a handshake at the start of each connection.
+///
+/// # Errors
+/// As [`serve`].
+pub fn serve_with(
+    listener: TcpListener,
+    registry: Rc<Registry>,
+    acceptor: Rc<dyn Acceptor>,
+) -> LocalBoxFuture<'static, io::Result<()>> {
+    accept(listener, registry, Some(acceptor)).boxed_local()
+}
+
+/// Serves one queue pair that did not come from a TCP listener, such as a QUIC stream. The future must run to its end,
+/// which comes when the queue pair's last command has left the device.
+pub fn serve_stream(
+    accepted: Accepted,
+    peer: SocketAddr,
+    registry: Rc<Registry>,
+) -> LocalBoxFuture<'static, ()> {
+    async move {
+        let ticket = registry.admission.admit().await;
+        let _open = metrics::Open::connection();
+        connection::run(accepted, peer, registry, ticket, Instant::now()).await;
+    }
+    .boxed_local()
+}
+
+async fn accept(
+    listener: TcpListener,
+    registry: Rc<Registry>,
+    acceptor: Option<Rc<dyn Acceptor>>,
+) -> io::Result<()> {
     let mut shutdown = registry.shutdown_receiver();
     let mut connections = JoinSet::new();
     loop {
@@ -47,10 +84,8 @@ async fn accept(listener: TcpListener, registry: Rc<Registry>) -> io::Result<()>
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
                     let ticket = registry.admission.admit().await;
-                    if let Err(error) = probe_when_idle(&stream) {
-                        tracing::debug!(%peer, %error, "cannot enable TCP keepalive");
-                    }
-                    connections.spawn_local(connection::run(stream, peer, Rc::clone(&registry), ticket));
+                    let registry = Rc::clone(&registry);
+                    connections.spawn_local(serve_socket(stream, peer, registry, ticket, acceptor.clone()));
                 }
                 Err(error) if is_fatal(&error) => return Err(error),
                 Err(error) => {
@@ -63,6 +98,56 @@ async fn accept(listener: TcpListener, registry: Rc<Registry>) -> io::Result<()>
     drop(listener);
     while connections.join_next().await.is_some() {}
     Ok(())
+}
+
+async fn serve_socket(
+    socket: TcpStream,
+    peer: SocketAddr,
+    registry: Rc<Registry>,
+    ticket: Ticket,
+    acceptor: Option<Rc<dyn Acceptor>>,
+) {
+    let (_open, opened_at) = (metrics::Open::connection(), Instant::now());
+    if let Err(error) = probe_when_idle(&socket) {
+        tracing::debug!(%peer, %error, "cannot enable TCP keepalive");
+    }
+    // Completions are written whole, in one piece: waiting for more only adds latency.
+    if let Err(error) = socket.set_nodelay(true) {
+        tracing::debug!(%peer, %error, "cannot disable Nagle's algorithm");
+    }
+    let accepted = match acceptor {
+        Some(acceptor) => handshake(acceptor.accept(socket, peer), &registry, &ticket).await,
+        None => Ok(Accepted {
+            stream: socket.into(),
+            authorizer: None,
+        }),
+    };
+    match accepted {
+        Ok(accepted) => connection::run(accepted, peer, registry, ticket, opened_at).await,
+        Err(error) => tracing::debug!(%peer, %error, "handshake failed; closing the connection"),
+    }
+}
+
+/// Waits for a handshake, under the limits of any connection that has no Connect yet.
+async fn handshake(
+    accepted: LocalBoxFuture<'static, io::Result<Accepted>>,
+    registry: &Registry,
+    ticket: &Ticket,
+) -> io::Result<Accepted> {
+    let mut shutdown = registry.shutdown_receiver();
+    let evicted = poll_fn(|cx| match ticket.is_evicted(cx) {
+        true => Poll::Ready(()),
+        false => Poll::Pending,
+    });
+    tokio::select! {
+        accepted = accepted => accepted,
+        () = evicted => Err(io::ErrorKind::ConnectionAborted.into()),
+        _ = shutdown.wait_for(|&shutdown| shutdown) => Err(io::ErrorKind::ConnectionAborted.into()),
+        () = tokio::time::sleep(CONNECT_TIMEOUT) => {
+            metrics::connect_timed_out();
+            Err(io::ErrorKind::TimedOut.into())
+        }
+    }
 }
 
 /// Has the kernel close the connection if its peer has vanished. Nothing else would for a host without a keep-alive

@@ -1,0 +1,192 @@
+//! The byte stream under an NVMe/TCP queue pair: a TCP socket, or a layer such as TLS or a QUIC stream.
+//!
+//! The rules against ghost writes (`docs/design/multipath.md`) ask whether anything is still unread and whether the peer
+//! has closed the connection. `AsyncRead` can answer neither for a layer that buffers, so [`ByteStream`] has both.
+
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+
+use rustix::event::{self, PollFd, PollFlags, Timespec};
+use rustix::io::ioctl_fionread;
+use rustix::net::Shutdown;
+use tokio::io::{AsyncWrite, Interest};
+use tokio::net::TcpStream;
+use weft_buffer::BytesMut;
+
+use crate::polling;
+
+/// An ordered, reliable stream of bytes in both directions, driven by one task.
+pub trait ByteStream {
+    /// Ready if [`Self::poll_receive`] may have something. The caller takes a buffer only then.
+    ///
+    /// # Errors
+    /// The stream is broken.
+    fn poll_receive_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
+
+    /// Appends to `buffer`, within its capacity, and returns how many bytes: 0 at the end of the stream. Pending means
+    /// that no layer holds bytes that it could return.
+    ///
+    /// # Errors
+    /// The stream is broken.
+    fn poll_receive(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>>;
+
+    /// Tries up to `attempts` times to receive without waiting for the event queue, and returns whether it appended
+    /// anything. This only saves latency.
+    ///
+    /// # Errors
+    /// The stream is broken.
+    fn try_receive(&mut self, _buffer: &mut BytesMut, _attempts: usize) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    /// Whether every byte that has reached this machine has been returned. It asks the kernel, and counts what a layer
+    /// holds, such as an incomplete TLS record.
+    fn is_drained(&mut self, cx: &mut Context<'_>) -> bool;
+
+    /// Whether the peer has closed the connection, even if unread bytes precede the close. With `ask_kernel` the result
+    /// is current; without, it may be as old as the last poll of the event queue.
+    fn is_closed_by_peer(&mut self, cx: &mut Context<'_>, ask_kernel: bool) -> bool;
+
+    /// Takes a prefix of `slices` and returns its length. Those bytes count as sent: they may reach the peer. No other
+    /// byte of `slices` may, so a layer must not encrypt or keep more than it reports.
+    ///
+    /// # Errors
+    /// The stream is broken.
+    fn poll_send(&mut self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>>;
+
+    /// Ready when the bytes that were taken leave without further calls.
+    ///
+    /// # Errors
+    /// The stream is broken.
+    fn poll_flush(&mut self, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// Ends the sending direction after the bytes that were flushed.
+    fn close_write(&mut self);
+
+    /// Makes the drop of the stream discard whatever has not been delivered yet.
+    fn abort(&mut self);
+}
+
+impl ByteStream for TcpStream {
+    #[inline]
+    fn poll_receive_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_read_ready(cx)
+    }
+
+    #[inline]
+    fn poll_receive(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
+        polling::receive(self, cx, buffer)
+    }
+
+    #[inline]
+    fn try_receive(&mut self, buffer: &mut BytesMut, attempts: usize) -> io::Result<bool> {
+        polling::look(&*self, buffer, attempts)
+    }
+
+    fn is_drained(&mut self, _: &mut Context<'_>) -> bool {
+        ioctl_fionread(&*self) == Ok(0)
+    }
+
+    #[inline]
+    fn is_closed_by_peer(&mut self, cx: &mut Context<'_>, ask_kernel: bool) -> bool {
+        let ready = pin!(self.ready(Interest::READABLE)).poll(cx);
+        if matches!(ready, Poll::Ready(Ok(ready)) if ready.is_read_closed()) {
+            return true;
+        }
+        // After an error the state is unknown, and the next read reports it.
+        ask_kernel
+            && event::poll(
+                &mut [PollFd::new(&*self, PollFlags::RDHUP)],
+                Some(&Timespec::default()),
+            )
+            .is_ok_and(|ready| ready > 0)
+    }
+
+    #[inline]
+    fn poll_send(&mut self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        match slices {
+            [only] => Pin::new(self).poll_write(cx, only),
+            slices => Pin::new(self).poll_write_vectored(cx, slices),
+        }
+    }
+
+    fn close_write(&mut self) {
+        // An error means that the connection has ended already.
+        let _ = rustix::net::shutdown(&*self, Shutdown::Write);
+    }
+
+    fn abort(&mut self) {
+        // An error means that the kernel has no peer to deliver to.
+        let _ = self.set_zero_linger();
+    }
+}
+
+/// Any [`ByteStream`]. Plain TCP is a variant of its own, so that its calls are inlined.
+pub enum Stream {
+    /// A socket without a layer.
+    Tcp(TcpStream),
+    /// Any other stream.
+    Layered(Box<dyn ByteStream>),
+}
+
+impl From<TcpStream> for Stream {
+    fn from(socket: TcpStream) -> Self {
+        Self::Tcp(socket)
+    }
+}
+
+macro_rules! delegate {
+    ($self:ident.$method:ident($($argument:ident),*)) => {
+        match $self {
+            Stream::Tcp(socket) => ByteStream::$method(socket, $($argument),*),
+            Stream::Layered(stream) => stream.$method($($argument),*),
+        }
+    };
+}
+
+impl ByteStream for Stream {
+    #[inline]
+    fn poll_receive_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        delegate!(self.poll_receive_ready(cx))
+    }
+
+    #[inline]
+    fn poll_receive(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
+        delegate!(self.poll_receive(cx, buffer))
+    }
+
+    #[inline]
+    fn try_receive(&mut self, buffer: &mut BytesMut, attempts: usize) -> io::Result<bool> {
+        delegate!(self.try_receive(buffer, attempts))
+    }
+
+    fn is_drained(&mut self, cx: &mut Context<'_>) -> bool {
+        delegate!(self.is_drained(cx))
+    }
+
+    #[inline]
+    fn is_closed_by_peer(&mut self, cx: &mut Context<'_>, ask_kernel: bool) -> bool {
+        delegate!(self.is_closed_by_peer(cx, ask_kernel))
+    }
+
+    #[inline]
+    fn poll_send(&mut self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        delegate!(self.poll_send(cx, slices))
+    }
+
+    #[inline]
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        delegate!(self.poll_flush(cx))
+    }
+
+    fn close_write(&mut self) {
+        delegate!(self.close_write());
+    }
+
+    fn abort(&mut self) {
+        delegate!(self.abort());
+    }
+}

@@ -1,0 +1,42 @@
+//! How the queues of an association reach their target, if not by plain TCP connections to one address.
+//!
+//! This crate knows neither certificates nor networks. The owner of a [`ConnectOptions`](crate::ConnectOptions) supplies
+//! a [`Dialer`] that does.
+
+use std::fmt::Debug;
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+use tokio::net::TcpStream;
+use weft_block::stream::Stream;
+
+/// Makes the [`Link`] of each new association.
+pub trait Dialer: Debug + Send + Sync {
+    /// Prepares an association with the target that is known by `address`.
+    fn dial(&self, address: SocketAddr) -> LocalBoxFuture<'static, io::Result<Rc<dyn Link>>>;
+}
+
+/// The way to the target for one association. It is dropped when the association ends.
+pub trait Link: Debug {
+    /// Opens the stream of one more queue pair.
+    fn open(&self) -> LocalBoxFuture<'static, io::Result<Stream>>;
+
+    /// Completes when a new association should take the place of this one, because it would be dialled differently.
+    fn superseded(&self) -> LocalBoxFuture<'static, ()> {
+        std::future::pending().boxed_local()
+    }
+}
+
+/// Opens a TCP connection for a queue pair.
+///
+/// # Errors
+/// The socket's.
+pub async fn connect_tcp(address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = TcpStream::connect(address).await?;
+    // Batches are whole when they are written; waiting for more only adds latency.
+    socket.set_nodelay(true)?;
+    Ok(socket)
+}
