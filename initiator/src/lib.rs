@@ -22,6 +22,7 @@
 mod association;
 mod connection;
 mod controller;
+pub mod dial;
 mod discovery;
 mod metrics;
 mod multipath;

@@ -1,6 +1,7 @@
 //! Who connects, to what, and how; and why a connection could not be made.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use weft_proto::id::HostId;
@@ -8,6 +9,7 @@ use weft_proto::nqn::Nqn;
 use weft_proto::nvme::status::Status;
 use weft_proto::tcp::Digests;
 
+use crate::dial::Dialer;
 use crate::qpair::{CloseReason, CommandError};
 
 /// The host that a controller sees.
@@ -24,6 +26,8 @@ pub struct HostIdentity {
 pub struct ConnectOptions {
     /// Where the subsystem listens.
     pub address: SocketAddr,
+    /// How `address` is reached; by plain TCP if `None`.
+    pub dialer: Option<Arc<dyn Dialer>>,
     /// Subsystem NQN.
     pub subnqn: Nqn,
     /// Who connects.
@@ -65,6 +69,7 @@ impl ConnectOptions {
     pub fn new(address: SocketAddr, subnqn: Nqn, host: HostIdentity) -> Self {
         Self {
             address,
+            dialer: None,
             subnqn,
             host,
             io_queues: Self::IO_QUEUES,

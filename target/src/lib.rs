@@ -22,6 +22,7 @@
 //!
 //! Everything runs on one `LocalRuntime`: nothing is shared with other threads.
 
+pub mod accept;
 mod admission;
 pub mod arrival;
 mod connect;

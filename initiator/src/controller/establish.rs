@@ -6,7 +6,6 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
 use weft_buffer::Bytes;
 use weft_proto::fabrics::command::{CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand};
 use weft_proto::fabrics::property::{Capabilities, Configuration, ControllerStatus, Property};
@@ -141,9 +140,7 @@ async fn open(
         address,
         kind: error.kind(),
     };
-    let stream = TcpStream::connect(address).await.map_err(socket)?;
-    // Batches are whole when they are written; waiting for more only adds latency.
-    stream.set_nodelay(true).map_err(socket)?;
+    let stream = association.open_stream(options).await.map_err(socket)?;
     let connection = Connection::spawn(stream, queue_options);
     association.add(connection.clone());
     Ok(connection)
