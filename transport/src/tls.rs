@@ -1,0 +1,301 @@
+//! Mutual TLS over TCP: the handshake, the server's verdict, and the stream of records.
+//!
+//! The verdict is the first byte of application data: 0 accepts the client, and 1 is followed by a reason and the end of
+//! the connection. Nothing else is in flight at that moment, so both sides can go on without TLS if they have agreed on
+//! [`ALPN_TCP`].
+
+use std::cell::RefCell;
+use std::io::{self, IoSlice, Read as _, Write as _};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, Connection, ServerConfig};
+use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+use weft_block::stream::{ByteStream, Stream};
+use weft_buffer::BytesMut;
+
+use crate::{ALPN_TCP, ALPN_TLS, PeerCertificates, REASON_BYTES_MAX, refused};
+
+const ACCEPTED: u8 = 0;
+const REFUSED: u8 = 1;
+
+/// Most bytes that are encrypted for one write, or read at once. As large as the target's reads of a plain socket.
+const BATCH_BYTES: usize = 256 << 10;
+
+/// Content type, version and length (RFC 8446, section 5.1).
+const RECORD_HEADER_BYTES: usize = 5;
+
+thread_local! {
+    /// Ciphertext between the socket and rustls, which would read the socket in pieces of 4 KiB. Empty between calls.
+    static CIPHERTEXT: RefCell<Box<[u8]>> = RefCell::new(vec![0; BATCH_BYTES].into());
+}
+
+/// Runs the client's side of the handshake. The stream is [`Stream::Tcp`] if the server chose [`ALPN_TCP`], which it can
+/// only if `config` offers that.
+///
+/// # Errors
+/// The handshake failed, or the server refused this client (`PermissionDenied`).
+pub async fn connect(
+    socket: TcpStream,
+    config: Arc<ClientConfig>,
+    name: ServerName<'static>,
+) -> io::Result<Stream> {
+    let mut tls = TlsConnector::from(config).connect(name, socket).await?;
+    if tls.read_u8().await? != ACCEPTED {
+        let mut reason = Vec::new();
+        // The refusal stands, however much of its reason arrives.
+        let _ = tls.take(REASON_BYTES_MAX as u64).read_to_end(&mut reason).await;
+        return Err(refused(&reason));
+    }
+    let (socket, session) = tls.into_inner();
+    into_stream(socket, session.into())
+}
+
+/// Runs the server's side of the handshake. `authenticate` returns who the client is, or the reason that it is told.
+///
+/// # Errors
+/// The handshake failed (`InvalidData` if TLS did), or the client was refused (`PermissionDenied`).
+pub async fn accept<P>(
+    socket: TcpStream,
+    config: Arc<ServerConfig>,
+    authenticate: impl FnOnce(PeerCertificates<'_>) -> Result<P, String>,
+) -> io::Result<(Stream, P)> {
+    let mut tls = TlsAcceptor::from(config).accept(socket).await?;
+    match authenticate(tls.get_ref().1.peer_certificates()) {
+        Ok(peer) => {
+            tls.write_u8(ACCEPTED).await?;
+            tls.flush().await?;
+            let (socket, session) = tls.into_inner();
+            Ok((into_stream(socket, session.into())?, peer))
+        }
+        Err(reason) => {
+            tls.write_all(&[&[REFUSED], reason.as_bytes()].concat()).await?;
+            tls.shutdown().await?;
+            Err(refused(reason.as_bytes()))
+        }
+    }
+}
+
+fn into_stream(socket: TcpStream, mut session: Connection) -> io::Result<Stream> {
+    match session.alpn_protocol() {
+        Some(ALPN_TCP) => Ok(Stream::Tcp(socket)),
+        Some(ALPN_TLS) => {
+            session.set_buffer_limit(Some(BATCH_BYTES));
+            let records = Records {
+                session,
+                position: RecordPosition::default(),
+                plaintext_bytes: 0,
+                is_ended: false,
+            };
+            Ok(Stream::Layered(Box::new(TlsStream { socket, records })))
+        }
+        _ => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the peer agreed on no fabric protocol",
+        )),
+    }
+}
+
+/// PDUs in TLS records. The end of the socket is the end of the stream, with or without a `close_notify`: every PDU has
+/// its length, so a truncation is a lost connection like any other.
+struct TlsStream {
+    socket: TcpStream,
+    records: Records,
+}
+
+struct Records {
+    session: Connection,
+    position: RecordPosition,
+    /// Decrypted bytes that did not fit into the caller's buffer.
+    plaintext_bytes: usize,
+    /// A `close_notify` has been received.
+    is_ended: bool,
+}
+
+impl Records {
+    fn has_result(&self) -> bool {
+        self.plaintext_bytes > 0 || self.is_ended
+    }
+
+    /// Appends the plaintext of the records that `ciphertext` completes. The ciphertext must be no longer than the
+    /// buffer's room, so that at most the record that was begun earlier is left over: rustls holds no more.
+    fn decrypt(&mut self, mut ciphertext: &[u8], buffer: &mut BytesMut) -> io::Result<usize> {
+        self.position.advance(ciphertext);
+        let mut appended = 0;
+        while !ciphertext.is_empty() && !self.is_ended {
+            self.session.read_tls(&mut ciphertext)?;
+            let state = self.session.process_new_packets();
+            let state = state.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            self.plaintext_bytes = state.plaintext_bytes_to_read();
+            self.is_ended = state.peer_has_closed();
+            appended += self.take_plaintext(buffer)?;
+        }
+        Ok(appended)
+    }
+
+    fn take_plaintext(&mut self, buffer: &mut BytesMut) -> io::Result<usize> {
+        let len = self.plaintext_bytes.min(buffer.spare().len());
+        self.session.reader().read_exact(&mut buffer.spare()[..len])?;
+        buffer.filled(len);
+        self.plaintext_bytes -= len;
+        Ok(len)
+    }
+}
+
+impl ByteStream for TlsStream {
+    fn poll_receive_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.records.has_result() {
+            return Poll::Ready(Ok(()));
+        }
+        self.socket.poll_read_ready(cx)
+    }
+
+    fn poll_receive(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
+        CIPHERTEXT.with_borrow_mut(|scratch| {
+            while !self.records.has_result() {
+                let mut ciphertext = ReadBuf::new(&mut scratch[..buffer.spare().len().min(BATCH_BYTES)]);
+                ready!(Pin::new(&mut self.socket).poll_read(cx, &mut ciphertext))?;
+                let appended = self.records.decrypt(ciphertext.filled(), buffer)?;
+                if appended > 0 || ciphertext.filled().is_empty() {
+                    return Poll::Ready(Ok(appended));
+                }
+            }
+            Poll::Ready(self.records.take_plaintext(buffer))
+        })
+    }
+
+    fn try_receive(&mut self, buffer: &mut BytesMut, attempts: usize) -> io::Result<bool> {
+        CIPHERTEXT.with_borrow_mut(|scratch| {
+            let scratch = &mut scratch[..buffer.spare().len().min(BATCH_BYTES)];
+            for _ in 0..attempts {
+                if self.records.has_result() {
+                    break;
+                }
+                match recv(&self.socket, &mut *scratch, RecvFlags::DONTWAIT) {
+                    Ok((len, _)) => return Ok(self.records.decrypt(&scratch[..len], buffer)? > 0),
+                    Err(Errno::AGAIN) => {}
+                    Err(errno) => return Err(errno.into()),
+                }
+            }
+            Ok(false)
+        })
+    }
+
+    fn is_drained(&mut self, cx: &mut Context<'_>) -> bool {
+        // An incomplete record may hold many whole commands.
+        self.records.plaintext_bytes == 0 && self.records.position.is_boundary() && self.socket.is_drained(cx)
+    }
+
+    fn is_closed_by_peer(&mut self, cx: &mut Context<'_>, ask_kernel: bool) -> bool {
+        self.records.is_ended || self.socket.is_closed_by_peer(cx, ask_kernel)
+    }
+
+    fn poll_send(&mut self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        // While the socket is full, commands stay with the caller, where they can still be discarded as not sent.
+        ready!(self.poll_flush(cx))?;
+        Poll::Ready(self.records.session.writer().write_vectored(slices))
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.records.session.wants_write() {
+            ready!(self.socket.poll_write_ready(cx))?;
+            match self.records.session.write_tls(&mut Nonblocking(&self.socket)) {
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Poll::Ready(Err(error)),
+                _ => {}
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn close_write(&mut self) {
+        self.socket.close_write();
+    }
+
+    fn abort(&mut self) {
+        self.socket.abort();
+    }
+}
+
+/// A socket as the writer that rustls wants.
+struct Nonblocking<'a>(&'a TcpStream);
+
+impl io::Write for Nonblocking<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.try_write(bytes)
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        match slices {
+            [only] => self.0.try_write(only),
+            slices => self.0.try_write_vectored(slices),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Follows the boundaries of the received records, because rustls does not tell whether it holds part of one.
+#[derive(Default)]
+struct RecordPosition {
+    /// Bytes seen of an incomplete header.
+    header_bytes: usize,
+    /// The last two bytes of the header so far, which in the end are its length field.
+    length: u16,
+    /// Bytes missing of the current record's body.
+    missing: usize,
+}
+
+impl RecordPosition {
+    fn advance(&mut self, mut bytes: &[u8]) {
+        loop {
+            let skipped = self.missing.min(bytes.len());
+            self.missing -= skipped;
+            let Some((byte, rest)) = bytes[skipped..].split_first() else {
+                return;
+            };
+            bytes = rest;
+            self.length = self.length << 8 | u16::from(*byte);
+            self.header_bytes = (self.header_bytes + 1) % RECORD_HEADER_BYTES;
+            if self.header_bytes == 0 {
+                self.missing = self.length.into();
+            }
+        }
+    }
+
+    fn is_boundary(&self) -> bool {
+        self.header_bytes == 0 && self.missing == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_boundaries_are_found_however_the_bytes_are_split() {
+        let bytes = [
+            &[23, 3, 3, 1, 2][..],
+            &[23; 258],
+            &[23, 3, 3, 0, 0],
+            &[23, 3, 3, 0, 1, 9],
+        ]
+        .concat();
+        for step in 1..=bytes.len() {
+            let (mut position, mut seen) = (RecordPosition::default(), 0);
+            for piece in bytes.chunks(step) {
+                position.advance(piece);
+                seen += piece.len();
+                let expected = [263, 268, 274].contains(&seen);
+                assert_eq!(position.is_boundary(), expected, "{seen} in steps of {step}");
+            }
+        }
+    }
+}
