@@ -8,5 +8,6 @@ mod in_doubt;
 mod link;
 mod multipath;
 mod remote_drive;
+mod replacement;
 mod rig;
 mod slow_link;
