@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
+mod transports;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use common::*;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
+use transports::{on_each_transport, via};
 use weft_block::faulty::{Fault, Faulty, Ops};
 use weft_block::memory::MemoryDrive;
 use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Io};
@@ -69,12 +71,12 @@ fn victim() -> Identity {
 
 #[test]
 fn preempt_and_abort_waits_for_a_write_inside_the_drive_and_late_writes_change_nothing() {
-    run(async {
+    on_each_transport(async || {
         let memory = MemoryDrive::device(8 << 20);
         let (device, faults) = Faulty::wrap(Rc::clone(&memory));
         let (target, namespace) = target(device).await;
         reserve(&namespace).await;
-        let mut host = victim().connect(target.address).await;
+        let mut host = victim().connect(via(&target).await).await;
 
         // One write is inside the drive, another still waits for its data.
         faults.next(Ops::WRITE, 1, Fault::Hold);
@@ -325,7 +327,7 @@ fn a_preempt_without_abort_waits_for_nothing() {
 
 #[test]
 fn a_local_device_and_a_socket_pass_the_same_check() {
-    run(async {
+    on_each_transport(async || {
         let (target, namespace) = memory_target().await;
         reserve(&namespace).await;
         let stranger = namespace.local(HostId([9; 16]));
@@ -342,7 +344,7 @@ fn a_local_device_and_a_socket_pass_the_same_check() {
             .write(Lba(0), &block(1), Durability::Durable)
             .await
             .unwrap();
-        let mut host = Identity::hostid(9).connect(target.address).await;
+        let mut host = Identity::hostid(9).connect(via(&target).await).await;
         let refused = host
             .io
             .execute(inline(write_sqe(1, 0, 1, false), 4096), &[2; 4096])
@@ -354,10 +356,10 @@ fn a_local_device_and_a_socket_pass_the_same_check() {
 
 #[test]
 fn reservation_commands_work_over_the_wire() {
-    run(async {
+    on_each_transport(async || {
         let (target, namespace) = memory_target().await;
-        let mut a = Identity::hostid(1).connect(target.address).await;
-        let mut b = Identity::hostid(2).connect(target.address).await;
+        let mut a = Identity::hostid(1).connect(via(&target).await).await;
+        let mut b = Identity::hostid(2).connect(via(&target).await).await;
         // Register both; acquire type 5 (Write Exclusive - All Registrants) from A.
         let register = inline(sqe(0x0d, 1, 1, &[0]), 16);
         a.io.execute(register, &keys(0, 0xa)).await.ok();
@@ -534,11 +536,11 @@ fn the_local_device_keeps_the_block_contract() {
 
 #[test]
 fn a_dropped_connections_write_is_done_before_the_hosts_next_one() {
-    run(async {
+    on_each_transport(async || {
         let memory = MemoryDrive::device(8 << 20);
         let (device, faults) = Faulty::wrap(Rc::clone(&memory));
         let (target, _) = target(device).await;
-        let mut host = Identity::default().connect(target.address).await;
+        let mut host = Identity::default().connect(via(&target).await).await;
         faults.next(Ops::WRITE, 1, Fault::Hold);
         host.io
             .command(inline(write_sqe(1, 0, 1, false), 4096), &[1; 4096])
@@ -548,7 +550,7 @@ fn a_dropped_connections_write_is_done_before_the_hosts_next_one() {
         until(|| target.registry.associations().is_empty()).await;
 
         // The same host waits; another one does not.
-        let address = target.address;
+        let address = via(&target).await;
         let reconnect = tokio::task::spawn_local(async move {
             let mut host = Identity::default().connect(address).await;
             host.io
@@ -572,16 +574,16 @@ fn a_dropped_connections_write_is_done_before_the_hosts_next_one() {
 /// It waits for drives, perhaps for hours, and changes nothing.
 #[test]
 fn a_host_does_not_wait_for_a_dropped_connections_read() {
-    run(async {
+    on_each_transport(async || {
         let (device, faults) = Faulty::wrap(MemoryDrive::device(8 << 20));
         let (target, _) = target(device).await;
-        let mut host = Identity::default().connect(target.address).await;
+        let mut host = Identity::default().connect(via(&target).await).await;
         faults.next(Ops::READ, 1, Fault::Hold);
         host.io.command(read_sqe(1, 0, 1), &[]).await;
         faults.wait_held(1).await;
         drop(host);
         until(|| target.registry.associations().is_empty()).await;
-        Identity::default().connect(target.address).await;
+        Identity::default().connect(via(&target).await).await;
         assert_eq!(faults.held(), 1);
         faults.release();
     });
@@ -589,7 +591,7 @@ fn a_host_does_not_wait_for_a_dropped_connections_read() {
 
 #[test]
 fn each_association_has_a_device_of_its_own_with_the_hosts_identity() {
-    run(async {
+    on_each_transport(async || {
         let target = empty_target().await;
         let opened = Rc::new(RefCell::new(Vec::new()));
         let log = Rc::clone(&opened);
@@ -605,8 +607,8 @@ fn each_association_has_a_device_of_its_own_with_the_hosts_identity() {
             })),
         };
         target.registry.add_namespace(&nqn(SUBNQN), config).unwrap();
-        let mut a = Identity::hostid(1).connect(target.address).await;
-        let mut b = Identity::hostid(2).connect(target.address).await;
+        let mut a = Identity::hostid(1).connect(via(&target).await).await;
+        let mut b = Identity::hostid(2).connect(via(&target).await).await;
         for host in [&mut a, &mut b] {
             host.io.execute(read_sqe(1, 0, 1), &[]).await.ok();
             host.io.execute(read_sqe(1, 0, 1), &[]).await.ok();

@@ -4,12 +4,14 @@
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
+mod transports;
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use common::*;
+use transports::{Host, on_each_transport, via};
 use weft_block::faulty::{Fault, Faults, Faulty, Ops};
 use weft_block::memory::MemoryDrive;
 use weft_proto::nvme::log::AnaState;
@@ -22,7 +24,7 @@ async fn host(target: &Target, kato_ms: u32) -> Host {
         kato_ms,
         ..Identity::default()
     };
-    identity.connect(target.address).await
+    identity.connect(via(target).await).await
 }
 
 /// Sends a write of sevens to the first block, and does not wait for its answer.
@@ -40,7 +42,7 @@ async fn send_keep_alive_and_write(host: &mut Host) {
 
 /// What another host reads first.
 async fn first_byte(target: &Target) -> u8 {
-    let mut host = Identity::hostid(0xb2).connect(target.address).await;
+    let mut host = Identity::hostid(0xb2).connect(via(target).await).await;
     host.io.execute(read_sqe(1, 0, 1), &[]).await.ok().data[0]
 }
 
@@ -51,7 +53,7 @@ fn stop(duration: Duration) {
 
 #[test]
 fn what_lay_in_a_socket_past_the_keep_alive_timeout_is_not_executed() {
-    run(async {
+    on_each_transport(async || {
         let (target, _) = memory_target().await;
         let mut host = host(&target, 5000).await;
         send_keep_alive_and_write(&mut host).await;
@@ -65,7 +67,7 @@ fn what_lay_in_a_socket_past_the_keep_alive_timeout_is_not_executed() {
 
 #[test]
 fn what_may_have_been_given_up_is_refused_as_not_begun_on_every_queue() {
-    run(async {
+    on_each_transport(async || {
         let (target, _) = memory_target().await;
         let mut host = host(&target, 4000).await;
         send_keep_alive_and_write(&mut host).await;
@@ -90,7 +92,7 @@ fn what_may_have_been_given_up_is_refused_as_not_begun_on_every_queue() {
 
 #[test]
 fn what_a_host_sent_before_it_closed_the_connection_is_not_begun_any_more() {
-    run(async {
+    on_each_transport(async || {
         let (target, _) = memory_target().await;
         let mut host = host(&target, 0).await;
         send_write(&mut host).await;
@@ -102,7 +104,7 @@ fn what_a_host_sent_before_it_closed_the_connection_is_not_begun_any_more() {
 
 #[test]
 fn what_was_held_back_when_its_host_closed_the_connection_is_not_begun_any_more() {
-    run(async {
+    on_each_transport(async || {
         let (device, faults) = Faulty::wrap(MemoryDrive::device(64 << 20));
         let (target, _) = target(device).await;
         let mut host = host(&target, 0).await;
@@ -146,7 +148,7 @@ async fn volume_target() -> (Target, Faults, Rc<RefCell<Option<Arrival>>>) {
 /// It takes writes in the order in which they arrive, whichever connection they came by.
 #[test]
 fn a_volume_lets_its_host_come_back_while_a_write_of_it_is_under_way() {
-    run(async {
+    on_each_transport(async || {
         let (target, faults, _) = volume_target().await;
         let mut former = host(&target, 0).await;
         faults.next(Ops::WRITE, 1, Fault::Hold);
@@ -183,7 +185,7 @@ async fn fill_the_gate(host: &mut Host, faults: &Faults) {
 /// repeated them.
 #[test]
 fn a_device_is_told_when_a_command_arrived_however_long_it_waited_since() {
-    run(async {
+    on_each_transport(async || {
         let (target, faults, told) = volume_target().await;
         let mut host = host(&target, 0).await;
         fill_the_gate(&mut host, &faults).await;
@@ -200,7 +202,7 @@ fn a_device_is_told_when_a_command_arrived_however_long_it_waited_since() {
 
 #[test]
 fn what_waited_for_a_fused_pair_for_too_long_is_refused_as_not_begun() {
-    run(async {
+    on_each_transport(async || {
         let (target, faults, _) = volume_target().await;
         let mut host = host(&target, 8000).await;
         fill_the_gate(&mut host, &faults).await;
@@ -232,7 +234,7 @@ fn what_waited_for_a_fused_pair_for_too_long_is_refused_as_not_begun() {
 
 /// The first bytes of two blocks, as another host reads them.
 async fn first_bytes(target: &Target) -> [u8; 2] {
-    let mut host = Identity::hostid(0xb2).connect(target.address).await;
+    let mut host = Identity::hostid(0xb2).connect(via(target).await).await;
     let read = host.io.execute(read_sqe(1, 0, 2), &[]).await.ok();
     [read.data[0], read.data[4096]]
 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use weft_block::Device;
@@ -134,20 +134,36 @@ impl Answer {
     }
 }
 
-/// One connection.
-pub struct Raw {
-    pub stream: TcpStream,
+/// Where a target is served, and by which transport.
+pub trait Address: Copy {
+    type Stream: AsyncRead + AsyncWrite + Unpin;
+
+    async fn open(self) -> Self::Stream;
 }
 
-impl Raw {
-    pub async fn open(address: SocketAddr) -> Self {
+impl Address for SocketAddr {
+    type Stream = TcpStream;
+
+    async fn open(self) -> TcpStream {
+        TcpStream::connect(self).await.unwrap()
+    }
+}
+
+/// One connection.
+pub struct Raw<S = TcpStream> {
+    pub stream: S,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Raw<S> {
+    pub async fn open(address: impl Address<Stream = S>) -> Self {
         Self {
-            stream: TcpStream::connect(address).await.unwrap(),
+            stream: address.open().await,
         }
     }
 
     pub async fn send(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).await.unwrap();
+        self.stream.flush().await.unwrap();
     }
 
     /// The next PDU; `None` when the connection has been closed.
@@ -343,9 +359,9 @@ pub fn property_get(cid: u16, offset: u32, wide: bool) -> [u8; 64] {
 }
 
 /// A host with an admin queue and one I/O queue.
-pub struct Host {
-    pub admin: Raw,
-    pub io: Raw,
+pub struct Host<S = TcpStream> {
+    pub admin: Raw<S>,
+    pub io: Raw<S>,
     pub cntlid: u16,
 }
 
@@ -382,7 +398,7 @@ impl Identity {
     }
 
     /// A connection with its queue connected.
-    pub async fn queue(&self, address: SocketAddr, qid: u16, cntlid: u16) -> (Raw, Answer) {
+    pub async fn queue<A: Address>(&self, address: A, qid: u16, cntlid: u16) -> (Raw<A::Stream>, Answer) {
         let mut raw = Raw::open(address).await;
         raw.initialize().await;
         let kato_ms = if qid == 0 { self.kato_ms } else { 0 };
@@ -392,7 +408,7 @@ impl Identity {
     }
 
     /// An enabled controller.
-    pub async fn admin(&self, address: SocketAddr) -> (Raw, u16) {
+    pub async fn admin<A: Address>(&self, address: A) -> (Raw<A::Stream>, u16) {
         let (mut admin, answer) = self.queue(address, 0, 0xffff).await;
         let cntlid = answer.ok().result as u16;
         admin.execute(property_set_cc(1, 0x0046_0001), &[]).await.ok();
@@ -401,7 +417,7 @@ impl Identity {
         (admin, cntlid)
     }
 
-    pub async fn connect(&self, address: SocketAddr) -> Host {
+    pub async fn connect<A: Address>(&self, address: A) -> Host<A::Stream> {
         let (admin, cntlid) = self.admin(address).await;
         let (io, answer) = self.queue(address, 1, cntlid).await;
         answer.ok();
