@@ -156,6 +156,21 @@ impl Controller {
         }
     }
 
+    /// Completes when no I/O is in flight any more, or the association has ended. The caller must submit no new I/O.
+    pub async fn drained(&self) {
+        const POLL_INTERVAL: Duration = Duration::from_millis(1);
+        // Twice in a row, because a long operation has no command in flight between two of its parts.
+        let mut idle_polls = 0;
+        while idle_polls < 2 && self.closed_reason().is_none() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            idle_polls = if self.outstanding() == 0 {
+                idle_polls + 1
+            } else {
+                0
+            };
+        }
+    }
+
     /// Asynchronous events from now on.
     #[must_use]
     pub fn events(&self) -> Events {

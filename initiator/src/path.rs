@@ -3,6 +3,10 @@
 //! A task connects, watches, and connects again with back-off when the association ends. What is live is replaced as a
 //! whole; a handle that was taken before answers as its lost connection does. A path never registers, acquires or
 //! writes anything by itself.
+//!
+//! An association that its link has superseded is replaced without a lost command: new operations are held, those in
+//! flight complete, and the held ones start on the next association. Opening that first would not do, since a drive
+//! ends a host's association when the host connects again.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -62,6 +66,9 @@ pub(crate) struct Live {
     pub(crate) namespace: Rc<Namespace>,
 }
 
+/// An operation that waits for the next association. It is dropped if there is none.
+pub(crate) type Held = Box<dyn FnOnce(&Live)>;
+
 /// What every path to one namespace has to agree on. Set by the first that connects.
 #[derive(Debug, Default)]
 pub(crate) struct Identity(Cell<Option<(Option<[u8; 16]>, u32)>>);
@@ -100,6 +107,8 @@ struct Shared {
     command_quiesce: Cell<Duration>,
     /// The access state is in doubt: a command was refused, and the log has not been read since.
     in_doubt: Cell<bool>,
+    /// `Some` while the association is being replaced.
+    held: RefCell<Option<Vec<Held>>>,
     /// Wakes the task to look at the access state.
     look: Notify,
     /// Called after any change that may make a path usable or unusable.
@@ -133,6 +142,7 @@ impl Path {
             ana: Cell::new(AnaState::OPTIMIZED),
             command_quiesce: Cell::default(),
             in_doubt: Cell::new(false),
+            held: RefCell::default(),
             look: Notify::new(),
             changed,
         });
@@ -148,6 +158,18 @@ impl Path {
     pub(crate) fn live(&self) -> Option<Live> {
         let live = self.shared.live.borrow().clone()?;
         live.controller.closed_reason().is_none().then_some(live)
+    }
+
+    /// Whether the association is being replaced. New operations should go to [`Self::hold`] then.
+    pub(crate) fn is_replacing(&self) -> bool {
+        self.shared.held.borrow().is_some()
+    }
+
+    /// Starts `operation` when the replacement has succeeded.
+    pub(crate) fn hold(&self, operation: Held) {
+        if let Some(held) = &mut *self.shared.held.borrow_mut() {
+            held.push(operation);
+        }
     }
 
     /// Where it stands now, which its watchers hear of a moment later.
@@ -185,6 +207,7 @@ impl Drop for Path {
     fn drop(&mut self) {
         self.task.abort();
         self.shared.live.replace(None);
+        self.shared.held.take();
     }
 }
 
@@ -249,6 +272,10 @@ async fn keep(path: Rc<Shared>) {
                 let begun = Instant::now();
                 let reason = serve(&path, live, events).await;
                 path.live.replace(None);
+                let Some(reason) = reason else {
+                    tracing::info!(address = %path.options.address, nsid = path.nsid, "replacing the association");
+                    continue;
+                };
                 tracing::warn!(
                     address = %path.options.address, nsid = path.nsid, %reason,
                     "path lost; reconnecting"
@@ -260,6 +287,7 @@ async fn keep(path: Rc<Shared>) {
                 }
             }
             Err(reason) => {
+                path.held.take();
                 // Told once: an address that is down would fill the log.
                 let told = *path.state.borrow() == PathState::Disconnected(reason.clone());
                 if !told {
@@ -278,23 +306,33 @@ async fn keep(path: Rc<Shared>) {
     }
 }
 
-/// Watches a connected path until it ends.
-async fn serve(path: &Shared, live: Live, mut events: Events) -> DisconnectReason {
+/// Watches a connected path until it ends. Returns `None` if it was ended in order to be replaced.
+async fn serve(path: &Shared, live: Live, mut events: Events) -> Option<DisconnectReason> {
+    let mut superseded = pin!(live.controller.superseded());
     let mut closed = pin!(live.controller.closed());
     let mut settled = path.read_ana(&live).await;
     path.command_quiesce.set(live.controller.info().command_quiesce);
     path.live.replace(Some(live.clone()));
+    for operation in path.held.take().into_iter().flatten() {
+        operation(&live);
+    }
     tracing::info!(address = %path.options.address, nsid = path.nsid, ana = ?path.ana.get(), "path up");
     path.set_state(PathState::Connected);
     loop {
         let event = tokio::select! {
-            reason = &mut closed => return reason.into(),
+            reason = &mut closed => return Some(reason.into()),
+            () = &mut superseded => {
+                path.held.replace(Some(Vec::new()));
+                live.controller.drained().await;
+                live.controller.abandon(CloseReason::Disconnected);
+                return None;
+            }
             () = path.look.notified() => Some(AsyncEvent::ANA_CHANGE),
             () = tokio::time::sleep(UNSETTLED_POLL), if !settled => Some(AsyncEvent::ANA_CHANGE),
             event = events.next() => event,
         };
         match event {
-            None => return closed.await.into(),
+            None => return Some(closed.await.into()),
             Some(AsyncEvent::ANA_CHANGE) => {
                 settled = path.read_ana(&live).await;
                 (path.changed)();
@@ -307,7 +345,7 @@ async fn serve(path: &Shared, live: Live, mut events: Events) -> DisconnectReaso
                     Err(AdminError::Lost { .. }) => {}
                     Err(error) => {
                         live.controller.abandon(CloseReason::GivenUp);
-                        return error.into();
+                        return Some(error.into());
                     }
                 }
             }

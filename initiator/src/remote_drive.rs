@@ -5,14 +5,17 @@
 //! is missing says that this incarnation was fenced (`docs/design/overview.md`, "Registration"). Nor does it compare
 //! identifiers: a namespace may have another one after its target has started again, and what a drive is known by is
 //! its label.
+//!
+//! The one exception is an association that its [`Link`](crate::dial::Link) has superseded: operations wait while it is
+//! replaced, which takes one attempt to connect at most.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Io};
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, List};
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction, ReservationStatus, ReservationType};
 use weft_proto::units::{Lba, LbaRange};
 
@@ -70,6 +73,12 @@ impl RemoteDrive {
     #[must_use]
     pub fn controller(&self) -> Option<Rc<Controller>> {
         Some(self.path.live()?.controller)
+    }
+
+    /// Whether operations are being held for an association that replaces the last one.
+    #[must_use]
+    pub fn is_replacing(&self) -> bool {
+        self.path.is_replacing()
     }
 
     /// Registers `key` for this host, replacing whatever key it had, to persist through power loss where the drive
@@ -143,8 +152,19 @@ impl RemoteDrive {
         deadline: Duration,
         ask: impl AsyncFnOnce(Rc<Controller>) -> Result<T, ReservationError>,
     ) -> Result<T, ReservationError> {
-        let controller = self.controller().ok_or(ReservationError::NotConnected)?;
-        match tokio::time::timeout(deadline, ask(controller)).await {
+        let asked = async {
+            let controller = match self.controller() {
+                Some(controller) => controller,
+                None => {
+                    let (sender, replaced) = oneshot::channel();
+                    self.path
+                        .hold(Box::new(|live| drop(sender.send(Rc::clone(&live.controller)))));
+                    replaced.await.map_err(|_| ReservationError::NotConnected)?
+                }
+            };
+            ask(controller).await
+        };
+        match tokio::time::timeout(deadline, asked).await {
             Ok(outcome) => outcome,
             Err(_) => Err(ReservationError::Unknown),
         }
@@ -156,7 +176,17 @@ impl RemoteDrive {
         Some(namespace)
     }
 
-    fn start<T: 'static>(&self, operation: impl FnOnce(&Namespace) -> Io<T>) -> Io<T> {
+    fn start<T: 'static>(&self, operation: impl FnOnce(&Namespace) -> Io<T> + 'static) -> Io<T> {
+        if !self.is_replacing() {
+            return self.start_now(operation);
+        }
+        let (sender, started) = oneshot::channel();
+        self.path
+            .hold(Box::new(|live| drop(sender.send(operation(&live.namespace)))));
+        Io::running(async move { started.await.map_err(|_| BlockError::NotReady)?.await })
+    }
+
+    fn start_now<T: 'static>(&self, operation: impl FnOnce(&Namespace) -> Io<T>) -> Io<T> {
         match self.namespace() {
             Some(namespace) => operation(&namespace),
             None => Io::ready(Err(BlockError::NotReady)),
@@ -174,15 +204,19 @@ impl BlockDevice for RemoteDrive {
     }
 
     fn read(&self, range: LbaRange) -> Io<Bytes> {
-        self.start(|namespace| namespace.read(range))
+        self.start(move |namespace| namespace.read(range))
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
-        self.start(|namespace| namespace.write(start, data, durability))
+        if self.is_replacing() {
+            let data = List::from(data);
+            return self.start(move |namespace| namespace.write(start, &data, durability));
+        }
+        self.start_now(|namespace| namespace.write(start, data, durability))
     }
 
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()> {
-        self.start(|namespace| namespace.write_zeroes(range, deallocate, durability))
+        self.start(move |namespace| namespace.write_zeroes(range, deallocate, durability))
     }
 
     fn deallocate(&self, ranges: Vec<LbaRange>) -> Io<()> {
