@@ -31,6 +31,7 @@ fn map(nodes: u32) -> ClusterMap {
                 data_dir: 0,
                 draining: false,
                 maintenance_until: None,
+                fabric: Default::default(),
                 state: NodeState::Up,
                 incarnation: Some(incarnation),
             },
