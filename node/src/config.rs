@@ -4,6 +4,7 @@
 //! `docs/operating/configuration.md` shows a complete file.
 
 pub(crate) mod addresses;
+pub mod fabric;
 mod paths;
 pub(crate) mod preflight;
 
@@ -160,6 +161,21 @@ pub struct FabricConfig {
     pub polling_us: u64,
     /// The CPU to pin the data thread to, by its Linux number. By default the thread is not pinned.
     pub data_cpu: Option<usize>,
+    /// How NVMe travels between the nodes of a secure cluster.
+    #[serde(skip_serializing_if = "fabric::Transport::is_default")]
+    pub transport: fabric::Transport,
+    /// One or two addresses for other nodes, the preferred one first. By default they use `nvme_listen`.
+    #[serde(
+        deserialize_with = "fabric::address_list",
+        skip_serializing_if = "Vec::is_empty"
+    )]
+    pub listen: Vec<SocketAddr>,
+    /// What other nodes are told in place of each address of `listen`.
+    #[serde(
+        deserialize_with = "fabric::address_list",
+        skip_serializing_if = "Vec::is_empty"
+    )]
+    pub advertise: Vec<SocketAddr>,
 }
 
 impl Default for FabricConfig {
@@ -168,6 +184,9 @@ impl Default for FabricConfig {
             keep_alive_ms: 1000,
             polling_us: SPAN_DEFAULT.as_micros() as u64,
             data_cpu: None,
+            transport: fabric::Transport::default(),
+            listen: Vec::new(),
+            advertise: Vec::new(),
         }
     }
 }
@@ -244,7 +263,17 @@ const KEYS: &[(&str, &[&str])] = &[
             "stall_ms",
         ],
     ),
-    ("fabric", &["keep_alive_ms", "polling_us", "data_cpu"]),
+    (
+        "fabric",
+        &[
+            "keep_alive_ms",
+            "polling_us",
+            "data_cpu",
+            "transport",
+            "listen",
+            "advertise",
+        ],
+    ),
 ];
 
 impl Config {
@@ -366,7 +395,7 @@ impl Config {
             "fabric.polling_us is {}, expected 0 (no polling) to 1000000",
             self.fabric.polling_us
         );
-        Ok(())
+        fabric::check(self)
     }
 }
 

@@ -74,6 +74,7 @@ pub fn list() -> Vec<Metric> {
         weft_security::denials::METRICS,
         weft_target::metrics::METRICS,
         weft_volume::metrics::METRICS,
+        crate::agent::data::network::METRICS,
         health::METRICS,
         METRICS,
     ];

@@ -324,6 +324,13 @@ pub enum Command {
     Drive(DriveCommand),
     /// Changes who may call a secure cluster. Level 4.
     Security(crate::security::SecurityCommand),
+    /// Publishes where a node serves other nodes. Level 4.
+    SetFabricEndpoints {
+        /// The node's live incarnation.
+        by: IncarnationId,
+        /// Replaces the node's endpoints.
+        endpoints: crate::endpoints::FabricEndpoints,
+    },
 }
 
 /// A server as the operator names it.

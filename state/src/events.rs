@@ -241,6 +241,7 @@ impl Command {
             | Self::PublishRoot { .. }
             | Self::FinishTakeover { .. }
             | Self::RaiseLevel { .. }
+            | Self::SetFabricEndpoints { .. }
             | Self::Record(_)
             | Self::Drive(DriveCommand::RecordWriteMark { .. } | DriveCommand::CheckRecovery { .. })
             | Self::StartScrub {

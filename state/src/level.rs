@@ -109,6 +109,7 @@ impl Command {
             Self::Salvage(_) => Level::RECOVERY,
             Self::Drive(_) => Level::RECOVERY,
             Self::Security(_) => Level::SECURITY,
+            Self::SetFabricEndpoints { .. } => Level::SECURITY,
         }
     }
 

@@ -25,6 +25,7 @@
 pub mod capacity;
 pub mod command;
 pub mod constants;
+pub mod endpoints;
 pub mod events;
 pub mod healing;
 pub mod health;
@@ -287,6 +288,7 @@ impl ClusterState {
             Command::Recovery(command) => self.recovery(command),
             Command::Salvage(command) => self.salvage(command),
             Command::Security(command) => self.change_security(command),
+            Command::SetFabricEndpoints { by, endpoints } => self.set_fabric_endpoints(by, endpoints),
             Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }
     }

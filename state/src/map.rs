@@ -15,6 +15,7 @@ use weft_proto::id::{
 use weft_proto::nqn::Nqn;
 
 use crate::constants::Constants;
+use crate::endpoints::FabricEndpoints;
 use crate::healing::Policy;
 use crate::level::Level;
 use crate::recovery::Outdated;
@@ -170,6 +171,9 @@ pub struct Node {
     /// Until this time, in seconds since 1970, its absence starts no rebuild. The leader clears it afterwards.
     #[serde(default)]
     pub maintenance_until: Option<u64>,
+    /// Where other nodes reach it. Level 4.
+    #[serde(default, skip_serializing_if = "FabricEndpoints::is_default")]
+    pub fabric: FabricEndpoints,
 }
 
 impl Node {

@@ -104,6 +104,7 @@ impl ClusterState {
                 data_dir,
                 draining: false,
                 maintenance_until: None,
+                fabric: Default::default(),
             },
         );
         self.map_changed();

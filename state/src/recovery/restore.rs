@@ -90,6 +90,7 @@ impl ClusterState {
                 data_dir: 0,
                 draining: false,
                 maintenance_until: None,
+                fabric: Default::default(),
             });
         }
         state.next = NextIds {

@@ -36,6 +36,7 @@ impl ClusterMap {
             } => *named == node && is_own(incarnation),
             Command::MarkDead { incarnation }
             | Command::RecordRegistrations { incarnation, .. }
+            | Command::SetFabricEndpoints { by: incarnation, .. }
             | Command::Heal(HealCommand::ReleaseQuarantine { incarnation, .. })
             | Command::Drive(
                 DriveCommand::Claim { by: incarnation, .. } | DriveCommand::Release { by: incarnation, .. },

@@ -174,6 +174,7 @@ impl IncarnationStart {
             discovery: self.discovery,
             engine: self.engine,
             keep_alive: Duration::from_millis(self.fabric.keep_alive_ms),
+            network: self.fabric,
             security: self.security,
         };
         let ended = ended.clone();
