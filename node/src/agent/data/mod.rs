@@ -4,6 +4,7 @@
 pub(crate) mod env;
 mod guests;
 mod metadata;
+pub(crate) mod network;
 pub(super) mod persisted_guests;
 mod presenter;
 mod report;
@@ -31,6 +32,7 @@ use weft_incarnation::reach::ReservationKey;
 use weft_metadata::client::MetadataClient;
 use weft_proto::id::{DriveId, NodeId};
 use weft_state::map::{Cluster, ClusterMap, NODES_MAX, Node};
+use weft_state::security::Phase;
 use weft_target::{Registry, RegistryConfig};
 use weft_volume::seams::Env;
 
@@ -39,10 +41,11 @@ use super::drives::local::{LocalDrive, OpenDrives};
 use super::drives::remote_transport::RemoteTransport;
 use super::drives::survey::SurveyedExternal;
 use super::drives::upkeep::Upkeep;
-use crate::config::EngineConfig;
+use crate::config::{EngineConfig, FabricConfig};
 use env::TokioEnv;
 use guests::Guests;
 use metadata::GrpcMetadata;
+use network::Network;
 use presenter::Presenter;
 pub(crate) use report::Sample;
 use report::Sampler;
@@ -91,6 +94,8 @@ pub(crate) struct DataPlaneOptions {
     pub(crate) engine: EngineConfig,
     /// Keep-alive timeout of associations with remote drives.
     pub(crate) keep_alive: Duration,
+    /// The transport and the addresses for other nodes.
+    pub(crate) network: FabricConfig,
     /// This agent's certificate, and whom it trusts.
     pub(crate) security: weft_security::Identity,
 }
@@ -106,8 +111,8 @@ pub(crate) struct DataPlane {
     followed: Rc<Published<Arc<ClusterMap>>>,
     pub(super) data_dir: PathBuf,
     pub(super) keep_alive: Duration,
-    pub(super) security: weft_security::Identity,
     pub(super) fabric: Rc<Fabric>,
+    pub(super) network: Rc<Network>,
     pub(super) presenter: Rc<Presenter>,
     ownership: Rc<Ownership>,
     guests: Guests,
@@ -147,6 +152,7 @@ impl DataPlane {
             engine,
             keep_alive,
             security,
+            network,
         } = options;
         let first = Node::place(node) * CNTLIDS_PER_NODE;
         let registry = Registry::new(RegistryConfig {
@@ -163,7 +169,23 @@ impl DataPlane {
         let fabric = Fabric::new(identity, env.clone());
         tokio::task::spawn_local(restart_after_panic(panicked, fabric.clone()));
         let followed = Published::new(map.borrow().clone());
-        let presenter = Presenter::new(registry.clone(), cluster.id, node, env.clone(), followed.clone());
+        let network = Network::new(
+            cluster.id,
+            node,
+            network,
+            security,
+            map.clone(),
+            followed.clone(),
+        );
+        tokio::task::spawn_local(network.clone().publish(client.clone(), identity.incarnation));
+        let presenter = Presenter::new(
+            registry.clone(),
+            cluster.id,
+            node,
+            env.clone(),
+            followed.clone(),
+            network.dialer(),
+        );
         let upkeep = Upkeep::new(env.clone(), Rc::new(GrpcMetadata(client.clone())));
         let ownership = Ownership::new(Parts {
             cluster: cluster.clone(),
@@ -191,8 +213,8 @@ impl DataPlane {
             followed,
             data_dir,
             keep_alive,
-            security,
             fabric,
+            network,
             presenter,
             ownership,
             guests,
@@ -213,8 +235,7 @@ impl DataPlane {
         // Accept connections only now, after all dead incarnations have been fenced on the local drives.
         let nvme = tokio::net::TcpListener::from_std(nvme).context("nvme_listen")?;
         let discovery = tokio::net::TcpListener::from_std(discovery).context("discovery_listen")?;
-        tokio::task::spawn_local(weft_target::serve(nvme, registry.clone()));
-        tokio::task::spawn_local(weft_target::serve(discovery, registry));
+        data_plane.network.serve(&registry, nvme, discovery, None).await?;
         tokio::task::spawn_local(data_plane.clone().follow());
         tokio::task::spawn_local(data_plane.clone().resolve_target_names());
         let metadata = Rc::new(GrpcMetadata(data_plane.client.clone()));
@@ -233,9 +254,13 @@ impl DataPlane {
         self.fabric.wait_until_fenced().await;
     }
 
-    /// Checks that this node has done its part of a phase of `weft security enable`.
-    pub(crate) async fn is_ready_for(&self, _phase: weft_state::security::Phase) -> Result<(), String> {
-        Ok(())
+    /// Checks whether the data plane lets this node confirm `phase` of `weft security enable`. The check of
+    /// [`Phase::Checking`] connects to every other node, and may take three seconds.
+    ///
+    /// # Errors
+    /// What this node still waits for, with the other node's name and address.
+    pub(crate) async fn is_ready_for(&self, phase: Phase) -> Result<(), String> {
+        self.network.is_ready_for(phase).await
     }
 
     /// The guests of this server.
@@ -256,6 +281,7 @@ impl DataPlane {
             "incarnation": self.fabric.identity().incarnation.to_string(),
             "drives": self.fabric.inspect(),
             "volumes": self.ownership.inspect(),
+            "fabric": self.network.inspect(),
             "guests": self.guests.inspect(),
             "connected_hosts": self.presenter.connected_hosts(),
         })
@@ -279,6 +305,7 @@ impl DataPlane {
             }
             self.followed.replace(map.clone());
             metrics::gauge!(crate::metrics::CLUSTER_LEVEL).set(map.level.0);
+            self.network.update_plans();
             self.follow_drives(&map);
             self.presenter.follow(&map);
             self.ownership.follow(&map);

@@ -16,6 +16,7 @@ use weft_incarnation::forwarding;
 use weft_incarnation::ownership::Observer;
 use weft_incarnation::published::Published;
 use weft_initiator::HostIdentity;
+use weft_initiator::dial::Dialer;
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, NodeId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
@@ -91,6 +92,8 @@ pub(crate) struct Presenter {
     node: NodeId,
     env: Rc<dyn Env>,
     map: Rc<Published<Arc<ClusterMap>>>,
+    /// Reaches the owners of volumes.
+    dialer: Arc<dyn Dialer>,
     volumes: RefCell<BTreeMap<VolumeId, Presented>>,
     /// Volumes with an engine here.
     engines: RefCell<BTreeMap<VolumeId, Engine>>,
@@ -107,6 +110,7 @@ impl Presenter {
         node: NodeId,
         env: Rc<dyn Env>,
         map: Rc<Published<Arc<ClusterMap>>>,
+        dialer: Arc<dyn Dialer>,
     ) -> Rc<Self> {
         gauge!(SILENCED_VOLUMES).set(0);
         Rc::new(Self {
@@ -115,6 +119,7 @@ impl Presenter {
             node,
             env,
             map,
+            dialer,
             volumes: RefCell::default(),
             engines: RefCell::default(),
             drives: RefCell::default(),
@@ -320,6 +325,7 @@ impl Presenter {
         let known = self.volumes.borrow().contains_key(&id);
         if !known {
             let slot = Slot::new(owner_subnqn.clone(), volume_info(volume));
+            slot.set_dialer(Arc::clone(&self.dialer));
             let routed = slot.clone();
             self.add_volume_subsystem(
                 subnqn,

@@ -10,7 +10,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
@@ -21,6 +22,7 @@ use weft_incarnation::forwarding::{
     self, Action, CONNECT_TIMEOUT, ConnectBackoff, Deadline, OnError, Policy, RECONNECT_PAUSE,
 };
 use weft_incarnation::silenced::LeaseLost;
+use weft_initiator::dial::Dialer;
 use weft_initiator::{CloseReason, ConnectOptions, Controller, HostIdentity, Namespace};
 use weft_proto::nqn::Nqn;
 use weft_proto::units::{Lba, LbaRange};
@@ -32,6 +34,9 @@ use crate::metrics::HOST_ERRORS;
 /// Where a volume is served: by a local engine, or by the owner at an NVMe/TCP address.
 pub(crate) type Served = forwarding::Served<Device, SocketAddr>;
 
+/// Pause between attempts to replace an association that still works.
+const REPLACE_RETRY: Duration = Duration::from_millis(200);
+
 /// Reads the clock that tokio's timers follow.
 fn now() -> Instant {
     tokio::time::Instant::now().into_std()
@@ -42,6 +47,8 @@ pub(crate) struct Slot {
     served: RefCell<Served>,
     info: Cell<DeviceInfo>,
     owner_subnqn: Nqn,
+    /// Reaches the owner. Plain TCP is used without one.
+    dialer: RefCell<Option<Arc<dyn Dialer>>>,
     /// Notified when `served` is set.
     changed: Notify,
     /// Raised while the local engine has no lease.
@@ -58,11 +65,17 @@ impl Slot {
             served: RefCell::new(Served::Nowhere),
             info: Cell::new(info),
             owner_subnqn,
+            dialer: RefCell::default(),
             changed: Notify::new(),
             lease_lost: LeaseLost::default(),
             hosts: Cell::new(0),
             host_commands: Cell::new(0),
         })
+    }
+
+    /// Sets how new associations reach the owner.
+    pub(super) fn set_dialer(&self, dialer: Arc<dyn Dialer>) {
+        self.dialer.replace(Some(dialer));
     }
 
     /// Sets where the volume is served, and wakes the commands that wait for a route.
@@ -85,11 +98,15 @@ impl Slot {
     async fn moved_from(&self, address: SocketAddr) {
         loop {
             let changed = self.changed.notified();
-            if !matches!(self.served(), Served::By(owner) if owner == address) {
+            if !self.is_served_by(address) {
                 return;
             }
             changed.await;
         }
+    }
+
+    fn is_served_by(&self, address: SocketAddr) -> bool {
+        matches!(self.served(), Served::By(owner) if owner == address)
     }
 
     /// Records the volume's new size.
@@ -130,6 +147,7 @@ impl Slot {
             policy: Policy::new(kato),
             arrival: arrival.clone(),
             connection: RefCell::default(),
+            draining: RefCell::default(),
             connecting: tokio::sync::Mutex::new(()),
             backoff: ConnectBackoff::default(),
         })))
@@ -155,6 +173,8 @@ struct Route {
     policy: Policy,
     arrival: Arrival,
     connection: RefCell<Option<OwnerConnection>>,
+    /// Associations that have been replaced, and may still have commands in flight.
+    draining: RefCell<Vec<Weak<Controller>>>,
     /// Held during a connection attempt.
     connecting: tokio::sync::Mutex<()>,
     backoff: ConnectBackoff,
@@ -176,6 +196,9 @@ impl Route {
         if let Some(connection) = self.connection.take() {
             connection.controller.abandon(CloseReason::GivenUp);
         }
+        for controller in self.draining.take().iter().filter_map(Weak::upgrade) {
+            controller.abandon(CloseReason::GivenUp);
+        }
     }
 
     /// Connects to the owner in the host's name, one attempt at a time. Returns whether there is a connection now.
@@ -188,12 +211,20 @@ impl Route {
             return false;
         }
         drop(self.connection.take());
+        let connection = self.open(address).await;
+        self.connection.replace(connection);
+        self.connection.borrow().is_some()
+    }
+
+    /// Opens an association with the owner. The caller holds `connecting`, and stores the result before it lets go.
+    async fn open(self: &Rc<Self>, address: SocketAddr) -> Option<OwnerConnection> {
         let mut options = ConnectOptions::new(address, self.slot.owner_subnqn.clone(), self.host.clone());
+        options.dialer = self.slot.dialer.borrow().clone();
         options.kato = self.policy.forward_kato();
         options.connect_timeout = CONNECT_TIMEOUT;
         let connected = tokio::select! {
             connected = Controller::connect(options) => connected,
-            () = self.slot.moved_from(address) => return false,
+            () = self.slot.moved_from(address) => return None,
         };
         let controller = match connected {
             Ok(controller) => controller,
@@ -205,18 +236,51 @@ impl Route {
                     "cannot connect to the volume's owner; commands wait for the next attempt"
                 );
                 self.backoff.record_failure(now());
-                return false;
+                return None;
             }
         };
-        let Ok(namespace) = controller.namespace(1).await else {
-            return false;
-        };
-        *self.connection.borrow_mut() = Some(OwnerConnection {
+        let namespace = controller.namespace(1).await.ok()?;
+        let (closed, superseded) = (controller.closed(), controller.superseded());
+        let (route, old) = (Rc::downgrade(self), Rc::downgrade(&controller));
+        tokio::task::spawn_local(async move {
+            tokio::select! {
+                _ = closed => return,
+                () = superseded => {}
+            }
+            if let Some((route, old)) = route.upgrade().zip(old.upgrade()) {
+                route.replace(address, old).await;
+            }
+        });
+        Some(OwnerConnection {
             address,
             controller,
             namespace,
-        });
-        true
+        })
+    }
+
+    /// Replaces the association `old` without failing a command: it serves until the new one does, and ends when its
+    /// last command has completed.
+    async fn replace(self: Rc<Self>, address: SocketAddr, old: Rc<Controller>) {
+        let is_current = || {
+            let connection = self.connection.borrow();
+            connection
+                .as_ref()
+                .is_some_and(|own| Rc::ptr_eq(&own.controller, &old))
+        };
+        while is_current() {
+            let one_at_a_time = self.connecting.lock().await;
+            let new = self.open(address).await;
+            let is_needed = old.closed_reason().is_none() && self.slot.is_served_by(address);
+            if new.is_none() && is_needed {
+                drop(one_at_a_time);
+                sleep(REPLACE_RETRY).await;
+            } else if is_current() {
+                self.connection.replace(new);
+                self.draining.borrow_mut().push(Rc::downgrade(&old));
+            }
+        }
+        old.drained().await;
+        old.abandon(CloseReason::Disconnected);
     }
 
     /// Waits for a device that takes the command, or for the command to be refused.

@@ -496,6 +496,7 @@ impl DataPlane {
                 hostid: self.fabric.identity().host_id,
             };
             let mut options = ConnectOptions::new(address, subnqn, host);
+            options.dialer = external.is_none().then(|| self.network.dialer());
             options.kato = self.keep_alive;
             // The lease depends on Reservation Reports, which must not wait behind a rebuild's data.
             options.reservation_queue = true;

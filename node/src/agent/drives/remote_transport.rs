@@ -95,7 +95,7 @@ impl Connection {
     /// Whether the expected drive is connected. `None` if the label has not been read on the current controller yet.
     fn is_expected_drive(&self) -> Option<bool> {
         let Some(controller) = self.drive.controller() else {
-            return Some(false);
+            return Some(self.uuid.is_none() && self.drive.is_replacing());
         };
         if self.uuid.is_none() {
             return Some(true);

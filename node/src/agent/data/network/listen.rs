@@ -1,0 +1,182 @@
+//! The NVMe listeners: the ports for hosts, and the fabric addresses with their TCP and UDP sockets.
+
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use futures_util::future::LocalBoxFuture;
+use tokio::net::{TcpListener, TcpStream};
+use weft_security::Denial;
+use weft_target::Registry;
+use weft_target::accept::{Accepted, Acceptor, serve_stream, serve_with};
+use weft_transport::{ALPN_QUIC, ALPN_TCP, ALPN_TLS, hello, quic, tls};
+
+use super::Network;
+use super::gate::{Party, deny};
+use crate::config::fabric::Transport;
+
+/// Interval at which a fabric address is tried again that this machine does not have.
+const BIND_RETRY: Duration = Duration::from_secs(2);
+
+/// The acceptor of one TCP listener.
+#[derive(Clone)]
+struct Port {
+    network: Rc<Network>,
+    serves_members: bool,
+    serves_hosts: bool,
+    /// The handshake of hosts, if there is one.
+    hosts: Option<Rc<dyn Acceptor>>,
+}
+
+impl Network {
+    /// Starts to serve `registry`. `hosts` gets every connection to `nvme` and `discovery` that is no member's, with all
+    /// its bytes unread.
+    ///
+    /// # Errors
+    /// An address is in use, or this machine has none of the fabric addresses.
+    pub(in crate::agent::data) async fn serve(
+        self: &Rc<Self>,
+        registry: &Rc<Registry>,
+        nvme: TcpListener,
+        discovery: TcpListener,
+        hosts: Option<Rc<dyn Acceptor>>,
+    ) -> anyhow::Result<()> {
+        let is_shared = self.config.listen.is_empty();
+        if is_shared {
+            let address = nvme.local_addr()?;
+            self.serve_quic(registry, address)
+                .with_context(|| format!("listen for QUIC on UDP {address} (nvme_listen)"))?;
+        }
+        let mut absent = Vec::new();
+        for &address in &self.config.listen {
+            match self.serve_fabric(registry, address).await {
+                // One network may be down while the server starts.
+                Err(error)
+                    if error.kind() == io::ErrorKind::AddrNotAvailable
+                        && absent.len() + 1 < self.config.listen.len() =>
+                {
+                    tracing::error!(%address, %error, "cannot listen on a fabric address; retrying");
+                    absent.push(address);
+                }
+                served => served.with_context(|| format!("listen on {address} (fabric.listen)"))?,
+            }
+        }
+        for address in absent {
+            let (this, registry) = (Rc::clone(self), Rc::clone(registry));
+            tokio::task::spawn_local(async move {
+                while this.serve_fabric(&registry, address).await.is_err() {
+                    tokio::time::sleep(BIND_RETRY).await;
+                }
+                tracing::info!(%address, "listening on the fabric address");
+            });
+        }
+        for (listener, serves_members) in [(nvme, is_shared), (discovery, false)] {
+            let port = Port {
+                network: Rc::clone(self),
+                serves_members,
+                serves_hosts: true,
+                hosts: hosts.clone(),
+            };
+            tokio::task::spawn_local(serve_with(listener, Rc::clone(registry), Rc::new(port)));
+        }
+        Ok(())
+    }
+
+    async fn serve_fabric(self: &Rc<Self>, registry: &Rc<Registry>, address: SocketAddr) -> io::Result<()> {
+        let listener = TcpListener::bind(address).await?;
+        self.serve_quic(registry, address)?;
+        let port = Port {
+            network: Rc::clone(self),
+            serves_members: true,
+            serves_hosts: false,
+            hosts: None,
+        };
+        tokio::task::spawn_local(serve_with(listener, Rc::clone(registry), Rc::new(port)));
+        Ok(())
+    }
+
+    /// Does nothing unless this node's transport is QUIC.
+    fn serve_quic(self: &Rc<Self>, registry: &Rc<Registry>, address: SocketAddr) -> io::Result<()> {
+        if self.config.transport != Transport::Quic {
+            return Ok(());
+        }
+        let config = self.security.server_config(&[ALPN_QUIC]);
+        let listener = quic::Listener::new(UdpSocket::bind(address)?, config)?;
+        let (this, registry) = (Rc::clone(self), Rc::clone(registry));
+        tokio::task::spawn_local(async move {
+            while let Some(handshake) = listener.accept().await {
+                tokio::task::spawn_local(Rc::clone(&this).serve_connection(Rc::clone(&registry), handshake));
+            }
+            tracing::error!(%address, "the QUIC listener has failed; restart the agent");
+        });
+        Ok(())
+    }
+
+    async fn serve_connection(self: Rc<Self>, registry: Rc<Registry>, handshake: quic::Handshake) {
+        let from = handshake.peer();
+        let completed = handshake.complete(|chain| self.gate.authenticate(from, chain));
+        let completed = completed.await.inspect_err(|error| note_failure(from, error));
+        let Ok((connection, party)) = completed else {
+            return;
+        };
+        while let Some(stream) = connection.accept().await {
+            let authorizer = Some(self.gate.authorizer(from, party.clone()));
+            let accepted = Accepted { stream, authorizer };
+            tokio::task::spawn_local(serve_stream(accepted, from, Rc::clone(&registry)));
+        }
+    }
+}
+
+/// Counts a handshake that TLS itself has ended, for example because the peer does not trust this node.
+fn note_failure(from: SocketAddr, error: &io::Error) {
+    if error.kind() == io::ErrorKind::InvalidData {
+        deny(
+            from,
+            &Denial::Handshake(error.to_string().escape_debug().to_string()),
+        );
+    }
+}
+
+impl Port {
+    async fn handshake(self, socket: TcpStream, from: SocketAddr) -> io::Result<Accepted> {
+        let Network {
+            gate,
+            security,
+            config,
+            ..
+        } = &*self.network;
+        let (stream, party) = if hello::is_member(&socket).await? {
+            // The server's order decides, so plain bytes follow only if both nodes are set to `tcp`.
+            let alpn: &[&[u8]] = match config.transport {
+                Transport::Tcp => &[ALPN_TCP, ALPN_TLS],
+                Transport::Tls | Transport::Quic => &[ALPN_TLS],
+            };
+            let accepted = tls::accept(socket, security.server_config(alpn), |chain| {
+                let party = gate.authenticate(from, chain)?;
+                let denial =
+                    || Denial::Forbidden("this port is for hosts; nodes use the fabric addresses".to_owned());
+                self.serves_members
+                    .then_some(party)
+                    .ok_or_else(|| deny(from, &denial()))
+            });
+            accepted.await.inspect_err(|error| note_failure(from, error))?
+        } else if let Some(hosts) = &self.hosts {
+            let Accepted { stream, authorizer } = hosts.accept(socket, from).await?;
+            (stream, Party::Host(authorizer))
+        } else if self.serves_hosts {
+            (socket.into(), Party::Host(None))
+        } else {
+            (socket.into(), Party::Anonymous)
+        };
+        let authorizer = Some(gate.authorizer(from, party));
+        Ok(Accepted { stream, authorizer })
+    }
+}
+
+impl Acceptor for Port {
+    fn accept(&self, socket: TcpStream, from: SocketAddr) -> LocalBoxFuture<'static, io::Result<Accepted>> {
+        Box::pin(self.clone().handshake(socket, from))
+    }
+}
