@@ -11,6 +11,7 @@
 //!
 //! `fuzz/run SECONDS` runs all of them.
 
+pub mod auth;
 pub mod command;
 pub mod credential;
 pub mod guest;

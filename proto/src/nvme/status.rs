@@ -116,6 +116,8 @@ statuses! {
     CONNECT_RESTART_DISCOVERY = 1, 0x83;
     /// Connect Invalid Host (fabrics).
     CONNECT_INVALID_HOST = 1, 0x84;
+    /// Authentication Required (fabrics).
+    AUTHENTICATION_REQUIRED = 1, 0x91;
     /// Invalid Queue Type (fabrics).
     INVALID_QUEUE_TYPE = 1, 0x85;
 
