@@ -485,6 +485,7 @@ impl Ownership {
 fn describe(map: &ClusterMap, volume: &Volume) -> Option<Description> {
     (map.level >= Level::RECOVERY).then(|| Description {
         name: volume.name.clone(),
-        record: serde_json::to_vec(&VolumeRecord::of(volume)).expect("a record has only strings and numbers"),
+        record: serde_json::to_vec(&VolumeRecord::in_map(map, volume))
+            .expect("a record has only strings and numbers"),
     })
 }

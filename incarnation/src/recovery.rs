@@ -287,9 +287,14 @@ fn examine(
                 block_bytes,
                 pool: topology.catalog.pools[0].id,
                 allowed_hosts: BTreeSet::new(),
+                authentication: BTreeMap::new(),
             }
         }
     };
+    if topology.has_labelled_catalog {
+        // The root of a volume without an owner may still name a secret that was removed long ago.
+        record.authentication.clear();
+    }
     if newer.values().any(|other| other.record.subnqn == record.subnqn) {
         record.subnqn = derived_nqn();
     }

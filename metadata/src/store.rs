@@ -308,6 +308,7 @@ pub(crate) fn fuzz_seeds(state: &ClusterState) -> [Vec<u8>; 3] {
         next: state.next,
         retired_nqns: state.retired_nqns.clone(),
         security: state.security.clone(),
+        secrets: state.secrets.clone(),
     };
     let snapshot = SnapshotBody {
         applied: applied.clone(),

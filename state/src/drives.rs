@@ -216,6 +216,7 @@ impl ClusterState {
         };
         drive.state = DriveState::Removed;
         let recorded = std::mem::take(&mut drive.registrations);
+        self.forget_target_of(id);
         self.chunks.remove(&id);
         self.touched.drives.insert(id);
         for incarnation in recorded.into_keys() {

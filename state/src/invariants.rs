@@ -35,6 +35,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         quarantine_tickets_are_unique,
         drives_know_their_grants,
         the_trust_list_is_usable,
+        crate::secrets::the_map_describes_the_secrets,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(state))

@@ -35,6 +35,8 @@ pub(super) struct Topology {
     pub(super) ids: BTreeMap<DriveUuid, DriveId>,
     /// The catalog came from a label or a map, and so lists the drives that are missing.
     is_known: bool,
+    /// The catalog came from a label.
+    pub(super) has_labelled_catalog: bool,
 }
 
 pub(super) fn random_uuid(env: &dyn Env) -> [u8; 16] {
@@ -54,9 +56,11 @@ impl Topology {
         let known = labelled
             .max_by_key(|catalog| (catalog.cluster.generation, catalog.version))
             .cloned();
+        let has_labelled_catalog = known.is_some();
         let known = known.or_else(|| Catalog::of(hint.as_ref()?, None));
         let mut this = Self {
             is_known: known.is_some(),
+            has_labelled_catalog,
             catalog: known.unwrap_or_else(|| blank_catalog(env, survey)),
             hint,
             missing: BTreeSet::new(),
@@ -273,6 +277,7 @@ fn blank_catalog(env: &dyn Env, survey: &Survey) -> Catalog {
         constants: Constants::INITIAL,
         volumes: BTreeSet::new(),
         last_volume: VolumeId(0),
+        authentication: BTreeMap::new(),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A later release may add fields, which this one ignores. It must not remove or redefine any.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, DriveUuid, MapVersion, NodeId, PoolId, VolumeId};
@@ -11,6 +11,7 @@ use weft_proto::nqn::Nqn;
 use crate::constants::Constants;
 use crate::healing::Policy;
 use crate::map::{Cluster, ClusterMap, DriveClass, DriveHome, DriveState, Phase, Pool, Volume};
+use crate::secrets::{Holder, Requirement};
 
 /// The part of the map that describes the cluster and seldom changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +37,9 @@ pub struct Catalog {
     /// Whether the cluster requires certificates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_secure: bool,
+    /// Who has to authenticate. The drives hold none of the secrets.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub authentication: BTreeMap<Holder, Requirement>,
 }
 
 /// A server in a [`Catalog`].
@@ -113,6 +117,7 @@ impl Catalog {
                 .chain(last_volume)
                 .max()
                 .unwrap_or(VolumeId(0)),
+            authentication: requirements(map, map.secrets.keys().cloned()),
         })
     }
 
@@ -142,10 +147,23 @@ pub struct VolumeRecord {
     pub block_bytes: u32,
     pub pool: PoolId,
     pub allowed_hosts: BTreeSet<Nqn>,
+    /// The allowed hosts that have to authenticate, for a recovery that finds no catalog.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub authentication: BTreeMap<Holder, Requirement>,
 }
 
 impl VolumeRecord {
-    /// Returns the record of `volume`.
+    /// Returns the record of `volume`, with what `map` requires of its hosts.
+    #[must_use]
+    pub fn in_map(map: &ClusterMap, volume: &Volume) -> Self {
+        let hosts = volume.allowed_hosts.iter().cloned().map(Holder::Host);
+        Self {
+            authentication: requirements(map, hosts),
+            ..Self::of(volume)
+        }
+    }
+
+    /// Returns the record of `volume`, without [`Self::authentication`].
     #[must_use]
     pub fn of(volume: &Volume) -> Self {
         Self {
@@ -154,6 +172,15 @@ impl VolumeRecord {
             block_bytes: volume.block_bytes,
             pool: volume.pool,
             allowed_hosts: volume.allowed_hosts.clone(),
+            authentication: BTreeMap::new(),
         }
     }
+}
+
+fn requirements(map: &ClusterMap, holders: impl Iterator<Item = Holder>) -> BTreeMap<Holder, Requirement> {
+    let required = |holder| Some((map.secrets.get(&holder)?.required.clone(), holder));
+    holders
+        .filter_map(required)
+        .map(|(required, holder)| (holder, required))
+        .collect()
 }

@@ -137,6 +137,7 @@ impl ClusterState {
         state.map.pools = catalog.pools.into_iter().map(|pool| (pool.id, pool)).collect();
         state.map.policy = catalog.policy;
         state.map.constants = catalog.constants;
+        state.restore_requirements(catalog.authentication);
         state.map_changed();
         let mut violations = invariants::violations(&state);
         violations.extend(invariants::violations_between(self, &state));
@@ -216,6 +217,7 @@ impl ClusterState {
             ..VolumeLayout::default()
         };
         self.insert_band(root_band);
+        self.restore_requirements(record.authentication);
         self.map_changed();
         Ok(Reply::Applied)
     }

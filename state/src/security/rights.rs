@@ -194,6 +194,7 @@ fn is_administrators(command: &Command) -> bool {
             | Command::SetGeometry { .. }
             | Command::SetPin { .. }
             | Command::StartScrub { .. }
+            | Command::Secret(_)
             | Command::Heal(
                 HealCommand::SetOut { .. }
                     | HealCommand::SetDraining { .. }

@@ -1,0 +1,215 @@
+//! How secrets change.
+
+use std::collections::BTreeMap;
+
+use weft_proto::id::{DriveId, MapVersion};
+
+use super::{
+    DH_GROUP_DEFAULT, HOLDERS_MAX, Held, Holder, Kind, Kinds, Requirement, SecretChange, SecretCommand,
+    SecretSet, SecretStatus, list,
+};
+use crate::map::DriveState;
+use crate::{ClusterState, Level, Refusal, Reply, invalid};
+
+/// More than either format needs, which is 103 bytes.
+const SECRET_BYTES_MAX: usize = 128;
+/// A host name and a port.
+const ADDRESS_BYTES_MAX: usize = 260;
+/// The DHgID of ffdhe8192.
+const DH_GROUP_MAX: u8 = 5;
+
+/// One holder's part of the state, while it is being changed.
+#[derive(Clone, PartialEq)]
+struct Entry {
+    required: Requirement,
+    current: SecretSet,
+    previous: SecretSet,
+}
+
+impl Entry {
+    fn new(required: Requirement) -> Self {
+        Self {
+            required,
+            current: SecretSet::new(),
+            previous: SecretSet::new(),
+        }
+    }
+
+    /// Returns the stored secrets that `secrets` would replace.
+    fn replaced_by(&self, secrets: &SecretSet) -> SecretSet {
+        let mut replaced = self.current.clone();
+        replaced.retain(|kind, old| secrets.get(kind).is_some_and(|new| new != old));
+        replaced
+    }
+
+    fn change(&mut self, holder: &Holder, change: SecretChange) -> Result<(), Refusal> {
+        let refuse = |reason: String| Err(invalid("secrets", &format!("{holder} {reason}")));
+        match change {
+            SecretChange::Set {
+                secrets,
+                replace,
+                dh_group,
+            } => {
+                let replaced = self.replaced_by(&secrets);
+                if !replaced.is_empty() {
+                    if !replace {
+                        let kinds = list(replaced.keys());
+                        return refuse(format!(
+                            "already has another {kinds}; rotate it, or replace it at once"
+                        ));
+                    }
+                    self.previous.clear();
+                }
+                self.required.kinds.extend(secrets.keys());
+                self.required.dh_group = dh_group.unwrap_or(self.required.dh_group);
+                self.current.extend(secrets);
+            }
+            SecretChange::Rotate(secrets) => {
+                if let Some(kind) = secrets.keys().find(|kind| !self.current.contains_key(kind)) {
+                    return refuse(format!("has no {kind} to rotate; set one first"));
+                }
+                let replaced = self.replaced_by(&secrets);
+                if replaced.is_empty() {
+                    return Ok(());
+                }
+                if !self.previous.is_empty() {
+                    return refuse("is in a rotation already; finish or cancel that first".into());
+                }
+                // A controller tells by the host secret which controller secret the host expects.
+                if replaced.contains_key(&Kind::Controller) && !replaced.contains_key(&Kind::Host) {
+                    return refuse("needs a new host secret along with a new controller secret".into());
+                }
+                self.previous = replaced;
+                self.current.extend(secrets);
+            }
+            SecretChange::FinishRotation => self.previous.clear(),
+            SecretChange::CancelRotation => self.current.append(&mut self.previous),
+            SecretChange::Remove(kinds) => {
+                self.required.kinds.retain(|kind| !kinds.contains(kind));
+                self.current.retain(|kind, _| !kinds.contains(kind));
+                self.previous.retain(|kind, _| !kinds.contains(kind));
+            }
+        }
+        self.check(holder).or_else(|reason| refuse(reason.into()))
+    }
+
+    fn check(&self, holder: &Holder) -> Result<(), &'static str> {
+        let has = |kind| self.required.kinds.contains(&kind);
+        let host = self.current.get(&Kind::Host);
+        if has(Kind::Controller) && !has(Kind::Host) {
+            return Err("cannot have a controller secret without a host secret");
+        }
+        if host.is_some() && host == self.current.get(&Kind::Controller) {
+            return Err("needs a controller secret that differs from its host secret");
+        }
+        if self.required.dh_group > DH_GROUP_MAX {
+            return Err("cannot use an unknown DH group");
+        }
+        if let Holder::Target { address, .. } = holder {
+            if has(Kind::TlsPsk) {
+                return Err("cannot have a TLS PSK, because agents do not use TLS with external drives");
+            }
+            if address.len() > ADDRESS_BYTES_MAX {
+                return Err("needs an address of at most 260 bytes");
+            }
+        }
+        let is_well_formed = self.current.iter().all(|(kind, secret)| {
+            let prefix = if *kind == Kind::TlsPsk {
+                "NVMeTLSkey-1:"
+            } else {
+                "DHHC-1:"
+            };
+            // Clients put the text into shell commands.
+            let is_plain = |c: char| c.is_ascii_alphanumeric() || "-:+/=".contains(c);
+            let text = secret.expose();
+            text.starts_with(prefix) && text.len() <= SECRET_BYTES_MAX && text.chars().all(is_plain)
+        });
+        is_well_formed
+            .then_some(())
+            .ok_or("needs secrets in the formats of nvme-cli")
+    }
+}
+
+impl ClusterState {
+    pub(crate) fn change_secrets(&mut self, command: SecretCommand) -> Result<Reply, Refusal> {
+        let SecretCommand { holder, change } = command;
+        let before = match (self.map.secrets.get(&holder), self.secrets.get(&holder)) {
+            (Some(status), Some(held)) => Entry {
+                required: status.required.clone(),
+                current: held.current.clone(),
+                previous: held.previous.clone(),
+            },
+            _ => Entry::new(Requirement {
+                kinds: Kinds::new(),
+                dh_group: DH_GROUP_DEFAULT,
+            }),
+        };
+        let mut entry = before.clone();
+        entry.change(&holder, change)?;
+        let is_new = before.required.kinds.is_empty();
+        if entry == before || is_new && entry.required.kinds.is_empty() {
+            return Ok(Reply::Unchanged);
+        }
+        if is_new && self.secrets.len() >= HOLDERS_MAX {
+            let reason = format!("at most {HOLDERS_MAX} hosts and targets can have them; remove unused ones");
+            return Err(invalid("secrets", &reason));
+        }
+        self.store_secrets(holder, entry);
+        Ok(self.reply_to_change(true))
+    }
+
+    /// The caller says that the map changed.
+    fn store_secrets(&mut self, holder: Holder, entry: Entry) {
+        let Entry {
+            required,
+            current,
+            previous,
+        } = entry;
+        if required.kinds.is_empty() {
+            self.map.secrets.remove(&holder);
+            self.secrets.remove(&holder);
+            return;
+        }
+        let version = MapVersion(self.map.version.0 + 1);
+        let lost = required.kinds.iter().filter(|kind| !current.contains_key(kind));
+        let status = SecretStatus {
+            lost: lost.copied().collect(),
+            rotating: previous.keys().copied().collect(),
+            required,
+            version,
+        };
+        self.map.secrets.insert(holder.clone(), status);
+        let held = Held {
+            current,
+            previous,
+            version,
+        };
+        self.secrets.insert(holder, held);
+    }
+
+    /// Restores what the drives say about who has to authenticate. The secrets themselves are lost. The caller says
+    /// that the map changed.
+    pub(crate) fn restore_requirements(&mut self, requirements: BTreeMap<Holder, Requirement>) {
+        for (holder, required) in requirements {
+            if self.map.level >= Level::SECURITY && !self.secrets.contains_key(&holder) {
+                self.store_secrets(holder, Entry::new(required));
+            }
+        }
+    }
+
+    /// Drops the secrets of a removed drive's target if it has no other drives. The caller says that the map changed.
+    pub(crate) fn forget_target_of(&mut self, removed: DriveId) {
+        let drives = &self.map.drives;
+        let Some(target) = drives
+            .get(&removed)
+            .and_then(|drive| Holder::of_drive(&drive.home))
+        else {
+            return;
+        };
+        let mut remaining = drives.values().filter(|drive| drive.state != DriveState::Removed);
+        if remaining.all(|drive| Holder::of_drive(&drive.home).as_ref() != Some(&target)) {
+            self.map.secrets.remove(&target);
+            self.secrets.remove(&target);
+        }
+    }
+}
