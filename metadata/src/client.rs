@@ -391,6 +391,18 @@ impl MetadataClient {
         }
     }
 
+    /// Returns the secrets of all hosts and external targets.
+    ///
+    /// # Errors
+    /// [`ClientError`]; a refusal below level 4.
+    pub async fn host_secrets(&self) -> Result<weft_state::secrets::Secrets, ClientError> {
+        self.require_level(Level::SECURITY).await?;
+        match self.query(Query::HostSecrets).await? {
+            Answer::HostSecrets(secrets) => Ok(secrets),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
     /// The map as it changes; version 0 until the first has come. Ends when the receiver and its clones are dropped.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {

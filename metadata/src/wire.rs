@@ -83,6 +83,8 @@ pub(crate) enum Query {
     Events { after: Option<u64>, limit: u32 },
     /// The leader's assessment of the cluster.
     Health,
+    /// The secrets of all hosts and external targets.
+    HostSecrets,
 }
 
 /// What a query answers, in the same order.
@@ -102,6 +104,8 @@ pub(crate) enum Answer {
     Events(Vec<Event>),
     /// To [`Query::Health`].
     Health(Box<ClusterHealth>),
+    /// To [`Query::HostSecrets`].
+    HostSecrets(weft_state::secrets::Secrets),
 }
 
 /// The Raft group and the space, for people and for metrics.

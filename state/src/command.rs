@@ -331,6 +331,8 @@ pub enum Command {
         /// Replaces the node's endpoints.
         endpoints: crate::endpoints::FabricEndpoints,
     },
+    /// Changes the secrets of a host or an external target. Level 4.
+    Secret(crate::secrets::SecretCommand),
 }
 
 /// A server as the operator names it.

@@ -9,6 +9,7 @@
 mod changes;
 mod observations;
 mod salvage;
+mod secrets;
 mod security;
 #[cfg(test)]
 mod tests;
@@ -331,6 +332,7 @@ impl ClusterState {
                 stamp.time,
             ));
         }
+        drafts.extend(secrets::between(&before, &self.map));
         for observation in &stamp.observations {
             drafts.extend(head.observe(&self.map, observation));
         }

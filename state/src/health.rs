@@ -6,6 +6,7 @@ mod check;
 mod drives;
 mod nodes;
 mod pools;
+mod secrets;
 mod security;
 #[cfg(test)]
 mod tests;
@@ -156,6 +157,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     nodes::check_releases(map, reports, &mut found);
     nodes::check_voters(map, reports, raft, &mut found);
     security::check(state, unix_now, &mut found);
+    secrets::check(map, &mut found);
     let pools = pools::assess_all(state, reports, &mut found);
     ClusterHealth::new(found, volumes, pools)
 }

@@ -110,6 +110,7 @@ impl Command {
             Self::Drive(_) => Level::RECOVERY,
             Self::Security(_) => Level::SECURITY,
             Self::SetFabricEndpoints { .. } => Level::SECURITY,
+            Self::Secret(_) => Level::SECURITY,
         }
     }
 

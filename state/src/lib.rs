@@ -42,6 +42,7 @@ pub mod report;
 pub mod reserve;
 pub mod salvage;
 pub mod scrub;
+pub mod secrets;
 pub mod security;
 pub mod space;
 pub mod subsystems;
@@ -90,6 +91,9 @@ pub struct ClusterState {
     /// Authorities and registered keys. Stored with the map, which changes with them.
     #[serde(default, skip_serializing_if = "security::Security::is_unused")]
     pub security: security::Security,
+    /// The secrets of hosts and external targets. Stored with the map, which changes whenever they do.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: secrets::Secrets,
     /// Parts changed since they were last taken.
     #[serde(skip)]
     touched: Touched,
@@ -289,6 +293,7 @@ impl ClusterState {
             Command::Salvage(command) => self.salvage(command),
             Command::Security(command) => self.change_security(command),
             Command::SetFabricEndpoints { by, endpoints } => self.set_fabric_endpoints(by, endpoints),
+            Command::Secret(command) => self.change_secrets(command),
             Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }
     }

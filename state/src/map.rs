@@ -57,6 +57,9 @@ pub struct ClusterMap {
     /// Whether certificates are required, and the version of the trust list.
     #[serde(default, skip_serializing_if = "Summary::is_open")]
     pub security: Summary,
+    /// The hosts and external targets that have secrets. The secrets are not in the map.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<crate::secrets::Holder, crate::secrets::SecretStatus>,
 }
 
 impl Default for ClusterMap {
@@ -74,6 +77,7 @@ impl Default for ClusterMap {
             policy: Policy::default(),
             outdated: None,
             security: Summary::default(),
+            secrets: BTreeMap::new(),
         }
     }
 }

@@ -4,6 +4,7 @@
 mod healing;
 pub(crate) mod judge;
 mod recovery;
+mod secrets;
 
 use std::collections::BTreeSet;
 
@@ -265,6 +266,7 @@ pub fn envelope_seeds() -> Vec<(u8, Vec<u8>)> {
         .into_iter()
         .chain(healing::commands())
         .chain(recovery::commands())
+        .chain(secrets::commands())
     {
         let proposed = Proposed::Command(Box::new(command));
         seeds.push((5, envelope::seal(Kind::PROPOSAL, &proposed)));

@@ -295,6 +295,7 @@ impl ClientService {
             Query::Events { after, limit } => {
                 Answer::Events(shared.read(|state| state.history.list(after, limit as usize)))
             }
+            Query::HostSecrets => Answer::HostSecrets(shared.read(|state| state.secrets.clone())),
             Query::Status => Answer::Status(Box::new(shared.read(|state| self.status(state)))),
             Query::Health => {
                 let monitor = Monitor {

@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use weft_proto::id::{DriveId, VolumeId};
+use weft_state::secrets::Secrets;
 use weft_state::security::Security;
 use weft_state::subsystems::RetiredNqns;
 use weft_state::{ClusterMap, ClusterState, Level, NextIds, Touched};
@@ -55,6 +56,8 @@ pub(super) struct MapPart {
     pub(super) retired_nqns: RetiredNqns,
     #[serde(default, skip_serializing_if = "Security::is_unused")]
     pub(super) security: Security,
+    #[serde(default, skip_serializing_if = "Secrets::is_empty")]
+    pub(super) secrets: Secrets,
 }
 
 /// The database with its tree. As long as one of these lives, no other member is started on the same files.
@@ -153,6 +156,7 @@ impl Changes {
             (state.map, state.next) = (all.map.clone(), all.next);
             state.retired_nqns = all.retired_nqns.clone();
             state.security = all.security.clone();
+            state.secrets = all.secrets.clone();
         }
         let drives = touched.drives.iter();
         state.chunks = drives
@@ -224,6 +228,7 @@ impl Changes {
                 next: state.next,
                 retired_nqns: std::mem::take(&mut state.retired_nqns),
                 security: std::mem::take(&mut state.security),
+                secrets: std::mem::take(&mut state.secrets),
             };
             batch.insert(KEY_MAP, envelope::seal_at(level, Kind::PART, &part));
         }
@@ -328,6 +333,7 @@ fn load(tree: &sled::Tree, log_end: Option<LogId>) -> io::Result<Inner> {
         let part: MapPart = envelope::open(Kind::PART, &part)?;
         (state.map, state.next, state.retired_nqns) = (part.map, part.next, part.retired_nqns);
         state.security = part.security;
+        state.secrets = part.secrets;
     }
     for pair in tree.scan_prefix([PREFIX_DRIVE]) {
         let (key, part) = pair.map_err(unreadable)?;

@@ -106,6 +106,7 @@ codes! {
     VolumeUnavailable = "volume_unavailable", "unavailable volumes";
     DataDamaged = "data_damaged", "volumes with damage that could not be repaired";
     BlocksLost = "blocks_lost", "salvaged volumes with blocks that read as errors";
+    SecretLost = "secret_lost", "hosts and external targets whose secrets were lost in a recovery";
     VolumeCritical = "volume_critical", "critical volumes, with no failure to spare";
     VolumeDegraded = "volume_degraded", "degraded volumes";
     SharedDomain = "shared_domain", "volumes with several shards of a stripe in one failure domain";
@@ -142,6 +143,7 @@ codes! {
     CertificateExpiring = "certificate_expiring", "nodes whose certificate expires soon";
     CredentialExpiring = "credential_expiring", "credentials that expire soon";
     AuthorityExposed = "authority_exposed", "a removed node may have the key of an authority that cannot be rotated";
+    SecretRotating = "secret_rotating", "hosts and external targets whose former secrets are still valid";
     MixedVersions = "mixed_versions", "the agents run different versions";
     UpgradeUnfinished = "upgrade_unfinished", "the upgrade is not finished";
 }
