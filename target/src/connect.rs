@@ -6,6 +6,8 @@
 //! At a single-path drive, a Connect of queue 0 first ends the host's former association. So a host that is served
 //! knows that none of its earlier writes can land any more (`docs/design/fencing.md`, "Writes in doubt").
 //!
+//! A host that has to authenticate does so before any of this happens (see [`crate::authenticate`]).
+//!
 //! NVM Express Base Specification 2.0, "Connect Command and Response".
 
 use std::rc::Rc;
@@ -19,6 +21,7 @@ use weft_proto::nqn::Nqn;
 use weft_proto::nvme::status::Status;
 use zerocopy::FromBytes;
 
+use crate::authenticate::{Denied, Exchange};
 use crate::controller::{Controller, IoRequest, Transport, kato};
 use crate::io::gather;
 use crate::namespace::Association;
@@ -90,20 +93,24 @@ pub(crate) async fn connect(
     registry: Rc<Registry>,
     request: IoRequest,
     is_abandoned: bool,
+    mut exchange: Exchange,
 ) -> Result<Connected, Completion> {
-    match try_connect(&registry, &request, is_abandoned).await {
+    match try_connect(&registry, &request, is_abandoned, &mut exchange).await {
         Ok((controller, connect)) => {
             let cntlid = controller.association().cntlid;
             let completion = request.complete(Status::SUCCESS).with_result(u64::from(cntlid));
             Ok(Connected {
                 controller,
                 connect,
-                completion,
+                completion: exchange.conclude(completion),
             })
         }
         Err(Refusal { status, dw0, reason }) => {
-            log_refusal(&registry, &request, status, reason);
-            Err(request.complete(status).with_result(u64::from(dw0)))
+            // The exchange has reported its own failure.
+            if status != Status::AUTHENTICATION_REQUIRED {
+                log_refusal(&registry, &request, status, reason);
+            }
+            Err(exchange.conclude(request.complete(status).with_result(u64::from(dw0))))
         }
     }
 }
@@ -139,6 +146,7 @@ async fn try_connect(
     registry: &Rc<Registry>,
     request: &IoRequest,
     is_abandoned: bool,
+    exchange: &mut Exchange,
 ) -> Result<(Rc<Controller>, Connect), Refusal> {
     let FabricsCommand::Connect(connect) = FabricsCommand::parse(&request.sqe)? else {
         return Err(Status::COMMAND_SEQUENCE_ERROR.dnr().into());
@@ -160,30 +168,59 @@ async fn try_connect(
             .subsystem(&subnqn)
             .ok_or(InvalidConnectParameter::SUBNQN)?;
         if !subsystem.allows(&hostnqn) {
+            exchange.report(registry, &subnqn, &hostnqn, Denied::NotAllowed);
             return Err(Status::CONNECT_INVALID_HOST.dnr().into());
         }
         Some(subsystem)
     };
     let cntlid = data.cntlid.get();
+    // The dynamic model: the host takes the controller it is given.
+    if connect.qid == 0 && cntlid != CNTLID_DYNAMIC {
+        return Err(InvalidConnectParameter::CNTLID.into());
+    }
+    let find = || {
+        let controller = registry.controller(&subnqn, cntlid)?;
+        let own = controller.association();
+        (own.hostnqn == hostnqn && own.hostid == hostid).then_some(controller)
+    };
+    // The ID that an authenticating host is told. It is not reserved, or strangers could use up all of them.
+    let mut offered = None;
+    if exchange.is_required(registry, &subnqn, &hostnqn)? {
+        let cntlid = match connect.qid {
+            0 => *offered.insert(registry.free_cntlid(&subnqn)?),
+            _ => find().map(|_| cntlid).ok_or_else(association_gone)?,
+        };
+        exchange.challenge(request, connect, cntlid);
+        exchange.run(registry, &subnqn, &hostnqn).await?;
+    }
+    let is_abandoned = is_abandoned || exchange.is_abandoned();
     if connect.qid == 0 {
-        // The dynamic model: the host takes the controller it is given.
-        if cntlid != CNTLID_DYNAMIC {
-            return Err(InvalidConnectParameter::CNTLID.into());
-        }
         match subsystem.as_ref().filter(|subsystem| subsystem.is_single_path()) {
             // An attempt that the host has given up must not end the association of a later one.
             Some(_) if is_abandoned => return Err(Status::CONNECT_CONTROLLER_BUSY.into()),
             Some(subsystem) => replace_associations(registry, subsystem, &hostnqn, hostid).await?,
             None => wait_for_dropped(subsystem.as_ref(), &hostnqn, hostid).await?,
         }
-        // While this waited the host may have been removed.
-        if subsystem
-            .as_ref()
-            .is_some_and(|subsystem| !subsystem.allows(&hostnqn))
-        {
-            return Err(Status::CONNECT_INVALID_HOST.dnr().into());
+        // While this waited the host or the subsystem may have been removed.
+        if let Some(subsystem) = &subsystem {
+            if !subsystem.allows(&hostnqn) {
+                return Err(Status::CONNECT_INVALID_HOST.dnr().into());
+            }
+            if registry
+                .subsystem(&subnqn)
+                .is_none_or(|now| !Rc::ptr_eq(&now, subsystem))
+            {
+                return Err(Status::CONNECT_CONTROLLER_BUSY.into());
+            }
         }
-        let cntlid = registry.free_cntlid(&subnqn)?;
+        let cntlid = match offered {
+            None => registry.free_cntlid(&subnqn)?,
+            // IDs are offered in rotation, so all of them have been offered since, and another host was faster.
+            Some(cntlid) if registry.controller(&subnqn, cntlid).is_some() => {
+                return Err(Status::CONNECT_CONTROLLER_BUSY.into());
+            }
+            Some(cntlid) => cntlid,
+        };
         let association = Association {
             hostnqn,
             hostid,
@@ -209,11 +246,6 @@ async fn try_connect(
         registry.insert_controller(Rc::clone(&controller));
         return Ok((controller, connect));
     }
-    let find = || {
-        let controller = registry.controller(&subnqn, cntlid)?;
-        let own = controller.association();
-        (own.hostnqn == hostnqn && own.hostid == hostid).then_some(controller)
-    };
     let controller = find().ok_or_else(association_gone)?;
     if controller.is_discovery() {
         return Err(InvalidConnectParameter::QID.into());

@@ -8,6 +8,7 @@
 //!
 //! - [`Registry`]: what is presented, to whom, in which ANA state; changed at run time by its owner;
 //! - [`serve`]: connections on a listener; [`vfio_user`]: the same controllers as PCI Express functions of guests;
+//! - [`authenticate`]: DH-HMAC-CHAP, with secrets that the registry's owner supplies;
 //! - [`reservation`]: NVMe reservations over a device, with or without a socket;
 //! - [`qpair`]: the queue pair's state machine; [`silence`]: what the words of a host are worth that was not heard for
 //!   long; [`arrival`]: how old a command is when its device gets it;
@@ -17,7 +18,7 @@
 //!
 //! What it promises besides the specifications: no ghost writes (a dropped connection's commands on a drive are done
 //! before the same host's next connection executes any; a volume has an order of its own), and a Preempt and Abort that
-//! completes only when nothing of the preempted host is in execution. What it does not do: authentication, TLS, namespace
+//! completes only when nothing of the preempted host is in execution. What it does not do: TLS, namespace
 //! management, metadata and protection information.
 //!
 //! Everything runs on one `LocalRuntime`: nothing is shared with other threads.
@@ -25,6 +26,7 @@
 pub mod accept;
 mod admission;
 pub mod arrival;
+pub mod authenticate;
 mod connect;
 mod connection;
 mod controller;

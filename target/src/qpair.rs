@@ -19,6 +19,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use weft_auth::command::{AuthCommand, MESSAGE_BYTES_MAX};
 use weft_buffer::{Bytes, BytesMut};
 use weft_proto::fabrics::command::{Connect, ConnectData, FabricsCommand, fctype};
 use weft_proto::nvme::cqe::Cqe;
@@ -76,6 +77,8 @@ enum State {
     ExpectConnect,
     /// Nothing, until the Connect is answered.
     Connecting,
+    /// One authentication command at a time, and its data. Other commands fail.
+    Authenticating,
     /// Commands, and data that was asked for.
     Ready,
     /// A TermReq is queued or sent, or the peer has ended it; what still arrives is ignored.
@@ -185,6 +188,10 @@ impl<T> QueuePair<T> {
             (State::ExpectConnect, FromHost::CapsuleCmd(capsule)) => {
                 return self.handle_connect(capsule, now, admit);
             }
+            (State::Authenticating, FromHost::CapsuleCmd(capsule)) => {
+                return self.handle_unauthenticated(capsule, now, admit);
+            }
+            (State::Authenticating, FromHost::H2CData(data)) => return self.handle_data(data, now),
             (State::Closing, _) => {}
             (_, FromHost::TermReq(term)) => {
                 tracing::debug!(reason = %term.reason, "the host ended the connection");
@@ -193,7 +200,11 @@ impl<T> QueuePair<T> {
             (State::ExpectIcReq, FromHost::IcReq(request)) => self.initialize(&request),
             // A well-formed PDU in the wrong state is as fatal as a malformed one.
             (
-                State::ExpectIcReq | State::ExpectConnect | State::Connecting | State::Ready,
+                State::ExpectIcReq
+                | State::ExpectConnect
+                | State::Connecting
+                | State::Authenticating
+                | State::Ready,
                 FromHost::IcReq(_) | FromHost::CapsuleCmd(_) | FromHost::H2CData(_),
             ) => self.out_of_sequence(),
         }
@@ -218,12 +229,21 @@ impl<T> QueuePair<T> {
 
     /// Takes the success of a Connect: commands may follow. Give its completion afterwards.
     pub fn handle_connected(&mut self, connect: Connect) {
-        if matches!(self.state, State::Connecting) {
+        self.handle_challenged(connect);
+        if matches!(self.state, State::Authenticating) {
             self.state = State::Ready;
-            self.entries = connect.sqsize_z.saturating_add(1);
             if connect.qid > 0 {
                 self.limits.capsule_bytes_max = CAPSULE_BYTES_MAX;
             }
+        }
+    }
+
+    /// Takes a Connect that demands authentication, and whose completion follows. Only authentication commands are
+    /// yielded until [`Self::handle_connected`]. The caller limits the time for that.
+    pub fn handle_challenged(&mut self, connect: Connect) {
+        if matches!(self.state, State::Connecting) {
+            self.state = State::Authenticating;
+            self.entries = connect.sqsize_z.saturating_add(1);
             self.flow_control = !connect.disables_sq_flow_control();
             // The Connect itself was the queue's first entry.
             self.sqhd = 1 % self.entries;
@@ -361,6 +381,37 @@ impl<T> QueuePair<T> {
         }
     }
 
+    #[cold]
+    fn handle_unauthenticated(
+        &mut self,
+        capsule: CapsuleCmd,
+        now: Instant,
+        admit: impl FnOnce(&Sqe) -> T,
+    ) -> Option<Request<T>> {
+        let sqe: &Sqe = transmute_ref!(&capsule.sqe.0);
+        let is_long = sqe
+            .data_pointer()
+            .is_ok_and(|pointer| pointer.length() > MESSAGE_BYTES_MAX);
+        let status = if !AuthCommand::is_auth(sqe) {
+            Status::AUTHENTICATION_REQUIRED
+        } else if is_long || sqe.fuse() != Ok(Fuse::Normal) {
+            Status::INVALID_FIELD
+        } else if self.inflight.len() > 0 {
+            Status::COMMAND_SEQUENCE_ERROR
+        } else {
+            return self.handle_command(capsule, now, admit);
+        };
+        let cid = sqe.cid.get();
+        if !self.inflight.insert(cid) {
+            self.out_of_sequence();
+            return None;
+        }
+        self.sqhd = (self.sqhd + 1) % self.entries;
+        self.refuse(cid, status.dnr())
+    }
+
+    // It has a second, cold caller.
+    #[inline(always)]
     fn handle_command(
         &mut self,
         capsule: CapsuleCmd,

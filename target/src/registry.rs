@@ -21,6 +21,7 @@ use weft_proto::nvme::log::{AnaGroup, AnaLog, AnaState};
 use zerocopy::IntoBytes as _;
 
 use crate::admission::Admission;
+use crate::authenticate::{Authenticator, Requirement};
 use crate::controller::Controller;
 use crate::namespace::{AnaGroupState, Association, Namespace, NamespaceConfig, Source};
 use crate::outstanding::{Outstanding, VOLUME_DROPPED_MAX};
@@ -170,6 +171,7 @@ pub struct Registry {
     /// whoever fills one takes no place in another.
     controllers: RefCell<BTreeMap<(Nqn, u16), Rc<Controller>>>,
     cntlid_last: Cell<u16>,
+    authenticator: RefCell<Option<Rc<dyn Authenticator>>>,
     pub(crate) refusals: Refusals,
     pub(crate) admission: Rc<Admission>,
     shutdown: watch::Sender<bool>,
@@ -217,6 +219,7 @@ impl Registry {
             subsystems: RefCell::default(),
             discovery: RefCell::default(),
             controllers: RefCell::default(),
+            authenticator: RefCell::default(),
             refusals: Refusals::default(),
             admission: Rc::default(),
             shutdown: watch::Sender::new(false),
@@ -227,6 +230,21 @@ impl Registry {
     #[must_use]
     pub fn config(&self) -> &RegistryConfig {
         &self.config
+    }
+
+    /// Sets who decides which hosts have to authenticate. Without one, none has to. Connected queues are not affected.
+    pub fn set_authenticator(&self, authenticator: Rc<dyn Authenticator>) {
+        self.authenticator.replace(Some(authenticator));
+    }
+
+    pub(crate) fn authenticator(&self) -> Option<Rc<dyn Authenticator>> {
+        self.authenticator.borrow().clone()
+    }
+
+    pub(crate) fn requirement(&self, subnqn: &Nqn, hostnqn: &Nqn) -> Requirement {
+        self.authenticator().map_or(Requirement::None, |authenticator| {
+            authenticator.requirement(subnqn, hostnqn)
+        })
     }
 
     /// Presents a subsystem.

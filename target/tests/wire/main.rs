@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod association;
+mod authentication;
 mod commands;
 #[path = "../common/mod.rs"]
 mod common;
