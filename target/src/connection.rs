@@ -19,6 +19,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
+use weft_auth::command::AuthCommand;
 use weft_block::batch::Batch;
 use weft_block::polling::{Source, note_activity};
 use weft_block::stream::{ByteStream as _, Stream};
@@ -30,6 +31,7 @@ use weft_proto::tcp::{Framer, FromHost, Slices};
 
 use crate::accept::{Accepted, AssociationHandle, Authorizer, ConnectNames};
 use crate::admission::Ticket;
+use crate::authenticate::Authentication;
 use crate::connect::{self, Connected};
 use crate::controller::{AdminAnswer, Controller, IoRequest};
 use crate::io::{self as nvm, Finished};
@@ -122,6 +124,7 @@ struct Connection {
     qpair: QueuePair<Option<crate::namespace::Admitted>>,
     /// `None` once it is connected to a subsystem with namespaces.
     ticket: Option<Ticket>,
+    authentication: Authentication,
     /// Once connected.
     queue: Option<Queue>,
     running: RunningSet<Task>,
@@ -172,6 +175,7 @@ pub(crate) async fn run(
         framer: Framer::new(),
         qpair: QueuePair::new(opened_at),
         ticket: Some(ticket),
+        authentication: Authentication::new(peer),
         queue: None,
         running: RunningSet::new(),
         answer_bytes: 0,
@@ -192,6 +196,7 @@ pub(crate) async fn run(
         Ok(()) => tracing::debug!(%peer, "connection ended"),
         Err(error) => tracing::debug!(%peer, %error, "connection lost"),
     }
+    connection.authentication.close();
     connection.finish().await;
 }
 
@@ -466,16 +471,18 @@ impl Connection {
             return;
         }
         match &self.queue {
+            _ if AuthCommand::is_auth(&request.sqe) => self.authentication.handle(request, self.is_deserted),
             None => {
                 metrics::command_started();
                 let registry = Rc::clone(&self.registry);
+                let exchange = self.authentication.exchange();
                 let (authorizer, is_deserted) = (self.authorizer.clone(), self.is_deserted);
                 let connect = async move {
                     if let Some((authorizer, names)) = authorizer.zip(ConnectNames::of(&request)) {
                         let authorized = authorizer.authorize(names).await;
                         authorized.map_err(|status| request.complete(status))?;
                     }
-                    connect::connect(registry, request, is_deserted).await
+                    connect::connect(registry, request, is_deserted, exchange).await
                 };
                 let connected = async move { Done::Connect(Box::new(connect.await)) };
                 self.running.push(Task::Other(Box::pin(connected)));
@@ -582,7 +589,11 @@ impl Connection {
                 self.qpair.handle_completion(completion);
             }
         }
+        let controller = self.queue.as_ref().map(|queue| &queue.controller);
         progress
+            | self
+                .authentication
+                .poll(cx, &self.registry, controller, &mut self.qpair)
     }
 
     fn handle_connect(&mut self, result: Result<Connected, Completion>) {
