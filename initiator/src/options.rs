@@ -4,12 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weft_auth::message::Failure;
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::status::Status;
 use weft_proto::tcp::Digests;
 
 use crate::dial::Dialer;
+use crate::keyring::Keyring;
 use crate::qpair::{CloseReason, CommandError};
 
 /// The host that a controller sees.
@@ -32,6 +34,8 @@ pub struct ConnectOptions {
     pub subnqn: Nqn,
     /// Who connects.
     pub host: HostIdentity,
+    /// Its secrets, for a subsystem that demands authentication.
+    pub keyring: Option<Keyring>,
     /// I/O queues to ask for, each a TCP connection. The controller may grant fewer.
     pub io_queues: u16,
     /// Whether to ask for one more I/O queue, for reservation commands alone, so that they never wait behind data. If
@@ -47,7 +51,7 @@ pub struct ConnectOptions {
     pub data_digest: bool,
     /// Silence about a command after which the association is ended.
     pub command_timeout: Duration,
-    /// For the whole of connecting, all queues included.
+    /// For the whole of connecting, all queues included. Each Diffie-Hellman exchange extends it.
     pub connect_timeout: Duration,
 }
 
@@ -72,6 +76,7 @@ impl ConnectOptions {
             dialer: None,
             subnqn,
             host,
+            keyring: None,
             io_queues: Self::IO_QUEUES,
             reservation_queue: false,
             queue_depth: Self::QUEUE_DEPTH,
@@ -114,9 +119,21 @@ pub enum ConnectError {
     /// The subsystem refused the Connect: unknown subsystem, host not allowed, no controller left.
     #[error("subsystem refused the connection: {0}")]
     Refused(Status),
-    /// The subsystem wants the host to authenticate, which this host does not.
+    /// The subsystem wants the host to authenticate, and the host has no secret.
     #[error("subsystem requires authentication")]
     AuthenticationRequired,
+    /// The host has secrets for the subsystem, but they are not at hand.
+    #[error("the secrets for the subsystem are not available")]
+    SecretsUnavailable,
+    /// The controller has not accepted the host.
+    #[error("subsystem rejected the host's authentication: {0}")]
+    HostRejected(Failure),
+    /// The host has not accepted the controller.
+    #[error("subsystem failed to authenticate itself: {0}")]
+    ControllerRejected(Failure),
+    /// The host has a controller secret, and the subsystem did not ask for authentication.
+    #[error("subsystem does not authenticate, although there is a controller secret for it")]
+    NotMutual,
     /// The controller did not become ready, or reports a fatal status.
     #[error("controller did not become ready (CSTS {csts:#x})")]
     NotReady {

@@ -17,6 +17,7 @@ use weft_proto::nvme::identify::{
 use weft_proto::nvme::sqe::Sqe;
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::authenticate::Credentials;
 use super::{Controller, ControllerInfo};
 use crate::association::Association;
 use crate::connection::Connection;
@@ -35,7 +36,10 @@ pub(super) const READY_POLL: Duration = Duration::from_millis(5);
 
 /// Connects, enables the controller, identifies it and opens its I/O queues. Dropped on the way, it leaves nothing
 /// behind.
-pub(super) async fn establish(options: ConnectOptions) -> Result<Controller, ConnectError> {
+pub(super) async fn establish(
+    options: ConnectOptions,
+    credentials: &Credentials,
+) -> Result<Controller, ConnectError> {
     // Dropping the association on the way out, by an error or the timeout, closes what has been opened.
     let association = Association::new();
     let queue_options = QueueOptions {
@@ -52,7 +56,7 @@ pub(super) async fn establish(options: ConnectOptions) -> Result<Controller, Con
         cattr: 0,
         kato_ms,
     };
-    let cntlid = fabrics_connect(&admin, connect, &options, CNTLID_DYNAMIC).await?;
+    let cntlid = fabrics_connect(&admin, connect, &options, credentials, CNTLID_DYNAMIC).await?;
     if !options.kato.is_zero() {
         association.keep_alive(admin.clone(), options.kato);
     }
@@ -108,7 +112,7 @@ pub(super) async fn establish(options: ConnectOptions) -> Result<Controller, Con
                 cattr: Connect::DISABLE_SQ_FLOW_CONTROL,
                 kato_ms: 0,
             };
-            fabrics_connect(&connection, connect, &options, cntlid).await?;
+            fabrics_connect(&connection, connect, &options, credentials, cntlid).await?;
             io.push(connection);
         }
     }
@@ -147,7 +151,7 @@ async fn open(
 }
 
 /// A step of the set-up: a command that has to succeed.
-async fn step(
+pub(super) async fn step(
     connection: &Connection,
     command: &'static str,
     sqe: Sqe,
@@ -165,15 +169,14 @@ async fn step(
     }
 }
 
-/// Fabrics Connect; answers the Controller Identifier.
+/// Sends a Fabrics Connect, and authenticates if it has to. Returns the Controller Identifier.
 async fn fabrics_connect(
     connection: &Connection,
     connect: Connect,
     options: &ConnectOptions,
+    credentials: &Credentials,
     cntlid: u16,
 ) -> Result<u16, ConnectError> {
-    /// AUTHREQ, in dword 0 of the answer: bits 17 and 18 of it ask for authentication.
-    const AUTHREQ: u64 = 0b11 << 17;
     let data = ConnectData::new(
         options.host.hostid,
         cntlid,
@@ -186,9 +189,9 @@ async fn fabrics_connect(
         Err(ConnectError::Command { status, .. }) => return Err(ConnectError::Refused(status)),
         other => other?,
     };
-    if completion.result & AUTHREQ != 0 {
-        return Err(ConnectError::AuthenticationRequired);
-    }
+    credentials
+        .authenticate(connection, options, connect.qid, completion.result)
+        .await?;
     Ok((completion.result & 0xffff) as u16)
 }
 

@@ -3,6 +3,7 @@
 #![allow(unreachable_pub, clippy::unwrap_used, reason = "test code")]
 
 mod association;
+mod authentication;
 mod commands;
 mod in_doubt;
 mod link;
