@@ -5,6 +5,7 @@
 //!
 //! NVM Express Base Specification 2.0, "Controller Initialization" (message-based) and "Fabrics Command Set".
 
+mod authenticate;
 mod establish;
 
 use std::cell::Cell;
@@ -91,12 +92,7 @@ impl Controller {
     /// # Errors
     /// [`ConnectError`]; nothing is left behind.
     pub async fn connect(options: ConnectOptions) -> Result<Rc<Self>, ConnectError> {
-        let address = options.address;
-        let timeout = options.connect_timeout;
-        let result = match tokio::time::timeout(timeout, establish::establish(options)).await {
-            Ok(result) => result,
-            Err(_) => Err(ConnectError::Timeout { address }),
-        };
+        let result = authenticate::connect(options).await;
         metrics::connect_finished(result.is_ok());
         result.map(Rc::new)
     }
