@@ -13,6 +13,7 @@ use weft_proto::grpc::admin::{AddDriveRequest, ThirdParty};
 use weft_proto::id::{DriveId, IncarnationId};
 use weft_proto::nqn::Nqn;
 use weft_state::map::{Drive, DriveCondition, DriveHome, DriveState, Registration};
+use weft_state::secrets::{Holder, SecretSet};
 use weft_state::{ClusterMap, Command};
 
 use crate::text::as_display;
@@ -28,6 +29,8 @@ pub struct DriveSpec {
     pub class: DriveClass,
     /// Whether to overwrite a drive that holds data or the label of another cluster.
     pub force: bool,
+    /// The DH-HMAC-CHAP secrets of an external target. Not needed if another drive of its subsystem has them.
+    pub secrets: SecretSet,
 }
 
 impl DriveSpec {
@@ -38,6 +41,7 @@ impl DriveSpec {
             source,
             class: DriveClass::Tlc,
             force: false,
+            secrets: SecretSet::new(),
         }
     }
 }
@@ -288,12 +292,26 @@ impl Client {
             }
         };
         let agent = self.agent_or_first(agent)?;
+        let target = match &spec.source {
+            _ if spec.secrets.is_empty() => None,
+            DriveSource::Local { .. } => {
+                return Err(Error::invalid("only an external drive can have secrets"));
+            }
+            DriveSource::External { address, subnqn, .. } => {
+                Some(Holder::target(&address.to_string(), subnqn))
+            }
+            DriveSource::ExternalByName { address, subnqn, .. } => Some(Holder::target(address, subnqn)),
+        };
         let request = AddDriveRequest {
             class: spec.class.to_string(),
             force: spec.force,
             source: Some(source),
         };
-        let reply = agent::reply(agent, self.admin(agent).await?.add_drive(request).await)?;
+        let add = async { agent::reply(agent, self.admin(agent).await?.add_drive(request).await) };
+        let reply = match target {
+            Some(target) => self.add_with_secrets(&target, &spec.secrets, add).await?,
+            None => add.await?,
+        };
         Ok(AddedDrive {
             bytes: reply.bytes,
             drive: DriveId(reply.drive_id),

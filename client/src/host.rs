@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use serde::Serialize;
 use weft_proto::nqn::{self, Nqn};
 use weft_state::map::Volume;
+use weft_state::secrets::{Holder, Kind, Kinds, SecretSet};
 use weft_state::{ClusterMap, Command};
 
 use crate::owners::Owners;
@@ -39,14 +40,67 @@ pub struct ConnectedHost {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct HostAttachment {
-    /// The volume's [`connect_lines`].
+    /// The volume's [`connect_lines`], with the options for the host's secrets. They refer to each secret by its
+    /// [`secret_variable`].
     pub connect: Vec<String>,
+    /// Commands to run before those: the one that puts a TLS key into the kernel's keyring.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub prepare: Vec<String>,
+    /// The kinds of secrets that the host has.
+    #[serde(skip_serializing_if = "Kinds::is_empty")]
+    pub secrets: Kinds,
     /// The host NQN.
     pub host: Nqn,
     /// The volume's subsystem NQN.
     pub subnqn: Nqn,
     /// The volume's name.
     pub volume: String,
+}
+
+impl HostAttachment {
+    /// Returns all commands to run on the host, with `secrets` in place of their variables.
+    #[must_use]
+    pub fn commands(&self, secrets: &SecretSet) -> Vec<String> {
+        let fill = |line: &String| {
+            secrets.iter().fold(line.clone(), |line, (kind, secret)| {
+                line.replace(&reference(*kind), secret.expose())
+            })
+        };
+        self.prepare.iter().chain(&self.connect).map(fill).collect()
+    }
+}
+
+/// Returns the name of the shell variable that stands for a secret in commands.
+#[must_use]
+pub fn secret_variable(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Host => "DHCHAP_SECRET",
+        Kind::Controller => "DHCHAP_CTRL_SECRET",
+        Kind::TlsPsk => "TLS_KEY",
+    }
+}
+
+fn reference(kind: Kind) -> String {
+    format!("\"${}\"", secret_variable(kind))
+}
+
+/// Returns the options of `nvme connect` for these secrets.
+fn connect_options(secrets: &Kinds) -> String {
+    let options = secrets.iter().map(|kind| match kind {
+        Kind::Host => format!(" --dhchap-secret {}", reference(*kind)),
+        Kind::Controller => format!(" --dhchap-ctrl-secret {}", reference(*kind)),
+        Kind::TlsPsk => " --tls".to_owned(),
+    });
+    options.collect()
+}
+
+/// Returns the command that derives the TLS key for one subsystem, and stores it where `nvme connect --tls` looks.
+fn insert_key_line(host: &Nqn, subnqn: &Nqn) -> String {
+    format!(
+        "nvme check-tls-key --keydata {} --hostnqn '{}' --subsysnqn {subnqn} --identity 1 --insert",
+        reference(Kind::TlsPsk),
+        host.as_str().replace('\'', r"'\''")
+    )
 }
 
 /// A host or guest that was detached from a volume.
@@ -83,8 +137,19 @@ impl Client {
         if !volume.allowed_hosts.contains(host) {
             self.allow_host(volume, host).await?;
         }
+        let status = map.secrets.get(&Holder::Host(host.clone()));
+        let secrets = status
+            .map(|status| status.required.kinds.clone())
+            .unwrap_or_default();
+        let lines = connect_lines(&map, volume).into_iter();
         Ok(HostAttachment {
-            connect: connect_lines(&map, volume),
+            connect: lines.map(|line| line + &connect_options(&secrets)).collect(),
+            prepare: Vec::from_iter(
+                secrets
+                    .contains(&Kind::TlsPsk)
+                    .then(|| insert_key_line(host, &volume.subnqn)),
+            ),
+            secrets,
             host: host.clone(),
             subnqn: volume.subnqn.clone(),
             volume: volume.name.clone(),

@@ -7,6 +7,7 @@ use weft_proto::band::DriveClass;
 use weft_proto::nqn::Nqn;
 
 use super::DrainArgs;
+use super::secret::{ChapFiles, DriveSecretCommand};
 use super::values::{one_of, parse_address, parse_target};
 
 /// The values of `--class`.
@@ -28,6 +29,9 @@ pub(crate) enum DriveCommand {
         /// Drive name.
         drive: String,
     },
+    /// Manage the secrets with which agents authenticate to external targets.
+    #[command(subcommand)]
+    Secret(DriveSecretCommand),
     /// Stop waiting for a drive that is missing: its data is rebuilt on other drives now.
     Out {
         /// Drive name.
@@ -68,7 +72,7 @@ pub(crate) struct DriveAddArgs {
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     pub(crate) agent: Option<String>,
     /// Absolute path of a block device or file on the agent's server.
-    #[arg(long, requires = "agent", conflicts_with_all = ["subnqn", "nsid", "box_name"])]
+    #[arg(long, requires = "agent", conflicts_with_all = ["subnqn", "nsid", "box_name", "dhchap_secret_file", "dhchap_ctrl_secret_file"])]
     pub(crate) path: Option<PathBuf>,
     /// Address of an external NVMe/TCP target. Requires --subnqn and --nsid.
     #[arg(long, value_name = "HOST:PORT", requires_all = ["subnqn", "nsid"], value_parser = parse_target)]
@@ -83,6 +87,8 @@ pub(crate) struct DriveAddArgs {
     /// address or host name.
     #[arg(long = "box", value_name = "NAME")]
     pub(crate) box_name: Option<String>,
+    #[command(flatten)]
+    pub(crate) secrets: ChapFiles,
     /// Media class of the drive.
     #[arg(long, default_value = "tlc", value_parser = one_of(CLASSES))]
     pub(crate) class: DriveClass,

@@ -24,6 +24,13 @@ pub(crate) struct RecoverArgs {
     /// May be repeated.
     #[arg(long, value_name = "[VOLUME=]BYTES", value_parser = parse_block_size)]
     pub(crate) block_size: Vec<(String, u32)>,
+    /// File with the DH-HMAC-CHAP host secret of an external target: of one drive's, or of all others that had one. May
+    /// be repeated.
+    #[arg(long, value_name = "[DRIVE=]FILE")]
+    pub(crate) dhchap_secret_file: Vec<String>,
+    /// The same for the controller secret.
+    #[arg(long, value_name = "[DRIVE=]FILE")]
+    pub(crate) dhchap_ctrl_secret_file: Vec<String>,
 }
 
 fn parse_block_size(text: &str) -> Result<(String, u32), String> {

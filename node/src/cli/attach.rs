@@ -1,7 +1,8 @@
 //! The commands for hosts and guests: `weft volume attach`, `weft volume detach`, `weft host` and `weft vm`.
 
-use weft_client::{Detachment, GuestSpec, parse, qemu};
+use weft_client::{Detachment, GuestSpec, HostAttachment, parse, qemu};
 use weft_proto::nqn;
+use weft_state::secrets::{Holder, SecretSet};
 
 use super::exit::Exit;
 use super::{Failure, Result, Session};
@@ -16,13 +17,14 @@ impl Session {
         match (args.attachment.host, args.attachment.vfio_user) {
             (Some(host), _) => {
                 let host = parse::nqn(&host).map_err(usage_error)?;
-                self.output
-                    .one(&self.client.attach_host(name, &host).await?, |attached| {
-                        format!(
-                            "volume {name} attached to {host}; run on that host:\n{}\n",
-                            attached.connect.join("\n")
-                        )
-                    });
+                let attached = self.client.attach_host(name, &host).await?;
+                let secrets = self.secrets_to_print(&attached).await;
+                self.output.one(&attached, |attached| {
+                    format!(
+                        "volume {name} attached to {host}; run on that host:\n{}\n",
+                        attached.commands(&secrets).join("\n")
+                    )
+                });
             }
             (None, Some(socket)) => {
                 let mut guest = GuestSpec::new(socket);
@@ -41,6 +43,27 @@ impl Session {
             (None, None) => unreachable!("clap requires --host or --vfio-user"),
         }
         Ok(())
+    }
+
+    /// Returns the secrets for the commands of a text result. A caller who may not read them gets variables instead.
+    async fn secrets_to_print(&self, attached: &HostAttachment) -> SecretSet {
+        if self.output.json || attached.secrets.is_empty() {
+            return SecretSet::new();
+        }
+        let host = &attached.host;
+        match self.client.reveal_secrets(&Holder::Host(host.clone())).await {
+            Ok(revealed) => {
+                super::secret::warn(&revealed.summary);
+                revealed.secrets
+            }
+            Err(error) => {
+                let reason = error.message();
+                eprintln!(
+                    "note: cannot read the secrets ({reason}); set the variables from `weft host secret show {host}`"
+                );
+                SecretSet::new()
+            }
+        }
     }
 
     pub(super) async fn detach(&self, args: AttachmentArgs) -> Result<()> {
@@ -65,7 +88,9 @@ impl Session {
     }
 
     pub(super) async fn host(&self, command: HostCommand) -> Result<()> {
-        let HostCommand::List = command;
+        if let HostCommand::Secret(command) = command {
+            return self.host_secret(command).await;
+        }
         self.output
             .rows(&["HOST", "VOLUMES"], &self.client.hosts().await?, |access| {
                 vec![access.host.to_string(), access.volumes.join(",")]

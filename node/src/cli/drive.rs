@@ -5,6 +5,7 @@ use std::path::Path;
 use weft_client::{DriveDetails, DriveFlag, DriveSource, DriveSpec, DriveStatus, Target, format_bytes};
 
 use super::output::table;
+use super::secret::{read_secrets, warn};
 use super::wait::{Progress, Wait};
 use super::{Result, Session};
 use crate::args::{DriveAddArgs, DriveCommand};
@@ -30,16 +31,8 @@ impl Session {
                 },
             ),
             DriveCommand::Show { drive } => self.output.one(&self.client.drive(&drive).await?, details_text),
-            DriveCommand::Add(args) => self
-                .output
-                .one(&self.client.add_drive(&spec(args)).await?, |added| {
-                    format!(
-                        "drive {} ({}) added, {}\n",
-                        added.name,
-                        added.drive,
-                        format_bytes(added.bytes)
-                    )
-                }),
+            DriveCommand::Add(args) => self.add_drive(&spec(args)?).await?,
+            DriveCommand::Secret(command) => self.drive_secret(command).await?,
             DriveCommand::Out { drive } => self.mark_out(Target::Drive(&drive)).await?,
             DriveCommand::In { drive } => self.mark_in(Target::Drive(&drive)).await?,
             DriveCommand::Drain { drive, args } => self.drain(Target::Drive(&drive), args).await?,
@@ -53,6 +46,21 @@ impl Session {
                     format!("drive {drive} removed; {REMOVE_FROM_CONFIGURATION}\n")
                 });
             }
+        }
+        Ok(())
+    }
+
+    async fn add_drive(&self, spec: &DriveSpec) -> Result<()> {
+        let added = self.client.add_drive(spec).await?;
+        self.output.one(&added, |added| {
+            let size = format_bytes(added.bytes);
+            format!("drive {} ({}) added, {size}\n", added.name, added.drive)
+        });
+        if !spec.secrets.is_empty()
+            && let Ok(target) = self.client.target_of_drive(&added.name).await
+            && let Ok(summary) = self.client.secret_summary(&target).await
+        {
+            warn(&summary);
         }
         Ok(())
     }
@@ -81,7 +89,7 @@ impl Session {
     }
 }
 
-fn spec(args: DriveAddArgs) -> DriveSpec {
+fn spec(args: DriveAddArgs) -> Result<DriveSpec> {
     let source = match (args.agent, args.path, args.nvme_tcp, args.subnqn, args.nsid) {
         (Some(agent), Some(path), ..) => DriveSource::Local { agent, path },
         (agent, None, Some(address), Some(subnqn), Some(nsid)) => {
@@ -108,7 +116,8 @@ fn spec(args: DriveAddArgs) -> DriveSpec {
     let mut spec = DriveSpec::new(source);
     spec.class = args.class;
     spec.force = args.force;
-    spec
+    spec.secrets = read_secrets(args.secrets, None)?;
+    Ok(spec)
 }
 
 fn state_text(status: DriveStatus, flags: &[DriveFlag]) -> String {

@@ -6,11 +6,14 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use weft_client::{CredentialStore, FIRST_ADMINISTRATOR};
 use weft_incarnation::recovery::{Choices, Finding, Plan, Verdict};
+use weft_state::secrets::Kind;
 
 use super::exit::Exit;
 use super::output::{Output, or_dash, table};
+use super::secret::read_secret;
 use super::{Failure, Result};
 use crate::args::RecoverArgs;
+use crate::recover::secrets::GivenSecrets;
 use crate::recover::{self, Site};
 use crate::view;
 
@@ -66,7 +69,9 @@ pub(super) async fn run(
             "there is no terminal to ask for confirmation on; add --dry-run to look, or --yes to recover";
         return Err(Failure::Error(Exit::Usage, message.into()));
     }
+    let secrets = read_secrets(&args)?;
     let mut site = Site::find(client, addresses).await?;
+    site.given_secrets = secrets;
     if let Some(working) = site.working_agent() {
         return finish_interrupted(output, &site, working, args.dry_run).await;
     }
@@ -143,6 +148,24 @@ pub(super) async fn run(
         true => Ok(()),
         false => Err(Failure::Verdict(Exit::Refused.code())),
     }
+}
+
+fn read_secrets(args: &RecoverArgs) -> Result<GivenSecrets> {
+    let mut given = GivenSecrets::default();
+    for (kind, arguments) in [
+        (Kind::Host, &args.dhchap_secret_file),
+        (Kind::Controller, &args.dhchap_ctrl_secret_file),
+    ] {
+        for argument in arguments {
+            // A path may have `=` too, and so may a secret that was given by mistake. A drive name has no `/` or `:`.
+            let named = argument
+                .split_once('=')
+                .filter(|(drive, _)| !drive.contains(['/', ':']));
+            let (drive, path) = named.map_or((None, argument.as_str()), |(drive, path)| (Some(drive), path));
+            given.insert(drive, kind, read_secret(kind, path.as_ref())?);
+        }
+    }
+    Ok(given)
 }
 
 /// A working cluster needs no recovery, but one that was interrupted may still have agents to join.

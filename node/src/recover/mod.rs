@@ -5,6 +5,7 @@
 
 pub(crate) mod protocol;
 mod remote;
+pub(crate) mod secrets;
 mod survey;
 
 use std::path::Path;
@@ -132,7 +133,12 @@ impl Site {
         let leader = MetadataClient::new([first.address.clone()])
             .with_identity(client.identity().clone())
             .with_deadline(COMMAND_TIMEOUT);
-        for command in plan.commands.iter().cloned() {
+        for command in plan
+            .commands
+            .iter()
+            .cloned()
+            .chain(secrets::commands(&self.proven_secrets))
+        {
             let proposed = leader.propose(command).await;
             proposed.map_err(|error| Error::Refused(format!("cannot restore the metadata: {error}")))?;
         }

@@ -9,6 +9,7 @@ use weft_state::ClusterMap;
 use weft_state::map::Cluster;
 use weft_state::recovery::{Catalog, CatalogDrive, CatalogNode};
 use weft_state::security::PublicKey;
+use weft_state::secrets::SecretSet;
 
 /// The most that one step scans. A multiple of the largest chunk.
 pub(crate) const SCAN_MIB_MAX: u32 = 1024;
@@ -22,6 +23,7 @@ pub(crate) enum Step {
     OpenExternal {
         drive: Box<CatalogDrive>,
         cluster: Box<Cluster>,
+        secrets: SecretSet,
     },
     /// Returns the chunks in a part of a drive.
     Scan { drive: DriveUuid, mib: Range<u32> },

@@ -11,11 +11,13 @@ use weft_proto::id::ClusterId;
 use weft_proto::units::MIB;
 use weft_state::map::DriveHome;
 use weft_state::recovery::Catalog;
+use weft_state::secrets::{Holder, SecretSet};
 use weft_volume::format::header::HeaderKey;
 
 use super::Error;
 use super::protocol::{AgentReport, LabelReport, SCAN_MIB_MAX, Step};
 use super::remote::{Agent, RemoteDrive};
+use super::secrets::GivenSecrets;
 use crate::agent::data::env::TokioEnv;
 
 /// A drive of the cluster that an agent can read.
@@ -35,6 +37,10 @@ pub(crate) struct Site {
     pub(super) client: weft_client::Client,
     /// Agents and drives that cannot take part, and why.
     pub(crate) skipped: Vec<String>,
+    /// The operator's secrets for external drives.
+    pub(crate) given_secrets: GivenSecrets,
+    /// Those with which a target was opened.
+    pub(super) proven_secrets: BTreeMap<Holder, SecretSet>,
 }
 
 impl AgentReport {
@@ -80,6 +86,8 @@ impl Site {
             drives: Vec::new(),
             client: client.clone(),
             skipped: Vec::new(),
+            given_secrets: GivenSecrets::default(),
+            proven_secrets: BTreeMap::new(),
         };
         for surveyed in try_join_all(agents.into_iter().map(survey_agent)).await? {
             site.add(surveyed)?;
@@ -192,12 +200,19 @@ impl Site {
                 .drives
                 .iter()
                 .filter(|drive| matches!(drive.home, DriveHome::ThirdParty { .. }));
+            let secrets = self.given_secrets.by_target(&catalog)?;
             for drive in externals {
+                let given = Holder::of_drive(&drive.home).and_then(|target| secrets.get_key_value(&target));
                 let step = Step::OpenExternal {
                     drive: Box::new(drive.clone()),
                     cluster: Box::new(catalog.cluster.clone()),
+                    secrets: given.map(|(_, secrets)| secrets.clone()).unwrap_or_default(),
                 };
-                match agent.perform(&step).await {
+                let opened = agent.perform(&step).await;
+                if let (Ok(_), Some((target, secrets))) = (&opened, given) {
+                    self.proven_secrets.insert(target.clone(), secrets.clone());
+                }
+                match opened {
                     Ok(label) => self.drives.push(Drive {
                         agent: agent.clone(),
                         place: Place::External(drive.home.clone()),

@@ -137,11 +137,15 @@ impl ControlPlane {
     async fn perform(&mut self, step: Step) -> anyhow::Result<RecoverReply> {
         match step {
             Step::Survey => json(&self.survey().await?),
-            Step::OpenExternal { drive, cluster } if self.recovery.may_read => {
+            Step::OpenExternal {
+                drive,
+                cluster,
+                secrets,
+            } if self.recovery.may_read => {
                 let node = self.config.name.clone();
                 let open = self
                     .data
-                    .call(async move |state| state.open_external(&drive, &cluster, &node).await);
+                    .call(async move |state| state.open_external(&drive, &cluster, &node, &secrets).await);
                 json(&open.await??)
             }
             Step::Scan { .. } | Step::Read { .. } | Step::OpenExternal { .. } => {

@@ -12,7 +12,8 @@ use weft_block::label::{self, Label, LabelError};
 use weft_block::{BlockError, Device, Durability};
 use weft_buffer::Bytes;
 use weft_incarnation::local_drive::RESERVATION;
-use weft_initiator::{ConnectOptions, Controller, HostIdentity, ReservationError};
+use weft_initiator::{ConnectError, ConnectOptions, Controller, HostIdentity, Keyring, ReservationError};
+use weft_metadata::client::MetadataClient;
 use weft_proto::band::DriveClass;
 use weft_proto::grpc::admin::ThirdParty;
 use weft_proto::id::{DriveId, DriveUuid, HostId};
@@ -24,10 +25,12 @@ use weft_proto::nvme::status::Status;
 use weft_proto::units::Lba;
 use weft_state::command::NewDrive;
 use weft_state::map::{Cluster, ClusterMap, DriveHome};
+use weft_state::secrets::{Held, Holder};
 
 use super::claims::describe_home;
 use super::local::{ensure_label, foreign_data};
 use crate::agent::data::random_reservation_key;
+use crate::agent::data::secrets::chap_keys;
 use crate::view;
 
 /// Reservation registrants assumed for an external target. Targets do not report their limit, and some allow only 16.
@@ -44,6 +47,7 @@ pub(crate) async fn verify_and_label(
     map: &ClusterMap,
     cluster: &Cluster,
     host: HostIdentity,
+    keyring: Option<Keyring>,
     force: bool,
 ) -> anyhow::Result<NewDrive> {
     let ThirdParty {
@@ -60,6 +64,7 @@ pub(crate) async fn verify_and_label(
         subnqn: subnqn.clone(),
         nsid,
         hostnqn: host.hostnqn,
+        keyring,
     };
     let label = target
         .verify_and_label(class, map, cluster, host.hostid, force)
@@ -81,6 +86,24 @@ pub(crate) async fn verify_and_label(
     })
 }
 
+/// Returns the secrets of `source`, which the client has just stored. The agent's own copy may not have them yet.
+pub(super) async fn keyring_of(
+    client: &MetadataClient,
+    map: &ClusterMap,
+    source: &ThirdParty,
+) -> anyhow::Result<Option<Keyring>> {
+    let target = source
+        .subnqn
+        .parse()
+        .map(|subnqn| Holder::target(&source.address, &subnqn));
+    let Some(target) = target.ok().filter(|target| map.secrets.contains_key(target)) else {
+        return Ok(None);
+    };
+    let secrets = client.host_secrets().await.context("read the target's secrets")?;
+    let sets = secrets.get(&target).map(Held::valid_sets).unwrap_or_default();
+    Ok(Some(Keyring::fixed(sets.iter().filter_map(chap_keys).collect())))
+}
+
 /// Returns the drive of the cluster that was added at the address of `source`.
 pub(super) fn drive_at(map: &ClusterMap, source: &ThirdParty) -> Option<DriveId> {
     let is_there = |home: &DriveHome| {
@@ -92,13 +115,14 @@ pub(super) fn drive_at(map: &ClusterMap, source: &ThirdParty) -> Option<DriveId>
     drives.map(|drive| drive.id).max()
 }
 
-/// The location of an external namespace, and the host NQN to connect with.
+/// The location of an external namespace, and the host NQN and secrets to connect with.
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) address: SocketAddr,
     pub(crate) subnqn: Nqn,
     pub(crate) nsid: u32,
     pub(crate) hostnqn: Nqn,
+    pub(crate) keyring: Option<Keyring>,
 }
 
 /// Restores the cluster's reservation on the external drive `uuid`, which has lost it since it was added.
@@ -230,13 +254,33 @@ impl Target {
         Ok(found.label)
     }
 
+    /// Adds the way out to a refusal of the host.
+    fn explain_connect(&self, error: ConnectError) -> anyhow::Error {
+        let host = &self.hostnqn;
+        match error {
+            ConnectError::AuthenticationRequired => {
+                anyhow!("{error}; give its secret with --dhchap-secret-file")
+            }
+            ConnectError::HostRejected(_) | ConnectError::ControllerRejected(_) | ConnectError::NotMutual => {
+                anyhow!("{error}; check the secrets that the target has for host {host}")
+            }
+            ConnectError::Refused(status) if status.code() == Status::CONNECT_INVALID_HOST => {
+                anyhow!("{error}; allow the hosts that `weft drive secret hosts` lists at the target")
+            }
+            error => error.into(),
+        }
+    }
+
     pub(super) async fn connect(&self, hostid: HostId) -> anyhow::Result<Connected> {
         let host = HostIdentity {
             hostnqn: self.hostnqn.clone(),
             hostid,
         };
-        let controller =
-            Controller::connect(ConnectOptions::new(self.address, self.subnqn.clone(), host)).await?;
+        let mut options = ConnectOptions::new(self.address, self.subnqn.clone(), host);
+        options.keyring.clone_from(&self.keyring);
+        let controller = Controller::connect(options)
+            .await
+            .map_err(|error| self.explain_connect(error))?;
         let device: Device = controller
             .namespace(self.nsid)
             .await

@@ -8,11 +8,12 @@ use anyhow::{Context as _, bail};
 use weft_block::Device;
 use weft_block::label::marks::{self, Slot};
 use weft_block::label::{self, Label};
-use weft_initiator::Controller;
+use weft_initiator::{Controller, Keyring};
 use weft_proto::band::GrantMark;
 use weft_proto::id::{DriveId, DriveUuid};
 use weft_state::map::{Cluster, DriveHome};
 use weft_state::recovery::CatalogDrive;
+use weft_state::secrets::SecretSet;
 
 use super::catalog::catalog_in;
 use super::external::{self, Target};
@@ -20,6 +21,7 @@ use super::local::{LocalDrive, cluster_name, short_name};
 use super::persisted_drives;
 use crate::agent::control::ControlPlane;
 use crate::agent::data::DataThreadState;
+use crate::agent::data::secrets::chap_keys;
 use crate::config::DriveConfig;
 use crate::recover::protocol::{DriveReport, LabelReport};
 use crate::view;
@@ -77,6 +79,7 @@ impl DataThreadState {
         drive: &CatalogDrive,
         cluster: &Cluster,
         node: &str,
+        secrets: &SecretSet,
     ) -> anyhow::Result<LabelReport> {
         let DriveHome::ThirdParty {
             address,
@@ -95,6 +98,7 @@ impl DataThreadState {
             subnqn: subnqn.clone(),
             nsid: *nsid,
             hostnqn: view::node_host_nqn(cluster.id, node),
+            keyring: Some(Keyring::fixed(Vec::from_iter(chap_keys(secrets)))),
         };
         let (controller, device) = external::open_for_recovery(&target, drive.uuid, None).await?;
         let label = label::read(&device).await?.label;

@@ -1,0 +1,103 @@
+//! Decides what a host has to prove to each of this node's subsystems.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use weft_auth::{ChapSecret, Group, Keys};
+use weft_initiator::Keyring;
+use weft_proto::nqn::Nqn;
+use weft_security::{Denial, denials};
+use weft_state::ClusterMap;
+use weft_state::secrets::Holder;
+use weft_target::authenticate::{Authenticator, Denied, Requirement};
+
+use super::secrets::{Lookup, SecretCache};
+use crate::view;
+
+/// The authenticator of this node's NVMe target.
+pub(super) struct HostAuthentication(pub(super) Arc<SecretCache>);
+
+enum Subsystem {
+    Discovery,
+    Drive,
+    Owner,
+    Volume,
+}
+
+impl Subsystem {
+    /// A name that `map` does not know counts as a volume's, which is the strictest.
+    fn of(map: &ClusterMap, subnqn: &Nqn) -> Self {
+        let is_drive = |drive: &weft_state::map::Drive| {
+            let cluster = map.cluster.as_ref();
+            cluster.is_some_and(|cluster| view::drive_subnqn(cluster.id, drive.uuid) == *subnqn)
+        };
+        if *subnqn == Nqn::discovery() {
+            Self::Discovery
+        } else if map.volumes.values().any(|volume| volume.subnqn == *subnqn) {
+            Self::Volume
+        } else if map
+            .volumes
+            .values()
+            .any(|volume| view::owner_subnqn(&volume.subnqn) == *subnqn)
+        {
+            Self::Owner
+        } else if map.drives.values().any(is_drive) {
+            Self::Drive
+        } else {
+            Self::Volume
+        }
+    }
+}
+
+/// Returns the secret with which agents connect to an owner's subsystem in the name of a host that has secrets. Without
+/// it, anybody could use that subsystem to bypass the host's authentication in an open cluster.
+fn forwarding_keys(map: &ClusterMap) -> Vec<Keys> {
+    let keys = map.cluster.iter().map(|cluster| Keys {
+        host: ChapSecret::derive(&cluster.authentication_key, "weft: forwarding to an owner"),
+        controller: None,
+    });
+    keys.collect()
+}
+
+/// Returns the keyring for forwarding to owners.
+pub(super) fn forwarding_keyring(map: &ClusterMap) -> Keyring {
+    Keyring::fixed(forwarding_keys(map))
+}
+
+impl Authenticator for HostAuthentication {
+    fn requirement(&self, subnqn: &Nqn, hostnqn: &Nqn) -> Requirement {
+        let Some(group_min) = self.0.dh_group(hostnqn) else {
+            return Requirement::None;
+        };
+        let map = self.0.map();
+        match Subsystem::of(&map, subnqn) {
+            // nvme-cli does not give the kernel a secret for the well-known discovery NQN.
+            Subsystem::Discovery | Subsystem::Drive => Requirement::None,
+            // The key is random, so an exchange without DH gives nothing to guess from, and a failover costs no powers.
+            Subsystem::Owner => Requirement::Chap {
+                keys: forwarding_keys(&map),
+                group_min: Group::Null,
+            },
+            Subsystem::Volume => match self.0.chap_keys(&Holder::Host(hostnqn.clone())) {
+                Lookup::NotRequired => Requirement::None,
+                Lookup::Unavailable => Requirement::Unavailable,
+                Lookup::Valid(keys) => Requirement::Chap { keys, group_min },
+            },
+        }
+    }
+
+    fn denied(&self, subnqn: &Nqn, hostnqn: &Nqn, peer: SocketAddr, reason: Denied) {
+        let message = format!("host {hostnqn} at subsystem {subnqn}: {reason}");
+        let denial = match reason {
+            // Agents are refused like this for a moment whenever their maps differ.
+            Denied::NotAllowed if !matches!(Subsystem::of(&self.0.map(), subnqn), Subsystem::Volume) => {
+                return;
+            }
+            Denied::NotAllowed => Denial::Forbidden(message),
+            Denied::Unavailable | Denied::Abandoned | Denied::Failed(_) | Denied::Rejected(_) => {
+                Denial::WrongSecret(message)
+            }
+        };
+        denials::record("nvme", peer, &denial);
+    }
+}
