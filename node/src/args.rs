@@ -9,6 +9,7 @@ mod pool;
 mod recover;
 mod salvage;
 mod security;
+pub(crate) mod secret;
 mod values;
 mod volume;
 
@@ -160,7 +161,7 @@ pub(crate) enum Command {
     /// Verify stored data, and repair what is damaged.
     #[command(subcommand)]
     Scrub(ScrubCommand),
-    /// Show the hosts that have access to volumes.
+    /// Show the hosts that have access to volumes, and manage their secrets.
     #[command(subcommand)]
     Host(HostCommand),
     /// Print QEMU settings for virtual machines that use volumes as NVMe drives.
@@ -229,6 +230,9 @@ pub(crate) enum VmCommand {
 pub(crate) enum HostCommand {
     /// List host NQNs and the volumes that each may use.
     List,
+    /// Manage the secrets with which hosts authenticate.
+    #[command(subcommand)]
+    Secret(secret::HostSecretCommand),
 }
 
 /// `weft upgrade …`

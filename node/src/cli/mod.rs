@@ -22,6 +22,7 @@ mod reference;
 mod salvage;
 mod scrub;
 mod security;
+mod secret;
 mod settings;
 mod status;
 mod upgrade;

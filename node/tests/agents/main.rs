@@ -16,6 +16,7 @@ mod ghost_writes;
 mod guests;
 mod healing;
 mod health;
+mod host_secrets;
 mod identify;
 mod interrupted;
 mod listeners;

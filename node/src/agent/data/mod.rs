@@ -3,12 +3,14 @@
 
 pub(crate) mod env;
 mod guests;
+mod host_authentication;
 mod metadata;
 pub(crate) mod network;
 pub(super) mod persisted_guests;
 mod presenter;
 mod report;
 pub(crate) mod route;
+pub(crate) mod secrets;
 pub(super) mod target_names;
 pub(super) mod thread;
 mod time_slice;
@@ -128,6 +130,7 @@ pub(crate) struct DataPlane {
     pub(super) remote: RefCell<BTreeMap<DriveId, Rc<RemoteTransport>>>,
     pub(super) target_names: target_names::TargetNames,
     pub(super) upkeep: Upkeep,
+    pub(super) secrets: Arc<secrets::SecretCache>,
 }
 
 impl DataPlane {
@@ -163,6 +166,8 @@ impl DataPlane {
             fused_per_association: false,
             ..RegistryConfig::default()
         });
+        let secrets = secrets::SecretCache::start(client.clone(), map.clone());
+        registry.set_authenticator(Rc::new(host_authentication::HostAuthentication(secrets.clone())));
         let env = Rc::new(TokioEnv::new());
         let panicked = env.panicked();
         let env: Rc<dyn Env> = env;
@@ -226,6 +231,7 @@ impl DataPlane {
             remote: RefCell::default(),
             target_names: Default::default(),
             upkeep,
+            secrets,
         });
         let drives = open_drives.borrow().clone();
         for drive in drives {

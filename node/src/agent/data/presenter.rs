@@ -326,6 +326,8 @@ impl Presenter {
         if !known {
             let slot = Slot::new(owner_subnqn.clone(), volume_info(volume));
             slot.set_dialer(Arc::clone(&self.dialer));
+            slot.keyring
+                .replace(Some(super::host_authentication::forwarding_keyring(map)));
             let routed = slot.clone();
             self.add_volume_subsystem(
                 subnqn,

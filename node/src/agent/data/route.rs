@@ -49,6 +49,8 @@ pub(crate) struct Slot {
     owner_subnqn: Nqn,
     /// Reaches the owner. Plain TCP is used without one.
     dialer: RefCell<Option<Arc<dyn Dialer>>>,
+    /// Proves to the owner that this is an agent, if the host has secrets.
+    pub(super) keyring: RefCell<Option<weft_initiator::Keyring>>,
     /// Notified when `served` is set.
     changed: Notify,
     /// Raised while the local engine has no lease.
@@ -66,6 +68,7 @@ impl Slot {
             info: Cell::new(info),
             owner_subnqn,
             dialer: RefCell::default(),
+            keyring: RefCell::default(),
             changed: Notify::new(),
             lease_lost: LeaseLost::default(),
             hosts: Cell::new(0),
@@ -222,6 +225,7 @@ impl Route {
         options.dialer = self.slot.dialer.borrow().clone();
         options.kato = self.policy.forward_kato();
         options.connect_timeout = CONNECT_TIMEOUT;
+        options.keyring = self.slot.keyring.borrow().clone();
         let connected = tokio::select! {
             connected = Controller::connect(options) => connected,
             () = self.slot.moved_from(address) => return None,

@@ -498,6 +498,8 @@ impl DataPlane {
             let mut options = ConnectOptions::new(address, subnqn, host);
             options.dialer = external.is_none().then(|| self.network.dialer());
             options.kato = self.keep_alive;
+            options.keyring =
+                weft_state::secrets::Holder::of_drive(&drive.home).map(|target| self.secrets.keyring(target));
             // The lease depends on Reservation Reports, which must not wait behind a rebuild's data.
             options.reservation_queue = true;
             options.connect_timeout = Duration::from_secs(1);

@@ -201,10 +201,12 @@ impl ControlPlane {
                 };
                 let owned_cluster = cluster.clone();
                 let force = request.force;
+                let keyring = external::keyring_of(client, &map, &source).await?;
                 let new = self
                     .data
                     .call(async move |_| {
-                        external::verify_and_label(source, class, &map, &owned_cluster, host, force).await
+                        external::verify_and_label(source, class, &map, &owned_cluster, host, keyring, force)
+                            .await
                     })
                     .await??;
                 let bytes = u64::from(new.end_mib - new.start_mib) << 20;

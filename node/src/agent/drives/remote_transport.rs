@@ -82,6 +82,7 @@ impl Connection {
                 subnqn: options.subnqn.clone(),
                 nsid,
                 hostnqn: options.host.hostnqn.clone(),
+                keyring: options.keyring.clone(),
             },
             drive: RemoteDrive::open(options, nsid),
             uuid,
