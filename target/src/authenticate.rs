@@ -35,6 +35,10 @@ use crate::request::Completion;
 /// Time for one exchange. A guess, like [`crate::qpair::CONNECT_TIMEOUT`].
 pub const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The same for a host that has to use a group above ffdhe2048: the default of the specification. Measured: an emulated
+/// Linux host takes 20 s for ffdhe6144.
+const LARGE_GROUP_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Knows the secrets of hosts. See [`Registry::set_authenticator`].
 pub trait Authenticator {
     /// Returns what a host has to prove to a subsystem now.
@@ -279,6 +283,10 @@ impl Exchange {
         hostnqn: &Nqn,
     ) -> Result<(), Status> {
         let (mailbox, mut shutdown) = (Rc::clone(&self.mailbox), registry.shutdown_receiver());
+        let timeout = match registry.requirement(subnqn, hostnqn) {
+            Requirement::Chap { group_min, .. } if group_min > Group::Ffdhe2048 => LARGE_GROUP_TIMEOUT,
+            _ => AUTHENTICATION_TIMEOUT,
+        };
         let mut denied = None;
         let steps = async {
             denied = self.steps(registry, subnqn, hostnqn).await.err();
@@ -291,7 +299,7 @@ impl Exchange {
         tokio::select! {
             biased;
             _ = shutdown.wait_for(|&shutdown| shutdown) => return Err(Status::CONNECT_CONTROLLER_BUSY),
-            _ = tokio::time::timeout(AUTHENTICATION_TIMEOUT, steps) => {}
+            _ = tokio::time::timeout(timeout, steps) => {}
             () = mailbox.wait(|| mailbox.is_closed.get().then_some(())) => {}
         }
         if self.progress == Progress::Succeeded {

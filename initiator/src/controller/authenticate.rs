@@ -18,7 +18,7 @@ use crate::options::{ConnectError, ConnectOptions};
 use crate::qpair::Payload;
 
 /// What each key exchange adds to the connect timeout. A guess: the four powers of ffdhe8192 on a slow, busy target.
-const KEY_EXCHANGE_TIME: Duration = Duration::from_secs(2);
+const KEY_EXCHANGE_TIME: Duration = Duration::from_secs(5);
 
 /// Connects with each set of secrets in turn, until the controller accepts one.
 pub(super) async fn connect(options: ConnectOptions) -> Result<Controller, ConnectError> {
