@@ -149,17 +149,24 @@ impl Nvmet {
     /// # Errors
     /// The guest did not boot, or nvmet could not be set up.
     pub fn boot(size_mib: u32, reservations: bool) -> anyhow::Result<Self> {
+        Self::boot_with(size_mib, reservations, &[])
+    }
+
+    /// Like [`Self::boot`], with further variables of `nvmet.sh`.
+    ///
+    /// # Errors
+    /// The guest did not boot, or nvmet could not be set up.
+    pub fn boot_with(size_mib: u32, reservations: bool, variables: &[(&str, &str)]) -> anyhow::Result<Self> {
         let subnqn = "nqn.2026-11.io.weft.test:nvmet";
         let [port, stop_port] = free_ports()?;
         let reservations = if reservations { "1" } else { "0" };
-        let mut command = command(
-            "nvmet.sh",
-            &[
-                ("SUBNQN", subnqn),
-                ("SIZE_MIB", &size_mib.to_string()),
-                ("RESERVATIONS", reservations),
-            ],
-        );
+        let size_mib = size_mib.to_string();
+        let own = [
+            ("SUBNQN", subnqn),
+            ("SIZE_MIB", &size_mib),
+            ("RESERVATIONS", reservations),
+        ];
+        let mut command = command("nvmet.sh", &[&own, variables].concat());
         let forward =
             format!("user,id=n0,hostfwd=tcp:127.0.0.1:{port}-:4420,hostfwd=tcp:127.0.0.1:{stop_port}-:4421");
         command.args(["--", "-netdev", &forward]).stdout(Stdio::piped());

@@ -9,12 +9,14 @@
 //! - `nvmet`: the Linux kernel's nvmet as a third-party drive: refused by name without reservations; with them it
 //!   completes a 4+2 that five nodes cannot hold, is used again after it has forgotten its reservations, and data written
 //!   through it comes back when a node is gone.
+//! - `secrets`, `nvmet-secrets`: DH-HMAC-CHAP with Linux as the host, and as an external target.
 //! - `follow`: a volume that follows its guest: hot-plug, resize, move.
 //! - `host`: the Linux kernel as a host: discovery, connect, `nvme list`, `nvme id-ctrl`, fio with verify, mkfs.ext4,
 //!   write, disconnect, reconnect, fsck, compare.
 //!
 //! `guest PATH-OF-WEFT NAME…` runs those that are named.
 
+mod authentication;
 mod beside;
 mod boot;
 mod follow;
@@ -29,7 +31,7 @@ use weft_block::{Device, Durability};
 use weft_buffer::Bytes;
 use weft_chaos::guest::{self, Drives, Nvmet};
 use weft_initiator::{ConnectOptions, HostIdentity, Multipath, MultipathOptions};
-use weft_node::config::EngineConfig;
+use weft_node::config::{EngineConfig, FabricConfig};
 use weft_node::local_cluster::{Agents, Options};
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
@@ -42,7 +44,7 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// What takes longest comes first, so that nothing long is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 7] = [
+const TESTS: [(&str, &str, Test); 9] = [
     (
         "multipath",
         "the Linux kernel with several paths, owners stopped and resumed",
@@ -56,6 +58,16 @@ const TESTS: [(&str, &str, Test); 7] = [
     ),
     ("drives", "volumes as drives of a guest", volumes_are_drives),
     ("nvmet", "nvmet as a third-party drive", nvmet_is_a_drive),
+    (
+        "secrets",
+        "the Linux kernel authenticates as a host",
+        authentication::linux_host,
+    ),
+    (
+        "nvmet-secrets",
+        "agents authenticate to nvmet",
+        authentication::nvmet_target,
+    ),
     ("follow", "a volume that follows its guest", follow::test),
     ("host", "the Linux kernel as a host", linux_is_a_host),
 ];
@@ -91,6 +103,10 @@ fn main() -> anyhow::Result<()> {
 }
 
 fn cluster(program: &Path, folder: &Path, nodes: u32) -> anyhow::Result<Agents> {
+    cluster_with(program, folder, nodes, FabricConfig::default())
+}
+
+fn cluster_with(program: &Path, folder: &Path, nodes: u32, fabric: FabricConfig) -> anyhow::Result<Agents> {
     let mut agents = Agents::new(
         folder,
         Options {
@@ -99,7 +115,7 @@ fn cluster(program: &Path, folder: &Path, nodes: u32) -> anyhow::Result<Agents> 
             drives: 1,
             drive_bytes: 1 << 30,
             engine: EngineConfig::default(),
-            fabric: Default::default(),
+            fabric,
             first_address: Some(Ipv4Addr::LOCALHOST),
             namespaces: Vec::new(),
         },
