@@ -55,6 +55,17 @@ tests:
 
   - interval: 1h
     input_series:
+      - { series: 'weft_health_check{instance="a", code="secret_rotating", severity="note", subject="nqn.h"}', values: '_ 1x25' }
+    alert_rule_test:
+      - { alertname: WeftSecretRotationUnfinished, eval_time: 24h, exp_alerts: [] }
+      - alertname: WeftSecretRotationUnfinished
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: { subject: nqn.h, severity: warning }
+            exp_annotations: { summary: "the former secrets of nqn.h are still valid a day after a rotation began", runbook: "docs/operating/alerts.md#weftsecretrotationunfinished" }
+
+  - interval: 1h
+    input_series:
       - { series: 'weft_health_check{instance="a", code="mixed_versions", severity="warning", subject="1.0"}', values: '_ 1x25' }
     alert_rule_test:
       - { alertname: WeftMixedVersions, eval_time: 24h, exp_alerts: [] }

@@ -303,6 +303,17 @@ tests:
           - exp_labels: { subject: v1, severity: critical }
             exp_annotations: { summary: "volume v1 has damage that could not be repaired", runbook: "docs/operating/alerts.md#weftdatadamaged" }
 
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="secret_lost", severity="error", subject="nqn.h"}', values: '_ 1x1' }
+    alert_rule_test:
+      - { alertname: WeftSecretLost, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftSecretLost
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { subject: nqn.h, severity: critical }
+            exp_annotations: { summary: "the secrets of nqn.h were lost in a recovery, so connections fail", runbook: "docs/operating/alerts.md#weftsecretlost" }
+
   # The leader changes meanwhile.
   - interval: 1m
     input_series:
