@@ -1,116 +1,261 @@
-//! Bounds the NVMe/TCP connections that serve no namespace: those without a Connect yet, and discovery controllers.
+//! Limits on what the peers of the NVMe/TCP target may use, so that none of them starves another.
 //!
-//! Anybody can open these. Together they may take a quarter of the process's file descriptors. Beyond that, a new
-//! connection replaces the oldest one without a Connect, or else the oldest discovery controller.
+//! Each connection has a [`Ticket`]. It counts against its source address ([`unauthenticated`]) until it is a queue of a
+//! subsystem with namespaces and has passed any authentication, and from then on against its host NQN ([`hosts`]). Queues
+//! of subsystems that serve other agents give their tickets up.
+//!
+//! Connections and controllers beyond a limit are refused or replaced. Beyond its share of [`memory`] or of the thread's
+//! time ([`pace`]) a connection is not read for a while, which the peer sees as TCP back-pressure.
+
+mod hosts;
+mod limits;
+mod memory;
+mod pace;
+mod unauthenticated;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Resource, getrlimit};
+use weft_proto::nqn::Nqn;
 
+use crate::controller::Controller;
 use crate::metrics;
+use crate::registry::{Registry, Subsystem};
+use hosts::{HostQueue, Hosts};
+use memory::{Memory, MemoryShare};
+use pace::Pace;
+use unauthenticated::{Entry, Unauthenticated};
 
-/// These connections may take one file descriptor in this many.
-const DESCRIPTOR_SHARE: u64 = 4;
-
-/// Time for which a connection is safe from being replaced. Linux opens all queues of a controller before it sends their
-/// Connects, so in a burst of hosts the new connections have to wait instead.
-const GRACE: Duration = Duration::from_secs(1);
+pub(crate) use limits::Exceeded;
+pub use limits::Limits;
+pub(crate) use memory::Usage;
 
 /// Interval at which a waiting connection checks for room.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Whether a connection is a discovery controller, and its number: the order in which connections are replaced.
-type Rank = (bool, u64);
+/// Minimum time between two log lines about refusals for the same limit.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The connections of one registry that serve no namespace.
+/// The accounts of one registry's peers.
 #[derive(Default)]
 pub(crate) struct Admission {
-    connections: RefCell<BTreeMap<Rank, Rc<Eviction>>>,
-    admitted: Cell<u64>,
+    limits: Cell<Limits>,
+    unauthenticated: RefCell<Unauthenticated>,
+    /// Shared by all unauthenticated connections, which need no more than the minimum that [`memory`] guarantees.
+    unauthenticated_memory: Rc<Memory>,
+    hosts: Rc<Hosts>,
+    /// When each of [`Exceeded::LABELS`] was last logged.
+    logged_at: [Cell<Option<Instant>>; Exceeded::LABELS.len()],
 }
 
-struct Eviction {
-    not_before: Instant,
-    is_ordered: Cell<bool>,
+/// The part of a connection that others use to wake it.
+struct Waiter {
     waker: RefCell<Waker>,
+    /// An admin queue or an unauthenticated connection. It carries little, but keep-alives and handshakes have deadlines.
+    is_urgent: Cell<bool>,
+    is_evicted: Cell<bool>,
+    /// Work that [`Pace`] has granted to this connection alone.
+    grant: Cell<u32>,
+    awaits_grant: Cell<bool>,
+    awaits_memory: Cell<bool>,
+    /// May exceed the limit of its [`Memory`].
+    has_overdraft: Cell<bool>,
 }
 
-/// Counts a connection towards the limit until it is dropped.
+impl Waiter {
+    fn new() -> Rc<Self> {
+        Rc::new(Self {
+            waker: RefCell::new(Waker::noop().clone()),
+            is_urgent: Cell::new(true),
+            is_evicted: Cell::new(false),
+            grant: Cell::new(0),
+            awaits_grant: Cell::new(false),
+            awaits_memory: Cell::new(false),
+            has_overdraft: Cell::new(false),
+        })
+    }
+
+    fn wake(&self) {
+        self.waker.borrow().wake_by_ref();
+    }
+}
+
+/// Counts a connection towards its limits until it is dropped.
 pub(crate) struct Ticket {
     admission: Rc<Admission>,
-    rank: Rank,
-    eviction: Rc<Eviction>,
+    waiter: Rc<Waiter>,
+    account: Account,
+    deadline: Instant,
+    pace: Rc<Pace>,
+    memory: MemoryShare,
+}
+
+/// Whom a connection counts against.
+enum Account {
+    Unauthenticated(Entry),
+    Host(#[expect(dead_code, reason = "held for its destructor")] HostQueue),
+    /// The socket is closed, and only commands in a device are left.
+    Closed,
+}
+
+impl Registry {
+    /// Sets the limits for NVMe/TCP peers. Call it before [`serve`](crate::serve).
+    pub fn set_limits(&self, limits: Limits) {
+        self.admission.limits.set(limits);
+        for label in Exceeded::LABELS {
+            metrics::limit_exceeded(label, 0);
+        }
+    }
 }
 
 impl Admission {
-    /// Makes room for a new connection, which takes [`GRACE`] at most.
-    pub(crate) async fn admit(self: &Rc<Self>) -> Ticket {
-        // Read each time, because an operator may raise it while the process runs.
-        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        while self.connections.borrow().len() as u64 >= (descriptors / DESCRIPTOR_SHARE).max(1) {
-            if self.evict_one() {
-                // Lets the evicted connection close its socket.
+    pub(crate) fn limits(&self) -> Limits {
+        self.limits.get()
+    }
+
+    /// Makes room for a new connection, which takes a second at most. Returns `None` if its address has too many.
+    pub(crate) async fn admit(self: &Rc<Self>, address: IpAddr) -> Option<Ticket> {
+        let (address, limits) = (address.to_canonical(), self.limits());
+        let (total_max, address_max) = limits.unauthenticated_max();
+        if self.unauthenticated.borrow().count_of(address) >= address_max {
+            if !self.unauthenticated.borrow_mut().evict_from(address) {
+                self.note(Exceeded::AddressConnections(address_max), &address);
+                return None;
+            }
+            // Lets the evicted connection close its socket.
+            tokio::task::yield_now().await;
+        }
+        while self.unauthenticated.borrow().count() >= total_max {
+            if self.unauthenticated.borrow_mut().evict_from_greediest() {
                 tokio::task::yield_now().await;
             } else {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
-        let rank = (false, self.admitted.replace(self.admitted.get() + 1));
-        let eviction = Rc::new(Eviction {
-            not_before: Instant::now() + GRACE,
-            is_ordered: Cell::new(false),
-            waker: RefCell::new(Waker::noop().clone()),
-        });
-        self.connections.borrow_mut().insert(rank, Rc::clone(&eviction));
-        Ticket {
+        let waiter = Waiter::new();
+        let (entry, pace) = self.unauthenticated.borrow_mut().insert(address, &waiter);
+        Some(Ticket {
             admission: Rc::clone(self),
-            rank,
-            eviction,
+            account: Account::Unauthenticated(entry),
+            deadline: Instant::now() + limits.handshake_timeout,
+            pace,
+            memory: MemoryShare::new(
+                &self.unauthenticated_memory,
+                limits.unauthenticated_bytes,
+                &waiter,
+            ),
+            waiter,
+        })
+    }
+
+    /// Checks that an authenticated host has room for another queue. `subsystem` is `None` for discovery.
+    pub(crate) fn check_host(
+        &self,
+        hostnqn: &Nqn,
+        subsystem: Option<&Subsystem>,
+        qid: u16,
+    ) -> Result<(), Exceeded> {
+        let Some(subsystem) = subsystem.filter(|subsystem| !subsystem.serves_agents()) else {
+            return Ok(());
+        };
+        let checked = self
+            .hosts
+            .check(&self.limits(), hostnqn, &subsystem.config.nqn, qid);
+        checked.inspect_err(|exceeded| self.note(*exceeded, hostnqn))
+    }
+
+    /// Frees a controller ID of the discovery subsystem, if an address has more than its share.
+    pub(crate) fn evict_discovery_controller(&self) {
+        let evicted = self.unauthenticated.borrow_mut().evict_discovery_controller();
+        if let Some(controller) = evicted {
+            controller.close("its controller ID is needed");
         }
     }
 
-    fn evict_one(&self) -> bool {
-        let mut connections = self.connections.borrow_mut();
-        // A discovery controller goes before a young connection, or the queues of one host would replace each other.
-        let oldest = [false, true].map(|is_discovery| connections.range((is_discovery, 0)..).next());
-        let victim = oldest
-            .into_iter()
-            .flatten()
-            .find(|(_, eviction)| Instant::now() >= eviction.not_before);
-        let rank = victim.map(|(rank, _)| *rank);
-        let Some(eviction) = rank.and_then(|rank| connections.remove(&rank)) else {
-            return false;
-        };
-        eviction.is_ordered.set(true);
-        eviction.waker.borrow().wake_by_ref();
-        metrics::connection_evicted();
-        true
+    /// Counts and logs a refusal.
+    fn note(&self, exceeded: Exceeded, peer: &dyn std::fmt::Display) {
+        metrics::limit_exceeded(Exceeded::LABELS[exceeded.index()], 1);
+        let logged_at = &self.logged_at[exceeded.index()];
+        if logged_at.get().is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            logged_at.set(Some(Instant::now()));
+            tracing::warn!(%peer, "connection refused: {exceeded}; repeats are not logged for 10 s");
+        }
     }
 }
 
 impl Ticket {
-    /// Whether the connection has to close now. If not, its task is woken when it has to.
+    /// Whether the connection has to close now. Call it on every poll: it also sets the task that the ticket wakes.
     pub(crate) fn is_evicted(&self, cx: &Context<'_>) -> bool {
-        self.eviction.waker.borrow_mut().clone_from(cx.waker());
-        self.eviction.is_ordered.get()
+        self.waiter.waker.borrow_mut().clone_from(cx.waker());
+        self.waiter.is_evicted.get()
     }
 
-    /// Notes that the connection has become a discovery controller.
-    pub(crate) fn set_discovery(&mut self) {
-        let mut connections = self.admission.connections.borrow_mut();
-        if let Some(eviction) = connections.remove(&self.rank) {
-            self.rank.0 = true;
-            connections.insert(self.rank, eviction);
+    /// When TLS, the Connect and authentication have to be complete.
+    pub(crate) fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
+    /// Takes the success of the Connect and of any authentication, in the same poll as [`Admission::check_host`]. Returns
+    /// `None` for a queue of another agent, which has no limits.
+    pub(crate) fn connected(mut self, controller: &Rc<Controller>, qid: u16) -> Option<Self> {
+        let Some(subsystem) = controller.subsystem() else {
+            if let Account::Unauthenticated(entry) = &mut self.account {
+                let mut unauthenticated = self.admission.unauthenticated.borrow_mut();
+                unauthenticated.set_discovery(entry, controller);
+            }
+            return Some(self);
+        };
+        if subsystem.serves_agents() {
+            return None;
+        }
+        let hostnqn = &controller.association().hostnqn;
+        let queue = self.admission.hosts.add(hostnqn, &subsystem.config.nqn, qid);
+        self.waiter.is_urgent.set(qid == 0);
+        self.pace = Rc::clone(queue.pace());
+        self.memory = MemoryShare::new(queue.memory(), self.admission.limits().host_bytes, &self.waiter);
+        self.set_account(Account::Host(queue));
+        Some(self)
+    }
+
+    /// Whether the connection has to stop taking PDUs. If so, it is woken when it may go on, unless it waits for its own
+    /// commands or replies.
+    #[inline]
+    pub(crate) fn must_wait(&mut self, usage: Usage) -> bool {
+        self.memory.must_wait(usage) || self.pace.must_wait(&self.waiter)
+    }
+
+    /// Charges the thread's time for a PDU, or for a command that moves `bytes`.
+    #[inline]
+    pub(crate) fn charge(&self, bytes: usize) {
+        self.pace.charge(&self.waiter, bytes);
+    }
+
+    /// Takes the connection's usage at the end of a poll, and wakes a connection that can use what it has freed.
+    pub(crate) fn settle(&mut self, usage: Usage) {
+        self.memory.settle(usage);
+    }
+
+    /// Notes that the connection is over. A host may replace it at once, but the `bytes` of its writes in a device count
+    /// until the ticket is dropped.
+    pub(crate) fn close(&mut self, bytes: usize) {
+        self.memory.close(bytes);
+        if matches!(self.account, Account::Host(_)) {
+            self.set_account(Account::Closed);
+        }
+    }
+
+    fn set_account(&mut self, account: Account) {
+        if let Account::Unauthenticated(entry) = std::mem::replace(&mut self.account, account) {
+            self.admission.unauthenticated.borrow_mut().remove(entry);
         }
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.admission.connections.borrow_mut().remove(&self.rank);
+        self.set_account(Account::Closed);
     }
 }

@@ -22,11 +22,17 @@ weft_proto::metrics! {
     CONNECTIONS = "weft_target_connections", Gauge, "connections", [],
         "Open NVMe/TCP connections to this agent's target.";
     CONNECTIONS_EVICTED = "weft_target_connections_evicted_total", Counter, "connections", [],
-        "NVMe/TCP connections without a Connect, and discovery controllers, that this agent's target closed to \
-         make room for a new connection.";
+        "Unauthenticated NVMe/TCP connections, including discovery controllers, that this agent's target closed to \
+         make room for a new connection or controller.";
+    LIMIT_REFUSALS = "weft_target_limit_refusals_total", Counter, "connections", ["limit"],
+        "NVMe/TCP connections that this agent's target refused, by the key of `[limits]` that the peer had reached: \
+         address_connections, host_connections or host_controllers.";
+    CONNECTIONS_THROTTLED = "weft_target_connections_throttled_total", Counter, "connections", [],
+        "Times that this agent's target began to slow an NVMe/TCP connection down because its host, or all \
+         unauthenticated peers, had too much data in flight.";
     CONNECT_TIMEOUTS = "weft_target_connect_timeouts_total", Counter, "connections", [],
         "NVMe/TCP and vfio-user connections that this agent's target closed because they had not completed \
-         their Connect or version negotiation in time.";
+         their Connect, authentication or version negotiation in time.";
     GUESTS_REFUSED = "weft_target_guests_refused_total", Counter, "connections", [],
         "vfio-user connections that this agent's target refused because the socket already had a client.";
     CONNECTIONS_TERMINATED = "weft_target_connections_terminated_total", Counter, "connections", [],
@@ -115,6 +121,14 @@ thread_local! {
 
 pub(crate) fn connection_evicted() {
     counter!(CONNECTIONS_EVICTED).increment(1);
+}
+
+pub(crate) fn limit_exceeded(limit: &'static str, connections: u64) {
+    counter!(LIMIT_REFUSALS, "limit" => limit).increment(connections);
+}
+
+pub(crate) fn connection_throttled() {
+    counter!(CONNECTIONS_THROTTLED).increment(1);
 }
 
 pub(crate) fn connect_timed_out() {

@@ -42,6 +42,18 @@ pub(crate) fn kato(kato_ms: u32, is_discovery: bool) -> Option<Duration> {
 }
 
 impl Controller {
+    /// The most I/O queues that this controller grants.
+    pub(super) fn io_queues_max(&self) -> u16 {
+        let supported = self.registry.config().io_queues_max;
+        let serves_agents = self
+            .subsystem()
+            .is_some_and(|subsystem| subsystem.serves_agents());
+        if serves_agents || self.transport != Transport::Fabrics {
+            return supported;
+        }
+        supported.min(self.registry.admission.limits().host_io_queues.max(1))
+    }
+
     pub(super) fn set_feature(
         &self,
         request: &IoRequest,
@@ -63,7 +75,7 @@ impl Controller {
                     // Only before the first I/O queue.
                     return done(Status::COMMAND_SEQUENCE_ERROR.dnr());
                 }
-                let limit = u32::from(self.registry.config().io_queues_max);
+                let limit = u32::from(self.io_queues_max());
                 let count = asked.submission.min(asked.completion).min(limit);
                 self.features.borrow_mut().io_queues = u16::try_from(count).ok();
                 let granted = NumberOfQueues {
