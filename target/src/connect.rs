@@ -21,6 +21,7 @@ use weft_proto::nqn::Nqn;
 use weft_proto::nvme::status::Status;
 use zerocopy::FromBytes;
 
+use crate::admission::Exceeded;
 use crate::authenticate::{Denied, Exchange};
 use crate::controller::{Controller, IoRequest, Transport, kato};
 use crate::io::gather;
@@ -75,6 +76,13 @@ impl From<NoCntlid> for Refusal {
             dw0: 0,
             reason: Some(reason),
         }
+    }
+}
+
+/// The limit has been logged. Without Do Not Retry, so that the host comes back.
+impl From<Exceeded> for Refusal {
+    fn from(_: Exceeded) -> Self {
+        Status::CONNECT_CONTROLLER_BUSY.into()
     }
 }
 
@@ -213,6 +221,7 @@ async fn try_connect(
                 return Err(Status::CONNECT_CONTROLLER_BUSY.into());
             }
         }
+        registry.admission.check_host(&hostnqn, subsystem.as_deref(), 0)?;
         let cntlid = match offered {
             None => registry.free_cntlid(&subnqn)?,
             // IDs are offered in rotation, so all of them have been offered since, and another host was faster.
@@ -256,6 +265,9 @@ async fn try_connect(
     if !controller.is_ready() {
         return Err(Status::COMMAND_SEQUENCE_ERROR.into());
     }
+    registry
+        .admission
+        .check_host(&hostnqn, subsystem.as_deref(), connect.qid)?;
     if connect.qid > controller.io_queues() || !controller.add_queue(connect.qid) {
         return Err(InvalidConnectParameter::QID.into());
     }

@@ -30,7 +30,7 @@ use weft_proto::nvme::status::Status;
 use weft_proto::tcp::{Framer, FromHost, Slices};
 
 use crate::accept::{Accepted, AssociationHandle, Authorizer, ConnectNames};
-use crate::admission::Ticket;
+use crate::admission::{Ticket, Usage};
 use crate::authenticate::Authentication;
 use crate::connect::{self, Connected};
 use crate::controller::{AdminAnswer, Controller, IoRequest};
@@ -122,7 +122,7 @@ struct Connection {
     registry: Rc<Registry>,
     framer: Framer<FromHost>,
     qpair: QueuePair<Option<crate::namespace::Admitted>>,
-    /// `None` once it is connected to a subsystem with namespaces.
+    /// `None` once it is known to be a queue of another agent.
     ticket: Option<Ticket>,
     authentication: Authentication,
     /// Once connected.
@@ -130,6 +130,8 @@ struct Connection {
     running: RunningSet<Task>,
     /// Of the answers that the commands among them will have.
     answer_bytes: usize,
+    /// Of the data that the commands among them hold.
+    data_bytes: usize,
     /// Commands were left in the framer, since there is too much of either.
     held_back: bool,
     tally: Tally,
@@ -157,15 +159,8 @@ struct Queue {
     heard: Heard,
 }
 
-/// Serves a connection until it ends and its last command has left the device. The deadline for its Connect counts from
-/// `opened_at`.
-pub(crate) async fn run(
-    accepted: Accepted,
-    peer: SocketAddr,
-    registry: Rc<Registry>,
-    ticket: Ticket,
-    opened_at: Instant,
-) {
+/// Serves a connection until it ends and its last command has left the device.
+pub(crate) async fn run(accepted: Accepted, peer: SocketAddr, registry: Rc<Registry>, ticket: Ticket) {
     let mut shutdown = registry.shutdown_receiver();
     let mut connection = Connection {
         stream: accepted.stream,
@@ -173,12 +168,13 @@ pub(crate) async fn run(
         source: Source::new(),
         registry,
         framer: Framer::new(),
-        qpair: QueuePair::new(opened_at),
+        qpair: QueuePair::with_deadline(ticket.deadline()),
         ticket: Some(ticket),
         authentication: Authentication::new(peer),
         queue: None,
         running: RunningSet::new(),
         answer_bytes: 0,
+        data_bytes: 0,
         held_back: false,
         tally: Tally::default(),
         timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -192,7 +188,7 @@ pub(crate) async fn run(
         is_deserted: false,
         closing: None,
     };
-    match poll_fn(|cx| connection.poll(cx)).await {
+    match poll_fn(|cx| connection.poll_and_settle(cx)).await {
         Ok(()) => tracing::debug!(%peer, "connection ended"),
         Err(error) => tracing::debug!(%peer, %error, "connection lost"),
     }
@@ -201,6 +197,24 @@ pub(crate) async fn run(
 }
 
 impl Connection {
+    fn poll_and_settle(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let polled = self.poll(cx);
+        self.with_ticket(Ticket::settle);
+        polled
+    }
+
+    /// Gives the connection's ticket, if it has one, the data that the connection holds.
+    #[inline]
+    fn with_ticket<T>(&mut self, call: impl FnOnce(&mut Ticket, Usage) -> T) -> Option<T> {
+        let ticket = self.ticket.as_mut()?;
+        let usage = Usage {
+            active: self.qpair.transmits().len() + self.answer_bytes + self.data_bytes,
+            incomplete: self.qpair.incomplete_bytes(),
+            unparsed: self.framer.pending_bytes(),
+        };
+        Some(call(ticket, usage))
+    }
+
     /// Ready when the connection is over and everything that could be written has been.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.ticket.as_ref().is_some_and(|ticket| ticket.is_evicted(cx)) {
@@ -378,9 +392,11 @@ impl Connection {
         pin!(unconstrained(received)).poll(cx)
     }
 
-    /// Whether there are as many answers as there may be, ready or not.
+    /// Whether there are as many answers as there may be, ready or not, or the peer has used up its share.
     fn is_full(&mut self) -> bool {
-        self.qpair.transmits().len() > TRANSMIT_BYTES_MAX || self.answer_bytes > ANSWER_BYTES_MAX
+        self.qpair.transmits().len() > TRANSMIT_BYTES_MAX
+            || self.answer_bytes > ANSWER_BYTES_MAX
+            || self.with_ticket(Ticket::must_wait) == Some(true)
     }
 
     /// Goes on with what was received when there was no room for it. Its host may have given it up meanwhile.
@@ -445,6 +461,9 @@ impl Connection {
                         }) => controller.admit(sqe),
                         _ => None,
                     });
+                    if let Some(ticket) = &self.ticket {
+                        ticket.charge(request.as_ref().map_or(0, IoRequest::bytes));
+                    }
                     if let Some(request) = request {
                         self.start(request);
                         started += 1;
@@ -535,7 +554,10 @@ impl Connection {
                     nvm::Execution::Running(command) => {
                         commands_started(is_pair);
                         match held {
-                            Held::Data(bytes) => self.qpair.hold(bytes),
+                            Held::Data(bytes) => {
+                                self.data_bytes += bytes as usize;
+                                self.qpair.hold(bytes);
+                            }
                             Held::Answer(bytes) => self.answer_bytes += bytes as usize,
                         }
                         self.running.push(Task::Command(command, held));
@@ -572,7 +594,10 @@ impl Connection {
             match done {
                 Done::Command(finished, held) => {
                     match held {
-                        Held::Data(bytes) => self.qpair.release(bytes),
+                        Held::Data(bytes) => {
+                            self.data_bytes -= bytes as usize;
+                            self.qpair.release(bytes);
+                        }
                         Held::Answer(bytes) => self.answer_bytes -= bytes as usize,
                     }
                     self.finish_command(finished);
@@ -604,10 +629,10 @@ impl Connection {
                 completion,
             }) => {
                 metrics::command_completed(Op::Admin, true, 0, Duration::ZERO);
-                match &mut self.ticket {
-                    Some(ticket) if controller.is_discovery() => ticket.set_discovery(),
-                    ticket => *ticket = None,
-                }
+                self.ticket = self
+                    .ticket
+                    .take()
+                    .and_then(|ticket| ticket.connected(&controller, connect.qid));
                 if let Some(authorizer) = &self.authorizer {
                     authorizer.connected(AssociationHandle(Rc::downgrade(&controller)));
                 }
@@ -650,9 +675,13 @@ impl Connection {
             queue,
             mut running,
             read_closed,
-            ticket: _ticket,
+            mut ticket,
+            data_bytes,
             ..
         } = self;
+        if let Some(ticket) = &mut ticket {
+            ticket.close(data_bytes);
+        }
         // The longest are reads that wait for drives to come back. Their host would wait for them with everything else.
         for _ in 0..running.drop_unless(Task::outlives_host) {
             metrics::command_dropped();

@@ -163,7 +163,7 @@ impl Controller {
     /// I/O queues the host may connect.
     pub(crate) fn io_queues(&self) -> u16 {
         let granted = self.features.borrow().io_queues;
-        granted.unwrap_or(self.registry.config().io_queues_max)
+        granted.unwrap_or_else(|| self.io_queues_max())
     }
 
     // Life and death.

@@ -46,6 +46,7 @@ pub mod silence;
 pub mod status;
 pub mod vfio_user;
 
+pub use admission::Limits;
 pub use namespace::{Association, DeviceFactory, NamespaceConfig, Source};
 pub use registry::{AllowedHosts, DiscoveryRecord, Registry, RegistryConfig, RegistryError, SubsystemConfig};
 pub use serve::serve;

@@ -152,6 +152,12 @@ impl<T> QueuePair<T> {
     /// For a connection just accepted.
     #[must_use]
     pub fn new(now: Instant) -> Self {
+        Self::with_deadline(now + CONNECT_TIMEOUT)
+    }
+
+    /// For a connection that has to be connected by `deadline`.
+    #[must_use]
+    pub fn with_deadline(deadline: Instant) -> Self {
         Self {
             state: State::ExpectIcReq,
             encoder: Encoder::default(),
@@ -169,7 +175,7 @@ impl<T> QueuePair<T> {
             entries: 0,
             sqhd: 0,
             flow_control: true,
-            deadline: Some(now + CONNECT_TIMEOUT),
+            deadline: Some(deadline),
         }
     }
 
@@ -232,6 +238,7 @@ impl<T> QueuePair<T> {
         self.handle_challenged(connect);
         if matches!(self.state, State::Authenticating) {
             self.state = State::Ready;
+            self.deadline = None;
             if connect.qid > 0 {
                 self.limits.capsule_bytes_max = CAPSULE_BYTES_MAX;
             }
@@ -239,7 +246,7 @@ impl<T> QueuePair<T> {
     }
 
     /// Takes a Connect that demands authentication, and whose completion follows. Only authentication commands are
-    /// yielded until [`Self::handle_connected`]. The caller limits the time for that.
+    /// yielded until [`Self::handle_connected`]. The deadline goes on.
     pub fn handle_challenged(&mut self, connect: Connect) {
         if matches!(self.state, State::Connecting) {
             self.state = State::Authenticating;
@@ -247,7 +254,6 @@ impl<T> QueuePair<T> {
             self.flow_control = !connect.disables_sq_flow_control();
             // The Connect itself was the queue's first entry.
             self.sqhd = 1 % self.entries;
-            self.deadline = None;
         }
     }
 
@@ -308,6 +314,21 @@ impl<T> QueuePair<T> {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.deadline
+    }
+
+    /// Data of the commands that wait for more of it, or for the other half of their fused pair.
+    #[inline]
+    pub(crate) fn incomplete_bytes(&self) -> usize {
+        if self.receiving.is_empty() && self.fused.ready.is_empty() {
+            return 0;
+        }
+        let received = self
+            .receiving
+            .values()
+            .map(|receiving| receiving.received as usize);
+        received
+            .chain(self.fused.ready.values().map(Request::bytes))
+            .sum()
     }
 
     /// What is to be written.

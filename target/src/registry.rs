@@ -490,6 +490,15 @@ impl Registry {
 
     /// A controller identifier that is free in a subsystem, the one given last comes last.
     pub(crate) fn free_cntlid(&self, subnqn: &Nqn) -> Result<u16, NoCntlid> {
+        let mut found = self.next_cntlid(subnqn);
+        if found.is_err() && *subnqn == Nqn::discovery() {
+            self.admission.evict_discovery_controller();
+            found = self.next_cntlid(subnqn);
+        }
+        found
+    }
+
+    fn next_cntlid(&self, subnqn: &Nqn) -> Result<u16, NoCntlid> {
         let (min, max) = (self.config.cntlid_min, self.config.cntlid_max);
         let controllers = self.controllers.borrow();
         let taken = controllers.range((subnqn.clone(), min)..=(subnqn.clone(), max));

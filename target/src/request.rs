@@ -51,6 +51,11 @@ impl<T> Request<T> {
         }
     }
 
+    /// Data that it moves, in either direction.
+    pub(crate) fn bytes(&self) -> usize {
+        self.data.iter().map(Bytes::len).sum::<usize>() + self.answer_bytes_max as usize
+    }
+
     /// Command Identifier.
     #[must_use]
     pub fn cid(&self) -> u16 {

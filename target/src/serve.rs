@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
@@ -16,7 +16,6 @@ use tokio::task::JoinSet;
 
 use crate::accept::{Accepted, Acceptor};
 use crate::admission::Ticket;
-use crate::qpair::CONNECT_TIMEOUT;
 use crate::registry::Registry;
 use crate::{connection, metrics};
 
@@ -61,9 +60,11 @@ pub fn serve_stream(
     registry: Rc<Registry>,
 ) -> LocalBoxFuture<'static, ()> {
     async move {
-        let ticket = registry.admission.admit().await;
+        let Some(ticket) = registry.admission.admit(peer.ip()).await else {
+            return;
+        };
         let _open = metrics::Open::connection();
-        connection::run(accepted, peer, registry, ticket, Instant::now()).await;
+        connection::run(accepted, peer, registry, ticket).await;
     }
     .boxed_local()
 }
@@ -83,7 +84,7 @@ async fn accept(
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
-                    let ticket = registry.admission.admit().await;
+                    let Some(ticket) = registry.admission.admit(peer.ip()).await else { continue };
                     let registry = Rc::clone(&registry);
                     connections.spawn_local(serve_socket(stream, peer, registry, ticket, acceptor.clone()));
                 }
@@ -107,7 +108,7 @@ async fn serve_socket(
     ticket: Ticket,
     acceptor: Option<Rc<dyn Acceptor>>,
 ) {
-    let (_open, opened_at) = (metrics::Open::connection(), Instant::now());
+    let _open = metrics::Open::connection();
     if let Err(error) = probe_when_idle(&socket) {
         tracing::debug!(%peer, %error, "cannot enable TCP keepalive");
     }
@@ -123,7 +124,7 @@ async fn serve_socket(
         }),
     };
     match accepted {
-        Ok(accepted) => connection::run(accepted, peer, registry, ticket, opened_at).await,
+        Ok(accepted) => connection::run(accepted, peer, registry, ticket).await,
         Err(error) => tracing::debug!(%peer, %error, "handshake failed; closing the connection"),
     }
 }
@@ -143,7 +144,7 @@ async fn handshake(
         accepted = accepted => accepted,
         () = evicted => Err(io::ErrorKind::ConnectionAborted.into()),
         _ = shutdown.wait_for(|&shutdown| shutdown) => Err(io::ErrorKind::ConnectionAborted.into()),
-        () = tokio::time::sleep(CONNECT_TIMEOUT) => {
+        () = tokio::time::sleep_until(ticket.deadline().into()) => {
             metrics::connect_timed_out();
             Err(io::ErrorKind::TimedOut.into())
         }

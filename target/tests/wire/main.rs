@@ -7,6 +7,7 @@ mod authentication;
 mod commands;
 #[path = "../common/mod.rs"]
 mod common;
+mod limits;
 mod transport;
 
 use std::time::Duration;
