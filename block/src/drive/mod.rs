@@ -26,6 +26,7 @@ mod port;
 mod probe;
 mod ring;
 mod threads;
+mod within;
 
 #[cfg(test)]
 mod tests;
@@ -45,6 +46,7 @@ use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::units::{Lba, LbaRange, MIB};
 
 pub use error::{DriveError, GoneReason, Health};
+pub use within::open_directory_within;
 
 use crate::metrics::{DriveMetrics, Op};
 use crate::reply::Answer;
@@ -158,12 +160,25 @@ impl Drive {
     /// # Errors
     /// [`DriveError`]: what stands in the way, with the path.
     pub async fn open(path: &Path, options: DriveOptions) -> Result<Self, DriveError> {
+        Self::open_within(path, options, None).await
+    }
+
+    /// As [`Drive::open`]. If `directories` are given, it opens only a block device, or a file that lies under one of them
+    /// and has no other name.
+    ///
+    /// # Errors
+    /// [`DriveError`].
+    pub async fn open_within(
+        path: &Path,
+        options: DriveOptions,
+        directories: Option<&[PathBuf]>,
+    ) -> Result<Self, DriveError> {
         let deadline = tokio::time::Instant::now() + options.lock_wait;
         let probed = loop {
             let probed = {
-                let path = path.to_owned();
+                let (path, directories) = (path.to_owned(), directories.map(<[_]>::to_vec));
                 // Whatever the drive does, this thread goes on.
-                tokio::task::spawn_blocking(move || probe::open(&path))
+                tokio::task::spawn_blocking(move || probe::open(&path, directories.as_deref()))
             };
             let failed = |panic: JoinError| DriveError::Open {
                 path: path.to_owned(),

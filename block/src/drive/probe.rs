@@ -1,8 +1,9 @@
 //! Opening a path: what it is, how large, and which direct I/O it takes.
 #![expect(unsafe_code, reason = "ioctl: the operand's type depends on the number")]
 
+use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
@@ -11,6 +12,7 @@ use weft_buffer::AlignedBuf;
 
 use super::error::DriveError;
 use super::lock;
+use super::within::open_directory_within;
 
 /// Logical block of a file: the fabric's own block, and the page of every file system.
 const FILE_BLOCK_BYTES: u32 = 4096;
@@ -42,12 +44,13 @@ pub(super) enum DriveKind {
     File,
 }
 
-/// `None`: somebody else holds the lock.
-pub(super) fn open(path: &Path) -> Result<Option<Probed>, DriveError> {
-    let failed = |errno: Errno| DriveError::Open {
+/// `None`: somebody else holds the lock. If `directories` are given, a file has to lie under one of them.
+pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Option<Probed>, DriveError> {
+    let refused = |source: io::Error| DriveError::Open {
         path: path.to_owned(),
-        source: errno.into(),
+        source,
     };
+    let failed = |errno: Errno| refused(errno.into());
     let kind = match FileType::from_raw_mode(rustix::fs::stat(path).map_err(failed)?.st_mode) {
         FileType::RegularFile => DriveKind::File,
         FileType::BlockDevice => DriveKind::BlockDevice,
@@ -61,13 +64,19 @@ pub(super) fn open(path: &Path) -> Result<Option<Probed>, DriveError> {
     if kind == DriveKind::BlockDevice {
         flags |= OFlags::EXCL;
     }
-    let (file, mut direct) = match rustix::fs::open(path, flags | OFlags::DIRECT, Mode::empty()) {
+    let confined = directories.filter(|_| kind == DriveKind::File);
+    let confined = confined.map(|directories| confine(path, directories));
+    let confined = confined.transpose().map_err(refused)?;
+    let open = |flags| match &confined {
+        Some((directory, name)) => {
+            rustix::fs::openat(directory, name, flags | OFlags::NOFOLLOW, Mode::empty())
+        }
+        None => rustix::fs::open(path, flags, Mode::empty()),
+    };
+    let (file, mut direct) = match open(flags | OFlags::DIRECT) {
         Ok(file) => (file, true),
         // tmpfs before Linux 6.6, and file systems that never learnt it.
-        Err(Errno::INVAL) => (
-            rustix::fs::open(path, flags, Mode::empty()).map_err(failed)?,
-            false,
-        ),
+        Err(Errno::INVAL) => (open(flags).map_err(failed)?, false),
         Err(Errno::BUSY) if kind == DriveKind::BlockDevice => return Ok(None),
         Err(errno) => return Err(failed(errno)),
     };
@@ -76,6 +85,18 @@ pub(super) fn open(path: &Path) -> Result<Option<Probed>, DriveError> {
     }
     // Again, on what was opened: the path may lead elsewhere by now.
     let stat = rustix::fs::fstat(&file).map_err(failed)?;
+    let opened = FileType::from_raw_mode(stat.st_mode);
+    if (opened == FileType::BlockDevice) != (kind == DriveKind::BlockDevice) {
+        return Err(refused(io::Error::other(
+            "it was replaced while it was being opened; try again",
+        )));
+    }
+    if confined.is_some() && stat.st_nlink > 1 {
+        return Err(refused(not_allowed(
+            "the file has another hard link, which may lie outside the agent's drive_directories; remove it"
+                .to_owned(),
+        )));
+    }
     let (block_bytes, bytes) = match kind {
         DriveKind::File => (FILE_BLOCK_BYTES, u64::try_from(stat.st_size).unwrap_or(0)),
         DriveKind::BlockDevice => (
@@ -132,6 +153,24 @@ pub(super) fn open(path: &Path) -> Result<Option<Probed>, DriveError> {
         memory_align,
         volatile_write_cache,
     }))
+}
+
+/// Returns the directory that really holds the file at `path`, and its name there.
+fn confine(path: &Path, directories: &[PathBuf]) -> io::Result<(OwnedFd, PathBuf)> {
+    let resolved = path.canonicalize()?;
+    let (parent, name) = resolved.parent().zip(resolved.file_name()).ok_or(Errno::ISDIR)?;
+    let directory = open_directory_within(parent, directories)?.ok_or_else(|| {
+        not_allowed(format!(
+            "a secure cluster accepts only block devices, and files under the agent's drive_directories = \
+             {directories:?}; move the file there, or add {} to that key and restart the agent",
+            parent.display()
+        ))
+    })?;
+    Ok((directory, name.into()))
+}
+
+fn not_allowed(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::PermissionDenied, reason)
 }
 
 /// The size of a block device as it is now: none, for one that was pulled.

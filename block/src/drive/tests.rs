@@ -94,7 +94,7 @@ fn a_file_keeps_the_contract_through_the_page_cache() {
             count.set(count.get() + 1);
             let path = folder.path().join(format!("drive{}-{engine:?}", count.get()));
             create_file(&path, 16 * MIB).unwrap();
-            let mut probed = probe::open(&path).unwrap().unwrap();
+            let mut probed = probe::open(&path, None).unwrap().unwrap();
             rustix::fs::fcntl_setfl(&probed.file, rustix::fs::OFlags::empty()).unwrap();
             probed.direct = false;
             let options = DriveOptions {
@@ -534,7 +534,7 @@ fn any_failed_write_costs_a_write_through_drive() {
                 // Writes to it fail.
                 file: std::fs::File::open(&path).unwrap().into(),
                 volatile_write_cache,
-                ..probe::open(&path).unwrap().unwrap()
+                ..probe::open(&path, None).unwrap().unwrap()
             };
             let drive = Drive(Inner::start(&path, probed, &DriveOptions::default()));
             let written = drive.write(Lba(0), &block(1), Durability::Cached).await;

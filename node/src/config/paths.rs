@@ -58,6 +58,20 @@ impl Bases {
         for path in join.bootstrap_secret_file.iter_mut().chain(&mut join.token_file) {
             *path = self.expand(path)?;
         }
+        for (key, directories) in [
+            ("drive_directories", &mut config.drive_directories),
+            ("guests.socket_directories", &mut config.guests.socket_directories),
+        ] {
+            for directory in directories {
+                ensure!(
+                    !directory.as_os_str().is_empty(),
+                    "{key} has an empty path; remove it"
+                );
+                *directory = self
+                    .expand(directory)
+                    .with_context(|| format!("{key}: {directory:?}"))?;
+            }
+        }
         Ok(())
     }
 

@@ -73,6 +73,15 @@ pub(crate) fn check(file: &Path) -> anyhow::Result<Checked> {
             warnings.push(format!("drive {shown}: {error:#}"));
         }
     }
+    for directory in config.drive_directories.iter().filter(|path| !path.is_dir()) {
+        warnings.push(format!(
+            "drive_directories: {} is not a directory",
+            directory.display()
+        ));
+    }
+    if let Err(error) = config.guests.ids() {
+        warnings.push(format!("{error:#}"));
+    }
     let cpus = crate::affinity::allowed();
     if let Some(cpu) = config.fabric.data_cpu.filter(|cpu| !cpus.contains(cpu)) {
         warnings.push(format!(

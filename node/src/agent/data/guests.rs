@@ -7,38 +7,36 @@
 //! A guest's host NQN and host ID derive from the volume and not from the node, so it keeps its reservations when it
 //! migrates. A node therefore has at most one guest per volume.
 
+mod socket;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
-use std::os::unix::net;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use tokio::net::UnixListener;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use weft_proto::id::{ClusterId, HostId};
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
+use weft_state::security::Phase;
 use weft_target::Registry;
 use weft_target::vfio_user::{Attachment, Doorbells, serve};
 
 use super::persisted_guests::{self, PersistedGuest, PersistedGuests};
+use crate::config::GuestsConfig;
 use crate::view;
+use socket::SocketFile;
 
 /// How long an attach request waits for the volume and its guest to appear in this node's cluster map.
 const PRESENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between attempts to bind the socket of a restored attachment.
 const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Maximum length of a socket path: the size of `sun_path` without the terminating NUL.
-const PATH_BYTES_MAX: usize = 107;
 
 /// A volume's UUID. Unlike its name, it never changes and is never reused.
 type VolumeUuid = [u8; 16];
@@ -54,6 +52,7 @@ struct Guest {
 /// The guest attachments of one data plane.
 pub(crate) struct Guests {
     presented: Presented,
+    config: GuestsConfig,
     /// The file in which the attachments are persisted.
     state_file: PathBuf,
     writing: tokio::sync::Mutex<()>,
@@ -74,6 +73,7 @@ impl Guests {
         cluster: ClusterId,
         map: watch::Receiver<Arc<ClusterMap>>,
         state_file: PathBuf,
+        config: GuestsConfig,
     ) -> Self {
         Self {
             presented: Presented {
@@ -81,6 +81,7 @@ impl Guests {
                 cluster,
                 map,
             },
+            config,
             state_file,
             writing: tokio::sync::Mutex::default(),
             guests: RefCell::default(),
@@ -98,11 +99,12 @@ impl Guests {
         for (volume, persisted) in attachments {
             let (stop, stopped) = oneshot::channel::<()>();
             let presented = self.presented.clone();
-            let name = volume.clone();
+            let (name, config) = (volume.clone(), self.config.clone());
             let PersistedGuest {
                 uuid,
                 path: socket,
                 map_doorbells,
+                confined,
             } = persisted.clone();
             let serving = tokio::task::spawn_local(async move {
                 let registry = Rc::clone(&presented.registry);
@@ -118,7 +120,7 @@ impl Guests {
                 };
                 let (listener, file) = tokio::select! {
                     _ = &mut stopped => return Ok(()),
-                    listening = listen_with_retry(&socket, &name) => listening,
+                    listening = listen_with_retry(&socket, &config, confined, &name) => listening,
                 };
                 tracing::info!(volume = name, path = %socket.display(), "guest reattached");
                 let served = serve(listener, registry, attachment, async { drop(stopped.await) }).await;
@@ -156,11 +158,13 @@ impl Guests {
                 guest.persisted.path.display()
             );
         }
-        let (listener, socket) = listen(&path).await?;
+        let confined = self.presented.map.borrow().security.phase != Phase::Open;
+        let (listener, socket) = listen(&path, &self.config, confined).await?;
         let persisted = PersistedGuest {
             uuid,
             path,
             map_doorbells,
+            confined,
         };
         let (stop, stopped) = oneshot::channel();
         // The sender is dropped when the data plane stops.
@@ -354,9 +358,6 @@ impl Presented {
     }
 }
 
-/// The file of a socket that this agent listens on. Dropping it removes the file.
-struct SocketFile(PathBuf);
-
 impl SocketFile {
     /// Removes the file on a blocking thread, because its file system may hang.
     async fn remove(self) {
@@ -365,24 +366,17 @@ impl SocketFile {
     }
 }
 
-impl Drop for SocketFile {
-    fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_file(&self.0) {
-            tracing::debug!(
-                path = %self.0.display(),
-                %error,
-                "cannot remove the guest's socket file; it stays behind"
-            );
-        }
-    }
-}
-
 /// Binds a socket at `path`, retrying until that succeeds. After a reboot, its directory may be created later than the
 /// agent starts.
-async fn listen_with_retry(path: &Path, volume: &str) -> (UnixListener, SocketFile) {
+async fn listen_with_retry(
+    path: &Path,
+    config: &GuestsConfig,
+    confined: bool,
+    volume: &str,
+) -> (UnixListener, SocketFile) {
     let mut logged = false;
     loop {
-        match listen(path).await {
+        match listen(path, config, confined).await {
             Ok(listening) => return listening,
             Err(error) if logged => {
                 tracing::debug!(volume, "cannot bind the guest's socket; will retry: {error:#}")
@@ -395,48 +389,14 @@ async fn listen_with_retry(path: &Path, volume: &str) -> (UnixListener, SocketFi
 }
 
 /// Binds a socket at `path`, replacing a stale socket file.
-async fn listen(path: &Path) -> anyhow::Result<(UnixListener, SocketFile)> {
-    let path = path.to_owned();
+async fn listen(
+    path: &Path,
+    config: &GuestsConfig,
+    confined: bool,
+) -> anyhow::Result<(UnixListener, SocketFile)> {
+    let (path, config) = (path.to_owned(), config.clone());
     // On a blocking thread, because the path may be on a file system that hangs.
-    let (listener, socket) = tokio::task::spawn_blocking(move || bind(&path)).await??;
+    let (listener, socket) =
+        tokio::task::spawn_blocking(move || socket::bind(&path, &config, confined)).await??;
     Ok((UnixListener::from_std(listener)?, socket))
-}
-
-fn bind(path: &Path) -> anyhow::Result<(net::UnixListener, SocketFile)> {
-    let shown = path.display();
-    ensure!(path.is_absolute(), "{shown} is not an absolute path");
-    ensure!(
-        path.as_os_str().len() <= PATH_BYTES_MAX,
-        "socket path {shown} is longer than {PATH_BYTES_MAX} bytes; choose a shorter one"
-    );
-    if let Ok(found) = std::fs::symlink_metadata(path) {
-        ensure!(
-            found.file_type().is_socket(),
-            "{shown} exists and is not a socket; remove it or choose another path"
-        );
-        ensure!(
-            !has_listener(path)?,
-            "socket {shown} is already in use; stop its listener or choose another path"
-        );
-        drop(SocketFile(path.to_owned()));
-    }
-    let listener = net::UnixListener::bind(path).with_context(|| format!("listen at {shown}"))?;
-    let socket = SocketFile(path.to_owned());
-    listener.set_nonblocking(true)?;
-    // Any process that can connect has full access to the volume.
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
-        .with_context(|| format!("set the permissions of {shown}"))?;
-    Ok((listener, socket))
-}
-
-/// Whether a process listens on the socket, even with a full backlog.
-fn has_listener(path: &Path) -> anyhow::Result<bool> {
-    let socket = socket_with(
-        AddressFamily::UNIX,
-        SocketType::STREAM,
-        SocketFlags::NONBLOCK | SocketFlags::CLOEXEC,
-        None,
-    )?;
-    let connected = connect(&socket, &SocketAddrUnix::new(path)?);
-    Ok(matches!(connected, Ok(()) | Err(Errno::AGAIN)))
 }

@@ -23,6 +23,9 @@ pub(crate) struct PersistedGuest {
     /// Whether the controller's doorbells are memory-mapped instead of trapped.
     #[serde(default)]
     pub(crate) map_doorbells: bool,
+    /// Whether the socket has to lie under `guests.socket_directories`: it was attached in a secure cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) confined: bool,
 }
 
 /// Attachments by volume name.
@@ -57,6 +60,7 @@ mod tests {
             uuid: [7; 16],
             path: "/run/guest".into(),
             map_doorbells: true,
+            confined: true,
         };
         let guests = PersistedGuests::from([("disk".to_owned(), guest)]);
         write(&file, &guests).unwrap();

@@ -72,6 +72,9 @@ impl ControlPlane {
         let (client, node) = (membership.client.clone(), membership.identity.node);
         let map = client.map().await.context("read the cluster map")?;
         let drive = expect_removed(&map, id, node)?.clone();
+        let directories = self
+            .directories_for(Path::new(&path), &map)
+            .filter(|_| !path.is_empty());
         let path = if path.is_empty() {
             let locations = Locations::load(&self.config.data_dir).await;
             let last = locations.path_of(drive.uuid).map(Path::to_owned);
@@ -93,6 +96,7 @@ impl ControlPlane {
         let erasure = Erasure {
             drive,
             path,
+            directories,
             node,
             client,
             progress,
@@ -138,6 +142,8 @@ fn expect_removed(map: &ClusterMap, id: DriveId, node: NodeId) -> anyhow::Result
 struct Erasure {
     drive: Drive,
     path: PathBuf,
+    /// Where the path has to lead, if it came from the request and is that of a file.
+    directories: Option<Vec<PathBuf>>,
     node: NodeId,
     client: MetadataClient,
     progress: watch::Sender<Progress>,
@@ -198,7 +204,7 @@ impl Erasure {
                 let open = state.drives.borrow();
                 metric_name(&self.path, open.iter().map(|drive| drive.path.as_path()))
             };
-            match LocalDrive::open(&config, name).await {
+            match LocalDrive::open_within(&config, name, self.directories.as_deref()).await {
                 Err(error)
                     if matches!(error.downcast_ref(), Some(DriveError::Locked { .. }))
                         && Instant::now() < deadline => {}

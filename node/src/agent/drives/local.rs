@@ -48,11 +48,20 @@ impl LocalDrive {
     /// # Errors
     /// The drive cannot be opened, locked or read. The error names the drive.
     pub(crate) async fn open(config: &DriveConfig, name: String) -> anyhow::Result<Rc<Self>> {
+        Self::open_within(config, name, None).await
+    }
+
+    /// As [`Self::open`]. If `directories` are given, a file has to lie under one of them.
+    pub(crate) async fn open_within(
+        config: &DriveConfig,
+        name: String,
+        directories: Option<&[PathBuf]>,
+    ) -> anyhow::Result<Rc<Self>> {
         let options = DriveOptions {
             name: Some(name.clone()),
             ..DriveOptions::default()
         };
-        let drive = Drive::open(&config.path, options).await?;
+        let drive = Drive::open_within(&config.path, options, directories).await?;
         let label = label::read(&drive.device()).await;
         let context = || format!("drive {}", config.path.display());
         let (foreign, write_mark) = match &label {

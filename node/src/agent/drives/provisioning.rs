@@ -16,6 +16,7 @@ use weft_proto::id::{DriveId, NodeId};
 use weft_state::Command;
 use weft_state::command::{NewDrive, Refusal, Reply};
 use weft_state::map::{Cluster, ClusterMap, DriveHome};
+use weft_state::security::Phase;
 
 use super::claims::{ServedElsewhere, describe_home, expect_movable};
 use super::local::{LocalDrive, cluster_name, metric_name, overwrite, short_name};
@@ -191,7 +192,9 @@ impl ControlPlane {
                     path: path.into(),
                     class,
                 };
-                self.add_local_drive(client, &cluster, membership.identity.node, config, request.force)
+                let (node, directories) =
+                    (membership.identity.node, self.directories_for(&config.path, &map));
+                self.add_local_drive(client, &cluster, node, config, directories, request.force)
                     .await?
             }
             add_drive_request::Source::ThirdParty(source) => {
@@ -219,6 +222,12 @@ impl ControlPlane {
             name,
             bytes,
         })
+    }
+
+    /// The directories to which a path from a request is confined, if it is that of a file. `None` allows any.
+    pub(super) fn directories_for(&self, path: &Path, map: &ClusterMap) -> Option<Vec<PathBuf>> {
+        let is_configured = self.config.drives.iter().any(|drive| drive.path == path);
+        (map.security.phase != Phase::Open && !is_configured).then(|| self.config.drive_directories.clone())
     }
 
     /// Extends the drive at `source` if it is in service. Returns it if it has grown.
@@ -264,12 +273,13 @@ impl ControlPlane {
         cluster: &Cluster,
         node: NodeId,
         config: DriveConfig,
+        directories: Option<Vec<PathBuf>>,
         force: bool,
     ) -> anyhow::Result<AddedDrive> {
         let path = config.path.clone();
         ensure!(path.is_absolute(), "{} is not an absolute path", path.display());
         let added = self
-            .bring_into_service(client, cluster, node, config, force)
+            .bring_into_service(client, cluster, node, config, directories, force)
             .await;
         if added.is_err() {
             let closed = self.data.call(async move |state| {
@@ -289,6 +299,7 @@ impl ControlPlane {
         cluster: &Cluster,
         node: NodeId,
         config: DriveConfig,
+        directories: Option<Vec<PathBuf>>,
         force: bool,
     ) -> anyhow::Result<AddedDrive> {
         let (check, path, persisted) = (cluster.clone(), config.path.clone(), config.clone());
@@ -317,7 +328,7 @@ impl ControlPlane {
                 let path = config.path.clone();
                 // In a task of its own, so that a timeout does not cancel I/O that the drive still has in flight.
                 let opening = tokio::task::spawn_local(async move {
-                    let drive = LocalDrive::open(&config, name).await?;
+                    let drive = LocalDrive::open_within(&config, name, directories.as_deref()).await?;
                     drive.check(&check, force).await?;
                     anyhow::Ok(drive)
                 });

@@ -1,0 +1,201 @@
+//! Creates and removes a guest's socket file. Everything here blocks on the file system.
+//!
+//! The socket's directory may be writable by the user who runs the guests. So it is opened once and used by its
+//! descriptor, and no symbolic link in it is followed.
+
+use std::ffi::OsString;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Uid};
+use rustix::io::Errno;
+use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use weft_block::drive::open_directory_within;
+
+use crate::config::GuestsConfig;
+
+/// Maximum length of a socket path: the size of `sun_path` without the terminating NUL.
+const PATH_BYTES_MAX: usize = 107;
+
+/// Maximum length of a confined socket's file name, which follows `/proc/self/fd/N/` in `sun_path`.
+const CONFINED_NAME_BYTES_MAX: usize = 80;
+
+const BACKLOG: i32 = 128;
+
+/// The file of a socket that this agent listens on. Dropping it removes the file.
+pub(super) struct SocketFile {
+    directory: OwnedFd,
+    name: OsString,
+}
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        if let Err(error) = fs::unlinkat(&self.directory, &self.name, AtFlags::empty()) {
+            tracing::debug!(name = ?self.name, %error, "cannot remove the guest's socket file; it stays behind");
+        }
+    }
+}
+
+/// Listens at `path`, replacing a stale socket file. If `is_confined`, only under the configured directories.
+pub(super) fn bind(
+    path: &Path,
+    config: &GuestsConfig,
+    is_confined: bool,
+) -> anyhow::Result<(UnixListener, SocketFile)> {
+    let shown = path.display();
+    ensure!(path.is_absolute(), "{shown} is not an absolute path");
+    ensure!(
+        path.as_os_str().len() <= PATH_BYTES_MAX,
+        "socket path {shown} is longer than {PATH_BYTES_MAX} bytes; choose a shorter one"
+    );
+    let (parent, name) = path
+        .parent()
+        .zip(path.file_name())
+        .with_context(|| format!("{shown} names no file; choose another path"))?;
+    let (mode, (owner, group)) = (config.mode()?, config.ids()?);
+    let context = || format!("listen at {shown}");
+    let (directory, address) = if is_confined {
+        let allowed = &config.socket_directories;
+        let directory = open_directory_within(parent, allowed).with_context(context)?;
+        let directory = directory.with_context(|| {
+            format!(
+                "socket {shown} is not under the agent's guests.socket_directories = {allowed:?}, which a secure \
+                 cluster requires; choose a path there"
+            )
+        })?;
+        ensure!(
+            name.len() <= CONFINED_NAME_BYTES_MAX,
+            "the file name of socket {shown} is longer than {CONFINED_NAME_BYTES_MAX} bytes; choose a shorter one"
+        );
+        let address = path_of(&directory).join(name);
+        (directory, address)
+    } else {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let directory = fs::open(parent, flags, Mode::empty()).with_context(context)?;
+        (directory, path.to_owned())
+    };
+    let address = SocketAddrUnix::new(address)?;
+    if let Ok(found) = fs::statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW) {
+        ensure!(
+            FileType::from_raw_mode(found.st_mode) == FileType::Socket,
+            "{shown} exists and is not a socket; remove it or choose another path"
+        );
+        ensure!(
+            !has_listener(&address)?,
+            "socket {shown} is already in use; stop its listener or choose another path"
+        );
+        fs::unlinkat(&directory, name, AtFlags::empty()).with_context(context)?;
+    }
+    let socket = new_socket()?;
+    // Linux creates the file with the socket's mode. Nobody can connect before `listen` either.
+    fs::fchmod(&socket, Mode::from_raw_mode(mode & 0o600)).with_context(context)?;
+    net::bind(&socket, &address).with_context(context)?;
+    let file = SocketFile {
+        directory,
+        name: name.to_owned(),
+    };
+    file.set_access(owner, group, mode).with_context(|| {
+        format!("give {shown} the owner, group and mode of the agent's [guests] configuration")
+    })?;
+    net::listen(&socket, BACKLOG).with_context(context)?;
+    Ok((socket.into(), file))
+}
+
+impl SocketFile {
+    fn set_access(&self, owner: Option<u32>, group: Option<u32>, mode: u32) -> anyhow::Result<()> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = fs::openat(&self.directory, &self.name, flags, Mode::empty())?;
+        let found = fs::fstat(&file)?;
+        ensure!(
+            FileType::from_raw_mode(found.st_mode) == FileType::Socket && found.st_nlink == 1,
+            "another process has replaced the file"
+        );
+        if owner.is_some() || group.is_some() {
+            let (owner, group) = (owner.map(Uid::from_raw), group.map(Gid::from_raw));
+            fs::chownat(&file, "", owner, group, AtFlags::EMPTY_PATH)?;
+        }
+        // Only now, or the group's bits would apply to the agent's group.
+        if found.st_mode & 0o777 != mode {
+            fs::chmod(path_of(&file), Mode::from_raw_mode(mode))?;
+        }
+        Ok(())
+    }
+}
+
+/// A path to an open file, for system calls that take no descriptor.
+fn path_of(file: &OwnedFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+fn new_socket() -> rustix::io::Result<OwnedFd> {
+    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
+}
+
+/// Whether a process listens on the socket, even with a full backlog.
+fn has_listener(address: &SocketAddrUnix) -> anyhow::Result<bool> {
+    Ok(matches!(
+        net::connect(new_socket()?, address),
+        Ok(()) | Err(Errno::AGAIN)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{MetadataExt as _, symlink};
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+    use crate::config::Account;
+
+    #[test]
+    fn a_confined_socket_is_created_and_replaced_only_under_its_directories() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        std::fs::create_dir_all(at("run/vm")).unwrap();
+        symlink(root.path(), at("run/out")).unwrap();
+        symlink(at("stale"), at("run/link")).unwrap();
+        drop(UnixListener::bind(at("stale")).unwrap());
+        drop(UnixListener::bind(at("run/vm/stale")).unwrap());
+        let config = GuestsConfig {
+            socket_directories: vec![at("run")],
+            socket_mode: "0666".to_owned(),
+            ..GuestsConfig::default()
+        };
+        let refusal = |name: &str| format!("{:#}", bind(&at(name), &config, true).map(drop).unwrap_err());
+        for name in ["new", "stale", "run/../stale", "run/out/new", "run"] {
+            assert!(refusal(name).contains("guests.socket_directories"), "{name}");
+        }
+        assert!(refusal("run/link").contains("is not a socket"));
+        assert!(at("stale").exists() && !at("new").exists());
+
+        let listening = bind(&at("run/vm/stale"), &config, true).unwrap();
+        assert_eq!(at("run/vm/stale").metadata().unwrap().mode() & 0o777, 0o666);
+        UnixStream::connect(at("run/vm/stale")).unwrap();
+        assert!(refusal("run/vm/stale").contains("already in use"));
+        drop(listening);
+        assert!(!at("run/vm/stale").exists());
+        bind(&at("new"), &config, false).unwrap();
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_socket_has_the_configured_owner_group_and_mode() {
+        let root = tempfile::tempdir().unwrap();
+        let config = GuestsConfig {
+            socket_owner: Some(Account::Id(64055)),
+            socket_group: Some(Account::Id(108)),
+            socket_mode: "0660".to_owned(),
+            ..GuestsConfig::default()
+        };
+        let path = root.path().join("vm.sock");
+        let _listening = bind(&path, &config, false).unwrap();
+        let found = path.metadata().unwrap();
+        assert_eq!(
+            (found.uid(), found.gid(), found.mode() & 0o777),
+            (64055, 108, 0o660)
+        );
+    }
+}
