@@ -4,6 +4,7 @@ mod health;
 mod latency;
 mod recorder;
 mod sum;
+mod tls;
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::OnceLock;
@@ -13,7 +14,9 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
 use weft_proto::metric::{Kind, Metric};
+use weft_security::Identity;
 
+use crate::config::MetricsSecurity;
 use crate::listener::{BoundedListener, Limits};
 
 pub(crate) use health::Snapshot;
@@ -88,7 +91,11 @@ pub fn list() -> Vec<Metric> {
 ///
 /// # Errors
 /// The address is not free.
-pub(crate) fn serve(listen: SocketAddr) -> anyhow::Result<()> {
+pub(crate) fn serve(
+    listen: SocketAddr,
+    security: MetricsSecurity,
+    identity: &Identity,
+) -> anyhow::Result<()> {
     let listener = TcpListener::bind(listen)
         .and_then(|listener| {
             listener.set_nonblocking(true)?;
@@ -116,8 +123,17 @@ pub(crate) fn serve(listen: SocketAddr) -> anyhow::Result<()> {
         let text = tokio::task::spawn_blocking(|| render(recorder)).await;
         text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
     };
-    let routes = Router::new().route("/health", get("OK")).fallback(scrape);
-    tokio::spawn(axum::serve(BoundedListener::new(listener, Limits::METRICS), routes).into_future());
+    let mut routes = Router::new().fallback(scrape);
+    if security == MetricsSecurity::Credential {
+        routes = tls::require_credential(routes, identity.clone());
+    }
+    let routes = routes.route("/health", get("OK"));
+    let listener = BoundedListener::new(listener, Limits::METRICS);
+    if security == MetricsSecurity::None {
+        tokio::spawn(axum::serve(listener, routes).into_future());
+    } else {
+        tokio::spawn(tls::serve(listener, identity.clone(), routes));
+    }
     Ok(())
 }
 
