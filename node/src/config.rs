@@ -5,6 +5,8 @@
 
 pub(crate) mod addresses;
 pub mod fabric;
+mod guests;
+mod limits;
 mod paths;
 pub(crate) mod preflight;
 
@@ -19,6 +21,9 @@ use weft_block::polling::SPAN_DEFAULT;
 use weft_incarnation::bounds::Bounds;
 use weft_proto::band::DriveClass;
 use weft_volume::settings::Settings;
+
+pub use guests::{Account, GuestsConfig};
+pub use limits::LimitsConfig;
 
 /// The contents of an agent's configuration file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -51,6 +56,12 @@ pub struct Config {
     /// Prometheus metrics over HTTP, at `/metrics`.
     #[serde(default = "default_metrics", deserialize_with = "addresses::listen_address")]
     pub metrics_listen: SocketAddr,
+    /// What the metrics port requires of its clients.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub metrics_security: MetricsSecurity,
+    /// The directories under which a secure cluster accepts files as drives, other than those of `drives`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub drive_directories: Vec<PathBuf>,
     /// The drives of this server.
     #[serde(default, rename = "drive")]
     pub drives: Vec<DriveConfig>,
@@ -81,6 +92,30 @@ impl JoinConfig {
     fn is_unused(&self) -> bool {
         *self == Self::default()
     }
+    /// What NVMe/TCP peers may use.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub limits: LimitsConfig,
+    /// The vfio-user sockets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub guests: GuestsConfig,
+}
+
+/// Keeps keys that earlier releases do not know out of a written file.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// What the metrics port requires of its clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MetricsSecurity {
+    /// Plain HTTP, for anybody.
+    #[default]
+    None,
+    /// HTTPS with the node's certificate, for anybody.
+    Tls,
+    /// HTTPS, for administrators and read-only credentials.
+    Credential,
 }
 
 /// One drive of this server.
@@ -245,10 +280,14 @@ const KEYS: &[(&str, &[&str])] = &[
             "nvme_advertise",
             "discovery_listen",
             "metrics_listen",
+            "metrics_security",
+            "drive_directories",
             "drive",
             "engine",
             "fabric",
             "join",
+            "limits",
+            "guests",
         ],
     ),
     ("drive", &["path", "class"]),
@@ -274,6 +313,8 @@ const KEYS: &[(&str, &[&str])] = &[
             "advertise",
         ],
     ),
+    ("limits", LimitsConfig::KEYS),
+    ("guests", GuestsConfig::KEYS),
 ];
 
 impl Config {
@@ -351,6 +392,8 @@ impl Config {
         for address in &self.join.cluster {
             weft_client::validate::address(address).context("join.cluster")?;
         }
+        self.limits.check()?;
+        self.guests.mode()?;
         for (index, drive) in self.drives.iter().enumerate() {
             if self.drives[..index]
                 .iter()

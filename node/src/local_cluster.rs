@@ -156,6 +156,10 @@ impl Agents {
             engine: self.options.engine.clone(),
             fabric: self.options.fabric.clone(),
             join: Default::default(),
+            metrics_security: Default::default(),
+            drive_directories: Vec::new(),
+            limits: Default::default(),
+            guests: Default::default(),
         };
         let config_path = folder.join("agent.toml");
         fs::write(

@@ -167,7 +167,11 @@ impl ControlPlane {
         let nvme_listener = listen("nvme_listen", config.nvme_listen)?;
         let discovery_listener = listen("discovery_listen", config.discovery_listen)?;
         let security = Identity::default();
-        crate::metrics::serve(config.metrics_listen)?;
+        crate::metrics::serve(
+            config.metrics_listen,
+            config.metrics_security,
+            &Default::default(),
+        )?;
         let inspector = Inspector::new(data.clone(), data_dir.join(persisted_guests::FILE));
         let (admin, requests) = AdminService::new(inspector.clone());
         let (ended, has_ended) = mpsc::channel(1);
@@ -495,6 +499,8 @@ impl ControlPlane {
                 .context("duplicate the discovery_listen socket")?,
             engine: self.config.engine.clone(),
             fabric: self.config.fabric.clone(),
+            limits: self.config.limits.clone(),
+            guests: self.config.guests.clone(),
             data: self.data.clone(),
             security: self.security.clone(),
         };

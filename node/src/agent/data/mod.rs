@@ -94,6 +94,8 @@ pub(crate) struct DataPlaneOptions {
     pub(crate) nvme: TcpListener,
     pub(crate) discovery: TcpListener,
     pub(crate) engine: EngineConfig,
+    pub(crate) limits: weft_target::Limits,
+    pub(crate) guests: crate::config::GuestsConfig,
     /// Keep-alive timeout of associations with remote drives.
     pub(crate) keep_alive: Duration,
     /// The transport and the addresses for other nodes.
@@ -153,6 +155,8 @@ impl DataPlane {
             nvme,
             discovery,
             engine,
+            limits,
+            guests,
             keep_alive,
             security,
             network,
@@ -168,6 +172,7 @@ impl DataPlane {
         });
         let secrets = secrets::SecretCache::start(client.clone(), map.clone());
         registry.set_authenticator(Rc::new(host_authentication::HostAuthentication(secrets.clone())));
+        registry.set_limits(limits);
         let env = Rc::new(TokioEnv::new());
         let panicked = env.panicked();
         let env: Rc<dyn Env> = env;
@@ -208,6 +213,7 @@ impl DataPlane {
             cluster.id,
             map.clone(),
             data_dir.join(persisted_guests::FILE),
+            guests,
         );
         let data_plane = Rc::new(Self {
             cluster,
