@@ -4,8 +4,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 
 use tokio::net::TcpSocket;
+use weft_auth::{ChapSecret, Group, Hash, Keys};
 use weft_block::faulty::Faults;
+use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
+use weft_target::authenticate::{Authenticator, Denied, Requirement};
 use weft_target::{AllowedHosts, Limits, NamespaceConfig, Source, SubsystemConfig};
 
 use super::*;
@@ -111,6 +114,60 @@ fn a_host_at_its_limits_is_told_to_retry_and_others_connect() {
         drop(second);
         until(|| target.registry.associations().len() == 2).await;
         GREEDY.queue(target.address, 2, cntlid).await.1.ok();
+    });
+}
+
+/// Demands a secret of the greedy host's NQN.
+struct Demanding;
+
+impl Authenticator for Demanding {
+    fn requirement(&self, _: &Nqn, hostnqn: &Nqn) -> Requirement {
+        if *hostnqn != nqn(GREEDY.hostnqn) {
+            return Requirement::None;
+        }
+        let keys = vec![Keys {
+            host: ChapSecret::generate(Hash::Sha256),
+            controller: None,
+        }];
+        Requirement::Chap {
+            keys,
+            group_min: Group::Null,
+        }
+    }
+
+    fn denied(&self, _: &Nqn, _: &Nqn, _: SocketAddr, _: Denied) {}
+}
+
+#[test]
+fn a_stranger_who_claims_an_nqn_counts_against_its_address_and_not_that_host() {
+    run(async {
+        let (target, _) =
+            limited(|limits| (limits.host_connections, limits.address_connections) = (2, 4)).await;
+        let (mut admin, cntlid) = GREEDY.admin(target.address).await;
+        target.registry.set_authenticator(Rc::new(Demanding));
+        let mut impostors = Vec::new();
+        loop {
+            let mut raw = open_from(3, target.address).await;
+            if !is_served(&mut raw).await {
+                break;
+            }
+            let data = connect_data([3; 16], 0xffff, SUBNQN, GREEDY.hostnqn);
+            let challenged = raw.execute(connect_sqe(0, 0, 31, 0), &data).await.ok();
+            assert_ne!(challenged.result & 1 << 17, 0, "AUTHREQ");
+            impostors.push(raw);
+        }
+        assert!(impostors.len() >= 4);
+        // From here on the real host is taken at its word.
+        struct Trusting;
+        impl Authenticator for Trusting {
+            fn requirement(&self, _: &Nqn, _: &Nqn) -> Requirement {
+                Requirement::None
+            }
+            fn denied(&self, _: &Nqn, _: &Nqn, _: SocketAddr, _: Denied) {}
+        }
+        target.registry.set_authenticator(Rc::new(Trusting));
+        GREEDY.queue(target.address, 1, cntlid).await.1.ok();
+        round_trips(&mut admin).await;
     });
 }
 
