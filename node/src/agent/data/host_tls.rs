@@ -1,0 +1,172 @@
+//! NVMe/TCP with TLS for hosts that have a pre-shared key (`docs/operating/host-tls.md`).
+//!
+//! The first byte of a connection tells TLS from a plain ICReq. With TLS, the Connect must have the names of the key's
+//! identity. Without, a host that has a key may use only the discovery subsystem, which tells it to use TLS.
+
+mod stream;
+
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use weft_auth::psk::{ClientHello, HELLO_BYTES_MAX, HelloError, Offer};
+use weft_block::stream::Stream;
+use weft_proto::nqn::Nqn;
+use weft_proto::nvme::status::Status;
+use weft_security::{Denial, denials};
+use weft_target::accept::{Accepted, Acceptor, Authorizer, ConnectNames};
+
+use super::secrets::{Lookup, SecretCache};
+use stream::PskStream;
+
+/// The first byte of a TLS connection.
+const HANDSHAKE_RECORD: u8 = 0x16;
+
+/// A fatal `decrypt_error` alert. It is the same for an unknown identity and a wrong key (RFC 8446, section 6.2).
+const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 51];
+
+/// Runs the handshakes of hosts.
+pub(super) struct HostAcceptor {
+    secrets: Arc<SecretCache>,
+    config: s2n_tls::config::Config,
+}
+
+impl HostAcceptor {
+    pub(super) fn new(secrets: Arc<SecretCache>) -> anyhow::Result<Rc<Self>> {
+        let config = stream::config().context("set up TLS for hosts")?;
+        Ok(Rc::new(Self { secrets, config }))
+    }
+}
+
+impl Acceptor for HostAcceptor {
+    fn accept(&self, socket: TcpStream, peer: SocketAddr) -> LocalBoxFuture<'static, io::Result<Accepted>> {
+        let (secrets, config) = (Arc::clone(&self.secrets), self.config.clone());
+        let host = HostConnection {
+            secrets,
+            peer,
+            proof: None,
+        };
+        async move {
+            let mut first = [0];
+            socket.peek(&mut first).await?;
+            match first {
+                [HANDSHAKE_RECORD] => host.handshake(socket, &config).await,
+                _ => Ok(host.accepted(socket.into())),
+            }
+        }
+        .boxed_local()
+    }
+}
+
+/// One connection of a host.
+struct HostConnection {
+    secrets: Arc<SecretCache>,
+    peer: SocketAddr,
+    /// What the host has proved in its handshake. `None` without TLS.
+    proof: Option<(ClientHello, Offer)>,
+}
+
+impl HostConnection {
+    async fn handshake(
+        mut self,
+        mut socket: TcpStream,
+        config: &s2n_tls::config::Config,
+    ) -> io::Result<Accepted> {
+        let mut received = Vec::new();
+        let hello = loop {
+            let room = (HELLO_BYTES_MAX - received.len()) as u64;
+            let has_ended = (&mut socket).take(room).read_buf(&mut received).await? == 0;
+            match ClientHello::parse(&received) {
+                Ok(hello) => break hello,
+                Err(HelloError::Incomplete) if !has_ended => {}
+                Err(error) => return Err(self.deny(Denial::Handshake(error.to_string()))),
+            }
+        };
+        let mut denial = Denial::Handshake("the host offers no NVMe pre-shared key".to_owned());
+        let mut offers = hello.offers.iter();
+        let chosen = offers.find_map(|offer| {
+            let psk = self.tls_psk(&hello, offer).map_err(|refused| denial = refused);
+            Some((offer.clone(), psk.ok()?))
+        });
+        let Some((offer, psk)) = chosen else {
+            let error = self.deny(denial);
+            socket.write_all(&ALERT).await?;
+            return Err(error);
+        };
+        let stream = PskStream::accept(config, socket, received, &offer.identity, &psk).await;
+        let stream = stream.map_err(|error| {
+            let host = &offer.identity.hostnqn;
+            self.deny(Denial::Handshake(format!("host {host}: {error}")))
+        })?;
+        self.proof = Some((hello, offer));
+        Ok(self.accepted(Stream::Layered(Box::new(stream))))
+    }
+
+    /// Returns the key for an offer, if it comes from one of the host's valid PSKs.
+    fn tls_psk(&self, hello: &ClientHello, offer: &Offer) -> Result<Vec<u8>, Denial> {
+        let (host, subsystem) = (&offer.identity.hostnqn, &offer.identity.subnqn);
+        let found = match self.secrets.tls_psks(host) {
+            Lookup::NotRequired => Err("it has no TLS key in this cluster"),
+            Lookup::Unavailable => Err("its TLS key is not available on this node"),
+            Lookup::Valid(psks) => {
+                let found = psks.iter().find_map(|psk| hello.tls_psk(offer, psk));
+                found.ok_or("its TLS key is wrong")
+            }
+        };
+        found.map_err(|reason| Denial::WrongSecret(format!("host {host} at subsystem {subsystem}: {reason}")))
+    }
+
+    fn check(&self, ConnectNames { subnqn, hostnqn, .. }: &ConnectNames) -> Result<(), Denial> {
+        let Some((hello, offer)) = &self.proof else {
+            return match self.secrets.tls_psks(hostnqn) {
+                Lookup::Unavailable | Lookup::Valid(_) if *subnqn != Nqn::discovery() => {
+                    Err(Denial::WrongSecret(format!(
+                        "host {hostnqn} at subsystem {subnqn}: it has a TLS key, and connected without TLS"
+                    )))
+                }
+                _ => Ok(()),
+            };
+        };
+        let proved = &offer.identity;
+        if (hostnqn, subnqn) != (&proved.hostnqn, &proved.subnqn) {
+            return Err(Denial::WrongName(format!(
+                "host {hostnqn} at subsystem {subnqn}: its TLS key is that of host {} for subsystem {}",
+                proved.hostnqn, proved.subnqn
+            )));
+        }
+        // The key may have been withdrawn since the handshake.
+        self.tls_psk(hello, offer).map(drop)
+    }
+
+    fn accepted(self, stream: Stream) -> Accepted {
+        Accepted {
+            stream,
+            authorizer: Some(Rc::new(self)),
+        }
+    }
+
+    fn deny(&self, denial: Denial) -> io::Error {
+        denials::record("nvme", self.peer, &denial);
+        io::Error::new(io::ErrorKind::PermissionDenied, denial)
+    }
+}
+
+impl Authorizer for HostConnection {
+    fn authorize(self: Rc<Self>, names: ConnectNames) -> LocalBoxFuture<'static, Result<(), Status>> {
+        let checked = self.check(&names).map_err(|denial| {
+            self.deny(denial);
+            match self.secrets.tls_psks(&names.hostnqn) {
+                // This node is fetching a change of the host's secrets.
+                Lookup::Unavailable => Status::CONNECT_CONTROLLER_BUSY,
+                Lookup::NotRequired | Lookup::Valid(_) => Status::CONNECT_INVALID_HOST.dnr(),
+            }
+        });
+        std::future::ready(checked).boxed_local()
+    }
+}

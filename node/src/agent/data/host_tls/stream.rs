@@ -1,0 +1,237 @@
+//! TLS 1.3 with an external PSK as a [`ByteStream`]. It uses s2n-tls, because rustls has no external PSKs.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use s2n_tls::config::Config;
+use s2n_tls::connection::{Connection, ModifiedBuilder};
+use s2n_tls::enums::PskHmac;
+use s2n_tls::error::{Error, ErrorType};
+use s2n_tls::psk::Psk;
+use s2n_tls::security::DEFAULT_TLS13;
+use s2n_tls_tokio::{TlsAcceptor, TlsStream};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use weft_auth::Hash;
+use weft_auth::psk::PskIdentity;
+use weft_block::stream::ByteStream;
+use weft_buffer::BytesMut;
+
+/// Plaintext of a full record.
+const RECORD_BYTES: usize = 16 << 10;
+
+/// Plaintext that one send takes.
+const SEND_BYTES_MAX: usize = 4 * RECORD_BYTES;
+
+/// Ciphertext that may wait for the socket. More could only be replies to a flood of key updates.
+const UNSENT_BYTES_MAX: usize = 2 * SEND_BYTES_MAX;
+
+/// Reads of the socket in one receive. A record takes two.
+const READS_PER_RECEIVE: usize = 256;
+
+/// Returns the settings for all connections. Without a certificate, only a handshake with a PSK can succeed. No session
+/// tickets are sent, on which Linux would drop the connection.
+pub(super) fn config() -> Result<Config, Error> {
+    let mut builder = Config::builder();
+    builder
+        .with_system_certs(false)?
+        .set_security_policy(&DEFAULT_TLS13)?
+        // The delay after an error hides the timing of CBC and RSA, which are not used. It would hold a descriptor.
+        .set_max_blinding_delay(0)?;
+    builder.build()
+}
+
+/// The socket under s2n-tls. It takes every record whole, because s2n-tls would otherwise keep a part of one and want the
+/// same plaintext again.
+struct Socket {
+    socket: TcpStream,
+    /// Read before the handshake began.
+    unread: Vec<u8>,
+    unsent: Vec<u8>,
+    /// Reads before the task has to yield. s2n-tls does not return while records without data keep coming.
+    reads_left: usize,
+}
+
+impl Socket {
+    fn poll_send_all(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.unsent.is_empty() {
+            let sent = ready!(Pin::new(&mut self.socket).poll_write(cx, &self.unsent))?;
+            self.unsent.drain(..sent);
+        }
+        // An idle queue holds no buffer.
+        self.unsent = Vec::new();
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.unread.is_empty() {
+            if self.reads_left == 0 {
+                self.reads_left = READS_PER_RECEIVE;
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            self.reads_left -= 1;
+            // The handshake waits for the reply to what it has written.
+            let _ = self.poll_send_all(cx)?;
+            return Pin::new(&mut self.socket).poll_read(cx, buffer);
+        }
+        let bytes = self.unread.len().min(buffer.remaining());
+        buffer.put_slice(&self.unread[..bytes]);
+        self.unread = self.unread.split_off(bytes);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if self.unsent.len() > UNSENT_BYTES_MAX {
+            return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
+        }
+        self.unsent.extend_from_slice(bytes);
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_send_all(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_send_all(cx))?;
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+/// A connection whose host has proved its key.
+pub(super) struct PskStream {
+    tls: TlsStream<Socket>,
+    /// The last receive was not pending, so s2n-tls may hold more.
+    may_hold_plaintext: bool,
+    has_ended: bool,
+}
+
+impl PskStream {
+    /// Runs the handshake with one key. `received` has been read from the socket already.
+    pub(super) async fn accept(
+        config: &Config,
+        socket: TcpStream,
+        received: Vec<u8>,
+        identity: &PskIdentity,
+        tls_psk: &[u8],
+    ) -> io::Result<Self> {
+        let name = identity.to_text();
+        let mut psk = Psk::builder()?;
+        psk.set_identity(name.as_bytes())?
+            .set_secret(tls_psk)?
+            .set_hmac(match identity.hash {
+                Hash::Sha256 => PskHmac::SHA256,
+                _ => PskHmac::SHA384,
+            })?;
+        let psk = psk.build()?;
+        let builder = ModifiedBuilder::new(config.clone(), |connection: &mut Connection| {
+            connection.append_psk(&psk)?;
+            connection.prefer_throughput()
+        });
+        let socket = Socket {
+            socket,
+            unread: received,
+            unsent: Vec::new(),
+            reads_left: READS_PER_RECEIVE,
+        };
+        let tls = TlsAcceptor::new(builder).accept(socket).await?;
+        if tls.as_ref().negotiated_psk_identity_length()? != name.len() {
+            return Err(io::Error::other("the handshake did not use the PSK"));
+        }
+        Ok(Self {
+            tls,
+            may_hold_plaintext: true,
+            has_ended: false,
+        })
+    }
+
+    fn socket(&mut self) -> &mut TcpStream {
+        &mut self.tls.get_mut().socket
+    }
+
+    /// Decrypts at most one record.
+    fn poll_record(&mut self, cx: &mut Context<'_>, plaintext: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let is_end = |error: &io::Error| {
+            let error = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
+            error.is_some_and(|error| error.kind() == ErrorType::ConnectionClosed)
+        };
+        match ready!(Pin::new(&mut self.tls).poll_read(cx, plaintext)) {
+            // PDUs have lengths, so a close without a close_notify truncates nothing unnoticed.
+            Err(error) if is_end(&error) => Poll::Ready(Ok(())),
+            read => Poll::Ready(read),
+        }
+    }
+}
+
+impl ByteStream for PskStream {
+    fn poll_receive_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.may_hold_plaintext {
+            return Poll::Ready(Ok(()));
+        }
+        self.socket().poll_read_ready(cx)
+    }
+
+    fn poll_receive(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
+        let before = buffer.len();
+        let mut record = [std::mem::MaybeUninit::uninit(); RECORD_BYTES];
+        self.may_hold_plaintext = true;
+        self.tls.get_mut().reads_left = READS_PER_RECEIVE;
+        while !self.has_ended && buffer.len() < buffer.capacity() {
+            let room = RECORD_BYTES.min(buffer.capacity() - buffer.len());
+            let mut plaintext = ReadBuf::uninit(&mut record[..room]);
+            if self.poll_record(cx, &mut plaintext)?.is_pending() {
+                self.may_hold_plaintext = false;
+                break;
+            }
+            self.has_ended = plaintext.filled().is_empty();
+            buffer.extend_from_slice(plaintext.filled());
+        }
+        match buffer.len() - before {
+            0 if !self.has_ended => Poll::Pending,
+            received => Poll::Ready(Ok(received)),
+        }
+    }
+
+    fn is_drained(&mut self, cx: &mut Context<'_>) -> bool {
+        let connection = self.tls.as_ref();
+        let held = connection.peek_len() + connection.peek_buffered_len() + self.tls.get_ref().unread.len();
+        held == 0 && self.socket().is_drained(cx)
+    }
+
+    fn is_closed_by_peer(&mut self, cx: &mut Context<'_>, ask_kernel: bool) -> bool {
+        self.has_ended || self.socket().is_closed_by_peer(cx, ask_kernel)
+    }
+
+    fn poll_send(&mut self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        ready!(self.tls.get_mut().poll_send_all(cx))?;
+        // In one piece, or each PDU header would get a record of its own.
+        let total: usize = slices.iter().map(|slice| slice.len()).sum();
+        let mut plaintext = Vec::with_capacity(total.min(SEND_BYTES_MAX));
+        for slice in slices {
+            plaintext.extend_from_slice(&slice[..slice.len().min(SEND_BYTES_MAX - plaintext.len())]);
+        }
+        Pin::new(&mut self.tls).poll_write(cx, &plaintext)
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.tls.get_mut().poll_send_all(cx)
+    }
+
+    fn close_write(&mut self) {
+        self.socket().close_write();
+    }
+
+    fn abort(&mut self) {
+        self.socket().abort();
+    }
+}
