@@ -12,6 +12,7 @@
 //! - [`secret`]: secrets as nvme-cli writes them;
 //! - [`command`], [`message`]: Authentication Send and Receive, and what they carry;
 //! - [`exchange`]: what each side computes and checks;
+//! - [`psk`]: the identities and keys of NVMe/TCP with TLS;
 //! - [`worker`]: runs the steps with modular powers off the caller's thread.
 //!
 //! This crate does no I/O and knows no cluster. Secure channel concatenation is not supported.
@@ -23,6 +24,7 @@ pub mod command;
 mod dh;
 pub mod exchange;
 pub mod message;
+pub mod psk;
 pub mod secret;
 pub mod worker;
 

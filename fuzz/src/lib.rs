@@ -21,6 +21,7 @@ pub mod label;
 pub mod map;
 pub mod memory;
 pub mod pdu;
+pub mod psk;
 pub mod raft_log;
 pub mod raft_snapshot;
 pub mod reservation;

@@ -44,6 +44,12 @@ pub trait Authenticator {
     /// Returns what a host has to prove to a subsystem now.
     fn requirement(&self, subnqn: &Nqn, hostnqn: &Nqn) -> Requirement;
 
+    /// Returns whether the discovery log tells a host to connect with TLS. Enforcing that is up to the listener's
+    /// [`Acceptor`](crate::accept::Acceptor).
+    fn requires_tls(&self, _hostnqn: &Nqn) -> bool {
+        false
+    }
+
     /// Logs and counts a refusal. A peer can cause these at any rate.
     fn denied(&self, subnqn: &Nqn, hostnqn: &Nqn, peer: SocketAddr, reason: Denied);
 }

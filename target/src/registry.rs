@@ -28,6 +28,10 @@ use crate::outstanding::{Outstanding, VOLUME_DROPPED_MAX};
 use crate::refusals::Refusals;
 use crate::reservation::table::Notice;
 
+/// In a discovery log entry: Transport Requirements, and the Security Type of TCP.
+const TREQ_SECURE_CHANNEL_REQUIRED: u8 = 1;
+const SECTYPE_TLS13: u8 = 2;
+
 /// Limits and identity of this node's controllers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegistryConfig {
@@ -475,6 +479,9 @@ impl Registry {
             .iter()
             .filter(|record| record.hosts.contains(hostnqn));
         let shown: Vec<&DiscoveryRecord> = shown.collect();
+        let requires_tls = self
+            .authenticator()
+            .is_some_and(|known| known.requires_tls(hostnqn));
         let mut part = Vec::new();
         if kib.start == 0 {
             let header = DiscoveryHeader::new(discovery.genctr, shown.len() as u64);
@@ -482,7 +489,10 @@ impl Registry {
         }
         let end = kib.end.saturating_sub(1).min(shown.len());
         for record in shown.get(kib.start.saturating_sub(1)..end)? {
-            let entry = DiscoveryEntry::tcp(&record.subnqn, record.address, record.portid);
+            let mut entry = DiscoveryEntry::tcp(&record.subnqn, record.address, record.portid);
+            if requires_tls {
+                (entry.treq, entry.tsas[0]) = (TREQ_SECURE_CHANNEL_REQUIRED, SECTYPE_TLS13);
+            }
             part.extend_from_slice(entry.as_bytes());
         }
         Some(part)

@@ -17,6 +17,7 @@ mod guests;
 mod healing;
 mod health;
 mod host_secrets;
+mod host_tls;
 mod identify;
 mod interrupted;
 mod listeners;

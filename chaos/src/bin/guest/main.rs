@@ -13,6 +13,7 @@
 //! - `follow`: a volume that follows its guest: hot-plug, resize, move.
 //! - `host`: the Linux kernel as a host: discovery, connect, `nvme list`, `nvme id-ctrl`, fio with verify, mkfs.ext4,
 //!   write, disconnect, reconnect, fsck, compare.
+//! - `tls`: the Linux kernel as a host with a right, a wrong and no pre-shared key.
 //!
 //! `guest PATH-OF-WEFT NAME…` runs those that are named.
 
@@ -20,6 +21,7 @@ mod authentication;
 mod beside;
 mod boot;
 mod follow;
+mod tls;
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -44,7 +46,7 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// What takes longest comes first, so that nothing long is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 9] = [
+const TESTS: [(&str, &str, Test); 10] = [
     (
         "multipath",
         "the Linux kernel with several paths, owners stopped and resumed",
@@ -70,6 +72,7 @@ const TESTS: [(&str, &str, Test); 9] = [
     ),
     ("follow", "a volume that follows its guest", follow::test),
     ("host", "the Linux kernel as a host", linux_is_a_host),
+    ("tls", "the Linux kernel as a host with TLS", tls::test),
 ];
 
 fn main() -> anyhow::Result<()> {

@@ -86,6 +86,10 @@ impl Authenticator for HostAuthentication {
         }
     }
 
+    fn requires_tls(&self, hostnqn: &Nqn) -> bool {
+        !matches!(self.0.tls_psks(hostnqn), Lookup::NotRequired)
+    }
+
     fn denied(&self, subnqn: &Nqn, hostnqn: &Nqn, peer: SocketAddr, reason: Denied) {
         let message = format!("host {hostnqn} at subsystem {subnqn}: {reason}");
         let denial = match reason {

@@ -4,6 +4,7 @@
 pub(crate) mod env;
 mod guests;
 mod host_authentication;
+mod host_tls;
 mod metadata;
 pub(crate) mod network;
 pub(super) mod persisted_guests;
@@ -247,7 +248,8 @@ impl DataPlane {
         // Accept connections only now, after all dead incarnations have been fenced on the local drives.
         let nvme = tokio::net::TcpListener::from_std(nvme).context("nvme_listen")?;
         let discovery = tokio::net::TcpListener::from_std(discovery).context("discovery_listen")?;
-        data_plane.network.serve(&registry, nvme, discovery, None).await?;
+        let hosts = host_tls::HostAcceptor::new(data_plane.secrets.clone())?;
+        data_plane.network.serve(&registry, nvme, discovery, Some(hosts)).await?;
         tokio::task::spawn_local(data_plane.clone().follow());
         tokio::task::spawn_local(data_plane.clone().resolve_target_names());
         let metadata = Rc::new(GrpcMetadata(data_plane.client.clone()));

@@ -99,7 +99,6 @@ impl SecretCache {
     }
 
     /// Returns the configured TLS PSKs of a host.
-    #[allow(dead_code, reason = "for hosts that connect with TLS")]
     pub(crate) fn tls_psks(&self, host: &Nqn) -> Lookup<TlsPsk> {
         let parse = |set: &SecretSet| set.get(&Kind::TlsPsk)?.expose().parse().ok();
         self.lookup(&Holder::Host(host.clone()), Kind::TlsPsk, parse)
