@@ -8,8 +8,8 @@ mod node;
 mod pool;
 mod recover;
 mod salvage;
-mod security;
 pub(crate) mod secret;
+mod security;
 mod values;
 mod volume;
 

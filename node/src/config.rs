@@ -72,8 +72,14 @@ pub struct Config {
     #[serde(default)]
     pub fabric: FabricConfig,
     /// How the agent gets into a cluster.
-    #[serde(default, skip_serializing_if = "JoinConfig::is_unused")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub join: JoinConfig,
+    /// What NVMe/TCP peers may use.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub limits: LimitsConfig,
+    /// The vfio-user sockets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub guests: GuestsConfig,
 }
 
 /// How an agent that is in no cluster gets into one. A member ignores it.
@@ -86,18 +92,6 @@ pub struct JoinConfig {
     pub token_file: Option<PathBuf>,
     /// Control addresses of the cluster that the token is for.
     pub cluster: Vec<String>,
-}
-
-impl JoinConfig {
-    fn is_unused(&self) -> bool {
-        *self == Self::default()
-    }
-    /// What NVMe/TCP peers may use.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub limits: LimitsConfig,
-    /// The vfio-user sockets.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub guests: GuestsConfig,
 }
 
 /// Keeps keys that earlier releases do not know out of a written file.

@@ -72,6 +72,10 @@ pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -
             |peer| !matches!(peer.role(), Some(Role::VolumeOperator(_))),
             "read events or bands",
         ),
+        Query::HostSecrets => (
+            |peer| peer.node().is_some() || is_administrator(peer),
+            "read secrets",
+        ),
         Query::EpochGrant(..) | Query::Quarantined(_) => {
             (|peer| peer.node().is_some(), "read what owners read")
         }

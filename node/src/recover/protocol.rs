@@ -8,8 +8,8 @@ use weft_proto::id::{ClusterId, DriveId, DriveUuid};
 use weft_state::ClusterMap;
 use weft_state::map::Cluster;
 use weft_state::recovery::{Catalog, CatalogDrive, CatalogNode};
-use weft_state::security::PublicKey;
 use weft_state::secrets::SecretSet;
+use weft_state::security::PublicKey;
 
 /// The most that one step scans. A multiple of the largest chunk.
 pub(crate) const SCAN_MIB_MAX: u32 = 1024;

@@ -180,14 +180,7 @@ impl DataPlane {
         let fabric = Fabric::new(identity, env.clone());
         tokio::task::spawn_local(restart_after_panic(panicked, fabric.clone()));
         let followed = Published::new(map.borrow().clone());
-        let network = Network::new(
-            cluster.id,
-            node,
-            network,
-            security,
-            map.clone(),
-            followed.clone(),
-        );
+        let network = Network::new(cluster.id, node, network, security, map.clone(), followed.clone());
         tokio::task::spawn_local(network.clone().publish(client.clone(), identity.incarnation));
         let presenter = Presenter::new(
             registry.clone(),
@@ -249,7 +242,10 @@ impl DataPlane {
         let nvme = tokio::net::TcpListener::from_std(nvme).context("nvme_listen")?;
         let discovery = tokio::net::TcpListener::from_std(discovery).context("discovery_listen")?;
         let hosts = host_tls::HostAcceptor::new(data_plane.secrets.clone())?;
-        data_plane.network.serve(&registry, nvme, discovery, Some(hosts)).await?;
+        data_plane
+            .network
+            .serve(&registry, nvme, discovery, Some(hosts))
+            .await?;
         tokio::task::spawn_local(data_plane.clone().follow());
         tokio::task::spawn_local(data_plane.clone().resolve_target_names());
         let metadata = Rc::new(GrpcMetadata(data_plane.client.clone()));
