@@ -32,11 +32,8 @@ use crate::qpair::QueuePair;
 use crate::registry::Registry;
 use crate::request::Completion;
 
-/// Time for one exchange. A guess, like [`crate::qpair::CONNECT_TIMEOUT`].
-pub const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The same for a host that has to use a group above ffdhe2048: the default of the specification. Measured: an emulated
-/// Linux host takes 20 s for ffdhe6144.
+/// Least time for an exchange of a host that has to use a group above ffdhe2048: the default of the specification. Others
+/// have [`Limits::handshake_timeout`](crate::Limits). Measured: an emulated Linux host takes 20 s for ffdhe6144.
 const LARGE_GROUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Knows the secrets of hosts. See [`Registry::set_authenticator`].
@@ -93,6 +90,8 @@ pub enum Denied {
 /// What an exchange asks of its queue pair.
 enum Output {
     Challenged(Connect),
+    /// Adds to the time for the connection's handshake.
+    Extend(Duration),
     Complete(Completion),
     Close,
 }
@@ -196,6 +195,7 @@ impl Authentication {
         for output in outputs {
             match output {
                 Output::Challenged(connect) => qpair.handle_challenged(connect),
+                Output::Extend(time) => qpair.extend_deadline(time),
                 Output::Complete(completion) => qpair.handle_completion(completion),
                 Output::Close => qpair.handle_close(),
             }
@@ -289,10 +289,13 @@ impl Exchange {
         hostnqn: &Nqn,
     ) -> Result<(), Status> {
         let (mailbox, mut shutdown) = (Rc::clone(&self.mailbox), registry.shutdown_receiver());
-        let timeout = match registry.requirement(subnqn, hostnqn) {
-            Requirement::Chap { group_min, .. } if group_min > Group::Ffdhe2048 => LARGE_GROUP_TIMEOUT,
-            _ => AUTHENTICATION_TIMEOUT,
-        };
+        let mut timeout = registry.admission.limits().handshake_timeout;
+        if let Requirement::Chap { group_min, .. } = registry.requirement(subnqn, hostnqn)
+            && group_min > Group::Ffdhe2048
+        {
+            timeout = timeout.max(LARGE_GROUP_TIMEOUT);
+            mailbox.put(Output::Extend(timeout));
+        }
         let mut denied = None;
         let steps = async {
             denied = self.steps(registry, subnqn, hostnqn).await.err();

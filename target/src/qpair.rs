@@ -257,6 +257,11 @@ impl<T> QueuePair<T> {
         }
     }
 
+    /// Gives a queue pair that is not connected yet more time.
+    pub(crate) fn extend_deadline(&mut self, time: Duration) {
+        self.deadline = self.deadline.map(|deadline| deadline + time);
+    }
+
     /// Takes the end of a command that was answered by [`Self::handle_pdu`].
     pub fn handle_completion(&mut self, completion: Completion) {
         let Completion {

@@ -117,25 +117,37 @@ fn a_host_at_its_limits_is_told_to_retry_and_others_connect() {
     });
 }
 
-/// Demands a secret of the greedy host's NQN.
-struct Demanding;
+/// Demands a secret in the group that it has for a host's NQN.
+struct Demanding(Vec<(Identity, Group)>);
 
 impl Authenticator for Demanding {
     fn requirement(&self, _: &Nqn, hostnqn: &Nqn) -> Requirement {
-        if *hostnqn != nqn(GREEDY.hostnqn) {
-            return Requirement::None;
-        }
-        let keys = vec![Keys {
-            host: ChapSecret::generate(Hash::Sha256),
-            controller: None,
-        }];
-        Requirement::Chap {
-            keys,
-            group_min: Group::Null,
-        }
+        let found = self.0.iter().find(|(host, _)| host.hostnqn == hostnqn.as_str());
+        found.map_or(Requirement::None, |&(_, group_min)| {
+            let host = ChapSecret::generate(Hash::Sha256);
+            let keys = vec![Keys {
+                host,
+                controller: None,
+            }];
+            Requirement::Chap { keys, group_min }
+        })
     }
 
     fn denied(&self, _: &Nqn, _: &Nqn, _: SocketAddr, _: Denied) {}
+}
+
+#[test]
+fn the_deadline_covers_authentication_and_is_longer_for_large_groups() {
+    run(async {
+        let (target, _) = limited(|limits| limits.handshake_timeout = Duration::from_secs(3)).await;
+        let groups = vec![(MODEST, Group::Ffdhe8192), (GREEDY, Group::Ffdhe2048)];
+        target.registry.set_authenticator(Rc::new(Demanding(groups)));
+        let (mut large, _) = MODEST.queue(target.address, 0, 0xffff).await;
+        let (mut small, _) = GREEDY.queue(target.address, 0, 0xffff).await;
+        assert_eq!(small.receive().await, None);
+        let refused = large.execute(property_get(3, 0x1c, false), &[]).await;
+        assert_eq!(refused.code(), 0x191, "authentication required");
+    });
 }
 
 #[test]
@@ -144,7 +156,9 @@ fn a_stranger_who_claims_an_nqn_counts_against_its_address_and_not_that_host() {
         let (target, _) =
             limited(|limits| (limits.host_connections, limits.address_connections) = (2, 4)).await;
         let (mut admin, cntlid) = GREEDY.admin(target.address).await;
-        target.registry.set_authenticator(Rc::new(Demanding));
+        target
+            .registry
+            .set_authenticator(Rc::new(Demanding(vec![(GREEDY, Group::Null)])));
         let mut impostors = Vec::new();
         loop {
             let mut raw = open_from(3, target.address).await;
@@ -158,14 +172,7 @@ fn a_stranger_who_claims_an_nqn_counts_against_its_address_and_not_that_host() {
         }
         assert!(impostors.len() >= 4);
         // From here on the real host is taken at its word.
-        struct Trusting;
-        impl Authenticator for Trusting {
-            fn requirement(&self, _: &Nqn, _: &Nqn) -> Requirement {
-                Requirement::None
-            }
-            fn denied(&self, _: &Nqn, _: &Nqn, _: SocketAddr, _: Denied) {}
-        }
-        target.registry.set_authenticator(Rc::new(Trusting));
+        target.registry.set_authenticator(Rc::new(Demanding(Vec::new())));
         GREEDY.queue(target.address, 1, cntlid).await.1.ok();
         round_trips(&mut admin).await;
     });
