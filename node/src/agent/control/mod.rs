@@ -167,11 +167,7 @@ impl ControlPlane {
         let nvme_listener = listen("nvme_listen", config.nvme_listen)?;
         let discovery_listener = listen("discovery_listen", config.discovery_listen)?;
         let security = Identity::default();
-        crate::metrics::serve(
-            config.metrics_listen,
-            config.metrics_security,
-            &Default::default(),
-        )?;
+        crate::metrics::serve(config.metrics_listen, config.metrics_security, &security)?;
         let inspector = Inspector::new(data.clone(), data_dir.join(persisted_guests::FILE));
         let (admin, requests) = AdminService::new(inspector.clone());
         let (ended, has_ended) = mpsc::channel(1);
