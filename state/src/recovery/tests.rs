@@ -141,3 +141,40 @@ fn a_catalog_tells_deleted_volumes_from_newer_ones() {
     let verdicts = [kept, deleted, VolumeId(deleted.0 + 1)].map(|volume| catalog.has_deleted(volume));
     assert_eq!(verdicts, [false, true, false]);
 }
+
+#[test]
+fn without_a_catalog_the_root_says_which_hosts_need_a_secret() {
+    use crate::secrets::{Holder, Kind, Secret, SecretChange, SecretCommand};
+
+    let (mut cluster, volume, _) = serving();
+    let raise = Command::RaiseLevel {
+        level: Level::SECURITY,
+        supported_by: cluster.state.map.incarnations.keys().copied().collect(),
+    };
+    cluster.accept(raise.clone());
+    let host: weft_proto::nqn::Nqn = "nqn.host".parse().unwrap();
+    let holder = Holder::Host(host.clone());
+    cluster.accept(Command::AllowHost { volume, host });
+    let [catalog, RecoveryCommand::RestoreVolume(mut root), _] = restoring(&cluster.state, volume) else {
+        panic!("the second command restores the volume");
+    };
+    let change = SecretChange::Set {
+        secrets: [(Kind::Host, Secret::new("DHHC-1:00:a:".into()))].into(),
+        replace: false,
+        dh_group: None,
+    };
+    cluster.accept(Command::Secret(SecretCommand {
+        holder: holder.clone(),
+        change,
+    }));
+    let old = std::mem::take(&mut cluster.state).map;
+    root.record = VolumeRecord::in_map(&old, &old.volumes[&volume]);
+    let mut identity = old.cluster.unwrap();
+    identity.generation = 1;
+    cluster.accept(Command::Init(identity));
+    cluster.accept(raise);
+    cluster.accept(Command::Recovery(catalog));
+    assert!(cluster.state.map.secrets.is_empty());
+    cluster.accept(Command::Recovery(RecoveryCommand::RestoreVolume(root)));
+    assert_eq!(cluster.state.map.secrets[&holder].lost, [Kind::Host].into());
+}
