@@ -11,13 +11,16 @@ use std::time::Duration;
 
 use crate::common::{
     HOSTNQN, IO_TIMEOUT, chunk_start, cluster, connect, expect_chunk, folder, on_host, pattern, volume,
-    write_chunk,
+    volume_with, write_chunk,
 };
+use crate::fabric::configured_agents;
 use weft_block::{BlockDevice as _, Durability};
 use weft_initiator::{ConnectOptions, Controller, HostIdentity};
+use weft_node::config::fabric::Transport;
 use weft_node::local_cluster::Agents;
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
+use weft_proto::units::LbaRange;
 
 /// Number of writes in each test.
 const CHUNKS: u64 = 48;
@@ -48,6 +51,8 @@ impl LostPath {
                 let path = loop {
                     if let Ok(controller) = Controller::connect(options.clone()).await
                         && let Ok(path) = controller.namespace(1).await
+                        // A forwarder connects to the owner for the first command.
+                        && path.read(LbaRange { start: chunk_start(0), count: 1 }).await.is_ok()
                     {
                         break path;
                     }
@@ -91,22 +96,32 @@ impl LostPath {
     }
 }
 
+/// Returns the agent that is paused, and the one that the lost path leads to.
+type Victim = fn(&Agents) -> (usize, usize);
+
+fn forwarder(agents: &Agents) -> usize {
+    (agents.owner("v").unwrap() + 1) % agents.list.len()
+}
+
+const OWNER: Victim = |agents| [agents.owner("v").unwrap(); 2].into();
+const FORWARDER: Victim = |agents| [forwarder(agents); 2].into();
+
+/// The writes wait in the transport between the forwarder and the owner.
+const OWNER_BEHIND_FORWARDER: Victim = |agents| (agents.owner("v").unwrap(), forwarder(agents));
+
 /// Pauses an agent with writes in its sockets, retries and overwrites them on other paths, resumes it, and checks the
-/// data.
-fn writes_left_in_a_socket_never_land(victim: impl Fn(&Agents) -> usize) {
+/// data. Once for each victim.
+fn writes_left_in_a_socket_never_land(agents: &Agents, subnqn: &Nqn, victims: [Victim; 2]) {
     let seconds = std::env::var("WEFT_STOPPED_SECONDS").map_or(0, |text| text.parse().unwrap());
     let longer = Duration::from_secs(seconds);
-    let folder = folder();
-    let agents = cluster(folder.path(), 7, 256);
-    let subnqn = volume(&agents, "v", "64MiB");
     on_host(async {
-        let device = connect(&agents, &subnqn).await;
+        let device = connect(agents, subnqn).await;
         for chunk in 0..CHUNKS {
             write_chunk(&device, chunk, 1).await.unwrap();
         }
-        for round in [2, 5] {
-            let stopped = victim(&agents);
-            let path = LostPath::connect(agents.list[stopped].config.nvme_listen, &subnqn, round);
+        for (round, victim) in [2, 5].into_iter().zip(victims) {
+            let (stopped, entry) = victim(agents);
+            let path = LostPath::connect(agents.list[entry].config.nvme_listen, subnqn, round);
             agents.pause(stopped).unwrap();
             path.write();
             // A command without a completion times out after the keep-alive timeout, and is then retried here.
@@ -126,18 +141,49 @@ fn writes_left_in_a_socket_never_land(victim: impl Fn(&Agents) -> usize) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             path.end();
-            agents.wait_for_drives(7).unwrap();
+            agents.wait_for_drives(agents.list.len()).unwrap();
             agents.wait_until_served("v").unwrap();
         }
     });
 }
 
+fn in_a_large_cluster(victim: Victim) {
+    let folder = folder();
+    let agents = cluster(folder.path(), 7, 256);
+    let subnqn = volume(&agents, "v", "64MiB");
+    writes_left_in_a_socket_never_land(&agents, &subnqn, [victim; 2]);
+}
+
+fn in_a_secure_cluster(transport: Transport) {
+    let folder = folder();
+    let mut agents = configured_agents(folder.path(), 4, |_, _, fabric| fabric.transport = transport);
+    agents.set_secure(true);
+    agents.form(3).unwrap();
+    let subnqn = volume_with(&agents, "v", "16MiB", "2+1");
+    writes_left_in_a_socket_never_land(&agents, &subnqn, [OWNER_BEHIND_FORWARDER, FORWARDER]);
+}
+
 #[test]
 fn writes_in_the_sockets_of_a_paused_owner_never_land() {
-    writes_left_in_a_socket_never_land(|agents| agents.owner("v").unwrap());
+    in_a_large_cluster(OWNER);
 }
 
 #[test]
 fn writes_in_the_sockets_of_a_paused_forwarder_never_land() {
-    writes_left_in_a_socket_never_land(|agents| (agents.owner("v").unwrap() + 1) % agents.list.len());
+    in_a_large_cluster(FORWARDER);
+}
+
+#[test]
+fn writes_held_up_in_tls_never_land() {
+    in_a_secure_cluster(Transport::Tls);
+}
+
+#[test]
+fn writes_held_up_in_quic_never_land() {
+    in_a_secure_cluster(Transport::Quic);
+}
+
+#[test]
+fn writes_held_up_in_tcp_never_land() {
+    in_a_secure_cluster(Transport::Tcp);
 }
