@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::rc::Rc;
 
+use weft_metadata::client::MetadataClient;
 use weft_proto::nqn::Nqn;
 use weft_state::{ClusterMap, Command};
 use weft_volume::seams::Env;
@@ -37,6 +38,14 @@ pub struct Node {
 pub trait Agents {
     /// Starts one more agent, which inherits the CPU affinity of the calling thread.
     fn add(&mut self) -> anyhow::Result<()>;
+    /// Makes the cluster a secure one, whose agents use the transport of this name. Call it before [`Self::add`].
+    fn set_transport(&mut self, transport: &str) -> anyhow::Result<()> {
+        anyhow::bail!("these agents cannot use the transport {transport}")
+    }
+    /// Returns a client of the cluster's metadata service, with the credential that it needs.
+    fn metadata_client(&self) -> MetadataClient {
+        MetadataClient::new(self.control_addresses())
+    }
     /// Forms a cluster of all started agents, with `voters` Raft voters.
     fn form(&self, voters: u32) -> anyhow::Result<()>;
     /// Returns the control address of every agent.

@@ -54,6 +54,7 @@ fn stage(stage: BenchStage) -> Stage {
         BenchStage::Space => Stage::Space,
         BenchStage::Memory => Stage::Memory,
         BenchStage::Idle => Stage::Idle,
+        BenchStage::Fabric => Stage::Fabric,
     }
 }
 
@@ -98,6 +99,19 @@ fn new_agents(
 impl weft_bench::Agents for Agents {
     fn add(&mut self) -> anyhow::Result<()> {
         Agents::add(self).map(drop)
+    }
+
+    fn set_transport(&mut self, transport: &str) -> anyhow::Result<()> {
+        Agents::set_transport(
+            self,
+            clap::ValueEnum::from_str(transport, false).map_err(anyhow::Error::msg)?,
+        );
+        self.set_secure(true);
+        Ok(())
+    }
+
+    fn metadata_client(&self) -> weft_metadata::client::MetadataClient {
+        Agents::metadata_client(self)
     }
 
     fn form(&self, voters: u32) -> anyhow::Result<()> {

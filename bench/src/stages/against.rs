@@ -10,7 +10,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::runtime::LocalRuntime;
 use weft_buffer::Bytes;
-use weft_metadata::client::MetadataClient;
 
 use crate::fixture::agents;
 use crate::fixture::cluster::{Cluster, Peer};
@@ -136,9 +135,9 @@ fn whole_agents(
 }
 
 /// Creates a volume, and connects to its owner.
-fn host_of_a_volume(node: &Node, agents: &dyn Agents, payload: &Bytes) -> anyhow::Result<Host> {
+pub(super) fn host_of_a_volume(node: &Node, agents: &dyn Agents, payload: &Bytes) -> anyhow::Result<Host> {
     let map = LocalRuntime::new()?.block_on(async {
-        let client = MetadataClient::new(agents.control_addresses());
+        let client = agents.metadata_client();
         let map = agents::create_volumes(node, &client, agents, 1).await?;
         agents::wait_until_served(&client, map, 1).await
     })?;

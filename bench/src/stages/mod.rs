@@ -5,6 +5,7 @@ mod cluster;
 mod drive;
 mod engine;
 mod erasure;
+mod fabric;
 mod idle;
 mod memory;
 mod space;
@@ -35,17 +36,20 @@ pub enum Stage {
     Memory,
     /// An agent with a hundred volumes and a hundred idle hosts.
     Idle,
+    /// Secure clusters of whole agents over TCP, TLS and QUIC.
+    Fabric,
 }
 
 impl Stage {
     /// All stages, in the order in which they run.
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Target,
         Self::VfioUser,
         Self::Drive,
         Self::Engine,
         Self::Erasure,
         Self::Cluster,
+        Self::Fabric,
         Self::Space,
         Self::Memory,
         Self::Idle,
@@ -61,6 +65,7 @@ impl Stage {
             Self::Cluster => cluster::run(node, plan, output),
             Self::Space => space::run(node, plan, output),
             Self::Memory => memory::run(node, plan, output),
+            Self::Fabric => fabric::run(node, plan, output),
             Self::Idle => idle::run(node, plan, output),
         }
     }
