@@ -15,6 +15,7 @@ pub mod auth;
 pub mod command;
 pub mod credential;
 pub mod guest;
+pub mod hello;
 pub mod host_queue;
 pub mod input;
 pub mod label;

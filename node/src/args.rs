@@ -322,6 +322,8 @@ pub(crate) enum BenchStage {
     Memory,
     /// An agent with 100 volumes and idle hosts.
     Idle,
+    /// Whole agents of a secure cluster over TCP, TLS and QUIC.
+    Fabric,
 }
 
 /// The end of `weft --help`: environment variables and exit codes.

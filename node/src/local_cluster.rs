@@ -304,6 +304,11 @@ impl Agents {
         self.is_secure = is_secure;
     }
 
+    /// Sets the transport of the agents that are added from now on.
+    pub fn set_transport(&mut self, transport: crate::config::fabric::Transport) {
+        self.options.fabric.transport = transport;
+    }
+
     /// The `XDG_CONFIG_HOME` of commands, under which the administrator's credential is stored.
     pub fn config_home(&self) -> PathBuf {
         self.folder.join("config")

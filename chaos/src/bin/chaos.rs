@@ -31,6 +31,7 @@ use weft_chaos::nemesis::{Nemesis, Tools};
 use weft_chaos::scenario::{self, LoadSettings, Scenario, existing};
 use weft_chaos::upgrade::Upgrade;
 use weft_node::config::EngineConfig;
+use weft_node::config::fabric::Transport;
 use weft_node::local_cluster::{Agents, Options};
 
 /// Nodes of the cluster: one more than a 4+2 band needs, so that a lost drive can be replaced in new bands.
@@ -68,6 +69,9 @@ struct Args {
     /// Agents at loopback addresses and no faults that only root can do, even as root.
     #[arg(long)]
     loopback: bool,
+    /// The transport between the agents.
+    #[arg(long, value_name = "NAME", default_value = "tls", conflicts_with_all = ["upgrade_from", "cluster"])]
+    transport: Transport,
     /// The `weft` program to run agents with, instead of the one in this program.
     #[arg(long)]
     weft: Option<PathBuf>,
@@ -191,6 +195,7 @@ fn run_scenario(args: &Args, scenario: Scenario) -> anyhow::Result<bool> {
         scenario,
         rounds: args.rounds.map_or(scenario.default_rounds(), usize::from),
         program: program(args)?,
+        transport: args.transport,
         load: load_settings(args),
     };
     let mut folder = tempfile::Builder::new().prefix("weft-chaos-").tempdir()?;
@@ -365,6 +370,7 @@ fn form(args: &Args, folder: &std::path::Path, tools: &Tools) -> anyhow::Result<
         namespaces: tools.networks.as_ref().map(Networks::hosts).unwrap_or_default(),
     };
     let mut agents = Agents::new(folder, options)?;
+    agents.set_transport(args.transport);
     for _ in 0..NODES {
         agents.add()?;
     }

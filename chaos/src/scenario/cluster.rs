@@ -96,6 +96,7 @@ impl Cluster {
         };
         let mut agents = Agents::new(directory, options)?;
         agents.set_secure(true);
+        agents.set_transport(settings.transport);
         for _ in 0..NODES {
             agents.add()?;
         }

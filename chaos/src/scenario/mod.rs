@@ -84,6 +84,8 @@ pub struct Settings {
     pub rounds: usize,
     /// The `weft` binary of agents and commands.
     pub program: PathBuf,
+    /// The transport between the agents.
+    pub transport: weft_node::config::fabric::Transport,
     /// What the hosts do.
     pub load: LoadSettings,
 }

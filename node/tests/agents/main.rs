@@ -11,6 +11,7 @@ mod control_plane;
 mod drive_faults;
 mod drive_transport;
 mod external_drives;
+mod fabric;
 mod fixtures;
 mod full_pool;
 mod ghost_writes;

@@ -37,11 +37,11 @@ fn expect_failure(output: &Output, code: i32, text: &str) {
     );
 }
 
-fn node_credential(agents: &Agents, node: usize) -> Credential {
+pub(crate) fn node_credential(agents: &Agents, node: usize) -> Credential {
     Credential::load(&agents.list[node].config.data_dir.join("security/node.pem")).unwrap()
 }
 
-fn create_credential(agents: &Agents, name: &str, options: &[&str]) -> String {
+pub(crate) fn create_credential(agents: &Agents, name: &str, options: &[&str]) -> String {
     let path = agents
         .config_home()
         .with_file_name(format!("{name}.pem"))
