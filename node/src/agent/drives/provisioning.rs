@@ -39,6 +39,10 @@ const ADD_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 /// completes its last operation.
 const OPEN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How long `weft drive add` waits for an agent that is starting.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// How long a drive of another node waits for that node to release it, or to be declared down, before it is refused.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -278,6 +282,16 @@ impl ControlPlane {
     ) -> anyhow::Result<AddedDrive> {
         let path = config.path.clone();
         ensure!(path.is_absolute(), "{} is not an absolute path", path.display());
+        // A data plane that starts takes all open drives into service, and would take this one before it is persisted.
+        let has_started = self.data.call(async |state| {
+            let started = async {
+                while state.data_plane.borrow().is_none() {
+                    tokio::time::sleep(START_POLL_INTERVAL).await;
+                }
+            };
+            tokio::time::timeout(START_TIMEOUT, started).await.is_ok()
+        });
+        ensure!(has_started.await?, "the agent is starting; try again");
         let added = self
             .bring_into_service(client, cluster, node, config, directories, force)
             .await;
