@@ -10,6 +10,7 @@ use weft_proto::band::{ChunkSize, Geometry};
 use weft_proto::units::MIB;
 
 use crate::ClusterState;
+use crate::layout::{BandRecord, VolumeLayout};
 use crate::map::{ClusterMap, DriveState, Pool, Volume};
 use crate::report::{Reports, VolumeReport};
 
@@ -24,6 +25,9 @@ const FILL_BEST: f64 = 0.97;
 
 /// Bands of each volume that compaction cannot reclaim: the open and the prefetched one for internal writes.
 const INTERNAL_BANDS: u64 = 2;
+
+/// With more bands than this, the few that a volume frees between two reports make no difference.
+const RECOUNTED_BANDS_MAX: usize = 4096;
 
 /// The capacity of a pool's drives in service. All sizes are host data, without parity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,12 +96,21 @@ fn payload_bytes(mut space: Vec<u64>, mut budget_mib: u64, geometry: Geometry) -
 }
 
 /// Returns the raw space that compaction can reclaim from a volume, if it fills bands to the share `fill`.
-fn reclaimable_mib(volume: &Volume, report: &VolumeReport, fill: f64) -> u64 {
+fn reclaimable_mib(volume: &Volume, layout: Option<&VolumeLayout>, report: &VolumeReport, fill: f64) -> u64 {
+    // Bands that were freed since the report are free space already, and must not count twice.
+    let bands = layout
+        .map(|layout| &layout.bands)
+        .filter(|bands| bands.len() <= RECOUNTED_BANDS_MAX);
+    let bytes = |record: &BandRecord| record.band.chunk_size.bytes() * u64::from(record.band.geometry.n());
+    let allocated = bands.map_or(u64::MAX, |bands| bands.values().map(bytes).sum());
     let Geometry { k, m } = volume.geometry;
     let needed = (report.stored_bytes as f64 / (efficiency(k, m) * fill)) as u64;
     let chunk = ChunkSize::for_volume(volume.size_bytes, volume.geometry);
     let internal = INTERNAL_BANDS * chunk.bytes() * u64::from(k + m);
-    report.allocated_bytes.saturating_sub(needed + internal) / MIB
+    allocated
+        .min(report.allocated_bytes)
+        .saturating_sub(needed + internal)
+        / MIB
 }
 
 impl ClusterState {
@@ -117,7 +130,7 @@ impl ClusterState {
         // Returns the raw space that hosts can still get, and the data that fits into it.
         let room = |fill: f64| {
             let garbage: u64 = reported()
-                .map(|(volume, report)| reclaimable_mib(volume, report, fill))
+                .map(|(volume, report)| reclaimable_mib(volume, self.layouts.get(&volume.id), report, fill))
                 .sum();
             let budget = (space.free_reach_mib + garbage).saturating_sub(space.reserve_mib());
             let budget = budget.min(usable_mib);

@@ -2,6 +2,7 @@
 
 mod prometheus;
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 
 use serde_json::Value;
@@ -166,11 +167,14 @@ fn a_dead_external_drive_is_unreachable_and_gets_no_new_chunks() {
         .unwrap();
 }
 
-/// Returns the stated free space, and what hosts could write then.
-fn fill(agents: &Agents, subnqn: &Nqn, first_chunk: u64) -> (u64, u64) {
+fn stated_free_bytes(agents: &Agents) -> u64 {
     let status = agents.weft_json(&["status"]).unwrap();
-    let stated = status["pools"][0]["free_for_hosts_bytes"].as_u64().unwrap();
-    let written = on_host(async {
+    status["pools"][0]["free_for_hosts_bytes"].as_u64().unwrap()
+}
+
+/// Returns what hosts can write until the pool is full.
+fn fill(agents: &Agents, subnqn: &Nqn, first_chunk: u64) -> u64 {
+    on_host(async {
         let device = connect(agents, subnqn).await;
         let mut chunks = 0;
         loop {
@@ -181,9 +185,7 @@ fn fill(agents: &Agents, subnqn: &Nqn, first_chunk: u64) -> (u64, u64) {
                 Err(error) => panic!("{error}"),
             }
         }
-    });
-    println!("stated {} MiB, written {} MiB", stated >> 20, written >> 20);
-    (stated, written)
+    })
 }
 
 #[test]
@@ -192,8 +194,8 @@ fn hosts_can_write_the_stated_capacity() {
     let agents = cluster(folder.path(), 3, 128);
     let subnqn = volume_with(&agents, "v", "1GiB", "2+1");
     wait_until_ok(&agents);
-    let (stated, written) = fill(&agents, &subnqn, 0);
-    assert!((stated..stated * 5 / 4).contains(&written));
+    let (stated, written) = (stated_free_bytes(&agents), fill(&agents, &subnqn, 0));
+    assert!((stated..stated * 5 / 4).contains(&written), "{stated} {written}");
     wait_for_check(&agents, 2, "pool_full", "default");
 }
 
@@ -203,6 +205,8 @@ fn garbage_counts_neither_as_data_nor_against_the_stated_capacity() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 128);
     let subnqn = volume_with(&agents, "v", "480MiB", "2+1");
+    wait_until_ok(&agents);
+    let empty = stated_free_bytes(&agents);
     for _ in 0..5 {
         write(&agents, &subnqn, CHUNKS);
     }
@@ -213,8 +217,15 @@ fn garbage_counts_neither_as_data_nor_against_the_stated_capacity() {
         .wait_until("the pool stores what was written last", is_accurate)
         .unwrap();
     wait_until_ok(&agents);
-    let (stated, written) = fill(&agents, &subnqn, CHUNKS);
-    assert!((stated..stated * 4 / 3).contains(&written));
+    // Bands count as used until their owner has reported them.
+    let stated = Cell::new(0);
+    let has_no_garbage = |agents: &Agents| {
+        stated.set(stated_free_bytes(agents));
+        stated.get() + CHUNKS * CHUNK_BYTES * 5 / 4 >= empty
+    };
+    agents.wait_until("only the data counts", has_no_garbage).unwrap();
+    let (stated, written) = (stated.get(), fill(&agents, &subnqn, CHUNKS));
+    assert!((stated..stated * 4 / 3).contains(&written), "{stated} {written}");
 }
 
 #[test]

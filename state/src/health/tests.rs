@@ -472,6 +472,10 @@ fn a_filling_pool_is_overcommitted_then_nearly_full_then_full() {
         (100 * MIB..empty.total_bytes - 50 * MIB).contains(&free),
         "{free}"
     );
+
+    // A report from before bands were freed.
+    cluster.reported().allocated_bytes += 60 * MIB;
+    assert_eq!(cluster.capacity().free_bytes, free);
 }
 
 #[test]
