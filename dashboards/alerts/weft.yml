@@ -177,6 +177,13 @@ groups:
         annotations:
           summary: "volume {{ $labels.subject }} is unavailable"
           runbook: "docs/operating/alerts.md#weftvolumeunavailable"
+      - alert: WeftSecretLost
+        expr: "max by (subject) (weft_health_check{code=\"secret_lost\"})"
+        labels:
+          severity: critical
+        annotations:
+          summary: "the secrets of {{ $labels.subject }} were lost in a recovery, so connections fail"
+          runbook: "docs/operating/alerts.md#weftsecretlost"
       - alert: WeftDataDamaged
         expr: "max by (subject) (weft_health_check{code=~\"data_damaged|blocks_lost\"})"
         labels:
@@ -336,6 +343,37 @@ groups:
         annotations:
           summary: "pool {{ $labels.subject }} has much space in quarantine"
           runbook: "docs/operating/alerts.md#weftquarantinelarge"
+      - alert: WeftClusterOpen
+        expr: "max by (subject) (weft_health_check{code=~\"cluster_open|security_unfinished\", severity=\"warning\"})"
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "anybody who reaches node {{ $labels.subject }} can read and delete all data"
+          runbook: "docs/operating/alerts.md#weftclusteropen"
+      - alert: WeftCertificateExpiring
+        expr: "max by (subject) (weft_health_check{code=~\"certificate_expiring|credential_expiring\", severity=\"warning\"})"
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "the certificate of {{ $labels.subject }} expires soon"
+          runbook: "docs/operating/alerts.md#weftcertificateexpiring"
+      - alert: WeftAuthorityExposed
+        expr: "max by (subject) (weft_health_check{code=~\"authority_exposed\", severity=\"warning\"})"
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "a removed node may have the key of {{ $labels.subject }}"
+          runbook: "docs/operating/alerts.md#weftauthorityexposed"
+      - alert: WeftAccessDenied
+        expr: "sum by (port) (increase(weft_access_denied_total{reason!=\"not_known_yet\"}[10m])) > 20"
+        labels:
+          severity: warning
+        annotations:
+          summary: "agents keep refusing peers at the {{ $labels.port }} port"
+          runbook: "docs/operating/alerts.md#weftaccessdenied"
       - alert: WeftScrubOverdue
         expr: "max by (subject) (weft_health_check{code=\"scrub_overdue\"})"
         for: 1h
@@ -344,6 +382,14 @@ groups:
         annotations:
           summary: "volume {{ $labels.subject }} has not been verified within the scrub period"
           runbook: "docs/operating/alerts.md#weftscruboverdue"
+      - alert: WeftSecretRotationUnfinished
+        expr: "max by (subject) (weft_health_check{code=\"secret_rotating\"})"
+        for: 1d
+        labels:
+          severity: warning
+        annotations:
+          summary: "the former secrets of {{ $labels.subject }} are still valid a day after a rotation began"
+          runbook: "docs/operating/alerts.md#weftsecretrotationunfinished"
       - alert: WeftMixedVersions
         expr: "max(weft_health_check{code=\"mixed_versions\"})"
         for: 1d
