@@ -55,17 +55,18 @@ fn drives_sockets_and_hosts_stay_within_the_configuration() {
     for file in ["precious", "drives/new.img"] {
         fs::File::create(at(file)).unwrap().set_len(128 << 20).unwrap();
     }
+    let agent = agents.control_addresses().remove(0);
     symlink(at("precious"), at("drives/link")).unwrap();
     for path in ["precious", "drives/../precious", "drives/link"] {
         refused(
             &agents,
-            &["drive", "add", "--path", &at(path), "--force"],
+            &["drive", "add", "--agent", &agent, "--path", &at(path), "--force"],
             "drive_directories",
         );
     }
     assert_eq!(fs::metadata(at("precious")).unwrap().blocks(), 0);
     agents
-        .weft_ok(&["drive", "add", "--path", &at("drives/new.img")])
+        .weft_ok(&["drive", "add", "--agent", &agent, "--path", &at("drives/new.img")])
         .unwrap();
     agents.weft_ok(&["drive", "remove", "n1-new"]).unwrap();
     fs::rename(at("drives/new.img"), at("moved.img")).unwrap();

@@ -16,7 +16,7 @@ pub(super) fn check(state: &ClusterState, unix_now: u64, found: &mut Findings) {
         if trust.phase == Phase::Open
             && ![&node.control_address, &node.nvme_address]
                 .into_iter()
-                .all(is_loopback)
+                .all(|address| is_loopback(address))
         {
             let action = "run `weft security enable`";
             found.add(Code::ClusterOpen, Severity::Warning, name, "", action);
@@ -78,7 +78,7 @@ fn expiry(holder: &Holder, unix_now: u64) -> Option<String> {
     })
 }
 
-fn is_loopback(address: &String) -> bool {
+fn is_loopback(address: &str) -> bool {
     let parsed = address.parse::<SocketAddr>();
     parsed.map_or(address.starts_with("localhost:"), |parsed| {
         parsed.ip().to_canonical().is_loopback()

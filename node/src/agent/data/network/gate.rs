@@ -206,15 +206,15 @@ impl Connection {
     }
 
     async fn check(&self, purpose: Purpose, names: &ConnectNames) -> Result<(), Denial> {
+        if let (Party::Anonymous, Purpose::Hosts) = (&self.party, purpose) {
+            return Err(Denial::Forbidden(format!(
+                "{} is not served on a fabric address; hosts use nvme_listen",
+                names.subnqn
+            )));
+        }
         self.check_party()?;
         let Party::Member(node, _) = self.party else {
-            return match purpose {
-                Purpose::Hosts => Err(Denial::Forbidden(format!(
-                    "{} is not served on a fabric address; hosts use nvme_listen",
-                    names.subnqn
-                ))),
-                Purpose::Drive | Purpose::Owner => Ok(()),
-            };
+            return Ok(());
         };
         let check = |map: &ClusterMap| check_names(map, self.gate.cluster, node, purpose, names);
         let mut map = self.gate.map.clone();
