@@ -36,6 +36,9 @@ const HEAL_LIMIT: Duration = Duration::from_secs(180);
 /// Victims that are drawn in search of one with a backup.
 const RESTORE_DRAWS: u32 = 16;
 
+/// The name of the fault that restores a drive from its image.
+const ROLL_BACK: &str = "roll back";
+
 /// What lasting harm a run does to one drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Scar {
@@ -198,7 +201,7 @@ impl Nemesis {
             );
             std::thread::sleep(Duration::from_millis(100));
         }
-        if self.faults.contains_key("restore") {
+        if self.faults.contains_key(ROLL_BACK) {
             restore::await_repair(&self.agents)?;
         }
         let moves = std::mem::take(&mut self.moves);
@@ -460,7 +463,7 @@ impl Nemesis {
                 self.fault("rot", &format!("{}, {flipped} bits flipped", self.name(node)));
             }
             Scar::Restored => {
-                self.fault("restore", &format!("the drive of {}", self.name(node)));
+                self.fault(ROLL_BACK, &format!("the drive of {}", self.name(node)));
                 restore::restore(&mut self.agents, node)?;
                 self.health[node] = Health::Killed(Instant::now());
             }
