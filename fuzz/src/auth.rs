@@ -37,7 +37,10 @@ pub fn run(data: &[u8]) {
     let t_id = Message::transaction(data);
     let encoded = message.encode(t_id);
     assert!(encoded.len() <= data.len());
-    assert_eq!((Message::transaction(&encoded), Message::parse(&encoded)), (t_id, Ok(message.clone())));
+    assert_eq!(
+        (Message::transaction(&encoded), Message::parse(&encoded)),
+        (t_id, Ok(message.clone()))
+    );
     match message {
         Message::Negotiate(offer) => {
             if let Ok(Choice { hash, group }) = Choice::new(&offer, &keys().host, Group::Ffdhe2048) {
@@ -50,7 +53,11 @@ pub fn run(data: &[u8]) {
             let _ = Responder::new(&transaction(), &challenge, &keys());
         }
         Message::Reply(reply) => {
-            let group = if reply.dh_value.len() == 256 { Group::Ffdhe2048 } else { Group::Null };
+            let group = if reply.dh_value.len() == 256 {
+                Group::Ffdhe2048
+            } else {
+                Group::Null
+            };
             assert!(challenge(group).0.verify(&reply, &[keys()]).is_err());
         }
         Message::Success1(success) => {
@@ -80,5 +87,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
         messages.extend([Message::Challenge(challenge), Message::Reply(reply)]);
     }
     let secrets = [keys().host.expose(), TlsPsk::generate().expose()].map(Vec::from);
-    messages.iter().map(|message| message.encode(1)).chain(secrets).collect()
+    messages
+        .iter()
+        .map(|message| message.encode(1))
+        .chain(secrets)
+        .collect()
 }

@@ -10,7 +10,10 @@ use weft_state::security::Role;
 /// A node, and the credential of an operator of its cluster.
 static CLUSTER: LazyLock<(Identity, Credential)> = LazyLock::new(|| {
     let mut cluster = TestCluster::new(ClusterId([1; 16])).rotated();
-    (cluster.node(NodeId(1)), cluster.credential("a", Role::Administrator, 1 << 28))
+    (
+        cluster.node(NodeId(1)),
+        cluster.credential("a", Role::Administrator, 1 << 28),
+    )
 });
 
 /// Reads the input as each of them. Only a certificate that the authority has signed may be accepted.
