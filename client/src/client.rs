@@ -35,7 +35,7 @@ pub struct Client {
     pub(crate) metadata: MetadataClient,
     pub(crate) timeout: Duration,
     actor: String,
-    /// Of the agents that are in no cluster.
+    /// The secret to prove to agents that have not joined a cluster.
     pub(crate) bootstrap_secret: Option<BootstrapSecret>,
 }
 

@@ -108,7 +108,7 @@ impl Client {
     /// Replaces the certificate authority. Nodes get new certificates at once, and credentials when they are next used.
     ///
     /// # Errors
-    /// `Refused` if somebody still depends on the oldest authority that is kept.
+    /// `Refused` if a node or credential still depends on the oldest authority that is kept.
     pub async fn rotate_authority(&self) -> Result<SecurityStatus> {
         let (map, trust) = self.trust_list().await?;
         let current = trust.authority().map_or(0, |authority| authority.number);

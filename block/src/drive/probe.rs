@@ -44,7 +44,7 @@ pub(super) enum DriveKind {
     File,
 }
 
-/// `None`: somebody else holds the lock. If `directories` are given, a file has to lie under one of them.
+/// Returns `None` if another process holds the lock. If `directories` are given, a file has to lie under one of them.
 pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Option<Probed>, DriveError> {
     let refused = |source: io::Error| DriveError::Open {
         path: path.to_owned(),
