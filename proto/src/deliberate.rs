@@ -85,6 +85,12 @@ pub enum Bug {
     TrustOutdatedDrive,
     /// A reservation table from an older copy of the data directory keeps the incarnations that were fenced since.
     KeepFencedRegistrants,
+    /// An overwrite cancels compaction's copy of a block that a snapshot still holds.
+    SupersedeAcrossLayers,
+    /// A clone drops its zero records, so that the blocks of its base show through.
+    CloneForgetsZeroes,
+    /// The volumes of a group take writes before all of them are cut.
+    GroupDoesNotHold,
 }
 
 impl Bug {
@@ -129,6 +135,9 @@ impl Bug {
         Self::RecoverListedBandsOnly,
         Self::TrustOutdatedDrive,
         Self::KeepFencedRegistrants,
+        Self::SupersedeAcrossLayers,
+        Self::CloneForgetsZeroes,
+        Self::GroupDoesNotHold,
     ];
 }
 

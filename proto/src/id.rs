@@ -46,6 +46,10 @@ integer_id!(
     LayerId(u64), "l"
 );
 integer_id!(
+    /// A snapshot. Each volume numbers its own, in the order in which they were asked for.
+    SnapshotId(u64), "s"
+);
+integer_id!(
     /// A band, unique in the cluster and never reused, so that a late write is recognised by its header.
     BandId(u64), "b"
 );

@@ -1,7 +1,7 @@
 //! Errors of the volume engine.
 
 use weft_block::BlockError;
-use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber};
+use weft_proto::id::{BandId, DriveId, Epoch, SnapshotId, StripeNumber};
 use weft_proto::units::Lba;
 
 use crate::map::MapError;
@@ -116,6 +116,21 @@ pub enum VolumeError {
         /// The version in the header.
         version: u16,
     },
+    /// The snapshot was deleted, or is not complete yet.
+    #[error("the volume has no snapshot {snapshot}")]
+    NoSuchSnapshot {
+        /// The snapshot.
+        snapshot: SnapshotId,
+    },
+    /// The snapshot that a clone was made from is not served now.
+    #[error("the clone's base does not respond; check the health of the volume that it was cloned from")]
+    BaseUnavailable,
+    /// The volume is encrypted, and its key has not been given.
+    #[error("the volume is encrypted, and its owner lacks the cluster key; see `weft key status`")]
+    Locked,
+    /// The pool has no space for the blocks of a clone's base.
+    #[error("the pool is full; add drives or delete data")]
+    PoolFull,
     /// The epoch has ended, and the engine has stopped.
     #[error("the volume is fenced: its epoch has ended, or the drives refuse this incarnation")]
     Fenced,
@@ -152,6 +167,9 @@ impl VolumeError {
             | Self::BandChanged { .. }
             | Self::ReplacementNotWritten { .. }
             | Self::UnknownStripeVersion { .. }
+            | Self::NoSuchSnapshot { .. }
+            | Self::BaseUnavailable
+            | Self::Locked
             | Self::Fenced
             | Self::Closed
             | Self::Directory(_) => BlockError::NotReady,
@@ -159,6 +177,7 @@ impl VolumeError {
             | Self::RootUnreadable { .. }
             | Self::UnknownBand { .. }
             | Self::BlockLost { .. } => BlockError::Unrecovered { start: lba },
+            Self::PoolFull => BlockError::CapacityExceeded,
             Self::Map(MapError::Store(error)) => error.clone(),
             Self::Map(_) => BlockError::Unrecovered { start: lba },
         }

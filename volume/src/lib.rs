@@ -20,6 +20,7 @@ pub mod format;
 pub mod map;
 pub mod memory_directory;
 pub mod metrics;
+pub mod qos;
 pub mod seams;
 pub mod settings;
 mod stripes;

@@ -8,10 +8,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use weft_block::Device;
-use weft_buffer::PooledFuture;
+use weft_block::{Device, Io};
+use weft_buffer::{Bytes, PooledFuture};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate};
-use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber, VolumeId};
+use weft_proto::id::{BandId, DriveId, Epoch, Sequence, StripeNumber, VolumeId};
+use weft_proto::units::{Lba, LbaRange};
+
+use crate::map::Changes;
 
 /// Nanoseconds on a monotonic clock with an arbitrary origin, the same for everything in one process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -159,6 +162,27 @@ pub trait Directory {
         Box::pin(std::future::ready(None))
     }
 }
+
+/// Encrypts and decrypts whole blocks. The same sequence never comes with other contents.
+pub trait Cipher {
+    /// Fills `stored` with the ciphertext of `plain`.
+    fn encrypt(&self, sequence: Sequence, plain: &[u8], stored: &mut [u8]);
+    /// Undoes [`Self::encrypt`].
+    fn decrypt(&self, sequence: Sequence, stored: &[u8], plain: &mut [u8]);
+}
+
+/// The snapshot that a clone was made from, wherever it is served. Its blocks have 4 KiB.
+pub trait Base {
+    /// Returns its size in blocks.
+    fn blocks(&self) -> u64;
+    /// Reads at most [`BASE_READ_BLOCKS`]. The caller retries after any error but [`Unrecovered`](weft_block::BlockError::Unrecovered).
+    fn read(&self, range: LbaRange) -> Io<Bytes>;
+    /// Returns a page of the blocks from `from` on that may have data, or `None` if it does not respond.
+    fn allocated(&self, from: Lba) -> LocalBoxFuture<'static, Option<Changes>>;
+}
+
+/// Longest read of a [`Base`], in blocks.
+pub const BASE_READ_BLOCKS: u64 = 128;
 
 /// Limits the load of a rebuild. A step is the copy of one shard, or the scan of some rows for headers.
 pub trait Pace {

@@ -36,7 +36,7 @@ impl BlockDevice for Engine {
         if range.count == 0 {
             return Io::ready(Ok(Bytes::new()));
         }
-        if !core.is_serving() {
+        if !core.takes_commands() {
             return Io::ready(Err(BlockError::NotReady));
         }
         core.write.note_host_read();

@@ -9,15 +9,17 @@
 //!
 //! The engine runs on one thread, as tasks on [`crate::seams::Env::spawn`]. The tasks share a `Core`, which has the
 //! volume's identity, state, bands and map, and one state struct for each component: `write`, `read`, `checkpoint`,
-//! `compaction`, `recovery`, `rebuild` and `scrub`, and the smaller `health`, `lease` and `space`. The fields of each
+//! `compaction`, `recovery`, `rebuild`, `scrub`, `snapshots` and `base`, and the smaller `health`, `lease` and `space`. The fields of each
 //! struct are private to its module. Other components use what that module's root exports.
 //!
 //! The engine does not fence other owners, monitor drives or assign volumes. `incarnation` does that, and opens an
 //! engine under an [`EpochGrant`] once the previous owner is fenced. `docs/design/engine.md` has the reasons.
 
+mod base;
 mod checkpoint;
 mod compaction;
 mod device;
+mod encryption;
 mod health;
 mod lease;
 mod page_store;
@@ -27,6 +29,7 @@ mod recovery;
 mod salvage;
 mod scrub;
 mod shared;
+mod snapshots;
 mod space;
 mod stats;
 mod write;
@@ -54,6 +57,7 @@ pub use rebuild::Rebuilt;
 pub use recovery::{Opening, RootReader};
 pub use salvage::{Loss, SalvageOrder};
 pub use scrub::Scrubbed;
+pub use snapshots::WriteHold;
 pub use stats::{HostIo, Stats};
 
 /// The engine of one volume under one epoch. A cheap handle that does its I/O through [`weft_block::BlockDevice`].
@@ -113,6 +117,20 @@ impl Engine {
                 return;
             }
             changed.await;
+        }
+    }
+
+    /// Whether the engine accepts host commands.
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
+        self.0.is_serving()
+    }
+
+    /// Completes when the engine is quiescing or has stopped.
+    pub async fn ended(&self) {
+        let ended = self.0.ended.changed();
+        if self.0.is_serving() {
+            ended.await;
         }
     }
 

@@ -9,8 +9,10 @@ use weft_proto::band::{Band, ChunkAddress, EpochGrant, Geometry};
 use weft_proto::id::{BandId, Epoch, LayerId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 
+use super::base::BaseState;
 use super::checkpoint::CheckpointState;
 use super::compaction::CompactionState;
+use super::encryption::Encryption;
 use super::health::Health;
 use super::lease::LeaseState;
 use super::read::ReadState;
@@ -18,6 +20,7 @@ use super::rebuild::RebuildState;
 use super::recovery::RecoveryState;
 use super::salvage::SalvageState;
 use super::scrub::ScrubState;
+use super::snapshots::SnapshotState;
 use super::space::Space;
 use super::write::WriteState;
 use crate::band::{BandState, Phase};
@@ -58,6 +61,8 @@ pub(crate) struct Core {
     failure: OnceCell<VolumeError>,
     /// Notified on every change that a task may wait for: bands, drive health, `state`, stripe completions, space.
     pub(crate) changed: Rc<Notify>,
+    /// Notified when the engine quiesces or stops, for those who must not be woken by every stripe.
+    pub(crate) ended: Rc<Notify>,
     map: OnceCell<Rc<PageMap>>,
     /// The volume's bands, of all epochs.
     pub(crate) bands: RefCell<BTreeMap<BandId, Rc<BandState>>>,
@@ -73,6 +78,9 @@ pub(crate) struct Core {
     pub(crate) rebuild: RebuildState,
     pub(crate) salvage: SalvageState,
     pub(crate) scrub: ScrubState,
+    pub(crate) snapshots: SnapshotState,
+    pub(crate) base: BaseState,
+    pub(crate) encryption: Encryption,
     pub(crate) health: Health,
     pub(crate) lease: LeaseState,
     pub(crate) space: Space,
@@ -97,6 +105,9 @@ impl Core {
             rebuild: RebuildState::default(),
             salvage: SalvageState::default(),
             scrub: ScrubState::default(),
+            snapshots: SnapshotState::default(),
+            base: BaseState::default(),
+            encryption: Encryption::default(),
             health: Health::default(),
             lease: LeaseState::default(),
             space: Space::default(),
@@ -111,6 +122,7 @@ impl Core {
             state: Cell::new(State::Opening),
             failure: OnceCell::new(),
             changed: Rc::default(),
+            ended: Rc::default(),
             map: OnceCell::new(),
             bands: RefCell::default(),
             bands_opened: Cell::new(0),
@@ -136,6 +148,7 @@ impl Core {
 
     /// Wakes every task, after a change that concerns all of them.
     fn wake_all(&self) {
+        self.ended.notify();
         self.changed.notify();
         self.compaction.wake();
         self.write.wake();
@@ -269,6 +282,12 @@ impl Core {
     /// Whether the engine accepts new host commands.
     pub(crate) fn is_serving(&self) -> bool {
         self.state() == State::Serving
+    }
+
+    /// Whether the engine accepts a new read or write of a host.
+    #[inline]
+    pub(crate) fn takes_commands(&self) -> bool {
+        self.is_serving() && !self.encryption.is_locked()
     }
 
     /// Whether every write that was submitted to a drive has completed.

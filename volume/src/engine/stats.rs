@@ -153,7 +153,12 @@ pub(crate) fn collect(core: &Core) -> Stats {
         stored_bytes: map.map_or(0, |map| {
             let live: u64 = bands.keys().map(|band| map.live_estimate(*band)).sum();
             let dead: u64 = bands.keys().map(|band| map.dead_elsewhere(*band)).sum();
-            live.saturating_sub(dead).min(core.size_blocks()) * BLOCK_BYTES as u64
+            let most = if map.is_layered() {
+                u64::MAX
+            } else {
+                core.size_blocks()
+            };
+            live.saturating_sub(dead).min(most) * BLOCK_BYTES as u64
         }),
         queued: core.write.queued_host_parts(),
         stripes_in_flight: core.write.stripes_in_flight(),

@@ -4,10 +4,13 @@
 //! [`PageMap::write_frozen`] while new changes go on, and [`PageMap::snapshot`] for the root. An error in between costs
 //! nothing: what was frozen stays in memory, answers lookups, and is written by the next try.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use super::address::PageId;
+use super::delta::Delta;
 use super::garbage::Survey;
+use super::layers::Layer;
 use super::run::RunDescriptor;
 use super::store::MapError;
 use super::writer::RunWriter;
@@ -23,31 +26,50 @@ impl PageMap {
     /// The engine captures append rows, H and counters in the same step, without an await in between: what is
     /// not in this freeze must be found by a replay.
     pub fn freeze(&self) -> bool {
-        if self.frozen.borrow().is_some() {
+        if self.has_frozen() {
             return false;
         }
-        let successor = self.delta().borrow().successor();
-        let delta = self.delta().replace(successor);
-        self.sequence_frozen
-            .set(self.sequence_frozen.get().max(delta.sequence_max()));
-        *self.frozen.borrow_mut() = Some(Rc::new(delta));
+        let layers = self.current_layers();
+        for layer in layers.unwritten.borrow().iter() {
+            let successor = match Rc::ptr_eq(layer, &layers.chain[0]) {
+                true => layer.delta.borrow().successor(),
+                false => Delta::default(),
+            };
+            let delta = layer.delta.replace(successor);
+            self.sequence_frozen
+                .update(|highest| highest.max(delta.sequence_max()));
+            layer.frozen.replace(Some(Rc::new(delta)));
+        }
         self.generation.set(self.generation.get() + 1);
         true
     }
 
-    /// Writes what was frozen as a run, which the map uses from then on. After an error it may be called again.
+    /// Writes what was frozen as a run of each layer, which the map uses from then on. After an error it may be called again.
     pub async fn write_frozen(&self) -> Result<(), MapError> {
-        self.write_run(true).await
+        self.write_runs(true).await
     }
 
     /// The same, without a look at what the new run supersedes, which may read older ones.
     pub async fn write_frozen_unsurveyed(&self) -> Result<(), MapError> {
-        self.write_run(false).await
+        self.write_runs(false).await
     }
 
-    async fn write_run(&self, surveyed: bool) -> Result<(), MapError> {
+    async fn write_runs(&self, surveyed: bool) -> Result<(), MapError> {
         let _one_at_a_time = self.writing.lock().await;
-        let Some(frozen) = self.frozen.borrow().clone() else {
+        let (generation, unwritten) = (
+            self.generation.get(),
+            self.layers.borrow().unwritten.borrow().clone(),
+        );
+        for layer in unwritten {
+            self.write_run(&layer, surveyed).await?;
+        }
+        self.current_layers().unlist_written();
+        self.installed.set(generation);
+        Ok(())
+    }
+
+    async fn write_run(&self, layer: &Layer, surveyed: bool) -> Result<(), MapError> {
+        let Some(frozen) = layer.frozen.borrow().clone() else {
             return Ok(());
         };
         let mut written = None;
@@ -57,7 +79,7 @@ impl PageMap {
             let _unfinished = Unfinished::new(self, number);
             let pending = Rc::clone(&self.pending_counts);
             let mut writer = RunWriter::new(Rc::clone(&self.pages), number, pending);
-            let older = Rc::clone(&self.runs.borrow());
+            let older = layer.runs();
             for (index, item) in frozen.items().enumerate() {
                 if index % RECORDS_PER_TURN == 0 {
                     self.pages.store.give_way().await;
@@ -72,25 +94,26 @@ impl PageMap {
             }
             written = writer.finish().await?;
         }
-        let mut runs = self.runs.borrow().to_vec();
-        if let Some((descriptor, page_counts)) = written {
-            runs.insert(0, Run::new(descriptor, page_counts));
-        }
-        *self.runs.borrow_mut() = runs.into();
+        let run = written.map(|(descriptor, page_counts)| Run::new(descriptor, page_counts));
+        self.replace_runs(layer, 0..0, run);
         self.record_counts.borrow_mut().add_all(frozen.counts());
         if let Some(survey) = &survey {
             self.garbage.borrow_mut().add(survey);
         }
-        *self.frozen.borrow_mut() = None;
-        self.installed.set(self.generation.get());
+        layer.frozen.take();
         Ok(())
     }
 
     /// What the next root says of the map: the runs as they are now. Changes since the last freeze are not in it.
     #[must_use]
     pub fn snapshot(&self) -> MapRoot {
-        let runs = self.runs.borrow();
-        let tops: Vec<PageId> = runs.iter().map(|run| run.descriptor.top_id()).collect();
+        let layers = self.layers.borrow();
+        let runs: Vec<Rc<Run>> = layers
+            .all
+            .values()
+            .flat_map(|layer| layer.runs().to_vec())
+            .collect();
+        let tops: BTreeSet<PageId> = runs.iter().map(|run| run.descriptor.top_id()).collect();
         MapRoot {
             runs: runs
                 .iter()

@@ -237,6 +237,10 @@ impl Delta {
         self.points.len() + self.zeroes.len()
     }
 
+    pub(crate) fn has_zeroes(&self) -> bool {
+        self.zeroes.len() > 0
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }

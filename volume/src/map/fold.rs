@@ -105,9 +105,7 @@ impl PageMap {
             }
         }
         run.folded.set(true);
-        let mut counts = run.page_counts.borrow_mut();
-        counts.subtract(old.band, 1);
-        counts.add(new.band, 1);
+        self.count_moved_page(run, old.band, new.band);
         true
     }
 }

@@ -8,8 +8,10 @@
 //! A merge may wait while roots are published and new runs come. Those are merged among themselves before it goes on: a
 //! merge of the whole map takes minutes where that is large, and a lookup would go through all that came meanwhile.
 //!
-//! A merge is where superseded entries are met and given back to the band counts. When the oldest run is among the
-//! inputs, ranges that read as zeroes are dropped, unless a replay could still bring an older version back.
+//! Runs are merged within their layer. Those of discarded layers go through a merge that keeps nothing.
+//!
+//! A merge is where superseded entries are met and given back to the band counts. When the oldest run of the bottom
+//! layer is among the inputs, ranges that read as zeroes are dropped, unless a replay could still bring an older version back.
 
 use std::rc::Rc;
 
@@ -17,6 +19,7 @@ use weft_proto::id::Sequence;
 
 use super::checkpoint::Unfinished;
 use super::counts::BandCounts;
+use super::layers::Layer;
 use super::leaf::{Item, Leaf};
 use super::leaves::Leaves;
 use super::lost::is_lost_sequence;
@@ -24,8 +27,13 @@ use super::pages::Pages;
 use super::run::RunDescriptor;
 use super::slot::{Cell, Slot};
 use super::store::MapError;
+use super::tree::{DISCARDED, LayerNumber};
 use super::writer::{PendingCounts, RunWriter};
 use super::{PageMap, Run};
+
+/// Layers below the top get runs only from compaction, and a lookup may pass a thousand of them. So they are merged sooner.
+const LOWER_FAN_IN: usize = 2;
+const LOWER_RUNS_MAX: usize = 4;
 
 /// What [`PageMap::merge_step`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +102,10 @@ pub(crate) struct Merge {
     writer: RunWriter,
     /// Whether nothing is older than the inputs.
     bottom: bool,
+    /// The inputs belong to no layer any more.
+    discards: bool,
+    /// The layer whose [`needs_merge`](super::tree::Node::needs_merge) this merge answers.
+    whole_of: Option<LayerNumber>,
     /// Ranges of zeroes below this sequence are dropped at the bottom.
     floor: Sequence,
     /// The last range, kept back because the next one may continue it.
@@ -133,6 +145,8 @@ impl Merge {
                 .collect(),
             writer: RunWriter::new(Rc::clone(pages), number, pending),
             bottom,
+            discards: false,
+            whole_of: None,
             floor,
             held: None,
             superseded: BandCounts::default(),
@@ -200,7 +214,7 @@ impl Merge {
         for item in items().filter(|item| item.lba == start) {
             slot.offer(item.cell, item.settled);
         }
-        let mut kept = false;
+        let mut kept = self.discards;
         for item in items().filter(|item| item.lba == start) {
             if let Cell::Data(entry) = item.cell {
                 // A replay may have entered the same copy a second time: one of them is given back.
@@ -214,7 +228,7 @@ impl Merge {
         for cursor in &mut self.cursors {
             cursor.advance(end);
         }
-        let Some(cell) = slot.best() else {
+        let Some(cell) = slot.best().filter(|_| !self.discards) else {
             return Ok(true);
         };
         let is_obsolete = |sequence| sequence < self.floor && !is_lost_sequence(sequence);
@@ -263,35 +277,74 @@ impl PageMap {
     /// pending then are not below the floor. `Sequence { epoch: 0, counter: 0 }` keeps all.
     pub async fn merge_step(&self, blocks: usize, floor: Sequence) -> Result<MergeProgress, MapError> {
         let mut waiting = self.merges.lock().await;
-        let records = self.unmerged_records(&waiting);
-        let due = choose(&records, self.settings.merge_fan_in, self.settings.runs_max);
-        let merge = match due {
-            Some(count) => self.begin_merge(count, floor)?,
-            None => match waiting.pop() {
-                Some(merge) => merge,
-                None => {
-                    let folded = self.fold_moved(blocks, self.settings.moved_max).await?;
-                    return Ok(match folded {
-                        0 => MergeProgress::Idle,
-                        _ => MergeProgress::Working,
-                    });
-                }
-            },
+        let top = Rc::clone(&self.layers.borrow().chain[0]);
+        let records = unmerged_records(&top, &waiting);
+        let merge = match choose(&records, self.settings.merge_fan_in, self.settings.runs_max) {
+            Some(count) => Some(self.begin_merge(&top, count, floor)?),
+            None if waiting.is_empty() => self.begin_layer_merge(floor)?,
+            None => waiting.pop(),
         };
-        self.continue_merge(&mut waiting, merge, blocks).await
+        match merge {
+            Some(merge) => self.continue_merge(&mut waiting, merge, blocks).await,
+            None if self.fold_moved(blocks, self.settings.moved_max).await? > 0 => Ok(MergeProgress::Working),
+            None if self.build_filter().await? => Ok(MergeProgress::Working),
+            None => Ok(MergeProgress::Idle),
+        }
     }
 
-    /// Begins to merge all runs into one, which further steps go on with: then band counts are exact as of the last
+    /// Begins the next merge that snapshots have made due, while no other is under way.
+    fn begin_layer_merge(&self, floor: Sequence) -> Result<Option<Merge>, MapError> {
+        let all: Vec<Rc<Layer>> = self.layers.borrow().all.values().cloned().collect();
+        let top = self.layers.borrow().tree.top().1;
+        for layer in all {
+            let records = unmerged_records(&layer, &[]);
+            let node = self.layers.borrow().tree.nodes().get(&layer.number).copied();
+            let due = match node {
+                None => Some(records.len().min(self.settings.runs_max)).filter(|count| *count > 0),
+                // What is frozen may supersede the most.
+                Some(node) if node.needs_merge && layer.frozen.borrow().is_none() => {
+                    if records.len() > 1 {
+                        let merge = self.begin_merge(&layer, records.len(), floor)?;
+                        let whole_of = Some(layer.number);
+                        return Ok(Some(Merge { whole_of, ..merge }));
+                    }
+                    let tree = &mut self.layers.borrow_mut().tree;
+                    tree.update(layer.number, |node| node.needs_merge = false);
+                    None
+                }
+                Some(_) if layer.number == top => None,
+                Some(_) => choose(&records, LOWER_FAN_IN, LOWER_RUNS_MAX),
+            };
+            if let Some(count) = due {
+                return self.begin_merge(&layer, count, floor).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Begins to merge the runs of each layer into one, which further steps go on with: then band counts are exact as of the last
     /// checkpoint. That reads and rewrites the whole map. `false` while another merge has taken some of them.
     pub async fn begin_whole_merge(&self, floor: Sequence) -> Result<bool, MapError> {
         let mut waiting = self.merges.lock().await;
         if !waiting.is_empty() {
             return Ok(false);
         }
-        let count = self.unmerged_records(&waiting).len();
+        let top = Rc::clone(&self.layers.borrow().chain[0]);
+        {
+            let tree = &mut self.layers.borrow_mut().tree;
+            let lower: Vec<LayerNumber> = tree
+                .nodes()
+                .range(..top.number)
+                .map(|(layer, _)| *layer)
+                .collect();
+            for layer in lower {
+                tree.update(layer, |node| node.needs_merge = true);
+            }
+        }
+        let count = unmerged_records(&top, &waiting).len();
         // One by itself has ranges of zeroes to give up, if nothing is older.
-        if count > 1 || count == self.runs.borrow().len() && count > 0 {
-            let merge = self.begin_merge(count, floor)?;
+        if count > 1 || count == 1 && self.reaches_bottom(&top, count) {
+            let merge = self.begin_merge(&top, count, floor)?;
             Unfinished::new(self, merge.output_number()).keep();
             waiting.push(merge);
         }
@@ -307,45 +360,50 @@ impl PageMap {
     /// Merges the newest runs among themselves while there are so many that lookups suffer. Those that a merge under
     /// way has taken do not count: its end may be far.
     pub async fn merge_newest(&self, floor: Sequence) -> Result<(), MapError> {
+        let runs_max = 2 * self.settings.runs_max;
         // Without a look at what merges are at, which may take them long to show.
-        if self.runs.borrow().len() <= 2 * self.settings.runs_max {
-            return Ok(());
-        }
-        let mut waiting = self.merges.lock().await;
-        loop {
-            let records = self.unmerged_records(&waiting);
-            if records.len() <= 2 * self.settings.runs_max {
-                return Ok(());
+        let crowded: Vec<Rc<Layer>> = {
+            let layers = self.layers.borrow();
+            let in_tree = layers.all.range(DISCARDED + 1..).map(|(_, layer)| layer);
+            in_tree
+                .filter(|layer| layer.runs.borrow().len() > runs_max)
+                .cloned()
+                .collect()
+        };
+        for layer in crowded {
+            let mut waiting = self.merges.lock().await;
+            while let records = unmerged_records(&layer, &waiting)
+                && records.len() > runs_max
+            {
+                let merge = self.begin_merge(&layer, cheapest(&records), floor)?;
+                self.continue_merge(&mut waiting, merge, usize::MAX).await?;
             }
-            let merge = self.begin_merge(cheapest(&records), floor)?;
-            self.continue_merge(&mut waiting, merge, usize::MAX).await?;
         }
+        Ok(())
     }
 
-    /// Records of the runs that are newer than what `waiting` merges read and what is lost, from the newest to the
-    /// oldest.
-    fn unmerged_records(&self, waiting: &[Merge]) -> Vec<u64> {
-        let runs = self.runs.borrow();
-        let is_taken = |run: &Run| waiting.iter().any(|merge| merge.reads(run.descriptor.number));
-        runs.iter()
-            .take_while(|run| !run.lost.get() && !is_taken(run))
-            .map(|run| run.descriptor.records)
-            .collect()
+    /// Whether nothing is older than the newest `count` runs of `layer`.
+    fn reaches_bottom(&self, layer: &Layer, count: usize) -> bool {
+        let layers = self.layers.borrow();
+        count >= layer.runs.borrow().len()
+            && layers
+                .chain
+                .last()
+                .is_some_and(|bottom| bottom.number == layer.number)
     }
 
-    fn begin_merge(&self, count: usize, floor: Sequence) -> Result<Merge, MapError> {
-        let runs = Rc::clone(&self.runs.borrow());
-        let inputs: Vec<RunDescriptor> = runs.iter().take(count).map(|run| run.descriptor).collect();
-        let bottom = count >= runs.len();
-        let pending = Rc::clone(&self.pending_counts);
-        Ok(Merge::new(
-            &self.pages,
-            &inputs,
-            self.next_run()?,
-            bottom,
-            floor,
-            pending,
-        ))
+    fn begin_merge(&self, layer: &Layer, count: usize, floor: Sequence) -> Result<Merge, MapError> {
+        let inputs: Vec<RunDescriptor> = layer
+            .runs()
+            .iter()
+            .take(count)
+            .map(|run| run.descriptor)
+            .collect();
+        let (bottom, pending) = (self.reaches_bottom(layer, count), Rc::clone(&self.pending_counts));
+        Ok(Merge {
+            discards: layer.number == DISCARDED,
+            ..Merge::new(&self.pages, &inputs, self.next_run()?, bottom, floor, pending)
+        })
     }
 
     /// Puts it with those that are `waiting` when there is more to do.
@@ -363,8 +421,7 @@ impl PageMap {
             // twice.
             Err(error) if merge.is_writing => return Err(error),
             Err(error) if !error.waits_for_drives() => {
-                let is_unread = |run: &&Rc<Run>| merge.unread == Some(run.descriptor.number);
-                if let Some(run) = self.runs.borrow().iter().find(is_unread) {
+                if let Some(run) = merge.unread.and_then(|number| self.run(number)) {
                     run.lost.set(true);
                 }
                 return Err(error);
@@ -375,19 +432,28 @@ impl PageMap {
                 return stopped.map(|_| MergeProgress::Working);
             }
         }
-        let reached_oldest = merge.bottom;
+        let (reached_oldest, whole_of) = (merge.bottom, merge.whole_of);
         let merged = merge.finish().await?;
-        let mut runs = self.runs.borrow().to_vec();
-        let at = runs
-            .iter()
-            .position(|run| merged.inputs.contains(&run.descriptor.number));
-        runs.retain(|run| !merged.inputs.contains(&run.descriptor.number));
-        if let (Some(at), Some((descriptor, page_counts))) = (at, merged.output) {
-            runs.insert(at, Run::new(descriptor, page_counts));
+        // The inputs may have been joined to another layer meanwhile, where they are still adjacent.
+        let newest = self.run(merged.inputs[0]).expect("only its merge removes a run");
+        let layer = Rc::clone(&self.layers.borrow().all[&newest.layer.get()]);
+        let at = layer.runs().iter().position(|run| Rc::ptr_eq(run, &newest));
+        let at = at.expect("a run is in its layer");
+        let output = merged
+            .output
+            .map(|(descriptor, page_counts)| Run::new(descriptor, page_counts));
+        let inputs = at..at + merged.inputs.len();
+        let is_rejoined = layer
+            .runs()
+            .get(inputs.end)
+            .is_some_and(|older| !older.lost.get());
+        self.replace_runs(&layer, inputs, output);
+        if whole_of == Some(layer.number) && !is_rejoined {
+            let tree = &mut self.layers.borrow_mut().tree;
+            tree.update(layer.number, |node| node.needs_merge = false);
         }
-        *self.runs.borrow_mut() = runs.into();
         self.record_counts.borrow_mut().subtract_all(&merged.superseded);
-        if self.runs.borrow().len() <= 1 {
+        if self.is_merged() {
             self.garbage.borrow_mut().clear();
         } else {
             let mut garbage = self.garbage.borrow_mut();
@@ -397,11 +463,17 @@ impl PageMap {
                 garbage.cap(|band| self.record_references(band));
             }
         }
-        for number in merged.inputs {
-            self.pages.retire(number);
-        }
         Ok(MergeProgress::Done)
     }
+}
+
+/// Records of the runs of `layer` that are newer than what `waiting` merges read and what is lost, from the newest to the
+/// oldest.
+fn unmerged_records(layer: &Layer, waiting: &[Merge]) -> Vec<u64> {
+    let is_taken = |run: &Run| waiting.iter().any(|merge| merge.reads(run.descriptor.number));
+    let runs = layer.runs();
+    let unmerged = runs.iter().take_while(|run| !run.lost.get() && !is_taken(run));
+    unmerged.map(|run| run.descriptor.records).collect()
 }
 
 /// Which runs to merge next, as a range of `records` from the newest to the oldest.

@@ -1,4 +1,4 @@
-//! The page map of a layer: LBA → where the block lies, which version it is, its checksum.
+//! The page map of a volume: LBA → where the block lies, which version it is, its checksum.
 //!
 //! ```text
 //!   insert, zero_range ─► delta ──freeze──► frozen ──write_frozen──► run ─┐
@@ -6,10 +6,13 @@
 //!   lookup: delta, frozen, then runs from the newest to the oldest ◄─────┘
 //! ```
 //!
+//! Each [layer](tree) has a delta and runs of its own, and a lookup goes from the top layer to its ancestors. The cache,
+//! the run numbers and the counts of the bands are common to all.
+//!
 //! Promises:
 //!
 //! - **A write never waits for a map page.** `insert`, `zero_range` and `relocate` touch memory only.
-//! - **The highest sequence of an LBA wins**, in whatever order inserts come, across delta and runs; of equal
+//! - **The highest sequence of an LBA wins** within a layer, in whatever order inserts come, across delta and runs; of equal
 //!   sequences the newer copy. So a recovery may replay stripes in any order.
 //! - **Memory is bounded** by the cache and by what changed since the last checkpoint, not by the volume.
 //! - **Band counts are never lower than the truth**, so a band without references can be freed; see
@@ -22,14 +25,18 @@ mod address;
 mod bits;
 mod block;
 mod cache;
+mod changes;
 mod checkpoint;
 mod counts;
 mod delta;
+mod filter;
 mod fold;
 mod garbage;
 mod index;
+mod layers;
 mod leaf;
 mod leaves;
+mod lookup;
 mod lost;
 mod merge;
 mod moving;
@@ -47,15 +54,15 @@ mod superseded;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod tree;
 mod writer;
 mod zeroes;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use futures_util::lock::Mutex;
-use weft_buffer::List;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Sequence};
 use weft_proto::units::{Lba, LbaRange};
@@ -64,17 +71,20 @@ use crate::entry::MapEntry;
 
 use address::RUNS;
 use counts::BandCounts;
-use delta::{Delta, SEQUENCE_ZERO};
+use delta::SEQUENCE_ZERO;
+use filter::Filter;
 use garbage::Garbage;
+use layers::{Layer, Layers};
 use merge::Merge;
 use pages::Pages;
-use slot::{Slot, Slots};
+use tree::{DISCARDED, LayerNumber};
 use writer::PendingCounts;
 
 pub(crate) use address::PageId;
 pub use address::{HOST_LBA_END, MAP_LBA_START, ROOT_LBA_START, is_map_lba};
 pub use block::{FormatError, MapIdentity};
 pub use cache::CacheStats;
+pub use changes::{Changes, Neighbours};
 pub(crate) use lost::lost_sequence;
 pub use lost::{LOST_RANGES_MAX, LostRanges};
 pub use merge::MergeProgress;
@@ -85,6 +95,7 @@ pub use run::RunDescriptor;
 pub use slot::Mapping;
 pub use store::{MapBlock, MapError, PageStore};
 pub(crate) use sweep::SweepOptions;
+pub use tree::{LAYERS_TAG, LayerTable};
 
 /// Inserts that are put off at most: the blocks of a full stripe.
 const PUT_OFF_MAX: usize = 128;
@@ -153,7 +164,7 @@ pub struct RunRoot {
 /// What a root says of the page map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapRoot {
-    /// From the newest to the oldest.
+    /// Layer by layer, and in each from the newest to the oldest.
     pub runs: Vec<RunRoot>,
     /// Map blocks that lie elsewhere than their index says.
     pub moved: Vec<(Lba, MapEntry)>,
@@ -167,7 +178,9 @@ pub struct MapRoot {
 #[derive(Debug)]
 struct Run {
     descriptor: RunDescriptor,
+    layer: Cell<LayerNumber>,
     page_counts: RefCell<BandCounts>,
+    filter: OnceCell<Filter>,
     /// Whether an index block was rewritten since the map was loaded.
     folded: Cell<bool>,
     /// A block of it is lost, as a merge has found: it is merged no more.
@@ -178,24 +191,26 @@ impl Run {
     fn new(descriptor: RunDescriptor, page_counts: BandCounts) -> Rc<Self> {
         Rc::new(Self {
             descriptor,
+            layer: Cell::new(DISCARDED),
             page_counts: RefCell::new(page_counts),
+            filter: OnceCell::new(),
             folded: Cell::new(false),
             lost: Cell::new(false),
         })
     }
 }
 
-/// The page map of one layer. See the module.
+/// The page map of one volume. See the module.
 pub struct PageMap {
     settings: MapSettings,
     pages: Rc<Pages>,
-    /// Only through [`PageMap::delta`].
-    delta: RefCell<Delta>,
-    /// Blocks that belong in it, in order.
+    layers: RefCell<Layers>,
+    /// Blocks that belong in the deltas, in order.
     put_off: RefCell<Vec<(Lba, MapEntry)>>,
-    frozen: RefCell<Option<Rc<Delta>>>,
-    /// From the newest to the oldest.
-    runs: RefCell<Rc<[Rc<Run>]>>,
+    /// The runs of all layers, by number.
+    runs: RefCell<BTreeMap<u32, Rc<Run>>>,
+    /// Of the blocks of these runs.
+    page_counts: RefCell<BandCounts>,
     /// No frozen or written record has a higher sequence.
     sequence_frozen: Cell<Sequence>,
     /// Counts freezes.
@@ -221,19 +236,37 @@ pub struct PageMap {
 }
 
 impl PageMap {
-    /// The empty map of a new layer.
+    /// The empty map of a new volume.
     #[must_use]
     pub fn new(identity: MapIdentity, store: Rc<dyn PageStore>, settings: MapSettings) -> Rc<Self> {
         Self::load(identity, store, settings, &MapRoot::default())
     }
 
-    /// The map as a root has it. Reads nothing: blocks are read when they are needed.
+    /// The map as a root of one layer has it. Reads nothing: blocks are read when they are needed.
     #[must_use]
     pub fn load(
         identity: MapIdentity,
         store: Rc<dyn PageStore>,
         settings: MapSettings,
         root: &MapRoot,
+    ) -> Rc<Self> {
+        Self::load_layers(
+            identity,
+            store,
+            settings,
+            root,
+            &LayerTable::flat(root.runs.len()),
+        )
+    }
+
+    /// Does [`Self::load`] for a root with these layers.
+    #[must_use]
+    pub fn load_layers(
+        identity: MapIdentity,
+        store: Rc<dyn PageStore>,
+        settings: MapSettings,
+        root: &MapRoot,
+        layers: &LayerTable,
     ) -> Rc<Self> {
         let collect = |list: &[(BandId, u64)]| {
             let mut counts = BandCounts::default();
@@ -251,13 +284,13 @@ impl PageMap {
             }
         }
         let sequence_frozen = root.runs.iter().map(|run| run.run.sequence_max).max();
-        Rc::new(Self {
+        let map = Rc::new(Self {
             settings,
             pages: Rc::new(pages),
-            delta: RefCell::default(),
+            layers: RefCell::new(Layers::new(layers.tree.clone())),
             put_off: RefCell::default(),
-            frozen: RefCell::default(),
-            runs: RefCell::new(runs.collect()),
+            runs: RefCell::default(),
+            page_counts: RefCell::default(),
             sequence_frozen: Cell::new(sequence_frozen.unwrap_or(SEQUENCE_ZERO)),
             generation: Cell::new(0),
             installed: Cell::new(0),
@@ -270,7 +303,9 @@ impl PageMap {
             merges: Mutex::default(),
             writing: Mutex::default(),
             unfinished: RefCell::default(),
-        })
+        });
+        map.load_runs(layers, runs);
+        map
     }
 
     // Changes. They touch memory only.
@@ -279,11 +314,16 @@ impl PageMap {
     /// already known in memory; a higher one in a run still wins when the block is looked up.
     pub fn insert(&self, lba: Lba, entry: MapEntry) -> bool {
         debug_assert!(lba < HOST_LBA_END, "map blocks are relocated, not inserted");
+        let layers = self.current_layers();
+        let Some(layer) = layers.for_change(entry.sequence) else {
+            return false;
+        };
         let settled = entry.sequence > self.sequence_frozen.get();
-        if !settled && self.frozen_beats(lba, entry.sequence) {
+        let is_newer = |(cell, _): (slot::Cell, bool)| cell.sequence() > entry.sequence;
+        if !settled && frozen_cell(layer, lba).is_some_and(is_newer) {
             return false;
         }
-        self.delta().borrow_mut().insert(lba, entry, settled)
+        layer.delta.borrow_mut().insert(lba, entry, settled)
     }
 
     /// As [`PageMap::insert`] for all who ask the map afterwards, but the work is put off until somebody does, or until
@@ -298,25 +338,50 @@ impl PageMap {
     /// Does what [`PageMap::insert_lazily`] has put off. For a moment in which nobody waits.
     pub fn catch_up(&self) {
         let mut put_off = self.put_off.take();
-        self.delta.borrow().fetch(put_off.iter().map(|(lba, _)| *lba));
+        let lbas = put_off.iter().map(|(lba, _)| *lba);
+        self.layers.borrow().chain[0].delta.borrow().fetch(lbas);
         for (lba, entry) in put_off.drain(..) {
             self.insert(lba, entry);
         }
         self.put_off.replace(put_off);
     }
 
-    /// What changed since the last freeze, all of it.
-    fn delta(&self) -> &RefCell<Delta> {
+    /// The layers, with all that has changed since the last freeze.
+    #[inline]
+    fn current_layers(&self) -> std::cell::Ref<'_, Layers> {
         if !self.put_off.borrow().is_empty() {
             self.catch_up();
         }
-        &self.delta
+        self.layers.borrow()
     }
 
     /// Makes `range` read as zeroes where it has no higher sequence: TRIM, Write Zeroes, zero blocks.
     pub fn zero_range(&self, range: LbaRange, sequence: Sequence) {
         let settled = sequence > self.sequence_frozen.get();
-        self.delta().borrow_mut().zero_range(range, sequence, settled);
+        if let Some(layer) = self.current_layers().for_change(sequence) {
+            layer.delta.borrow_mut().zero_range(range, sequence, settled);
+        }
+    }
+
+    /// Makes the block that `entry` names read as an error. No freeze has happened since it was looked up.
+    pub(crate) fn mark_lost(&self, lba: Lba, entry: &MapEntry, lost: Sequence) {
+        let Some(layer) = self.current_layers().for_change(entry.sequence).cloned() else {
+            return;
+        };
+        let (range, settled) = (
+            LbaRange { start: lba, count: 1 },
+            lost > self.sequence_frozen.get(),
+        );
+        layer.delta.borrow_mut().zero_range(range, lost, settled);
+        self.note_lost(&layer);
+    }
+
+    /// Records that `layer` has got a lost record.
+    fn note_lost(&self, layer: &Layer) {
+        let tree = &mut self.layers.borrow_mut().tree;
+        if tree.top().1 != layer.number {
+            tree.update(layer.number, |node| node.has_lost = true);
+        }
     }
 
     /// Where the freezes stand. Taken before a lookup whose answer will be relocated.
@@ -325,11 +390,24 @@ impl PageMap {
         Generation(self.generation.get())
     }
 
-    /// Whether nothing has changed since all runs were merged into one: the counts of bands are exact.
+    /// Whether nothing has changed since the runs of each layer were merged into one: the counts of bands are exact.
     #[must_use]
     pub fn is_exact(&self) -> bool {
-        let is_written = self.frozen.borrow().is_none() && self.delta().borrow().is_empty();
-        is_written && self.runs.borrow().len() <= 1
+        let layers = self.current_layers();
+        let is_written = layers.unwritten.borrow().iter().all(|layer| layer.is_written());
+        is_written && !self.has_frozen() && self.is_merged()
+    }
+
+    /// Whether no record in a run is superseded or discarded.
+    fn is_merged(&self) -> bool {
+        let layers = self.layers.borrow();
+        let mut all = layers.all.values();
+        all.all(|layer| layer.runs.borrow().len() <= usize::from(layer.number != DISCARDED))
+    }
+
+    /// Whether the last freeze has not been written yet.
+    fn has_frozen(&self) -> bool {
+        self.installed.get() < self.generation.get()
     }
 
     /// Enters a copy, of the same sequence, of the block that a lookup since `seen` found at `expected`. `false` when
@@ -344,71 +422,22 @@ impl PageMap {
             }
             Some((slot::Cell::Zero(sequence), _)) => sequence < copy.sequence,
         };
+        let layers = self.current_layers();
+        let Some(layer) = layers.for_change(copy.sequence) else {
+            return false;
+        };
         if planted(Bug::CopyWinsOverNewer) {
-            self.delta().borrow_mut().replace(lba, copy);
+            layer.delta.borrow_mut().replace(lba, copy);
             return true;
         }
-        let in_delta = self.delta().borrow().get(lba);
-        let in_frozen = self.frozen.borrow().as_ref().and_then(|frozen| frozen.get(lba));
+        let (in_delta, in_frozen) = (layer.delta.borrow().get(lba), frozen_cell(layer, lba));
         // What stands in the delta is newer than what is frozen.
         if !stands(in_delta) || (in_delta.is_none() && !stands(in_frozen)) {
             return false;
         }
         // Without a freeze since the lookup, everything newer than its answer is in the delta.
         let settled = seen == self.generation();
-        self.delta().borrow_mut().insert(lba, copy, settled)
-    }
-
-    // Lookups.
-
-    /// What the map says of `lba`, if that takes no read.
-    #[must_use]
-    pub fn lookup_cached(&self, lba: Lba) -> Option<Mapping> {
-        let mut slot = [Slot::default()];
-        let mut slots = Slots::new(lba, &mut slot);
-        self.apply_memory(&mut slots);
-        if !slots.all_settled() {
-            for run in self.runs.borrow().iter() {
-                // A damaged block is reported by the lookup that may wait.
-                if !run::apply_cached(&run.descriptor, &self.pages, &mut slots).ok()? {
-                    return None;
-                }
-            }
-        }
-        Some(slot[0].mapping())
-    }
-
-    /// What the map says of `lba`, as of the moment of the call.
-    pub async fn lookup(&self, lba: Lba) -> Result<Mapping, MapError> {
-        if let Some(found) = self.lookup_cached(lba) {
-            return Ok(found);
-        }
-        let found = self.lookup_range(LbaRange { start: lba, count: 1 }).await?;
-        Ok(found.first().copied().unwrap_or(Mapping::Unwritten))
-    }
-
-    /// What the map says of each block of `range`, as of the moment of the call. The caller bounds the range.
-    pub async fn lookup_range(&self, range: LbaRange) -> Result<List<Mapping>, MapError> {
-        loop {
-            let layout = self.pages.layout();
-            let mut found: List<Slot> = (0..range.count).map(|_| Slot::default()).collect();
-            let mut slots = Slots::new(range.start, &mut found);
-            self.apply_memory(&mut slots);
-            let runs = Rc::clone(&self.runs.borrow());
-            let mut result = Ok(());
-            for run in runs.iter() {
-                result = run::apply(&run.descriptor, &self.pages, &mut slots).await;
-                if result.is_err() {
-                    break;
-                }
-            }
-            match result {
-                Ok(()) => return Ok(found.iter().map(Slot::mapping).collect()),
-                // A run was merged away under the lookup, and its blocks may be gone.
-                Err(_) if self.pages.layout() != layout => {}
-                Err(error) => return Err(error),
-            }
-        }
+        layer.delta.borrow_mut().insert(lba, copy, settled)
     }
 
     // Bands.
@@ -473,16 +502,28 @@ impl PageMap {
         self.evacuated.borrow_mut().remove(&band);
         self.record_counts.borrow_mut().forget(band);
         self.garbage.borrow_mut().forget(band);
-        for run in self.runs.borrow().iter() {
-            run.page_counts.borrow_mut().forget(band);
+        if self.page_counts.borrow().of(band) > 0 {
+            self.page_counts.borrow_mut().forget(band);
+            for run in self.runs.borrow().values() {
+                run.page_counts.borrow_mut().forget(band);
+            }
         }
     }
 
     fn record_references(&self, band: BandId) -> u64 {
-        let frozen = self.frozen.borrow();
-        self.delta().borrow().counts().of(band)
-            + frozen.as_ref().map_or(0, |frozen| frozen.counts().of(band))
-            + self.record_counts.borrow().of(band)
+        let in_memory = |layer: &Rc<Layer>| {
+            let frozen = layer.frozen.borrow();
+            layer.delta.borrow().counts().of(band)
+                + frozen.as_ref().map_or(0, |frozen| frozen.counts().of(band))
+        };
+        let in_memory: u64 = self
+            .current_layers()
+            .unwritten
+            .borrow()
+            .iter()
+            .map(in_memory)
+            .sum();
+        in_memory + self.record_counts.borrow().of(band)
     }
 
     /// Whether blocks of the map itself lie in `band`.
@@ -492,9 +533,16 @@ impl PageMap {
     }
 
     fn page_references(&self, band: BandId) -> u64 {
-        let runs = self.runs.borrow();
-        let pages = runs.iter().map(|run| run.page_counts.borrow().of(band));
-        pages.sum::<u64>() + self.pending_counts.borrow().of(band)
+        self.page_counts.borrow().of(band) + self.pending_counts.borrow().of(band)
+    }
+
+    /// Counts a block of `run` for the band `to` instead of `from`.
+    fn count_moved_page(&self, run: &Run, from: BandId, to: BandId) {
+        let counted = run.page_counts.borrow().of(from).min(1);
+        for counts in [&run.page_counts, &self.page_counts] {
+            counts.borrow_mut().subtract(from, counted);
+            counts.borrow_mut().add(to, 1);
+        }
     }
 
     // Memory.
@@ -515,34 +563,22 @@ impl PageMap {
     /// Figures as of now.
     #[must_use]
     pub fn stats(&self) -> MapStats {
-        let runs = self.runs.borrow();
+        let (layers, runs) = (self.current_layers(), self.runs.borrow());
+        let unwritten = layers.unwritten.borrow();
+        let frozen = |layer: &Rc<Layer>| layer.frozen.borrow().as_ref().map_or(0, |frozen| frozen.len());
         MapStats {
-            delta_records: self.delta().borrow().len(),
-            frozen_records: self.frozen.borrow().as_ref().map_or(0, |frozen| frozen.len()),
+            delta_records: unwritten.iter().map(|layer| layer.delta.borrow().len()).sum(),
+            frozen_records: unwritten.iter().map(frozen).sum(),
             runs: runs.len(),
-            run_records: runs.iter().map(|run| run.descriptor.records).sum(),
-            run_blocks: runs.iter().map(|run| run.descriptor.blocks()).sum(),
+            run_records: runs.values().map(|run| run.descriptor.records).sum(),
+            run_blocks: runs.values().map(|run| run.descriptor.blocks()).sum(),
             moved_blocks: self.pages.moved().len(),
             cache: self.pages.cache_stats(),
         }
     }
 
-    fn apply_memory(&self, slots: &mut Slots<'_>) {
-        self.delta().borrow().apply(slots);
-        if let Some(frozen) = &*self.frozen.borrow() {
-            frozen.apply(slots);
-        }
-    }
-
-    fn frozen_beats(&self, lba: Lba, sequence: Sequence) -> bool {
-        let frozen = self.frozen.borrow();
-        let found = frozen.as_ref().and_then(|frozen| frozen.get(lba));
-        found.is_some_and(|(cell, _)| cell.sequence() > sequence)
-    }
-
     fn run(&self, number: u32) -> Option<Rc<Run>> {
-        let runs = self.runs.borrow();
-        runs.iter().find(|run| run.descriptor.number == number).cloned()
+        self.runs.borrow().get(&number).cloned()
     }
 
     /// What the next run will be called, or the next root's tables.
@@ -558,4 +594,9 @@ impl PageMap {
         self.run_next.set(number + 1);
         Ok(number)
     }
+}
+
+/// What is frozen of `lba` in `layer`, with whether it is settled.
+fn frozen_cell(layer: &Layer, lba: Lba) -> Option<(slot::Cell, bool)> {
+    layer.frozen.borrow().as_ref()?.get(lba)
 }

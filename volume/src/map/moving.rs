@@ -65,9 +65,7 @@ impl PageMap {
             return false;
         }
         self.pages.set_moved(id, copy);
-        let mut counts = run.page_counts.borrow_mut();
-        counts.subtract(expected.band, 1);
-        counts.add(copy.band, 1);
+        self.count_moved_page(&run, expected.band, copy.band);
         true
     }
 

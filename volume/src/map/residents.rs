@@ -45,13 +45,16 @@ impl PageMap {
             found: Vec::new(),
         };
         // All of this is of one moment: what is frozen stays in memory until it is a run.
-        residents.take_changes(&self.delta().borrow());
-        if let Some(frozen) = &*self.frozen.borrow() {
-            residents.take_changes(frozen);
+        let unwritten = self.current_layers().unwritten.borrow().clone();
+        for layer in unwritten {
+            residents.take_changes(&layer.delta.borrow());
+            if let Some(frozen) = &*layer.frozen.borrow() {
+                residents.take_changes(frozen);
+            }
         }
-        let runs = Rc::clone(&self.runs.borrow());
+        let runs: Vec<_> = self.runs.borrow().values().rev().cloned().collect();
         let mut passed = 0;
-        for run in runs.iter() {
+        for run in runs {
             let mut leaves = Leaves::new(Rc::clone(&self.pages), run.descriptor);
             loop {
                 match leaves.next().await {

@@ -10,8 +10,8 @@ use weft_proto::id::{BandId, ClusterId, Epoch, LayerId, StripeNumber, VolumeId};
 
 use crate::entry::MapEntry;
 
-use super::MapRoot;
-use super::block::MapIdentity;
+use super::block::{FormatError, MapIdentity};
+use super::{LayerTable, MapRoot};
 
 /// What a root says of a band's life. A freed band is not listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,13 +79,30 @@ pub struct Root {
 impl Root {
     /// The tag of the volume's record, which is opaque to the engine.
     pub const VOLUME_RECORD: u16 = 2;
+    /// The tag of an empty section which says that the hosts' blocks are encrypted.
+    pub const ENCRYPTED: u16 = 21;
     /// The odd tags that this release knows.
-    pub(crate) const REQUIRED_TAGS: &[u16] = &[crate::format::salvage::SALVAGE_TAG];
+    pub(crate) const REQUIRED_TAGS: &[u16] = &[
+        crate::format::salvage::SALVAGE_TAG,
+        super::LAYERS_TAG,
+        Self::ENCRYPTED,
+    ];
 
     /// What it says of a band.
     pub(crate) fn listed(&self, band: BandId) -> Option<&RootBand> {
         let index = self.bands.binary_search_by_key(&band, |listed| listed.band.id);
         index.ok().map(|index| &self.bands[index])
+    }
+
+    /// Returns its layers.
+    ///
+    /// # Errors
+    /// Their section is malformed.
+    pub fn layer_table(&self) -> Result<LayerTable, FormatError> {
+        match self.extensions.get(&super::LAYERS_TAG) {
+            Some(section) => LayerTable::parse(section, self.map.runs.len()),
+            None => Ok(LayerTable::flat(self.map.runs.len())),
+        }
     }
 
     /// The identity its map blocks carry.

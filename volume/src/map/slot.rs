@@ -124,6 +124,16 @@ impl<'a> Slots<'a> {
         self.slots.iter().all(Slot::is_settled)
     }
 
+    /// Ends the search for all LBAs that have an answer, because the next source is of a lower layer. Returns whether all
+    /// have one.
+    #[inline]
+    pub(crate) fn settle_found(&mut self) -> bool {
+        for slot in self.slots.iter_mut() {
+            slot.settled = slot.best.is_some();
+        }
+        self.all_settled()
+    }
+
     /// The first LBA at or after `from` for which a source whose highest sequence is `highest` could still
     /// say something better.
     pub(crate) fn next_open(&self, from: u64, highest: Sequence) -> Option<u64> {

@@ -7,16 +7,21 @@
 //! Promise: what is said to be superseded is, for ever, because versions only rise. What is not said to be may be
 //! superseded all the same: by what is not in the cache, by a copy of the same version, or since.
 
+use std::collections::BTreeMap;
+
 use weft_proto::id::Sequence;
 use weft_proto::units::Lba;
 
 use crate::entry::MapEntry;
 
 use super::PageMap;
+use super::delta::SEQUENCE_ZERO;
+use super::layers::Layer;
 use super::leaf::Leaf;
 use super::page::Page;
 use super::pages::Pages;
 use super::run::{Descent, RunDescriptor, Step, version_at};
+use super::tree::LayerNumber;
 
 impl PageMap {
     /// Those of `entries`, whose LBAs ascend, that memory does not know to be superseded.
@@ -31,18 +36,41 @@ impl PageMap {
             .map(|(entry, _)| *entry)
     }
 
-    /// Marks those of `entries`, whose LBAs ascend, of which memory knows a higher version.
+    /// Marks those of `entries`, whose LBAs ascend, of which memory knows a higher version in their layer, and those of
+    /// discarded layers.
     #[must_use]
     pub(crate) fn superseded(&self, entries: &[(Lba, Sequence)]) -> Vec<bool> {
         debug_assert!(entries.is_sorted_by_key(|(lba, _)| *lba));
+        let layers = self.current_layers();
+        if layers.tree.top().0 == SEQUENCE_ZERO {
+            return self.superseded_in(&layers.chain[0], entries);
+        }
+        let mut by_layer: BTreeMap<LayerNumber, Vec<usize>> = BTreeMap::new();
+        for (index, (_, sequence)) in entries.iter().enumerate() {
+            if let Some(layer) = layers.of(*sequence) {
+                by_layer.entry(layer.number).or_default().push(index);
+            }
+        }
+        let mut superseded = vec![true; entries.len()];
+        for (layer, indexes) in by_layer {
+            let its_entries: Vec<_> = indexes.iter().map(|index| entries[*index]).collect();
+            let marks = self.superseded_in(&layers.all[&layer], &its_entries);
+            for (index, mark) in indexes.into_iter().zip(marks) {
+                superseded[index] = mark;
+            }
+        }
+        superseded
+    }
+
+    fn superseded_in(&self, layer: &Layer, entries: &[(Lba, Sequence)]) -> Vec<bool> {
         let mut superseded = vec![false; entries.len()];
-        let (delta, frozen) = (self.delta().borrow(), self.frozen.borrow());
+        let (delta, frozen) = (layer.delta.borrow(), layer.frozen.borrow());
         for changes in [&*delta].into_iter().chain(frozen.as_deref()) {
             self.supersede_by(entries, &mut superseded, changes.sequence_max(), |lba| {
                 changes.get(lba).map(|(cell, _)| cell.sequence())
             });
         }
-        for run in self.runs.borrow().iter() {
+        for run in layer.runs.borrow().iter() {
             let mut sweep = Sweep::new(&run.descriptor, &self.pages);
             self.supersede_by(entries, &mut superseded, run.descriptor.sequence_max, |lba| {
                 sweep.version(lba.0)

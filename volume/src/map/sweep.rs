@@ -12,12 +12,14 @@ use super::address::PageId;
 use super::checkpoint::Unfinished;
 use super::counts::BandCounts;
 use super::delta::Delta;
+use super::layers::Layer;
 use super::leaf::Item;
 use super::lost::{LostRanges, is_lost_sequence, lost_sequence};
 use super::page::Page;
 use super::run::{Descent, RunDescriptor, Step};
 use super::slot::{Cell, Slot};
 use super::store::MapError;
+use super::tree::DISCARDED;
 use super::writer::RunWriter;
 use super::{PageMap, Run};
 use crate::entry::MapEntry;
@@ -39,6 +41,8 @@ pub(crate) struct SweepOptions<'a> {
 
 /// The delta, the frozen delta, or a run.
 struct Source {
+    /// The place of its layer among those of the pass.
+    depth: usize,
     /// The next records, ascending.
     items: VecDeque<Item>,
     /// `items` is one made-up record that stands for a lost map block.
@@ -51,15 +55,18 @@ struct Source {
 }
 
 /// Adjacent blocks with one verdict.
-struct Extent {
-    start: u64,
-    count: u64,
+#[derive(Clone, Copy)]
+pub(super) struct Extent {
+    pub(super) start: u64,
+    pub(super) count: u64,
     /// `None` if they are lost.
-    cell: Option<Cell>,
+    pub(super) cell: Option<Cell>,
 }
 
-struct Sweep<'a> {
+pub(super) struct Sweep<'a> {
     map: &'a PageMap,
+    /// From the top down.
+    layers: Rc<[Rc<Layer>]>,
     options: SweepOptions<'a>,
     /// From the newest to the oldest.
     sources: Vec<Source>,
@@ -71,26 +78,37 @@ struct Sweep<'a> {
 }
 
 impl<'a> Sweep<'a> {
-    /// Starts at `from`, with the map as it is now.
-    fn new(map: &'a PageMap, options: SweepOptions<'a>, from: u64) -> Self {
-        let source = |items, run| Source {
-            items,
-            is_hole: false,
-            run,
-            loaded: from,
-            path: Vec::new(),
-        };
-        let in_memory =
-            |delta: &Delta| source(delta.items().filter(|item| item.end() > from).collect(), None);
-        let mut sources = vec![in_memory(&map.delta().borrow())];
-        sources.extend(map.frozen.borrow().as_deref().map(in_memory));
-        let runs = map.runs.borrow();
-        sources.extend(
-            runs.iter()
-                .map(|run| source(VecDeque::new(), Some(run.descriptor))),
-        );
+    /// Starts at `from`, with `layers` as they are now. The result is void if they are pruned meanwhile.
+    pub(super) fn new(
+        map: &'a PageMap,
+        layers: Rc<[Rc<Layer>]>,
+        options: SweepOptions<'a>,
+        from: u64,
+    ) -> Self {
+        map.catch_up();
+        let mut sources = Vec::new();
+        for (depth, layer) in layers.iter().enumerate() {
+            let source = |items, run| Source {
+                depth,
+                items,
+                is_hole: false,
+                run,
+                loaded: from,
+                path: Vec::new(),
+            };
+            let in_memory =
+                |delta: &Delta| source(delta.items().filter(|item| item.end() > from).collect(), None);
+            sources.push(in_memory(&layer.delta.borrow()));
+            sources.extend(layer.frozen.borrow().as_deref().map(in_memory));
+            let runs = layer.runs();
+            sources.extend(
+                runs.iter()
+                    .map(|run| source(VecDeque::new(), Some(run.descriptor))),
+            );
+        }
         Self {
             map,
+            layers,
             options,
             sources,
             layout: map.pages.layout(),
@@ -100,7 +118,7 @@ impl<'a> Sweep<'a> {
     }
 
     /// Returns the next blocks that have a record or are lost. It may be called again after an error.
-    async fn next(&mut self) -> Result<Option<Extent>, MapError> {
+    pub(super) async fn next(&mut self) -> Result<Option<Extent>, MapError> {
         let blocks = self.options.blocks;
         let is_exhausted = |source: &Source| source.items.is_empty() && source.loaded < blocks;
         while let Some(index) = self.sources.iter().position(is_exhausted) {
@@ -134,7 +152,7 @@ impl<'a> Sweep<'a> {
             };
             if page.is_none() && self.map.pages.layout() != self.layout {
                 // A merge has replaced the run, or its index was rewritten, so the block is not needed any more.
-                *self = Self::new(self.map, self.options, self.next);
+                *self = Self::new(self.map, Rc::clone(&self.layers), self.options, self.next);
                 break;
             }
             let source = &mut self.sources[index];
@@ -188,17 +206,21 @@ impl<'a> Sweep<'a> {
     fn decide(&mut self) -> Option<Extent> {
         let heads = || {
             let sources = self.sources.iter();
-            sources.filter_map(|source| Some((source.items.front()?, source.is_hole)))
+            sources.filter_map(|source| Some((source.items.front()?, source)))
         };
         let start = heads().map(|(item, _)| item.lba).min()?.max(self.next);
         let ends = heads().map(|(item, _)| if item.lba <= start { item.end() } else { item.lba });
         let end = ends.min()?;
         let (mut slot, mut hole_wins) = (Slot::default(), false);
-        for (item, is_hole) in heads().filter(|(item, _)| item.lba <= start) {
+        let mut depth = None;
+        for (item, source) in heads().filter(|(item, _)| item.lba <= start) {
+            if *depth.get_or_insert(source.depth) != source.depth {
+                break;
+            }
             let before = slot.sequence();
             slot.offer(item.cell, item.settled);
             if slot.sequence() != before {
-                hole_wins = is_hole;
+                hole_wins = source.is_hole;
             }
         }
         for source in &mut self.sources {
@@ -223,17 +245,25 @@ impl PageMap {
     /// # Errors
     /// A map block is on drives that may return.
     pub(crate) async fn find_lost(&self, options: SweepOptions<'_>) -> Result<LostRanges, MapError> {
-        let mut sweep = Sweep::new(self, options, 0);
-        let mut lost = LostRanges::default();
-        while let Some(extent) = sweep.next().await? {
-            if extent.cell.is_none() {
-                lost.push(extent.start, extent.count);
+        loop {
+            let (chain, prunings) = (
+                Rc::clone(&self.layers.borrow().chain),
+                self.layers.borrow().prunings,
+            );
+            let mut sweep = Sweep::new(self, chain, options, 0);
+            let mut lost = LostRanges::default();
+            while let Some(extent) = sweep.next().await? {
+                if extent.cell.is_none() {
+                    lost.push(extent.start, extent.count);
+                }
+            }
+            if self.layers.borrow().prunings == prunings {
+                return Ok(lost.finish());
             }
         }
-        Ok(lost.finish())
     }
 
-    /// Replaces the whole map by one new run, in which all that is lost has lost records of `epoch`. The counts of the
+    /// Replaces each layer by one new run, in which all that is lost has lost records of `epoch`. The counts of the
     /// bands are exact afterwards. Nothing else may use the map meanwhile, and it has no record of a write in `epoch`.
     ///
     /// `retry` is awaited when a map block is on drives that may return, and says whether to read it again.
@@ -243,11 +273,40 @@ impl PageMap {
         epoch: Epoch,
         mut retry: impl AsyncFnMut() -> bool,
     ) -> Result<(), MapError> {
+        let layers: Vec<Rc<Layer>> = self.current_layers().all.values().cloned().collect();
+        let mut counts = BandCounts::default();
+        for layer in layers {
+            let run = match layer.number {
+                DISCARDED => None,
+                _ => {
+                    self.rewrite_layer(&layer, options, epoch, &mut retry, &mut counts)
+                        .await?
+                }
+            };
+            self.replace_runs(&layer, 0..layer.runs().len(), run);
+            layer.delta.take();
+            layer.frozen.take();
+        }
+        self.record_counts.replace(counts);
+        self.garbage.borrow_mut().clear();
+        self.sequence_frozen
+            .update(|highest| highest.max(lost_sequence(epoch)));
+        Ok(())
+    }
+
+    /// Writes the new run of one layer, and adds its records to `counts`.
+    async fn rewrite_layer(
+        &self,
+        layer: &Rc<Layer>,
+        options: SweepOptions<'_>,
+        epoch: Epoch,
+        retry: &mut impl AsyncFnMut() -> bool,
+        counts: &mut BandCounts,
+    ) -> Result<Option<Rc<Run>>, MapError> {
         let number = self.next_run()?;
         let _unfinished = Unfinished::new(self, number);
         let mut writer = RunWriter::new(Rc::clone(&self.pages), number, Rc::clone(&self.pending_counts));
-        let mut sweep = Sweep::new(self, options, 0);
-        let mut counts = BandCounts::default();
+        let mut sweep = Sweep::new(self, Rc::new([Rc::clone(layer)]), options, 0);
         // The last record is held back, because the next one may continue its range.
         let mut held: Option<Item> = None;
         loop {
@@ -257,6 +316,9 @@ impl PageMap {
                 Err(error) if error.waits_for_drives() && retry().await => continue,
                 Err(error) => return Err(error),
             };
+            if extent.cell.is_none() {
+                self.note_lost(layer);
+            }
             let item = Item {
                 lba: extent.start,
                 count: extent.count,
@@ -283,16 +345,6 @@ impl PageMap {
             writer.push(&last)?;
         }
         let output = writer.finish().await?;
-        let output = output.map(|(descriptor, page_counts)| Run::new(descriptor, page_counts));
-        for run in self.runs.replace(output.into_iter().collect()).iter() {
-            self.pages.retire(run.descriptor.number);
-        }
-        self.delta().take();
-        self.frozen.take();
-        self.record_counts.replace(counts);
-        self.garbage.borrow_mut().clear();
-        self.sequence_frozen
-            .update(|highest| highest.max(lost_sequence(epoch)));
-        Ok(())
+        Ok(output.map(|(descriptor, page_counts)| Run::new(descriptor, page_counts)))
     }
 }

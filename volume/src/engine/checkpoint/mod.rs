@@ -13,7 +13,8 @@
 //!
 //! A zero record that became visible before stripe N was numbered can be dropped once a root's replay starts above N,
 //! because no later stripe holds an older copy of its blocks (see `compaction::copies`). Stripes that re-append
-//! abandoned ones may, so no record is dropped while a replay would see such a stripe.
+//! abandoned ones may, so no record is dropped while a replay would see such a stripe. So may copies from before a join of
+//! two layers. A clone drops none while it has a base.
 
 mod merge;
 
@@ -30,11 +31,17 @@ use crate::band::{BandState, Phase};
 use crate::engine::shared::{Core, State};
 use crate::engine::write;
 use crate::error::VolumeError;
-use crate::map::{MapError, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, Root, RootBand, RootBandState};
+use crate::map::{LAYERS_TAG, MapError, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, Root, RootBand, RootBandState};
 use crate::seams::{DirectoryError, Timestamp};
 use crate::settings::Description;
 
 pub(super) use merge::{merge_runs, merge_whole_map};
+
+/// The floor below which there is no zero record to drop.
+const NO_FLOOR: Sequence = Sequence {
+    epoch: Epoch(0),
+    counter: 0,
+};
 
 /// State of checkpoints and map merges.
 pub(crate) struct CheckpointState {
@@ -71,10 +78,6 @@ pub(crate) struct CheckpointState {
 
 impl CheckpointState {
     pub(crate) fn new(grant: &EpochGrant) -> Self {
-        let none = Sequence {
-            epoch: Epoch(0),
-            counter: 0,
-        };
         Self {
             root: Cell::new((grant.root_version, grant.root)),
             bytes: Cell::new(0),
@@ -84,8 +87,8 @@ impl CheckpointState {
             hides_garbage: Cell::new(false),
             zeroes_pending: RefCell::default(),
             captures: RefCell::default(),
-            floor: Cell::new(none),
-            merge_floor: Cell::new(none),
+            floor: Cell::new(NO_FLOOR),
+            merge_floor: Cell::new(NO_FLOOR),
             merges_due: Cell::new(false),
             tables_from: Cell::new(0),
             description: RefCell::new(None),
@@ -266,6 +269,8 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
             .as_ref()
             .map(|known| (Root::VOLUME_RECORD, known.record.clone())),
     );
+    extensions.extend(map.layer_section().map(|section| (LAYERS_TAG, section)));
+    extensions.extend(core.encryption.is_on.get().then(|| (Root::ENCRYPTED, Vec::new())));
     let unsettled = in_doubt_chunks_of(core, &freed);
     let (expected_version, _) = core.checkpoint.root.get();
     let root = Root {
@@ -311,7 +316,9 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     core.checkpoint.tables_from.set(tables_from);
     let is_current =
         *core.checkpoint.description.borrow() == description && core.size_bytes.get() == size_bytes;
-    core.checkpoint.is_due.set(defers_freeing || !is_current);
+    core.checkpoint
+        .is_due
+        .set(defers_freeing || !is_current || map.can_prune());
     for band in &freed {
         core.bands.borrow_mut().remove(band);
         map.forget(*band);
@@ -327,8 +334,24 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     Ok(freed.len())
 }
 
+/// Removes the layers of deleted snapshots.
+fn prune_layers(core: &Core) {
+    if !core.map().can_prune() {
+        return;
+    }
+    if core.map().prune() {
+        let state = &core.checkpoint;
+        state.captures.borrow_mut().clear();
+        state.floor.set(NO_FLOOR);
+        state.merge_floor.set(NO_FLOOR);
+        core.compaction.copies().note_join();
+    }
+    core.space.allow_search();
+}
+
 /// Freezes the map and captures the rest of the root's contents at the same instant.
 fn capture_state(core: &Core, purpose: Purpose) -> Capture {
+    prune_layers(core);
     let frozen = core.map().freeze();
     debug_assert!(frozen, "what was frozen before has been written");
     core.checkpoint.bytes.set(0);
@@ -355,7 +378,10 @@ fn capture_state(core: &Core, purpose: Purpose) -> Capture {
             captures.remove(0);
         }
     }
-    captures.push((core.write.last_stripe(), visible_below));
+    let keeps_zeroes = core.map().has_base() && !planted(Bug::CloneForgetsZeroes);
+    if !keeps_zeroes && !core.compaction.copies().any_predates_join() {
+        captures.push((core.write.last_stripe(), visible_below));
+    }
     let held = core.bands.borrow();
     let closed = held
         .values()

@@ -1,7 +1,8 @@
 //! Registry of the blocks that compaction and repair are relocating.
 //!
-//! A copy is registered by LBA before it is looked up, and any newer version that becomes visible afterwards supersedes
-//! it. So no stripe formed after a TRIM became visible holds an older copy, which is why zero records can be dropped.
+//! A copy is registered by LBA before it is looked up, and any newer version of its layer that becomes visible afterwards
+//! supersedes it. So no stripe formed after a TRIM became visible holds an older copy of the same layer, which is why
+//! zero records can be dropped. A join of two layers breaks that for the copies that are registered at the time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::Sequence;
 use weft_proto::units::Lba;
 
+use crate::engine::shared::Core;
 use crate::engine::write::Op;
 use crate::entry::MapEntry;
 use crate::map::Generation;
@@ -20,27 +22,25 @@ use crate::map::Generation;
 /// A block that is being relocated.
 pub(crate) struct BlockCopy {
     pub(super) lba: Lba,
-    /// The version being copied; `None` until the lookup returns.
-    sequence: Cell<Option<Sequence>>,
-    /// The highest version that became visible since the copy was registered.
-    newest: Cell<Option<Sequence>>,
+    /// The version being copied.
+    sequence: Sequence,
+    /// A higher version of its layer has become visible since the copy was registered.
+    is_superseded: Cell<bool>,
+    /// Layers have been joined since it was registered.
+    predates_join: Cell<bool>,
     /// The operation that this copy is one part of.
     pub(super) group: RefCell<Shared<Op>>,
 }
 
 impl BlockCopy {
-    pub(super) fn new(lba: Lba, group: &Shared<Op>) -> Rc<Self> {
+    pub(super) fn new(lba: Lba, sequence: Sequence, group: &Shared<Op>) -> Rc<Self> {
         Rc::new(Self {
             lba,
-            sequence: Cell::new(None),
-            newest: Cell::new(None),
+            sequence,
+            is_superseded: Cell::new(false),
+            predates_join: Cell::new(false),
             group: RefCell::new(Shared::clone(group)),
         })
-    }
-
-    /// Records the version that the lookup returned.
-    pub(crate) fn set_sequence(&self, sequence: Sequence) {
-        self.sequence.set(Some(sequence));
     }
 
     /// Reports to the copy's operation that it will not be written.
@@ -50,9 +50,7 @@ impl BlockCopy {
 
     /// Whether a newer version is visible.
     pub(crate) fn is_superseded(&self) -> bool {
-        self.sequence.get().is_some()
-            && self.newest.get() > self.sequence.get()
-            && !planted(Bug::CopyWinsOverNewer)
+        self.is_superseded.get() && !planted(Bug::CopyWinsOverNewer)
     }
 }
 
@@ -68,9 +66,9 @@ pub(crate) struct LiveBlock {
 pub(crate) struct Copies(RefCell<BTreeMap<u64, Vec<Rc<BlockCopy>>>>);
 
 impl Copies {
-    /// Registers a block that may be relocated.
-    pub(crate) fn register(&self, lba: Lba, group: &Shared<Op>) -> Rc<BlockCopy> {
-        let copy = BlockCopy::new(lba, group);
+    /// Registers a version of a block that may be relocated.
+    pub(crate) fn register(&self, lba: Lba, sequence: Sequence, group: &Shared<Op>) -> Rc<BlockCopy> {
+        let copy = BlockCopy::new(lba, sequence, group);
         let mut copies = self.0.borrow_mut();
         copies.entry(lba.0).or_default().push(Rc::clone(&copy));
         copy
@@ -95,15 +93,35 @@ impl Copies {
 
     /// Records that version `sequence` of these blocks has become visible, which supersedes copies of older versions. A
     /// late version that is older than a copy's source does not affect it.
-    pub(crate) fn supersede(&self, start: u64, count: u64, sequence: Sequence) {
+    pub(crate) fn supersede(&self, core: &Core, start: u64, count: u64, sequence: Sequence) {
         let copies = self.0.borrow();
         if copies.is_empty() {
             return;
         }
         let of_range = copies.range(start..start.saturating_add(count));
         for copy in of_range.flat_map(|(_, of_lba)| of_lba) {
-            copy.newest.set(copy.newest.get().max(Some(sequence)));
+            let is_beside =
+                || core.map().in_one_layer(sequence, copy.sequence) || planted(Bug::SupersedeAcrossLayers);
+            if sequence > copy.sequence && is_beside() {
+                copy.is_superseded.set(true);
+            }
         }
+    }
+
+    /// Records that layers have been joined.
+    pub(crate) fn note_join(&self) {
+        for copy in self.0.borrow().values().flatten() {
+            copy.predates_join.set(true);
+        }
+    }
+
+    /// Whether a copy from before the last join may still enter a stripe.
+    pub(crate) fn any_predates_join(&self) -> bool {
+        self.0
+            .borrow()
+            .values()
+            .flatten()
+            .any(|copy| copy.predates_join.get())
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -200,7 +200,7 @@ async fn check_liveness(
     if is_map_lba(lba) {
         return Ok(match map.page_state(lba, entry).await? {
             PageState::Live(seen) => Liveness::Live(LiveBlock {
-                copy: BlockCopy::new(lba, group), // Not registered: `relocate_page` detects a merge.
+                copy: BlockCopy::new(lba, entry.sequence, group), // Not registered: `relocate_page` detects a merge.
                 expected: *entry,
                 seen,
             }),
@@ -208,10 +208,9 @@ async fn check_liveness(
             PageState::Pending => Liveness::Pending,
         });
     }
-    let copy = core.compaction.copies.register(lba, group);
-    match map.lookup(lba).await {
-        Ok(Mapping::Data(found)) if found.same_place(entry) && found.sequence == entry.sequence => {
-            copy.set_sequence(found.sequence);
+    let copy = core.compaction.copies.register(lba, entry.sequence, group);
+    match map.lookup_beside(lba, entry.sequence).await {
+        Ok(Some(Mapping::Data(found))) if found.same_place(entry) && found.sequence == entry.sequence => {
             Ok(Liveness::Live(LiveBlock {
                 copy,
                 expected: found,

@@ -27,7 +27,7 @@ use crate::seams::Timestamp;
 
 pub(super) use column::read_rows;
 pub(super) use coverage::Coverage;
-pub(super) use range::{read_entry, read_range, read_unmapped};
+pub(super) use range::{lookup_view, read_entry, read_mapped, read_range, read_unmapped, read_view};
 pub(super) use scan::{
     ScanOptions, ScannedStripe, entry_of, parse_header, scan_all_headers, scan_band, scan_log_band,
 };

@@ -13,17 +13,18 @@ use std::rc::Rc;
 
 use weft_buffer::{AlignedBuf, Bytes, BytesMut, List, PooledFuture};
 use weft_proto::deliberate::{Bug, planted};
+use weft_proto::id::{Sequence, SnapshotId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use super::column::{Column, read_column};
 use super::reconstruct::{reconstruct, reconstruct_rows};
 use super::{refresh_bands, refresh_bands_soon};
 use crate::engine::shared::{Core, State, ZERO_BLOCK};
-use crate::engine::{compaction, lease};
+use crate::engine::{base, compaction, lease};
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
 use crate::format::checksum::block_crc;
-use crate::map::{HOST_LBA_END, Mapping};
+use crate::map::{HOST_LBA_END, MapError, Mapping};
 use crate::sync::all;
 
 /// Blocks that one drive read covers: consecutive LBAs on consecutive rows of one column.
@@ -36,15 +37,52 @@ impl Extent {
     fn blocks(&self) -> impl Iterator<Item = (Lba, MapEntry)> {
         (self.lba.0..).map(Lba).zip(self.entries.iter().copied())
     }
+
+    /// Returns the contents of its blocks, from the bytes that are stored. Map blocks are not encrypted.
+    fn reveal(&self, core: &Core, stored: Bytes) -> Bytes {
+        if self.lba >= HOST_LBA_END {
+            return stored;
+        }
+        core.encryption
+            .reveal(self.entries.iter().map(|entry| entry.sequence), stored)
+    }
 }
 
+/// A block as it is stored, and its version, which may be later than the one that was looked for. A block that has been
+/// trimmed meanwhile has none.
+type Stored = (Bytes, Option<Sequence>);
+
 /// Reads `range` as of the last write that was visible at the call, or a later one.
-pub(crate) async fn read_range(core: &Rc<Core>, range: LbaRange) -> Result<Bytes, VolumeError> {
-    let mappings = lookup_range(core, range).await?;
-    if let Some(index) = mappings.iter().position(|mapping| mapping.is_lost()) {
-        return Err(given_up(Lba(range.start.0 + index as u64)));
+pub(crate) fn read_range(
+    core: &Rc<Core>,
+    range: LbaRange,
+) -> impl Future<Output = Result<Bytes, VolumeError>> {
+    read_view(core, None, range)
+}
+
+/// Reads `range` of a snapshot, or for `None` of the volume.
+pub(crate) async fn read_view(
+    core: &Rc<Core>,
+    snapshot: Option<SnapshotId>,
+    range: LbaRange,
+) -> Result<Bytes, VolumeError> {
+    if core.map().has_base() {
+        return Box::pin(base::read_through(core, snapshot, range)).await;
     }
-    let extents = group_into_extents(range.start, &mappings);
+    let mappings = lookup_view(core, snapshot, range).await?;
+    read_mapped(core, range.start, &mappings).await
+}
+
+/// Reads the blocks from `start` on that a lookup has found. Those without data are zeroes.
+pub(crate) async fn read_mapped(
+    core: &Rc<Core>,
+    start: Lba,
+    mappings: &[Mapping],
+) -> Result<Bytes, VolumeError> {
+    if let Some(index) = mappings.iter().position(|mapping| mapping.is_lost()) {
+        return Err(given_up(Lba(start.0 + index as u64)));
+    }
+    let extents = group_into_extents(start, mappings);
     if let [only] = &extents[..]
         && only.entries.len() == mappings.len()
     {
@@ -58,7 +96,7 @@ pub(crate) async fn read_range(core: &Rc<Core>, range: LbaRange) -> Result<Bytes
     let mut bytes = AlignedBuf::new(mappings.len() * BLOCK_BYTES);
     let mut filled = 0;
     for (lba, extent) in read {
-        let (at, extent) = ((lba.0 - range.start.0) as usize * BLOCK_BYTES, extent?);
+        let (at, extent) = ((lba.0 - start.0) as usize * BLOCK_BYTES, extent?);
         bytes[filled..at].fill(0);
         filled = at + extent.len();
         bytes[at..filled].copy_from_slice(&extent);
@@ -76,11 +114,32 @@ fn given_up(lba: Lba) -> VolumeError {
     }
 }
 
-/// Looks up `range` for a host. Waits for offline drives that hold part of the map, as a host read does for drives that
-/// hold its data.
-async fn lookup_range(core: &Core, range: LbaRange) -> Result<List<Mapping>, VolumeError> {
+/// Looks up `range` for a host.
+pub(crate) async fn lookup_view(
+    core: &Core,
+    snapshot: Option<SnapshotId>,
+    range: LbaRange,
+) -> Result<List<Mapping>, VolumeError> {
+    let found = wait_for_map(core, || core.map().lookup_view(snapshot, range)).await?;
+    found.ok_or(
+        snapshot.map_or(VolumeError::Closed, |snapshot| VolumeError::NoSuchSnapshot {
+            snapshot,
+        }),
+    )
+}
+
+/// Looks a block up again, in the layer in which `entry` was found. Returns `None` if that was discarded.
+async fn lookup_again(core: &Core, lba: Lba, entry: &MapEntry) -> Result<Option<Mapping>, VolumeError> {
+    wait_for_map(core, || core.map().lookup_beside(lba, entry.sequence)).await
+}
+
+/// Repeats `lookup` while drives that hold part of the map are offline, as a host read waits for those that hold its data.
+async fn wait_for_map<T, F>(core: &Core, lookup: impl Fn() -> F) -> Result<T, VolumeError>
+where
+    F: Future<Output = Result<T, MapError>>,
+{
     loop {
-        match core.map().lookup_range(range).await.map_err(VolumeError::from) {
+        match lookup().await.map_err(VolumeError::from) {
             Err(error) if error.waits_for_drives() && core.state() != State::Opening => {
                 core.check_running()?;
                 core.sleep(core.settings.retry).await;
@@ -88,12 +147,6 @@ async fn lookup_range(core: &Core, range: LbaRange) -> Result<List<Mapping>, Vol
             result => return result,
         }
     }
-}
-
-/// Looks up one block as [`lookup_range`] does.
-async fn lookup_block(core: &Core, lba: Lba) -> Result<Mapping, VolumeError> {
-    let found = lookup_range(core, LbaRange { start: lba, count: 1 }).await?;
-    Ok(found.first().copied().unwrap_or(Mapping::Unwritten))
 }
 
 /// Reads and verifies the blocks of `extent`.
@@ -107,7 +160,7 @@ async fn read_extent(core: &Rc<Core>, extent: &Extent) -> Result<Bytes, VolumeEr
                 && let Some(bytes) =
                     Box::pin(reconstruct_rows(core, &band, extent.lba, &extent.entries)).await
             {
-                return Ok(bytes);
+                return Ok(extent.reveal(core, bytes));
             }
             read_column(core, &band, first.column, first.row, count).await
         }
@@ -118,7 +171,7 @@ async fn read_extent(core: &Rc<Core>, extent: &Extent) -> Result<Bytes, VolumeEr
         blocks.all(|((lba, entry), block)| matches_checksum(core, lba, entry, block))
     };
     match read {
-        Column::Read(bytes) if is_whole(&bytes) => Ok(bytes),
+        Column::Read(bytes) if is_whole(&bytes) => Ok(extent.reveal(core, bytes)),
         // Boxed, because this future is many times larger than that of a successful read.
         read => Box::pin(recover_extent(core, extent, read)).await,
     }
@@ -135,13 +188,13 @@ async fn recover_extent(core: &Rc<Core>, extent: &Extent, mut read: Column) -> R
         && let Some(bytes) = reconstruct_rows(core, &band, extent.lba, &extent.entries).await
     {
         refresh_bands_soon(core);
-        return Ok(bytes);
+        return Ok(extent.reveal(core, bytes));
     }
     let mut recovered = BytesMut::with_capacity(extent.entries.len() * BLOCK_BYTES);
     for (lba, entry) in extent.blocks() {
-        let block = match &mut read {
+        let (block, version) = match &mut read {
             Column::Read(bytes) => match bytes.split_to(BLOCK_BYTES) {
-                block if matches_checksum(core, lba, entry, &block) => block,
+                block if matches_checksum(core, lba, entry, &block) => (block, Some(entry.sequence)),
                 _ => reread_block(core, lba, entry).await?,
             },
             // A drive may take long over a bad sector, so it is not read again once it is known.
@@ -149,7 +202,10 @@ async fn recover_extent(core: &Rc<Core>, extent: &Extent, mut read: Column) -> R
             Column::Lost => reread_block(core, lba, entry).await?,
             Column::Unreachable => recover_block(core, lba, entry).await?,
         };
-        recovered.extend_from_slice(&block);
+        recovered.extend_from_slice(&match version.filter(|_| lba < HOST_LBA_END) {
+            Some(version) => core.encryption.reveal([version], block),
+            None => block,
+        });
     }
     Ok(recovered.freeze())
 }
@@ -165,14 +221,14 @@ pub(crate) async fn read_entry(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Re
 
 /// Reads a block of an extent that failed its checksum or had a medium error once more, on its own. Reconstructs and
 /// rewrites it if it is damaged.
-async fn reread_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Bytes, VolumeError> {
+async fn reread_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Stored, VolumeError> {
     let Some(band) = core.band(entry.band) else {
         return recover_block(core, lba, entry).await;
     };
     let chunk = band.chunk(entry.column);
     match read_column(core, &band, entry.column, entry.row, 1).await {
         Column::Read(bytes) if block_crc(core.volume, lba, entry.sequence, &bytes) == entry.crc => {
-            return Ok(bytes);
+            return Ok((bytes, Some(entry.sequence)));
         }
         Column::Read(_) => {
             confirm_ownership(core).await?;
@@ -192,10 +248,10 @@ async fn reread_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Byte
     recover_and_repair(core, lba, entry).await
 }
 
-async fn recover_and_repair(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Bytes, VolumeError> {
-    let bytes = recover_block(core, lba, entry).await?;
+async fn recover_and_repair(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Stored, VolumeError> {
+    let (bytes, version) = recover_block(core, lba, entry).await?;
     compaction::repair(core, lba, entry, bytes.clone());
-    Ok(bytes)
+    Ok((bytes, version))
 }
 
 /// Waits for the lease before bad data counts as damage: a successor may have written it, in a chunk that was reused.
@@ -214,17 +270,21 @@ async fn still_maps(core: &Core, lba: Lba, entry: &MapEntry) -> Result<bool, Vol
     if lba >= HOST_LBA_END {
         return Ok(true);
     }
-    Ok(lookup_block(core, lba).await? == Mapping::Data(*entry))
+    Ok(lookup_again(core, lba, entry).await? == Some(Mapping::Data(*entry)))
 }
 
 /// Reconstructs a block from the other columns. If the map now refers to another copy, reads that one instead.
-async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Bytes, VolumeError> {
+async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Stored, VolumeError> {
     let mut entry = entry;
     let mut refreshed = false;
     loop {
         let changed = core.changed.changed();
         if lba < HOST_LBA_END {
-            match lookup_block(core, lba).await? {
+            // Only the layer of a deleted snapshot is discarded while the engine serves.
+            match lookup_again(core, lba, &entry)
+                .await?
+                .ok_or(VolumeError::Closed)?
+            {
                 Mapping::Data(found) if found == entry => {}
                 Mapping::Data(found) => {
                     entry = found;
@@ -234,11 +294,11 @@ async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Byt
                     if let Column::Read(bytes) = read_column(core, &band, found.column, found.row, 1).await
                         && block_crc(core.volume, lba, found.sequence, &bytes) == found.crc
                     {
-                        return Ok(bytes);
+                        return Ok((bytes, Some(found.sequence)));
                     }
                 }
                 found if found.is_lost() => return Err(given_up(lba)),
-                Mapping::Zero(_) | Mapping::Unwritten => return Ok(Bytes::from_static(&ZERO_BLOCK)),
+                Mapping::Zero(_) | Mapping::Unwritten => return Ok((Bytes::from_static(&ZERO_BLOCK), None)),
             }
         }
         let Some(band) = core.band(entry.band) else {
@@ -248,7 +308,7 @@ async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Byt
         match reconstruct(core, &band, lba, &entry).await {
             Ok(bytes) => {
                 core.counters.reconstructed.add(1);
-                return Ok(bytes);
+                return Ok((bytes, Some(entry.sequence)));
             }
             // A rebuild may have moved one of the chunks.
             Err(VolumeError::BlockLost { .. }) if !refreshed && !band.is_dead() => {
@@ -261,7 +321,7 @@ async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Byt
                 confirm_ownership(core).await?;
                 return Err(error);
             }
-            // Only a host waits for a map block, in `lookup_range`. Checkpoints, moves and compaction can do without
+            // Only a host waits for a map block, in `wait_for_map`. Checkpoints, moves and compaction can do without
             // it.
             Err(error) if core.state() == State::Opening || lba >= HOST_LBA_END => return Err(error),
             Err(_) => {}

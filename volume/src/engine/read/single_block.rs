@@ -86,6 +86,7 @@ impl BlockRead {
         );
         let verified = match completion {
             Some(Ok(bytes)) if self.is_intact(&bytes) => {
+                let bytes = core.encryption.reveal([self.sequence], bytes);
                 let now = core.deps.env.now();
                 health::sample_read(core, self.drive, self.arrived, now);
                 if core.is_serving() && lease::is_valid_at(core, now) {

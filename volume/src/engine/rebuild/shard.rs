@@ -177,8 +177,8 @@ async fn is_referred_to(core: &Core, found: &ScannedStripe) -> Result<bool, Volu
         } else if is_map_lba(record.lba) {
             core.map().page_state(record.lba, &location).await? != PageState::Dead
         } else if record.lba < HOST_LBA_END {
-            let mapping = core.map().lookup(record.lba).await?;
-            matches!(mapping, Mapping::Data(entry) if entry.same_place(&location))
+            let mapping = core.map().lookup_beside(record.lba, record.sequence).await?;
+            matches!(mapping, Some(Mapping::Data(entry)) if entry.same_place(&location))
         } else {
             false
         };

@@ -16,7 +16,7 @@ mod opening;
 mod root_reader;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use futures_util::StreamExt as _;
@@ -31,7 +31,7 @@ use crate::engine::checkpoint::Purpose;
 use crate::engine::read::{ScanOptions, ScannedStripe};
 use crate::engine::shared::Core;
 use crate::engine::write::{BlockWork, Op, Target, Work, ZeroWork};
-use crate::engine::{checkpoint, page_store, read, salvage, write};
+use crate::engine::{checkpoint, page_store, read, salvage, snapshots, write};
 use crate::entry::ColumnSet;
 use crate::error::VolumeError;
 use crate::format::header::{StripeHeader, ZeroRecord};
@@ -79,9 +79,19 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     };
     let store = page_store::for_engine(core);
     let map = match &root {
-        Some(root) => PageMap::load(identity, store, core.settings.map, &root.map),
+        Some(root) => {
+            let layers = root.layer_table().map_err(MapError::Root)?;
+            PageMap::load_layers(identity, store, core.settings.map, &root.map, &layers)
+        }
         None => PageMap::new(identity, store, core.settings.map),
     };
+    match &root {
+        Some(root) => core
+            .encryption
+            .is_on
+            .set(root.extensions.contains_key(&Root::ENCRYPTED)),
+        None => map.set_has_base(core.base.is_given()),
+    }
     core.set_map(map);
     if let Some(root) = &root {
         restore_band_order(core, root);
@@ -97,6 +107,7 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     if core.salvage.is_preview() {
         return Ok(());
     }
+    let has_reverted = snapshots::revert(core)?;
     salvage::rewrite_map(core).await?;
     checkpoint::run(
         core,
@@ -106,10 +117,11 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
         },
     )
     .await?;
+    core.map().forget_discarded();
     write::prefetch_band(core, BandPurpose::User);
     // This epoch has decided the outcome of the writes that were in flight. Once a host has read them, a recovery from
     // the drives must not decide again.
-    if grant.recover.is_some() && core.checkpoint.has_extensions() {
+    if (grant.recover.is_some() || has_reverted) && core.checkpoint.has_extensions() {
         checkpoint::run(core, Purpose::Confirm).await?;
     }
     Ok(())
@@ -302,12 +314,14 @@ async fn replay(
             if record.lba >= HOST_LBA_END {
                 continue;
             }
-            let known = match map.lookup(record.lba).await? {
-                Mapping::Data(entry) => entry.sequence >= record.sequence,
-                Mapping::Zero(sequence) => sequence >= record.sequence,
-                Mapping::Unwritten => false,
+            let known = match map.lookup_beside(record.lba, record.sequence).await? {
+                Some(Mapping::Data(entry)) => entry.sequence >= record.sequence,
+                Some(Mapping::Zero(sequence)) => sequence >= record.sequence,
+                Some(Mapping::Unwritten) => false,
+                // Its layer was discarded.
+                None => true,
             };
-            if known || above.supersede(record.lba, record.sequence) {
+            if known || above.supersede(map, record.lba, record.sequence) {
                 continue;
             }
             // Without parity a single damaged block makes its stripe undecodable, and must not cost the whole volume.
@@ -397,33 +411,39 @@ async fn reappend(
 
 /// The block versions in a set of decodable stripes.
 struct Versions {
-    /// The latest version of each block.
-    blocks: BTreeMap<Lba, Sequence>,
+    blocks: BTreeSet<(Lba, Sequence)>,
     zeroes: Vec<ZeroRecord>,
 }
 
 impl Versions {
     fn of(stripes: &BTreeMap<StripeNumber, ScannedStripe>) -> Self {
         let mut versions = Self {
-            blocks: BTreeMap::new(),
+            blocks: BTreeSet::new(),
             zeroes: Vec::new(),
         };
         for found in stripes.values().filter(|found| found.is_decodable()) {
-            for record in &found.header.blocks {
-                let last = versions.blocks.entry(record.lba).or_insert(record.sequence);
-                *last = record.sequence.max(*last);
-            }
+            let blocks = found.header.blocks.iter();
+            versions
+                .blocks
+                .extend(blocks.map(|record| (record.lba, record.sequence)));
             versions.zeroes.extend_from_slice(&found.header.zeroes);
         }
         versions
     }
 
-    /// Whether the stripes hold version `sequence` of the block at `lba`, or a later one.
-    fn supersede(&self, lba: Lba, sequence: Sequence) -> bool {
-        let zeroed = |record: &ZeroRecord| {
-            let is_within = record.range.start <= lba && record.range.end().is_none_or(|end| lba < end);
-            is_within && record.sequence >= sequence
-        };
-        self.blocks.get(&lba).is_some_and(|last| *last >= sequence) || self.zeroes.iter().any(zeroed)
+    /// Whether the stripes hold version `sequence` of the block at `lba`, or a later one in the same layer.
+    fn supersede(&self, map: &PageMap, lba: Lba, sequence: Sequence) -> bool {
+        let zeroes = self
+            .zeroes
+            .iter()
+            .filter(|record| record.range.start <= lba && record.range.end().is_none_or(|end| lba < end));
+        let blocks = self
+            .blocks
+            .range((lba, sequence)..)
+            .take_while(|(other, _)| *other == lba);
+        let mut versions = blocks
+            .map(|(_, version)| *version)
+            .chain(zeroes.map(|record| record.sequence));
+        versions.any(|version| version >= sequence && map.in_one_layer(version, sequence))
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use weft_proto::id::BandId;
-use weft_proto::units::{Lba, LbaRange};
+use weft_proto::units::Lba;
 
 use super::DeadBands;
 use crate::engine::checkpoint::{self, Purpose};
@@ -94,7 +94,7 @@ async fn publish(core: &Rc<Core>) -> Result<(), VolumeError> {
 async fn mark_lost(core: &Core, lba: Lba, entry: MapEntry) -> Result<bool, VolumeError> {
     let map = core.map();
     let seen = map.generation();
-    if map.lookup(lba).await? != Mapping::Data(entry) {
+    if map.lookup_beside(lba, entry.sequence).await? != Some(Mapping::Data(entry)) {
         return Ok(true);
     }
     // Without a freeze since the lookup, any newer version is in the delta, and wins there.
@@ -102,7 +102,7 @@ async fn mark_lost(core: &Core, lba: Lba, entry: MapEntry) -> Result<bool, Volum
         return Ok(false);
     }
     tracing::warn!(volume = %core.volume, %lba, "the last shard of a block is damaged; the block is marked lost");
-    map.zero_range(LbaRange { start: lba, count: 1 }, lost_sequence(core.epoch));
+    map.mark_lost(lba, &entry, lost_sequence(core.epoch));
     core.salvage.evacuation_steps.update(|steps| steps + 1);
     Ok(true)
 }

@@ -58,13 +58,15 @@ pub(crate) async fn replay_damaged(
     let dead = DeadBands::of(core);
     // Latest first: of two stripes with the same block, the earlier one was abandoned.
     for (lba, entry) in damaged.iter().rev().flat_map(host_blocks) {
-        let is_known = match map.lookup(lba).await {
-            Ok(Mapping::Data(known)) if known.sequence == entry.sequence => !dead.is_lost(&known),
-            Ok(Mapping::Data(known)) => known.sequence > entry.sequence,
-            Ok(Mapping::Zero(sequence)) => sequence > entry.sequence,
+        let is_known = match map.lookup_beside(lba, entry.sequence).await {
+            Ok(Some(Mapping::Data(known))) if known.sequence == entry.sequence => !dead.is_lost(&known),
+            Ok(Some(Mapping::Data(known))) => known.sequence > entry.sequence,
+            Ok(Some(Mapping::Zero(sequence))) => sequence > entry.sequence,
+            // Its layer was discarded.
+            Ok(None) => true,
             Err(error) if error.waits_for_drives() => return Err(error.into()),
             // The rewrite of the map decides between this version and a lost map block.
-            Ok(Mapping::Unwritten) | Err(_) => false,
+            Ok(Some(Mapping::Unwritten)) | Err(_) => false,
         };
         if is_known {
             continue;

@@ -145,7 +145,8 @@ impl DamagedStripe {
                     PageState::Pending => usage = Usage::Unknown,
                     PageState::Dead => {}
                 }
-            } else if let Some(entry) = core.map().lookup(*lba).await?.entry()
+            } else if let Some(mapping) = core.map().lookup_beside(*lba, location.sequence).await?
+                && let Some(entry) = mapping.entry()
                 && entry.same_place(location)
             {
                 return Ok(Usage::InUse);

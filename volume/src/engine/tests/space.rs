@@ -442,11 +442,13 @@ fn a_trims_record_goes_out_alone_when_the_blocks_of_its_stripe_have_died() {
         panic!("block 0 was written");
     };
     let copies = (0..4).map(|lba| {
-        let copy = core.compaction.copies().register(Lba(lba), &group);
-        copy.set_sequence(expected.sequence);
+        let copy = core
+            .compaction
+            .copies()
+            .register(Lba(lba), expected.sequence, &group);
         core.compaction
             .copies()
-            .supersede(lba, 1, write::last_sequence(&core));
+            .supersede(&core, lba, 1, write::last_sequence(&core));
         let seen = core.map().generation();
         Work::Block(BlockWork {
             lba: Lba(lba),

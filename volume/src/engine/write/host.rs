@@ -7,12 +7,11 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::LocalBoxFuture;
 use weft_block::{BlockError, Io};
 use weft_buffer::{Bytes, Shared};
-use weft_proto::band::BandPurpose;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::Sequence;
 use weft_proto::units::{Lba, LbaRange};
 
-use super::append::enqueue;
+use super::cut::enqueue_or_hold;
 use super::next_sequence;
 use super::work::{BlockWork, Op, Target, Work, ZeroWork};
 use crate::engine::lease;
@@ -55,7 +54,7 @@ pub(crate) fn submit<P>(core: &Rc<Core>, user_bytes: u64, parts: P) -> Io<()>
 where
     P: IntoIterator<Item = Part, IntoIter: ExactSizeIterator>,
 {
-    if !core.is_serving() {
+    if !core.takes_commands() {
         return Io::ready(Err(BlockError::NotReady));
     }
     let parts = parts.into_iter();
@@ -77,7 +76,7 @@ where
         if matches!(part, Part::Zeroes(_)) {
             core.checkpoint.zero_record_queued(sequence);
         }
-        enqueue(core, BandPurpose::User, part_to_work(core, part, sequence, &op));
+        enqueue_or_hold(core, part_to_work(core, part, sequence, &op));
     }
     Io::running(WriteCompletion::Waiting {
         core: Rc::clone(core),
@@ -89,14 +88,17 @@ where
 
 fn part_to_work(core: &Core, part: Part, sequence: Sequence, op: &Shared<Op>) -> Work {
     match part {
-        Part::Block(lba, data) => Work::Block(BlockWork {
-            lba,
-            sequence,
-            crc: block_crc(core.volume, lba, sequence, &data),
-            data,
-            target: Target::Host(Shared::clone(op)),
-            abandoned_in: Vec::new(),
-        }),
+        Part::Block(lba, plain) => {
+            let data = core.encryption.conceal(sequence, plain);
+            Work::Block(BlockWork {
+                lba,
+                sequence,
+                crc: block_crc(core.volume, lba, sequence, &data),
+                data,
+                target: Target::Host(Shared::clone(op)),
+                abandoned_in: Vec::new(),
+            })
+        }
         Part::Zeroes(range) => Work::Zeroes(ZeroWork {
             range,
             sequence,

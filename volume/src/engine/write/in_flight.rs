@@ -315,7 +315,7 @@ fn complete_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
     for record in zeroes {
         core.compaction
             .copies()
-            .supersede(record.range.start.0, record.range.count, record.sequence);
+            .supersede(core, record.range.start.0, record.range.count, record.sequence);
         core.map().zero_range(record.range, record.sequence);
         checkpoint::zero_record_visible(core, record.sequence, record.range.count, &band);
         core.space.count_trim();
@@ -389,7 +389,9 @@ fn abandon_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
 fn make_visible(core: &Rc<Core>, block: &BlockWork, entry: MapEntry, band: &BandState) {
     match &block.target {
         Target::Host(_) => {
-            core.compaction.copies().supersede(block.lba.0, 1, block.sequence);
+            core.compaction
+                .copies()
+                .supersede(core, block.lba.0, 1, block.sequence);
             core.map().insert_lazily(block.lba, entry);
         }
         Target::Page(..) => block.target.page_done(entry, band),

@@ -6,6 +6,7 @@
 
 mod append;
 mod band_prefetch;
+mod cut;
 mod encoding;
 mod group_commit;
 mod host;
@@ -36,6 +37,7 @@ use stream::Stream;
 
 pub(super) use append::{append_loop, enqueue};
 pub(super) use band_prefetch::return_unused_bands;
+pub(super) use cut::{hold, release, wait_for_writes_below};
 pub(super) use host::{Part, submit};
 pub(super) use in_flight::write_rows;
 pub(super) use root::{wait_closed, write_root};
@@ -48,6 +50,8 @@ pub(crate) struct WriteState {
     host: Stream,
     internal: Stream,
     group_commit: GroupCommit,
+    /// Host work that waits for the end of a [`hold`].
+    held: RefCell<Option<Vec<Work>>>,
     /// Full bands that stay unsealed to carry the lease, while neither stream has another band that takes stripes.
     retired: RefCell<Vec<Rc<BandState>>>,
     /// Bands that [`vacate()`] is making the streams leave.
@@ -67,6 +71,7 @@ impl WriteState {
             host: Stream::new(BandPurpose::User, settings.stripes_in_flight_max),
             internal: Stream::new(BandPurpose::Internal, settings.internal_stripes_in_flight_max),
             group_commit: GroupCommit::default(),
+            held: RefCell::default(),
             retired: RefCell::default(),
             vacating: RefCell::default(),
             numbers: RefCell::default(),
@@ -92,6 +97,9 @@ impl WriteState {
     pub(crate) fn fail_queued(&self) {
         self.host.fail_all();
         self.internal.fail_all();
+        for work in self.held.take().into_iter().flatten() {
+            work.fail(weft_block::BlockError::NotReady);
+        }
     }
 
     /// Tells group commit that a host has sent a read where it might have sent a write.
@@ -101,7 +109,7 @@ impl WriteState {
 
     /// Whether no work is queued or in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.host.is_idle() && self.internal.is_idle()
+        self.host.is_idle() && self.internal.is_idle() && self.held.borrow().is_none()
     }
 
     /// Whether stripes are waiting for offline drives.

@@ -1,0 +1,206 @@
+//! What layers hold, from the map alone: the blocks in which two snapshots differ, and those that only one has.
+
+use std::rc::Rc;
+
+use weft_proto::id::SnapshotId;
+use weft_proto::units::{Lba, LbaRange};
+
+use super::PageMap;
+use super::layers::Layer;
+use super::slot::Cell;
+use super::store::MapError;
+use super::sweep::{Extent, Sweep, SweepOptions};
+use super::tree::LayerNumber;
+
+/// A page of changes ends when one layer has given so many ranges, or has had so many records looked at.
+const PAGE_RANGES: usize = if cfg!(test) { 7 } else { 4096 };
+const PAGE_RECORDS: usize = if cfg!(test) { 100 } else { 1 << 20 };
+
+/// A page of the blocks that may differ.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// Ascending, and neither overlapping nor adjacent.
+    pub ranges: Vec<LbaRange>,
+    /// Where the next page begins, unless this is the last.
+    pub next: Option<Lba>,
+}
+
+impl Changes {
+    /// Returns the blocks of both pages, which begin at the same LBA, as far as both reach.
+    #[must_use]
+    pub fn union(mut self, other: Self) -> Self {
+        let next = self.next.into_iter().chain(other.next).min();
+        let end = next.map_or(u64::MAX, |next| next.0);
+        self.ranges.extend(other.ranges);
+        self.ranges.sort_unstable_by_key(|range| range.start);
+        let mut union = Self {
+            ranges: Vec::new(),
+            next,
+        };
+        for range in self.ranges.iter().take_while(|range| range.start.0 < end) {
+            union.push(range.start.0, end.min(range.start.0 + range.count));
+        }
+        union
+    }
+
+    fn push(&mut self, start: u64, end: u64) {
+        match self.ranges.last_mut() {
+            Some(last) if start <= last.start.0 + last.count => {
+                last.count = last.count.max(end - last.start.0)
+            }
+            _ => self.ranges.push(LbaRange {
+                start: Lba(start),
+                count: end - start,
+            }),
+        }
+    }
+}
+
+/// A layer with its parent and children. While they stay the same, what it alone holds changes only by host writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Neighbours {
+    layer: LayerNumber,
+    parent: Option<LayerNumber>,
+    children: Vec<LayerNumber>,
+    /// One of the children is being written.
+    pub has_top: bool,
+}
+
+/// A pass over one layer that is asked for LBAs in ascending order.
+struct Keys<'a> {
+    sweep: Sweep<'a>,
+    current: Option<Extent>,
+}
+
+impl Keys<'_> {
+    async fn has(&mut self, lba: u64) -> Result<bool, MapError> {
+        while self
+            .current
+            .is_some_and(|extent| extent.start + extent.count <= lba)
+        {
+            self.current = self.sweep.next().await?;
+        }
+        Ok(self.current.is_some_and(|extent| extent.start <= lba))
+    }
+}
+
+impl PageMap {
+    fn sweep_layer(&self, layer: &Rc<Layer>, blocks: u64, from: u64) -> Sweep<'_> {
+        let options = SweepOptions {
+            blocks,
+            is_lost: &|_| false,
+            predecessor: None,
+        };
+        Sweep::new(self, Rc::new([Rc::clone(layer)]), options, from)
+    }
+
+    /// Returns a page of the blocks within `within` that were written or trimmed between two states. A state is a
+    /// snapshot, or `None` for the volume as it is. Without `since`, the blocks are those that may have data. Returns
+    /// `None` if a snapshot does not exist.
+    ///
+    /// # Errors
+    /// A map block is on drives that may return.
+    pub async fn changes(
+        &self,
+        since: Option<SnapshotId>,
+        until: Option<SnapshotId>,
+        within: std::ops::Range<u64>,
+    ) -> Result<Option<Changes>, MapError> {
+        loop {
+            let (between, prunings) = {
+                let layers = self.layers.borrow();
+                let (Some(one), Some(other)) = (layers.view(since), layers.view(until)) else {
+                    return Ok(None);
+                };
+                let mut numbers = match since {
+                    Some(_) => layers.tree.between(one, other),
+                    None => layers.tree.chain(other).collect(),
+                };
+                // The bottom layer is usually the largest, and so ends the page before the others are read in vain.
+                numbers.sort_unstable();
+                let between: Vec<_> = numbers
+                    .iter()
+                    .map(|number| Rc::clone(&layers.all[number]))
+                    .collect();
+                (between, layers.prunings)
+            };
+            let mut page = Changes::default();
+            for layer in &between {
+                let end = page.next.map_or(within.end, |next| next.0);
+                page = page.union(self.keys(layer, within.start..end, since.is_some()).await?);
+            }
+            if self.layers.borrow().prunings == prunings {
+                return Ok(Some(page));
+            }
+        }
+    }
+
+    /// Returns a page of the LBAs for which `layer` has a record.
+    async fn keys(
+        &self,
+        layer: &Rc<Layer>,
+        within: std::ops::Range<u64>,
+        with_zeroes: bool,
+    ) -> Result<Changes, MapError> {
+        let mut sweep = self.sweep_layer(layer, within.end, within.start);
+        let (mut page, mut records) = (Changes::default(), 0);
+        while let Some(extent) = sweep.next().await?.filter(|extent| extent.start < within.end) {
+            records += 1;
+            if page.ranges.len() > PAGE_RANGES || records > PAGE_RECORDS {
+                page.next = Some(Lba(extent.start));
+                break;
+            }
+            if with_zeroes || !matches!(extent.cell, Some(Cell::Zero(_))) {
+                page.push(extent.start, within.end.min(extent.start + extent.count));
+            }
+        }
+        Ok(page)
+    }
+
+    /// Returns the neighbours of a snapshot's layer, if it exists.
+    #[must_use]
+    pub fn neighbours(&self, snapshot: SnapshotId) -> Option<Neighbours> {
+        let layers = self.layers.borrow();
+        let layer = layers.view(Some(snapshot))?;
+        let children: Vec<LayerNumber> = layers.tree.children(layer).collect();
+        Some(Neighbours {
+            layer,
+            parent: layers.tree.nodes()[&layer].parent,
+            has_top: children.contains(&layers.tree.top().1),
+            children,
+        })
+    }
+
+    /// Counts the blocks of a layer that all its children have superseded: those that only its snapshot holds. The
+    /// volume has `blocks`. Returns `None` if the layers have changed meanwhile.
+    ///
+    /// # Errors
+    /// A map block is on drives that may return.
+    pub async fn exclusive_blocks(&self, of: &Neighbours, blocks: u64) -> Result<Option<u64>, MapError> {
+        let prunings = self.layers.borrow().prunings;
+        let sweep = |layer: &LayerNumber| {
+            let layer = self.layers.borrow().all.get(layer).cloned();
+            Some(self.sweep_layer(&layer?, blocks, 0))
+        };
+        let children: Option<Vec<Sweep<'_>>> = of.children.iter().map(sweep).collect();
+        let (Some(mut own), Some(sweeps)) = (sweep(&of.layer), children) else {
+            return Ok(None);
+        };
+        let mut children = Vec::new();
+        for mut sweep in sweeps {
+            let current = sweep.next().await?;
+            children.push(Keys { sweep, current });
+        }
+        let mut exclusive = 0;
+        while children.iter().all(|child| child.current.is_some())
+            && let Some(extent) = own.next().await?
+        {
+            let mut is_exclusive = matches!(extent.cell, Some(Cell::Data(_)));
+            for child in &mut children {
+                is_exclusive &= child.has(extent.start).await?;
+            }
+            exclusive += u64::from(is_exclusive);
+        }
+        Ok((self.layers.borrow().prunings == prunings).then_some(exclusive))
+    }
+}
