@@ -9,6 +9,7 @@
 //! The map says what should be; this makes it so and tells Raft (`docs/design/overview.md`, "Ownership and fencing").
 
 mod salvage;
+mod services;
 mod takeover;
 mod watch;
 
@@ -38,6 +39,8 @@ use crate::healing::Healer;
 use crate::metadata::{Metadata, insist};
 use crate::published::Published;
 use crate::time::sleep;
+
+pub use services::Resources;
 
 /// A successor serves one lease and its drift after its fence is complete.
 const LEASE_AND_DRIFT: Duration = LEASE.saturating_add(LEASE_DRIFT);
@@ -107,6 +110,8 @@ pub struct Parts {
     pub fabric: Rc<Fabric>,
     /// Who is told.
     pub observer: Rc<dyn Observer>,
+    /// Bases and keys.
+    pub resources: Rc<dyn Resources>,
     /// The cluster map, as it becomes known here.
     pub map: Rc<Published<Arc<ClusterMap>>>,
     /// Of every engine.
@@ -178,6 +183,8 @@ impl Ownership {
                 "allocated_bytes": stats.allocated_bytes,
                 "live_bytes": stats.live_bytes,
                 "queued": stats.queued,
+                "locked": engine.is_locked(),
+                "flattened_bytes": engine.flattened_bytes(),
             });
             (volume.to_string(), shown)
         });
@@ -231,6 +238,7 @@ impl Ownership {
         let took_ms = env.now().since(began).as_millis();
         tracing::info!(%volume, epoch = %owner.epoch, took_ms, "serving");
         self.engines.borrow_mut().insert(volume, engine.clone());
+        self.start_services(volume, owner, &engine);
         observer.serves(volume, owner, &engine);
         self.healer.wake();
         self.serve(volume, owner, &engine).await;
@@ -305,6 +313,8 @@ impl Ownership {
             match found {
                 Some(found) if found.phase.owner() == Some(owner) => {
                     engine.grow(found.size_bytes);
+                    let revert = found.services.pending_revert();
+                    let is_reverted = revert.is_some_and(|revert| revert.request != engine.reverted());
                     match (found.phase, found.move_to) {
                         (Phase::Deleting { .. }, _) => {
                             return self.delete(volume, owner, engine).await;
@@ -313,8 +323,10 @@ impl Ownership {
                             moving = Some(*node)
                         }
                         (Phase::Serving { .. }, Some(to)) if to != *node => moving = Some(to),
-                        // A new geometry needs a new epoch, which the owner grants to itself.
-                        (Phase::Serving { .. }, _) if found.next_geometry.is_some() => moving = Some(*node),
+                        // A new geometry and a revert need a new epoch, which the owner grants to itself.
+                        (Phase::Serving { .. }, _) if found.next_geometry.is_some() || is_reverted => {
+                            moving = Some(*node)
+                        }
                         _ => {}
                     }
                 }

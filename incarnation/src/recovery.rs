@@ -288,6 +288,7 @@ fn examine(
                 pool: topology.catalog.pools[0].id,
                 allowed_hosts: BTreeSet::new(),
                 authentication: BTreeMap::new(),
+                services: Default::default(),
             }
         }
     };

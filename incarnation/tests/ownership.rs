@@ -297,6 +297,7 @@ impl Scene {
             env: Rc::clone(&env),
             fabric: Rc::clone(&fabric),
             observer: Rc::<Shown>::clone(&shown),
+            resources: Rc::new(NoResources),
             map: Rc::clone(&service.map),
             settings: Settings::default(),
             bounds: Bounds {
@@ -681,4 +682,21 @@ fn a_band_that_the_owner_never_heard_of_does_not_keep_a_drive_in_use() {
     scene.pass();
     assert!(!is_listed());
     assert!(scene.engine(VOLUME).is_leased());
+}
+
+/// These tests have neither clones nor keys.
+struct NoResources;
+
+impl weft_incarnation::ownership::Resources for NoResources {
+    fn base(&self, _: &weft_state::services::Base) -> Option<Rc<dyn weft_volume::seams::Base>> {
+        None
+    }
+
+    fn cipher(&self, _: &weft_state::map::Volume) -> Option<Rc<dyn weft_volume::seams::Cipher>> {
+        None
+    }
+
+    fn rewrap(&self, _: &weft_state::map::Volume, _: &str) -> Option<weft_state::services::WrappedKey> {
+        None
+    }
 }

@@ -26,6 +26,10 @@ pub fn check_method(path: &str, access: &Access) -> Result<(), Denial> {
         ("/weft.admin.v1.Admin", "AttachGuest" | "DetachGuest") => {
             |peer| matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         }
+        ("/weft.admin.v1.Data", "ListChanges" | "CountSnapshots" | "ListKeys") => |_| true,
+        ("/weft.admin.v1.Data", "Read" | "Write" | "NewVolumeKey") => {
+            |peer| matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
+        }
         ("/weft.admin.v1.Admin", _) => is_administrator,
         _ => |_| false,
     };

@@ -23,6 +23,10 @@ pub struct BandPage {
     pub bands_max: u32,
 }
 
+/// Snapshots let a volume hold more than its size. From so many bands on its hosts get no more, well before its root has no
+/// room for them.
+const SNAPSHOTTED_BANDS_MAX: usize = 3 << 18;
+
 impl BandPage {
     /// Every band at once.
     pub const ALL: Self = Self::first(u32::MAX);
@@ -108,7 +112,11 @@ impl ClusterState {
             .sum();
         let space = self.pool_space(pool);
         let needed_mib = columns * u64::from(size.mib());
-        if space.available_mib(purpose) < needed_mib {
+        let bands = self.layouts.get(&id).map_or(0, |layout| layout.bands.len());
+        let outgrows_root = purpose == BandPurpose::User
+            && !volume.services.snapshots.is_empty()
+            && bands >= SNAPSHOTTED_BANDS_MAX;
+        if space.available_mib(purpose) < needed_mib || outgrows_root {
             return Err(space.no_space());
         }
         let chunks = self.allocate(proposals, size)?;

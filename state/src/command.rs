@@ -333,6 +333,8 @@ pub enum Command {
     },
     /// Changes the secrets of a host or an external target. Level 4.
     Secret(crate::secrets::SecretCommand),
+    /// Changes a volume's snapshots, base, limits or place in the trash. Level 5.
+    Service(crate::services::ServiceCommand),
 }
 
 /// A server as the operator names it.
@@ -759,6 +761,9 @@ pub enum Refusal {
         /// Its volumes, including those that are being deleted.
         volumes: u32,
     },
+    /// The command does not fit the state of a volume's data services. The message names the way out. Level 5.
+    #[error("{0}")]
+    Conflict(String),
 }
 
 fn suggestion(fits: Option<Geometry>) -> String {

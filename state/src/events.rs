@@ -11,6 +11,7 @@ mod observations;
 mod salvage;
 mod secrets;
 mod security;
+mod services;
 #[cfg(test)]
 mod tests;
 
@@ -269,6 +270,7 @@ impl Command {
             | Self::Heal(_) => Some(Sender::Cluster),
             Self::Recovery(command) => command.sender(),
             Self::Security(command) => command.sender(),
+            Self::Service(command) => command.sender(),
             Self::Batch(commands) => commands.iter().filter_map(Self::sender).max(),
             _ => Some(Sender::Operator),
         }

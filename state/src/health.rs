@@ -8,6 +8,7 @@ mod nodes;
 mod pools;
 mod secrets;
 mod security;
+mod services;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -101,6 +102,10 @@ pub struct VolumeStatus {
     pub io: IoRates,
     /// The data that is left to move.
     pub recovery: Recovery,
+    /// It is encrypted, and its owner lacks the key.
+    pub is_locked: bool,
+    /// It is a clone, and its base is unavailable or lost.
+    pub lacks_base: bool,
 }
 
 /// The progress of rebuilds, drains, re-encoding and rebalancing, in bytes of chunks.
@@ -150,7 +155,10 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     let map = &state.map;
     let mut found = Findings::default();
     check_current(map, &mut found);
-    let volumes = volumes::assess_all(state, reports, unix_now, &mut found);
+    let mut volumes = volumes::assess_all(state, reports, unix_now, &mut found);
+    services::inherit(map, &mut volumes.volumes, &mut found);
+    services::check_keys(map, reports, &mut found);
+    services::check_schedules(map, unix_now, &mut found);
     drives::check(map, reports, |drive| Some(state.used_mib(drive)), &mut found);
     nodes::check_nodes(map, unix_now, &mut found);
     nodes::check_agents(map, reports, &mut found);

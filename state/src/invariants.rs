@@ -36,6 +36,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         drives_know_their_grants,
         the_trust_list_is_usable,
         crate::secrets::the_map_describes_the_secrets,
+        crate::services::services_are_consistent,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(state))
@@ -52,6 +53,7 @@ pub fn violations_between(before: &ClusterState, after: &ClusterState) -> Vec<Vi
         identifiers_are_never_reused,
         the_level_never_falls,
         outdated_metadata_changes_no_layout,
+        crate::services::bases_outlive_their_clones,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(before, after))

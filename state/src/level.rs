@@ -29,8 +29,10 @@ impl Level {
     pub const RECOVERY: Self = Self(3);
     /// The cluster can require certificates, and hosts can have secrets.
     pub const SECURITY: Self = Self(4);
+    /// Volumes have data services: snapshots, clones, limits and the trash. Roots can have layers.
+    pub const SERVICES: Self = Self(5);
     /// The highest level that this release supports.
-    pub const MAX: Self = Self::SECURITY;
+    pub const MAX: Self = Self::SERVICES;
 }
 
 impl fmt::Display for Level {
@@ -111,6 +113,7 @@ impl Command {
             Self::Security(_) => Level::SECURITY,
             Self::SetFabricEndpoints { .. } => Level::SECURITY,
             Self::Secret(_) => Level::SECURITY,
+            Self::Service(_) => Level::SERVICES,
         }
     }
 

@@ -12,6 +12,7 @@
 //! - [`report`]: what agents tell the leader outside the log; [`health`], [`capacity`]: what operators are told;
 //! - [`recovery`]: noticing that the state is older than the drives, and restoring it from them;
 //! - [`security`]: who may call a secure cluster, and what each role may do;
+//! - [`services`]: snapshots, clones, limits and the trash;
 //! - [`events`]: the cluster's recent history;
 //! - [`reserve`]: the space that host writes never get;
 //! - [`invariants`]: what is true after every command, each as one function;
@@ -44,6 +45,7 @@ pub mod salvage;
 pub mod scrub;
 pub mod secrets;
 pub mod security;
+pub mod services;
 pub mod space;
 pub mod subsystems;
 
@@ -294,6 +296,7 @@ impl ClusterState {
             Command::Security(command) => self.change_security(command),
             Command::SetFabricEndpoints { by, endpoints } => self.set_fabric_endpoints(by, endpoints),
             Command::Secret(command) => self.change_secrets(command),
+            Command::Service(command) => self.change_services(command),
             Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }
     }

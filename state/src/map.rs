@@ -22,6 +22,7 @@ use crate::recovery::Outdated;
 use crate::salvage::SalvageState;
 use crate::scrub::ScrubState;
 use crate::security::Summary;
+use crate::services::Services;
 
 pub use weft_placement::{Domain, DomainLevel, DriveClass, Home};
 
@@ -60,6 +61,9 @@ pub struct ClusterMap {
     /// The hosts and external targets that have secrets. The secrets are not in the map.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<crate::secrets::Holder, crate::secrets::SecretStatus>,
+    /// The ID of the key that is to wrap the keys of all encrypted volumes. Level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_key: Option<String>,
 }
 
 impl Default for ClusterMap {
@@ -78,6 +82,7 @@ impl Default for ClusterMap {
             outdated: None,
             security: Summary::default(),
             secrets: BTreeMap::new(),
+            cluster_key: None,
         }
     }
 }
@@ -394,6 +399,13 @@ pub struct Pool {
     pub classes: BTreeSet<DriveClass>,
     /// Little is left of what host writes may use: owners compact ahead of need, each for all of them.
     pub tight: bool,
+    /// For how long a deleted volume stays in the trash, in seconds. Level 5.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub trash_seconds: u64,
+}
+
+fn is_zero(value: &u64) -> bool {
+    *value == 0
 }
 
 /// A volume: what hosts see, and who owns it.
@@ -444,6 +456,9 @@ pub struct Volume {
     /// What an operator has given up of it.
     #[serde(default, skip_serializing_if = "SalvageState::is_unused")]
     pub salvage: SalvageState,
+    /// Its snapshots, base and limits. Level 5.
+    #[serde(default, skip_serializing_if = "Services::is_unused")]
+    pub services: Services,
 }
 
 /// Which nodes present a volume.

@@ -40,6 +40,7 @@ impl ClusterState {
                 domain,
                 classes,
                 tight: false,
+                trash_seconds: 0,
             },
         );
         self.map_changed();

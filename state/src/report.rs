@@ -55,6 +55,9 @@ pub struct AgentReport {
     /// For volumes of any owner: the present epoch, and the commands that hosts have sent to this node in it.
     #[serde(default)]
     pub host_commands: BTreeMap<VolumeId, (Epoch, u64)>,
+    /// The cluster keys that volumes need and this agent does not have.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub missing_keys: BTreeSet<String>,
 }
 
 /// Fills each volume's [`VolumeReport::commands_by_node`] from the reports of all nodes. An owner cannot tell the nodes
@@ -92,6 +95,7 @@ impl AgentReport {
     #[must_use]
     pub fn new(incarnation: IncarnationId) -> Self {
         Self {
+            missing_keys: BTreeSet::new(),
             incarnation,
             drives: DriveObservations::default(),
             volumes: BTreeMap::new(),
@@ -158,6 +162,10 @@ pub struct VolumeReport {
     pub allocated_bytes: u64,
     /// Whether it has refused a write with Capacity Exceeded in the last few seconds.
     pub out_of_space: bool,
+    /// It is encrypted, and the owner lacks its key.
+    pub is_locked: bool,
+    /// Commands that have waited for a limit or for their share, in this epoch.
+    pub delayed_commands: u64,
 }
 
 /// Host I/O, measured at the volumes' owners.

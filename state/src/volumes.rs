@@ -95,6 +95,7 @@ impl ClusterState {
                 geometry_since: None,
                 scrub: ScrubState::default(),
                 salvage: Default::default(),
+                services: Default::default(),
             },
         );
         self.layouts.insert(id, VolumeLayout::default());
@@ -136,6 +137,11 @@ impl ClusterState {
     }
 
     pub(super) fn delete_volume(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
+        if let Ok(volume) = self.volume(id) {
+            self.map
+                .check_no_clones(id, None, &format!("volume {}", volume.name))?;
+            self.abort_snapshots_of(id);
+        }
         let Some(volume) = self.map.volumes.get_mut(&id) else {
             return self.absent_volume(id);
         };
@@ -181,12 +187,18 @@ impl ClusterState {
         Ok(Reply::Applied)
     }
 
-    pub(super) fn allow_host(&mut self, id: VolumeId, host: Nqn) -> Result<Reply, Refusal> {
-        // Released clients send what was typed. Such a name would never match a host's.
+    /// Released clients send what was typed. Such a name would never match a host's.
+    pub(super) fn check_host(&self, host: &Nqn) -> Result<(), Refusal> {
         if self.map.level >= Level::RECOVERY && host.to_string() != host.as_str() {
             let reason = format!("`{host}` has a control character or ends with white space; remove that");
             return Err(invalid("host NQN", &reason));
         }
+        Ok(())
+    }
+
+    pub(super) fn allow_host(&mut self, id: VolumeId, host: Nqn) -> Result<Reply, Refusal> {
+        self.check_host(&host)?;
+        self.check_usable(id)?;
         if !self.volume_mut(id)?.allowed_hosts.insert(host) {
             return Ok(Reply::Unchanged);
         }

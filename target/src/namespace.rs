@@ -75,6 +75,7 @@ pub(crate) struct Namespace {
     /// Whether it accepts fused Compare and Write.
     pub(crate) offers_fused: bool,
     pub(crate) fused: crate::fused::FusedGate,
+    pub(crate) is_write_protected: Cell<bool>,
 }
 
 /// A namespace as one association has it open.

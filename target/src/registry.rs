@@ -366,6 +366,7 @@ impl Registry {
             offers_fused: self.config().fused_per_association || matches!(source, Source::Reserved(_)),
             source,
             fused: Default::default(),
+            is_write_protected: Cell::new(false),
         };
         subsystem.namespaces.borrow_mut().insert(nsid, Rc::new(namespace));
         self.namespace_event(&subsystem, nsid);
@@ -402,6 +403,19 @@ impl Registry {
     pub fn namespace_resized(&self, subnqn: &Nqn, nsid: u32) -> Result<(), RegistryError> {
         let subsystem = self.expect_subsystem(subnqn)?;
         self.expect_namespace(&subsystem, nsid)?;
+        self.namespace_event(&subsystem, nsid);
+        Ok(())
+    }
+
+    /// Says that a namespace's device refuses writes, so that hosts use it read-only.
+    ///
+    /// # Errors
+    /// [`RegistryError`].
+    pub fn set_write_protected(&self, subnqn: &Nqn, nsid: u32) -> Result<(), RegistryError> {
+        let subsystem = self.expect_subsystem(subnqn)?;
+        self.expect_namespace(&subsystem, nsid)?
+            .is_write_protected
+            .set(true);
         self.namespace_event(&subsystem, nsid);
         Ok(())
     }

@@ -130,6 +130,7 @@ impl Ownership {
             if let Some(description) = describe(&self.map(), &found) {
                 attempt.describe(description);
             }
+            self.prepare_services(&attempt, &found);
             salvage.iter().for_each(|order| attempt.salvage(order.clone()));
             *opening.borrow_mut() = Some(attempt.clone());
             self.healer.track_writes(attempt.clone());
@@ -160,6 +161,7 @@ impl Ownership {
                     | VolumeError::UnknownBand { .. }
                     | VolumeError::BlockLost { .. }
                     | VolumeError::UnknownStripeVersion { .. }
+                    | VolumeError::NoSuchSnapshot { .. }
                     | VolumeError::Map(_)),
                 ) if !attempt.has_written() => {
                     tracing::error!(

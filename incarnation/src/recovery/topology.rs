@@ -289,5 +289,6 @@ fn default_pool() -> Pool {
         domain: DomainLevel::Node,
         classes: DriveClass::ALL.into(),
         tight: false,
+        trash_seconds: 0,
     }
 }

@@ -11,6 +11,7 @@ use crate::map::{
     ClusterMap, Drive, DriveCondition, DriveHome, DriveState, Node, NodeState, Origin, Phase, Pool,
     Presentation, Volume,
 };
+use crate::services::{Services, format_interval};
 
 /// Returns the events of one command. Nodes come first, so that a failure precedes the takeovers that it causes.
 pub(super) fn between(before: &ClusterMap, after: &ClusterMap, stamp: &Stamp, head: &mut Head) -> Vec<Draft> {
@@ -133,6 +134,16 @@ impl Changes<'_> {
             rebalance_data,
             rebalance_owners
         );
+        if let Some(id) = after
+            .cluster_key
+            .as_ref()
+            .filter(|_| before.cluster_key != after.cluster_key)
+        {
+            cluster.add(
+                "cluster_key_changed",
+                format!("wraps the keys of its volumes with key {id}"),
+            );
+        }
         if before.constants != after.constants {
             cluster.add("settings_changed", "changed a constant of space accounting");
         }
@@ -255,7 +266,9 @@ impl Changes<'_> {
         let mut pool = self.subject("pool", &named.name);
         match (old, new) {
             (Some(old), Some(new)) => {
-                pool.compare("pool_changed", "its geometry", old.geometry, new.geometry)
+                pool.compare("pool_changed", "its geometry", old.geometry, new.geometry);
+                let [from, to] = [old, new].map(|pool| format_interval(pool.trash_seconds));
+                pool.compare("pool_changed", "its trash period", from, to);
             }
             (None, _) => pool.add("pool_created", format!("was created with {}", named.geometry)),
             (_, None) => pool.add("pool_deleted", "was deleted"),
@@ -267,16 +280,23 @@ impl Changes<'_> {
         let exists = |volume: &&Volume| !matches!(volume.phase, Phase::Deleting { .. });
         let (old, new) = (old.filter(exists), new.filter(exists));
         let Some(named) = new.or(old) else { return };
-        let mut volume = self.subject("volume", &named.name);
+        // A volume goes to the trash under the name by which it is known.
+        let trashed = named.services.trashed.as_ref();
+        let former = trashed.filter(|_| old.is_some_and(|old| old.services.trashed.is_none()));
+        let mut volume = self.subject("volume", former.map_or(&named.name, |trashed| &trashed.name));
         let shape = format!("{}, {}", size(named.size_bytes), named.geometry);
         let (old, new) = match (old, new) {
             (Some(old), Some(new)) => (old, new),
-            (None, _) => return volume.add("volume_created", format!("was created ({shape})")),
+            (None, _) => {
+                volume.add("volume_created", format!("was created ({shape})"));
+                return volume.services(map, &Services::default(), &named.services);
+            }
             (_, None) => return volume.add("volume_deleted", format!("was deleted ({shape})")),
         };
         volume.settings(map, old, new);
         volume.owner(map, old, new, head);
         volume.scrub(old, new);
+        volume.services(map, &old.services, &new.services);
         if let Some((kind, predicate)) = super::salvage::change(map, &old.salvage, &new.salvage) {
             volume.add(kind, predicate);
         }
@@ -288,8 +308,16 @@ impl Changes<'_> {
 }
 
 impl Subject<'_> {
+    fn services(&mut self, map: &ClusterMap, old: &Services, new: &Services) {
+        for (kind, predicate) in super::services::changes(map, old, new) {
+            self.add(kind, predicate);
+        }
+    }
+
     fn settings(&mut self, map: &ClusterMap, old: &Volume, new: &Volume) {
-        self.compare("volume_renamed", "its name", &old.name, &new.name);
+        if old.services.trashed == new.services.trashed {
+            self.compare("volume_renamed", "its name", &old.name, &new.name);
+        }
         self.compare(
             "volume_resized",
             "its size",
@@ -349,6 +377,8 @@ impl Subject<'_> {
             (cause.label(), why)
         } else if new.salvage.ordered().is_some() {
             ("salvage", "it is being salvaged".to_owned())
+        } else if new.services.pending_revert().is_some() {
+            ("revert", "it is being reverted".to_owned())
         } else if old.geometry != new.geometry {
             ("reencode", format!("it is re-encoded to {}", new.geometry))
         } else {

@@ -104,6 +104,8 @@ codes! {
     MetadataOutdated = "metadata_outdated", "the metadata is older than the drives, so no volume is served; newer data was found on";
     VolumeLost = "volume_lost", "volumes with lost data";
     VolumeUnavailable = "volume_unavailable", "unavailable volumes";
+    VolumeLocked = "volume_locked", "encrypted volumes whose owner lacks the key";
+    BaseUnavailable = "base_unavailable", "clones that cannot read their base";
     DataDamaged = "data_damaged", "volumes with damage that could not be repaired";
     BlocksLost = "blocks_lost", "salvaged volumes with blocks that read as errors";
     SecretLost = "secret_lost", "hosts and external targets whose secrets were lost in a recovery";
@@ -138,6 +140,8 @@ codes! {
     PoolGeometry = "pool_geometry", "pools whose default erasure code does not fit";
     QuarantineLarge = "quarantine_large", "pools with much space in quarantine";
     ScrubOverdue = "scrub_overdue", "volumes whose scrub is overdue";
+    KeyMissing = "key_missing", "nodes that lack a cluster key, and could not serve an encrypted volume";
+    ScheduleStalled = "schedule_stalled", "volumes whose schedule takes no snapshots";
     ClusterOpen = "cluster_open", "anybody who reaches these nodes can read and delete all data";
     SecurityUnfinished = "security_unfinished", "the cluster is still open, because it waits for these nodes";
     CertificateExpiring = "certificate_expiring", "nodes whose certificate expires soon";

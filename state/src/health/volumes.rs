@@ -142,9 +142,14 @@ impl Assessed<'_> {
         let mut status = VolumeStatus {
             health: self.redundancy.health,
             failures_to_spare: self.redundancy.failures_to_spare,
+            is_locked: self.report.is_some_and(|report| report.is_locked),
             ..VolumeStatus::default()
         };
-        if self.is_unserved || self.report.is_some_and(|report| !report.leased) {
+        if self.is_unserved
+            || self
+                .report
+                .is_some_and(|report| !report.leased || report.is_locked)
+        {
             status.health = status.health.max(VolumeHealth::Unavailable);
             status.failures_to_spare = 0;
         }
@@ -195,6 +200,17 @@ impl Assessed<'_> {
             VolumeHealth::Unavailable if self.redundancy.health == VolumeHealth::Unavailable => {
                 let action = format!("bring back {drives}; do not erase, replace or remove them");
                 (Code::VolumeUnavailable, Severity::Error, action)
+            }
+            VolumeHealth::Unavailable if self.report.is_some_and(|report| report.is_locked) => {
+                let key = self
+                    .volume
+                    .services
+                    .key
+                    .as_ref()
+                    .map_or("", |key| &key.cluster_key);
+                detail = format!("needs key {key}");
+                let action = "add that key to the owner's key file or key service; `weft key status` says what it found";
+                (Code::VolumeLocked, Severity::Error, action.to_owned())
             }
             VolumeHealth::Unavailable => {
                 let owner = self.volume.phase.owner();

@@ -4,6 +4,7 @@
 //! - An absent drive is marked out after a delay that depends on the redundancy left, and in again when it returns.
 //! - A drive beyond its error budget is drained, once the pool can do without it.
 //! - A volume gets a scrub pass in time to finish within the period.
+//! - Schedules and the trash are [due](ClusterMap::due_services) by the same clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -56,7 +57,10 @@ impl DrivePolicy {
             }
         }
         let commands = commands.into_iter().map(Command::Heal);
-        commands.chain(start_scrubs(unix_now, map)).collect()
+        commands
+            .chain(start_scrubs(unix_now, map))
+            .chain(map.due_services(unix_now))
+            .collect()
     }
 
     fn update_conditions(&mut self, now: Duration, map: &ClusterMap, reports: &Reports) -> Vec<HealCommand> {

@@ -82,6 +82,7 @@ fn volume(map: &mut ClusterMap, id: u64, owner: Option<u32>) -> VolumeId {
             geometry_since: None,
             scrub: Default::default(),
             salvage: Default::default(),
+            services: Default::default(),
         },
     );
     volume

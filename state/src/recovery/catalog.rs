@@ -12,6 +12,7 @@ use crate::constants::Constants;
 use crate::healing::Policy;
 use crate::map::{Cluster, ClusterMap, DriveClass, DriveHome, DriveState, Phase, Pool, Volume};
 use crate::secrets::{Holder, Requirement};
+use crate::services::Services;
 
 /// The part of the map that describes the cluster and seldom changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,13 +151,25 @@ pub struct VolumeRecord {
     /// The allowed hosts that have to authenticate, for a recovery that finds no catalog.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub authentication: BTreeMap<Holder, Requirement>,
+    #[serde(default, skip_serializing_if = "Services::is_unused")]
+    pub services: Services,
 }
 
 impl VolumeRecord {
     /// Returns the record of `volume`, with what `map` requires of its hosts.
     #[must_use]
     pub fn in_map(map: &ClusterMap, volume: &Volume) -> Self {
-        let hosts = volume.allowed_hosts.iter().cloned().map(Holder::Host);
+        let readers = volume
+            .services
+            .snapshots
+            .values()
+            .flat_map(|snapshot| &snapshot.allowed_hosts);
+        let hosts = volume
+            .allowed_hosts
+            .iter()
+            .chain(readers)
+            .cloned()
+            .map(Holder::Host);
         Self {
             authentication: requirements(map, hosts),
             ..Self::of(volume)
@@ -173,6 +186,7 @@ impl VolumeRecord {
             pool: volume.pool,
             allowed_hosts: volume.allowed_hosts.clone(),
             authentication: BTreeMap::new(),
+            services: volume.services.for_root(),
         }
     }
 }

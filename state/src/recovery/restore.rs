@@ -207,7 +207,13 @@ impl ClusterState {
             geometry_since: Some(epoch),
             scrub: ScrubState::default(),
             salvage: Default::default(),
+            services: record.services,
         };
+        if let Some(key) = &volume.services.key {
+            self.map
+                .cluster_key
+                .get_or_insert_with(|| key.cluster_key.clone());
+        }
         self.map.volumes.insert(id, volume);
         *self.layout_mut(id) = VolumeLayout {
             root: Some(restored.root),

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use weft_proto::id::{DriveId, Epoch, HostId, IncarnationId, NodeId, PoolId, VolumeId};
 
 use super::{Role, SecurityCommand};
-use crate::command::DriveCommand;
+use crate::command::{DriveCommand, NewVolume};
 use crate::healing::HealCommand;
 use crate::map::DriveHome;
 use crate::recovery::RecoveryCommand;
 use crate::salvage::SalvageCommand;
+use crate::services::{Acts, ServiceCommand};
 use crate::{ClusterMap, Command};
 
 impl ClusterMap {
@@ -68,6 +69,9 @@ impl ClusterMap {
             Command::PublishRoot { update } | Command::FinishTakeover { update, .. } => {
                 owns(&update.volume, &update.epoch)
             }
+            Command::Service(command) => {
+                matches!(command.acts(), Acts::AsOwner(volume, epoch) if owns(&volume, &epoch))
+            }
             Command::RequestMove { volume, .. } => {
                 let volume = self.volumes.get(volume);
                 volume.is_none_or(|volume| owns(&volume.id, &volume.epoch))
@@ -103,14 +107,30 @@ impl ClusterMap {
     }
 
     fn is_volume_command_in(&self, pools: &BTreeSet<PoolId>, command: &Command) -> bool {
+        let may_create = |volume: &NewVolume| {
+            // Another name would let it take the place of a subsystem that is not its own.
+            let own = self
+                .cluster
+                .as_ref()
+                .map(|cluster| format!("nqn.2026-11.io.weft:{}:volume:{}", cluster.id, volume.name));
+            pools.contains(&volume.pool) && Some(volume.subnqn.as_str()) == own.as_deref()
+        };
+        let is_own = |volume: &VolumeId| {
+            let known = self.volumes.get(volume);
+            // An ID above all that exist could be that of a volume which is being created.
+            let is_deleted = || {
+                self.volumes
+                    .last_key_value()
+                    .is_some_and(|(last, _)| volume < last)
+            };
+            known.map_or_else(is_deleted, |volume| pools.contains(&volume.pool))
+        };
         match command {
-            Command::CreateVolume(volume) => {
-                // Another name would let it take the place of a subsystem that is not its own.
-                let own = self
-                    .cluster
-                    .as_ref()
-                    .map(|cluster| format!("nqn.2026-11.io.weft:{}:volume:{}", cluster.id, volume.name));
-                pools.contains(&volume.pool) && Some(volume.subnqn.as_str()) == own.as_deref()
+            Command::CreateVolume(volume) => may_create(volume),
+            Command::Service(ServiceCommand::CreateEncrypted { new, .. }) => may_create(new),
+            Command::Service(ServiceCommand::Clone { volume, new, .. }) => is_own(volume) && may_create(new),
+            Command::Service(command) => {
+                matches!(command.acts(), Acts::OnVolumes(volumes) if volumes.iter().all(is_own))
             }
             Command::ResizeVolume { volume, .. }
             | Command::RenameVolume { volume, .. }
@@ -119,16 +139,7 @@ impl ClusterMap {
             | Command::DisallowHost { volume, .. }
             | Command::SetPresentation { volume, .. }
             | Command::RequestMove { volume, .. }
-            | Command::SetPin { volume, .. } => {
-                let known = self.volumes.get(volume);
-                // An ID above all that exist could be that of a volume which is being created.
-                let is_deleted = || {
-                    self.volumes
-                        .last_key_value()
-                        .is_some_and(|(last, _)| volume < last)
-                };
-                known.map_or_else(is_deleted, |volume| pools.contains(&volume.pool))
-            }
+            | Command::SetPin { volume, .. } => is_own(volume),
             _ => false,
         }
     }
@@ -172,6 +183,9 @@ impl Command {
 
 /// Whether `command` is one that operators send. Those of agents and of the leader are not.
 fn is_administrators(command: &Command) -> bool {
+    if let Command::Service(command) = command {
+        return !matches!(command.acts(), Acts::AsOwner(..));
+    }
     matches!(
         command,
         Command::SetSettings(_)

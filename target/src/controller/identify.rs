@@ -191,6 +191,7 @@ fn identify_namespace(open: &OpenNamespace) -> IdentifyNamespace {
     data.nuse = info.blocks.into();
     data.lbaf[0].lbads = info.block_bytes.ilog2() as u8;
     data.nmic = 1;
+    data.nsattr = open.namespace.is_write_protected.get().into();
     data.rescap = reservation_capabilities(open);
     // Write Zeroes can deallocate; what deallocated blocks read as is the device's.
     data.dlfeat = 1 << 3 | u8::from(info.deallocated_reads_zero);
@@ -213,6 +214,7 @@ fn identify_namespace(open: &OpenNamespace) -> IdentifyNamespace {
 fn identify_namespace_independent(open: &OpenNamespace) -> IdentifyNamespaceIndependent {
     let mut data = IdentifyNamespaceIndependent::new_zeroed();
     data.nmic = 1;
+    data.nsattr = open.namespace.is_write_protected.get().into();
     data.rescap = reservation_capabilities(open);
     data.anagrpid = open.namespace.ana_group.into();
     data.nstat = 1;

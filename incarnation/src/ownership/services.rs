@@ -1,0 +1,316 @@
+//! Carries out what the map asks of a served volume: snapshots, flattening, and its key (`docs/design/snapshots.md`).
+//!
+//! Each duty is a task that lives as long as the engine serves. None is ever cancelled, since it may be in a checkpoint.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, LocalBoxFuture, join, select};
+use weft_block::{BlockError, Io};
+use weft_buffer::Bytes;
+use weft_proto::deliberate::{Bug, planted};
+use weft_proto::id::{SnapshotId, VolumeId};
+use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
+use weft_state::ClusterMap;
+use weft_state::map::{Owner, Volume};
+use weft_state::services::{self, ServiceCommand, Snapshot, SnapshotState, WrappedKey};
+use weft_volume::engine::{Engine, Opening};
+use weft_volume::map::Changes;
+use weft_volume::seams::{Base, Cipher};
+
+use super::{Ownership, describe};
+use crate::published::Subscriber;
+
+/// Longest time for which a volume's writes wait for the rest of its group.
+const HOLD_MAX: Duration = Duration::from_secs(1);
+
+/// Pause before work that has failed is tried again.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Pause between two looks for a key that is missing. Hosts are waiting.
+const KEY_RETRY: Duration = Duration::from_millis(100);
+
+/// What volumes need from outside their owner: other volumes' snapshots, and cluster keys. No call waits.
+pub trait Resources {
+    /// Returns the way to a clone's base, unless that does not exist.
+    fn base(&self, base: &services::Base) -> Option<Rc<dyn Base>>;
+    /// Returns the cipher of an encrypted volume, if its cluster key is at hand.
+    fn cipher(&self, volume: &Volume) -> Option<Rc<dyn Cipher>>;
+    /// Wraps a volume's key with another cluster key, if both are at hand.
+    fn rewrap(&self, volume: &Volume, cluster_key: &str) -> Option<WrappedKey>;
+}
+
+/// One epoch of one volume.
+#[derive(Clone)]
+struct Served {
+    ownership: Rc<Ownership>,
+    volume: VolumeId,
+    owner: Owner,
+    engine: Engine,
+}
+
+impl Ownership {
+    /// Tells a volume that is about to open of its base, its encryption and a revert.
+    pub(super) fn prepare_services(&self, opening: &Opening, volume: &Volume) {
+        let services = &volume.services;
+        if let Some(base) = &services.base {
+            let reached = self.parts.resources.base(base);
+            opening.set_base(reached.unwrap_or_else(|| Rc::new(Missing(base.size_bytes))));
+        }
+        if services.key.is_some() {
+            opening.encrypt();
+        }
+        if let Some(revert) = services.pending_revert() {
+            opening.revert(revert.request, revert.snapshot);
+        }
+    }
+
+    /// Unlocks a volume that has been opened, if its key is at hand, and starts its duties.
+    pub(super) fn start_services(self: &Rc<Self>, volume: VolumeId, owner: Owner, engine: &Engine) {
+        let served = Served {
+            ownership: Rc::clone(self),
+            volume,
+            owner,
+            engine: engine.clone(),
+        };
+        if let Some(found) = served.found(&self.map()) {
+            served.unlock(found);
+        }
+        self.spawn(served.clone().follow_snapshots());
+        self.spawn(served.clone().follow_base());
+        self.spawn(served.follow_key());
+    }
+}
+
+/// A base of this size that a recovery has not found. Its blocks are lost.
+struct Missing(u64);
+
+impl Base for Missing {
+    fn blocks(&self) -> u64 {
+        self.0 / BLOCK_BYTES as u64
+    }
+
+    fn read(&self, range: LbaRange) -> Io<Bytes> {
+        Io::ready(Err(BlockError::Unrecovered { start: range.start }))
+    }
+
+    fn allocated(&self, _: Lba) -> LocalBoxFuture<'static, Option<Changes>> {
+        Box::pin(std::future::ready(None))
+    }
+}
+
+impl Served {
+    /// Returns the volume if `map` has a say over this epoch.
+    fn found<'a>(&self, map: &'a ClusterMap) -> Option<&'a Volume> {
+        let found = map.volumes.get(&self.volume).filter(|_| map.outdated.is_none());
+        found.filter(|found| found.phase.owner() == Some(self.owner))
+    }
+
+    /// Waits for a map that has not been looked at. Returns `None` once the engine no longer serves.
+    async fn next_map(&self, maps: &mut Subscriber<Arc<ClusterMap>>) -> Option<Arc<ClusterMap>> {
+        select(pin!(maps.changed()), pin!(self.engine.ended())).await;
+        self.engine.is_serving().then(|| maps.borrow_and_update().clone())
+    }
+
+    /// Lets the next root record the volume as `map` has it.
+    fn describe(&self, map: &ClusterMap, found: &Volume) {
+        if let Some(description) = describe(map, found) {
+            self.engine.describe(description);
+        }
+    }
+
+    async fn propose(&self, command: ServiceCommand) {
+        if let Err(refusal) = self.ownership.propose(command.into()).await {
+            tracing::debug!(volume = %self.volume, %refusal, "the metadata service refused the owner's report");
+        }
+    }
+
+    async fn follow_snapshots(self) {
+        let (volume, epoch) = (self.volume, self.owner.epoch);
+        let mut maps = self.ownership.parts.map.subscribe();
+        // The map may lag behind this task's own reports.
+        let mut handled: BTreeSet<SnapshotId> = BTreeSet::new();
+        while let Some(map) = self.next_map(&mut maps).await {
+            let Some(found) = self.found(&map) else { continue };
+            let (services, known) = (&found.services, self.engine.snapshots());
+            let mut deleted = known
+                .keys()
+                .filter(|id| !services.snapshots.contains_key(id))
+                .peekable();
+            if deleted.peek().is_some() {
+                // No root may record a snapshot that its layers lack.
+                self.describe(&map, found);
+                deleted.for_each(|id| self.engine.delete_snapshot(*id));
+            }
+            let request = self.engine.reverted();
+            if services
+                .pending_revert()
+                .is_some_and(|revert| revert.request == request)
+            {
+                self.propose(ServiceCommand::ConfirmRevert {
+                    volume,
+                    epoch,
+                    request,
+                })
+                .await;
+            }
+            handled.retain(|id| services.snapshots.contains_key(id));
+            for (id, snapshot) in &services.snapshots {
+                let is_open = !matches!(snapshot.state, SnapshotState::Confirmed | SnapshotState::Ready);
+                if is_open && handled.insert(*id) {
+                    let is_taken = known.contains_key(id) || self.take(*id, snapshot).await;
+                    let snapshot = *id;
+                    match is_taken {
+                        true => {
+                            self.propose(ServiceCommand::ConfirmSnapshot {
+                                volume,
+                                epoch,
+                                snapshot,
+                            })
+                            .await
+                        }
+                        // The next owner decides.
+                        false if !self.engine.is_serving() => return,
+                        false => {
+                            self.propose(ServiceCommand::AbortSnapshot {
+                                volume,
+                                epoch,
+                                snapshot,
+                            })
+                            .await
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Takes a snapshot that the engine does not have. Returns whether a root names it.
+    async fn take(&self, id: SnapshotId, snapshot: &Snapshot) -> bool {
+        let is_wanted = || self.state_of(&self.ownership.map(), id).is_some();
+        // An earlier owner has cut it, and that point has passed.
+        if snapshot.state != SnapshotState::Requested || !is_wanted() {
+            return false;
+        }
+        let map = self.ownership.map();
+        self.found(&map)
+            .into_iter()
+            .for_each(|found| self.describe(&map, found));
+        if self.engine.cut_snapshot(id).is_err() || snapshot.group.is_some() && !self.hold_for_group(id).await
+        {
+            return false;
+        }
+        while self.engine.is_serving() && is_wanted() {
+            match self.engine.complete_snapshot(id).await {
+                Ok(()) => return true,
+                Err(error) => tracing::warn!(volume = %self.volume, %error, "cannot complete a snapshot yet"),
+            }
+            self.ownership.sleep(RETRY).await;
+        }
+        false
+    }
+
+    fn state_of(&self, map: &ClusterMap, id: SnapshotId) -> Option<SnapshotState> {
+        Some(self.found(map)?.services.snapshots.get(&id)?.state)
+    }
+
+    /// Holds writes back from the cut, which has just been made, until the whole group is cut. Returns whether that was in
+    /// time.
+    async fn hold_for_group(&self, snapshot: SnapshotId) -> bool {
+        let (volume, epoch) = (self.volume, self.owner.epoch);
+        let _hold = (!planted(Bug::GroupDoesNotHold)).then(|| self.engine.hold_writes());
+        let is_cut = async {
+            let mut maps = self.ownership.parts.map.subscribe();
+            while let Some(map) = self.next_map(&mut maps).await {
+                match self.state_of(&map, snapshot) {
+                    Some(SnapshotState::Requested | SnapshotState::Held(_)) => {}
+                    state => return state == Some(SnapshotState::Cut),
+                }
+            }
+            false
+        };
+        let reported = self.propose(ServiceCommand::HoldSnapshot {
+            volume,
+            epoch,
+            snapshot,
+        });
+        match select(pin!(join(reported, is_cut)), pin!(self.ownership.sleep(HOLD_MAX))).await {
+            Either::Left((((), is_cut), _)) => is_cut,
+            Either::Right(_) => false,
+        }
+    }
+
+    async fn follow_base(self) {
+        let (volume, epoch) = (self.volume, self.owner.epoch);
+        let mut maps = self.ownership.parts.map.subscribe();
+        while let Some(map) = self.next_map(&mut maps).await {
+            match self.found(&map).map(|found| found.services.base) {
+                Some(None) => return,
+                Some(Some(base)) if base.is_flattening => break,
+                _ => {}
+            }
+        }
+        let mut logged = None;
+        while self.engine.is_serving() {
+            match self.engine.flatten().await {
+                Ok(()) => {
+                    return self
+                        .propose(ServiceCommand::ConfirmFlatten { volume, epoch })
+                        .await;
+                }
+                Err(error) if logged.as_ref() != Some(&error) && self.engine.is_serving() => {
+                    tracing::warn!(%volume, %error, "cannot flatten the clone yet");
+                    logged = Some(error);
+                }
+                Err(_) => {}
+            }
+            self.ownership.sleep(RETRY).await;
+        }
+    }
+
+    fn unlock(&self, found: &Volume) {
+        if self.engine.is_locked()
+            && let Some(cipher) = self.ownership.parts.resources.cipher(found)
+        {
+            self.engine.unlock(cipher);
+        }
+    }
+
+    async fn follow_key(self) {
+        let (volume, epoch) = (self.volume, self.owner.epoch);
+        let mut maps = self.ownership.parts.map.subscribe();
+        while self.engine.is_serving() {
+            let map = maps.borrow_and_update().clone();
+            let mut is_waiting = false;
+            if let Some(found) = self.found(&map) {
+                let Some(key) = found.services.key.clone() else {
+                    return;
+                };
+                self.unlock(found);
+                is_waiting = self.engine.is_locked();
+                if found.services.previous_cluster_key.is_some() {
+                    self.describe(&map, found);
+                    match self.engine.checkpoint().await {
+                        Ok(()) => {
+                            self.propose(ServiceCommand::ConfirmKey { volume, epoch, key })
+                                .await
+                        }
+                        Err(_) => is_waiting = true,
+                    }
+                } else if let Some(current) = map.cluster_key.as_ref().filter(|id| **id != key.cluster_key) {
+                    match self.ownership.parts.resources.rewrap(found, current) {
+                        Some(key) => self.propose(ServiceCommand::Rewrap { volume, epoch, key }).await,
+                        None => is_waiting = true,
+                    }
+                }
+            }
+            match is_waiting {
+                true => self.ownership.sleep(KEY_RETRY).await,
+                false => drop(self.next_map(&mut maps).await),
+            }
+        }
+    }
+}

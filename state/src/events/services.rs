@@ -1,0 +1,97 @@
+//! The events of snapshots, clones, limits and the trash. Those of scheduled snapshots would crowd out all others.
+
+use crate::ClusterMap;
+use crate::services::{Services, Snapshot, format_interval};
+
+/// Returns the kind and the predicate of each event that leads from `old` to `new`.
+pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(&'static str, String)> {
+    let mut events = Vec::new();
+    let is_recorded = |snapshot: &Snapshot| snapshot.schedule.is_none();
+    for (id, snapshot) in &new.snapshots {
+        let name = &snapshot.name;
+        let Some(before) = old.snapshots.get(id) else {
+            events.extend(
+                is_recorded(snapshot).then(|| ("snapshot_created", format!("has the new snapshot {name}"))),
+            );
+            continue;
+        };
+        for host in snapshot.allowed_hosts.difference(&before.allowed_hosts) {
+            events.push((
+                "host_allowed",
+                format!("now allows host {host} to read snapshot {name}"),
+            ));
+        }
+        for host in before.allowed_hosts.difference(&snapshot.allowed_hosts) {
+            events.push((
+                "host_disallowed",
+                format!("no longer allows host {host} to read snapshot {name}"),
+            ));
+        }
+    }
+    let gone = old
+        .snapshots
+        .iter()
+        .filter(|(id, _)| !new.snapshots.contains_key(id));
+    for (_, snapshot) in gone.filter(|(_, snapshot)| is_recorded(snapshot)) {
+        events.push(match snapshot.is_ready() {
+            true => (
+                "snapshot_deleted",
+                format!("no longer has snapshot {}", snapshot.name),
+            ),
+            false => (
+                "snapshot_aborted",
+                format!("has given up snapshot {}", snapshot.name),
+            ),
+        });
+    }
+    let revert = new.pending_revert().filter(|revert| old.revert != Some(*revert));
+    if let Some(snapshot) = revert.and_then(|revert| new.snapshots.get(&revert.snapshot)) {
+        events.push((
+            "volume_reverted",
+            format!("was reverted to snapshot {}", snapshot.name),
+        ));
+    }
+    let intervals: std::collections::BTreeSet<&u64> =
+        old.schedules.keys().chain(new.schedules.keys()).collect();
+    for every in intervals {
+        let [before, after] =
+            [old, new].map(|services| services.schedules.get(every).map(|found| found.keep));
+        let every = format_interval(*every);
+        match after {
+            _ if before == after => {}
+            Some(keep) => events.push((
+                "schedule_changed",
+                format!("takes a snapshot every {every}, and keeps {keep}"),
+            )),
+            None => events.push((
+                "schedule_changed",
+                format!("no longer takes a snapshot every {every}"),
+            )),
+        }
+    }
+    match (old.base, new.base) {
+        (None, Some(base)) => events.extend(map.base(&base).map(|(volume, snapshot)| {
+            (
+                "volume_cloned",
+                format!("is a clone of {}@{}", volume.name, snapshot.name),
+            )
+        })),
+        (Some(before), Some(after)) if before != after => {
+            events.push(("flatten_started", "is being flattened".into()))
+        }
+        (Some(_), None) => events.push((
+            "flatten_finished",
+            "was flattened, and needs its base no more".into(),
+        )),
+        _ => {}
+    }
+    if old.qos != new.qos {
+        events.push(("volume_changed", format!("now has {}", new.qos)));
+    }
+    match (&old.trashed, &new.trashed) {
+        (None, Some(_)) => events.push(("volume_trashed", "was moved to the trash".into())),
+        (Some(_), None) => events.push(("volume_restored", "was brought back from the trash".into())),
+        _ => {}
+    }
+    events
+}

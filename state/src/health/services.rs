@@ -1,0 +1,104 @@
+//! The checks of clones, keys and schedules.
+
+use std::collections::BTreeMap;
+
+use weft_proto::id::VolumeId;
+
+use super::VolumeStatus;
+use super::check::{Code, Findings, Severity};
+use crate::ClusterMap;
+use crate::redundancy::VolumeHealth;
+use crate::report::Reports;
+use crate::services::format_interval;
+
+/// A schedule may be late by its interval and this much, which covers a failover.
+const SCHEDULE_GRACE_SECONDS: u64 = 60;
+
+/// Makes each clone as weak as the weakest of its bases, and names those that cannot read one.
+pub(super) fn inherit(
+    map: &ClusterMap,
+    volumes: &mut BTreeMap<VolumeId, VolumeStatus>,
+    found: &mut Findings,
+) {
+    // A base is older than its clones, so it has inherited its own base's health by then.
+    for clone in map.existing_volumes() {
+        let Some(base) = clone.services.base else { continue };
+        let source = map.base(&base).map(|(source, _)| source);
+        let (health, spare) = match source.map(|source| volumes.get(&source.id)) {
+            Some(Some(status)) => (status.health, status.failures_to_spare),
+            Some(None) => continue,
+            None => (VolumeHealth::Lost, 0),
+        };
+        if let Some(status) = volumes.get_mut(&clone.id) {
+            status.health = status.health.max(health);
+            status.lacks_base = health >= VolumeHealth::Unavailable;
+            status.failures_to_spare = status.failures_to_spare.min(spare);
+        }
+        if health >= VolumeHealth::Unavailable {
+            let detail = source.map_or("its base was not recovered".to_owned(), |source| {
+                format!("needs {}", source.name)
+            });
+            let action =
+                "bring back the volume that it was cloned from; reads of inherited blocks wait until then";
+            found.add(
+                Code::BaseUnavailable,
+                Severity::Error,
+                &clone.name,
+                &detail,
+                action,
+            );
+        }
+    }
+}
+
+/// Names the nodes that could not unlock a volume that fails over to them.
+pub(super) fn check_keys(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
+    for (node, report) in reports
+        .iter()
+        .filter(|(_, report)| !report.missing_keys.is_empty())
+    {
+        let Some(node) = map.nodes.get(node) else { continue };
+        let keys: Vec<&str> = report.missing_keys.iter().map(String::as_str).collect();
+        let action =
+            "add the key to each node's key file or key service; `weft key status` says what they found";
+        found.add(
+            Code::KeyMissing,
+            Severity::Warning,
+            &node.name,
+            &keys.join(", "),
+            action,
+        );
+    }
+}
+
+/// Names the volumes whose schedule has stopped taking snapshots.
+pub(super) fn check_schedules(map: &ClusterMap, unix_now: u64, found: &mut Findings) {
+    for volume in map
+        .existing_volumes()
+        .filter(|volume| volume.services.trashed.is_none())
+    {
+        let is_full = || map.check_snapshot_room(volume, 1).is_err();
+        let stalled = volume
+            .services
+            .schedules
+            .iter()
+            .find(|(every, schedule)| match schedule.last_at {
+                0 => is_full(),
+                last_at => last_at.saturating_add(2 * **every + SCHEDULE_GRACE_SECONDS) < unix_now,
+            });
+        if let Some((every, _)) = stalled {
+            let action = match is_full() {
+                true => "delete snapshots: the volume or the cluster has as many as it can have",
+                false => "see why the volume does not serve, or its pool is full",
+            };
+            let detail = format!("every {}", format_interval(*every));
+            found.add(
+                Code::ScheduleStalled,
+                Severity::Warning,
+                &volume.name,
+                &detail,
+                action,
+            );
+        }
+    }
+}

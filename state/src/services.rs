@@ -1,0 +1,379 @@
+//! The data services of a volume: snapshots, its base if it is a clone, its key, limits, and the trash. Level 5.
+//!
+//! The state holds what was asked for, and the volume's owner carries it out and confirms it. Nothing here knows where
+//! data lies. `docs/design/snapshots.md`.
+
+mod clones;
+mod keys;
+mod qos;
+mod schedule;
+mod snapshots;
+#[cfg(test)]
+mod tests;
+mod trash;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{Epoch, PoolId, SnapshotId, VolumeId};
+use weft_proto::nqn::Nqn;
+
+pub use clones::{Base, CHAIN_FLATTENED_ABOVE};
+pub use keys::WrappedKey;
+pub use qos::Qos;
+pub use schedule::{Schedule, format_interval};
+pub use snapshots::{
+    GROUP_VOLUMES_MAX, NewSnapshot, Revert, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX, Snapshot, SnapshotState,
+};
+pub use trash::Trashed;
+
+use crate::command::NewVolume;
+use crate::events::Sender;
+use crate::invariants::Violation;
+use crate::map::{Phase, Volume};
+use crate::{ClusterMap, ClusterState, Command, Level, Refusal, Reply};
+
+/// The data services of one volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Services {
+    /// From the oldest to the newest.
+    pub snapshots: BTreeMap<SnapshotId, Snapshot>,
+    /// The number of the last snapshot that was asked for.
+    pub last_snapshot: u64,
+    /// By their interval in seconds.
+    pub schedules: BTreeMap<u64, Schedule>,
+    /// The last revert that was asked for.
+    pub revert: Option<Revert>,
+    /// The snapshot that it is a clone of, until it is flattened.
+    pub base: Option<Base>,
+    /// Its key, if it is encrypted.
+    pub key: Option<WrappedKey>,
+    /// The cluster key that wrapped it before, while its root may still have that wrapping.
+    pub previous_cluster_key: Option<String>,
+    /// Its limits and its weight.
+    pub qos: Qos,
+    /// It was deleted, and can be brought back.
+    pub trashed: Option<Trashed>,
+}
+
+impl Services {
+    /// Whether the volume has never used any of them.
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns them as a root records them. A root does not follow the progress of snapshots: after a
+    /// recovery the owner confirms each snapshot that it finds, and gives up the others.
+    #[must_use]
+    pub fn for_root(&self) -> Self {
+        let mut services = self.clone();
+        services.previous_cluster_key = None;
+        for snapshot in services.snapshots.values_mut() {
+            snapshot.state = SnapshotState::Cut;
+        }
+        services
+    }
+}
+
+/// A change of a volume's data services.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(
+    missing_docs,
+    reason = "fields are documented where their names do not say it all"
+)]
+pub enum ServiceCommand {
+    /// Asks for a snapshot of one volume, or of several at one point.
+    CreateSnapshot(NewSnapshot),
+    /// The owner has cut a snapshot of a group, and holds its volume's writes back.
+    HoldSnapshot {
+        volume: VolumeId,
+        epoch: Epoch,
+        snapshot: SnapshotId,
+    },
+    /// The owner has published a root that names the snapshot.
+    ConfirmSnapshot {
+        volume: VolumeId,
+        epoch: Epoch,
+        snapshot: SnapshotId,
+    },
+    /// The owner cannot take the snapshot. Its whole group is given up.
+    AbortSnapshot {
+        volume: VolumeId,
+        epoch: Epoch,
+        snapshot: SnapshotId,
+    },
+    /// Deletes a snapshot that has no clones.
+    DeleteSnapshot { volume: VolumeId, snapshot: SnapshotId },
+    /// Lets a host read a snapshot, or no longer.
+    SetSnapshotHost {
+        volume: VolumeId,
+        snapshot: SnapshotId,
+        host: Nqn,
+        allowed: bool,
+    },
+    /// Gives a volume without hosts the contents of its snapshot, from its next epoch on.
+    Revert {
+        volume: VolumeId,
+        snapshot: SnapshotId,
+        /// Drawn by the proposer, and not 0.
+        request: u64,
+    },
+    /// The owner has published a root with the revert.
+    ConfirmRevert {
+        volume: VolumeId,
+        epoch: Epoch,
+        request: u64,
+    },
+    /// Sets how many snapshots the schedule of this interval keeps. 0 removes the schedule and leaves its snapshots.
+    SetSchedule {
+        volume: VolumeId,
+        every_seconds: u64,
+        keep: u32,
+    },
+    /// Adds a volume that starts with the contents of a snapshot. Replies [`Reply::Volume`].
+    Clone {
+        volume: VolumeId,
+        snapshot: SnapshotId,
+        new: Box<NewVolume>,
+        /// The clone's own. Required if the snapshot is encrypted.
+        key: Option<WrappedKey>,
+    },
+    /// Adds an encrypted volume. Replies [`Reply::Volume`].
+    CreateEncrypted { new: Box<NewVolume>, key: WrappedKey },
+    /// Has all owners wrap their volumes' keys with this cluster key.
+    SetClusterKey { id: String },
+    /// The owner has wrapped the volume's key with the current cluster key.
+    Rewrap {
+        volume: VolumeId,
+        epoch: Epoch,
+        key: WrappedKey,
+    },
+    /// The owner has published a root with this wrapping.
+    ConfirmKey {
+        volume: VolumeId,
+        epoch: Epoch,
+        key: WrappedKey,
+    },
+    /// Has a clone copy what it reads from its base.
+    Flatten { volume: VolumeId },
+    /// The owner has published a root that needs no base.
+    ConfirmFlatten { volume: VolumeId, epoch: Epoch },
+    /// Replaces a volume's limits and weight.
+    SetQos { volume: VolumeId, qos: Qos },
+    /// Sets for how long a pool keeps the volumes that are deleted from now on.
+    SetTrashPeriod { pool: PoolId, seconds: u64 },
+    /// Moves a volume to the trash, and detaches its hosts.
+    Trash {
+        volume: VolumeId,
+        /// The proposer's clock, in seconds since 1970.
+        at: u64,
+    },
+    /// Brings a volume back from the trash.
+    Restore { volume: VolumeId, name: String },
+    /// Deletes a volume for good, unless it has been brought back.
+    Purge { volume: VolumeId },
+}
+
+impl From<ServiceCommand> for Command {
+    fn from(command: ServiceCommand) -> Self {
+        Self::Service(command)
+    }
+}
+
+/// On whose behalf a [`ServiceCommand`] acts, which decides who may send it.
+pub(crate) enum Acts {
+    AsOwner(VolumeId, Epoch),
+    OnVolumes(Vec<VolumeId>),
+    AsAdministrator,
+}
+
+impl ServiceCommand {
+    pub(crate) fn acts(&self) -> Acts {
+        match self {
+            Self::HoldSnapshot { volume, epoch, .. }
+            | Self::ConfirmSnapshot { volume, epoch, .. }
+            | Self::AbortSnapshot { volume, epoch, .. }
+            | Self::ConfirmRevert { volume, epoch, .. }
+            | Self::Rewrap { volume, epoch, .. }
+            | Self::ConfirmKey { volume, epoch, .. }
+            | Self::ConfirmFlatten { volume, epoch } => Acts::AsOwner(*volume, *epoch),
+            Self::CreateSnapshot(new) => Acts::OnVolumes(new.volumes.keys().copied().collect()),
+            Self::DeleteSnapshot { volume, .. }
+            | Self::SetSnapshotHost { volume, .. }
+            | Self::Revert { volume, .. }
+            | Self::SetSchedule { volume, .. }
+            | Self::Clone { volume, .. }
+            | Self::Flatten { volume }
+            | Self::SetQos { volume, .. }
+            | Self::Trash { volume, .. }
+            | Self::Restore { volume, .. }
+            | Self::Purge { volume } => Acts::OnVolumes(vec![*volume]),
+            Self::SetTrashPeriod { .. } | Self::SetClusterKey { .. } | Self::CreateEncrypted { .. } => {
+                Acts::AsAdministrator
+            }
+        }
+    }
+
+    /// Returns [`Command::sender`].
+    pub(crate) fn sender(&self) -> Option<Sender> {
+        match self {
+            Self::HoldSnapshot { .. }
+            | Self::ConfirmSnapshot { .. }
+            | Self::ConfirmRevert { .. }
+            | Self::Rewrap { .. }
+            | Self::ConfirmKey { .. } => None,
+            Self::CreateSnapshot(new) if new.schedule.is_some() => None,
+            Self::AbortSnapshot { .. } | Self::ConfirmFlatten { .. } => Some(Sender::Cluster),
+            _ => Some(Sender::Operator),
+        }
+    }
+}
+
+impl ClusterState {
+    pub(crate) fn change_services(&mut self, command: ServiceCommand) -> Result<Reply, Refusal> {
+        use ServiceCommand as C;
+        if let Acts::AsOwner(volume, epoch) = command.acts() {
+            self.owner_at(volume, epoch)?;
+        }
+        match command {
+            C::CreateSnapshot(new) => self.create_snapshot(&new),
+            C::HoldSnapshot {
+                volume,
+                epoch,
+                snapshot,
+            } => Ok(self.hold_snapshot(volume, epoch, snapshot)),
+            C::ConfirmSnapshot { volume, snapshot, .. } => Ok(self.confirm_snapshot(volume, snapshot)),
+            C::AbortSnapshot { volume, snapshot, .. } => Ok(self.abort_snapshot(volume, snapshot)),
+            C::DeleteSnapshot { volume, snapshot } => self.delete_snapshot(volume, snapshot),
+            C::SetSnapshotHost {
+                volume,
+                snapshot,
+                host,
+                allowed,
+            } => self.set_snapshot_host(volume, snapshot, host, allowed),
+            C::Revert {
+                volume,
+                snapshot,
+                request,
+            } => self.revert(volume, snapshot, request),
+            C::ConfirmRevert { volume, request, .. } => self.confirm_revert(volume, request),
+            C::SetSchedule {
+                volume,
+                every_seconds,
+                keep,
+            } => self.set_schedule(volume, every_seconds, keep),
+            C::Clone {
+                volume,
+                snapshot,
+                new,
+                key,
+            } => self.create_clone(volume, snapshot, *new, key),
+            C::CreateEncrypted { new, key } => Ok(self.create_with_key(*new, Some(key))?.0),
+            C::SetClusterKey { id } => self.set_cluster_key(id),
+            C::Rewrap { volume, key, .. } => self.rewrap(volume, key),
+            C::ConfirmKey { volume, key, .. } => self.confirm_key(volume, &key),
+            C::Flatten { volume } => self.flatten(volume),
+            C::ConfirmFlatten { volume, .. } => self.confirm_flatten(volume),
+            C::SetQos { volume, qos } => self.set_qos(volume, qos),
+            C::SetTrashPeriod { pool, seconds } => self.set_trash_period(pool, seconds),
+            C::Trash { volume, at } => self.trash(volume, at),
+            C::Restore { volume, name } => self.restore_from_trash(volume, name),
+            C::Purge { volume } => self.purge(volume),
+        }
+    }
+
+    /// Checks that a volume may get a host or a snapshot: it is neither in the trash nor being reverted.
+    pub(crate) fn check_usable(&self, id: VolumeId) -> Result<&Volume, Refusal> {
+        let volume = self.volume(id)?;
+        let name = &volume.name;
+        if volume.services.trashed.is_some() {
+            return Err(conflict(format!(
+                "volume {name} is in the trash; run `weft trash restore {name}` first"
+            )));
+        }
+        if volume.services.pending_revert().is_some() {
+            return Err(conflict(format!(
+                "volume {name} is being reverted; try again when it serves"
+            )));
+        }
+        Ok(volume)
+    }
+}
+
+impl ClusterMap {
+    /// Returns what the leader has to do at `unix_now`: scheduled snapshots, their retention, and the purge of the trash.
+    /// A command that does not take effect is returned again by the next call.
+    #[must_use]
+    pub fn due_services(&self, unix_now: u64) -> Vec<Command> {
+        let commands = self
+            .due_snapshots(unix_now)
+            .into_iter()
+            .chain(self.due_purges(unix_now));
+        commands.map(Command::from).collect()
+    }
+
+    /// Returns the volumes that are not being deleted. Those in the trash are among them.
+    pub fn existing_volumes(&self) -> impl Iterator<Item = &Volume> {
+        let volumes = self.volumes.values();
+        volumes.filter(|volume| !matches!(volume.phase, Phase::Deleting { .. }))
+    }
+}
+
+/// Returns the refusal of a command that is valid, but not in this state.
+fn conflict(message: String) -> Refusal {
+    Refusal::Conflict(message)
+}
+
+/// Data services exist only from level 5 on, and hosts use nothing that is incomplete, being reverted or in the trash.
+#[must_use]
+pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for volume in state.map.volumes.values() {
+        let services = &volume.services;
+        let mut check = |holds: bool, what: &str| {
+            violations.extend((!holds).then(|| format!("{} {what}", volume.id)));
+        };
+        check(
+            state.map.level >= Level::SERVICES || services.is_unused(),
+            "has data services below level 5",
+        );
+        let is_closed = services.trashed.is_some() || services.pending_revert().is_some();
+        check(
+            !is_closed || volume.allowed_hosts.is_empty(),
+            "has hosts that it may not have",
+        );
+        let names: std::collections::BTreeSet<&str> =
+            services.snapshots.values().map(|one| &*one.name).collect();
+        check(
+            names.len() == services.snapshots.len(),
+            "has two snapshots of one name",
+        );
+        check(
+            services.snapshots.keys().all(|id| id.0 <= services.last_snapshot),
+            "reuses a snapshot's number",
+        );
+        let source = services.base.and_then(|base| state.map.base(&base));
+        let is_exposed =
+            source.is_some_and(|(source, _)| source.services.key.is_some()) && services.key.is_none();
+        check(!is_exposed, "is a plain clone of an encrypted volume");
+        let is_known = |revert: Revert| services.snapshots.contains_key(&revert.snapshot);
+        check(
+            services.pending_revert().is_none_or(is_known),
+            "is reverted to a deleted snapshot",
+        );
+    }
+    violations
+}
+
+/// A clone never loses its base. Only a recovery can bring one back without it.
+#[must_use]
+pub fn bases_outlive_their_clones(before: &ClusterState, after: &ClusterState) -> Vec<Violation> {
+    let clones = after.map.existing_volumes();
+    let bases = clones.filter_map(|clone| Some((clone.id, clone.services.base?)));
+    bases
+        .filter(|(_, base)| before.map.base(base).is_some() && after.map.base(base).is_none())
+        .map(|(clone, _)| format!("{clone} has lost its base"))
+        .collect()
+}

@@ -1,0 +1,130 @@
+//! Clones, which read from a snapshot of another volume until they are flattened.
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{SnapshotId, VolumeId};
+use weft_proto::units::format_bytes;
+
+use super::{Snapshot, WrappedKey, conflict};
+use crate::command::NewVolume;
+use crate::map::Volume;
+use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
+
+/// A clone with more bases below it is flattened unasked: each costs a read another hop.
+pub const CHAIN_FLATTENED_ABOVE: usize = 4;
+
+/// Most bases below a clone, while flattening lags behind.
+const CHAIN_MAX: usize = 16;
+
+/// The snapshot that a clone reads from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Base {
+    /// The snapshot's volume.
+    pub volume: VolumeId,
+    /// The snapshot.
+    pub snapshot: SnapshotId,
+    /// Its UUID. After a recovery another snapshot could have its number.
+    pub uuid: [u8; 16],
+    /// Its size.
+    pub size_bytes: u64,
+    /// The clone's owner is copying it.
+    pub is_flattening: bool,
+}
+
+impl ClusterMap {
+    /// Returns the snapshot that `base` names, with its volume.
+    #[must_use]
+    pub fn base(&self, base: &Base) -> Option<(&Volume, &Snapshot)> {
+        let volume = self.volumes.get(&base.volume)?;
+        let snapshot = volume.services.snapshots.get(&base.snapshot)?;
+        let exists = !matches!(volume.phase, crate::map::Phase::Deleting { .. });
+        (exists && snapshot.uuid == base.uuid).then_some((volume, snapshot))
+    }
+
+    /// Returns the bases below `volume`, from its own down.
+    pub fn bases_below(&self, volume: &Volume) -> impl Iterator<Item = Base> {
+        let next = |base: &Base| self.base(base)?.0.services.base;
+        std::iter::successors(volume.services.base, next).take(CHAIN_MAX)
+    }
+
+    /// Returns the clones of one snapshot of `volume`, or for `None` of any. Those in the trash are among them.
+    pub fn clones_of(&self, volume: VolumeId, snapshot: Option<SnapshotId>) -> impl Iterator<Item = &Volume> {
+        let is_named =
+            move |base: Base| base.volume == volume && snapshot.is_none_or(|id| id == base.snapshot);
+        self.existing_volumes()
+            .filter(move |clone| clone.services.base.is_some_and(is_named))
+    }
+
+    /// Checks that `what`, a volume or one of its snapshots, can be deleted without harm to a clone.
+    pub(crate) fn check_no_clones(
+        &self,
+        volume: VolumeId,
+        snapshot: Option<SnapshotId>,
+        what: &str,
+    ) -> Result<(), Refusal> {
+        let mut clones = self.clones_of(volume, snapshot);
+        let Some(Volume { name, services, .. }) = clones.next() else {
+            return Ok(());
+        };
+        let others = match clones.count() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        let remedy = match services.trashed {
+            Some(_) => format!("it is in the trash, so run `weft trash purge {name}` first"),
+            None => format!("run `weft volume flatten {name}`, or delete the clone first"),
+        };
+        Err(conflict(format!("{what} has the clone {name}{others}; {remedy}")))
+    }
+}
+
+impl ClusterState {
+    pub(super) fn create_clone(
+        &mut self,
+        source: VolumeId,
+        snapshot: SnapshotId,
+        new: NewVolume,
+        key: Option<WrappedKey>,
+    ) -> Result<Reply, Refusal> {
+        if let Some(known) = self.map.volumes.values().find(|volume| new.has_created(volume)) {
+            return Ok(Reply::Volume(known.id));
+        }
+        let Snapshot { uuid, size_bytes, .. } = *self.ready_snapshot(source, snapshot)?;
+        if new.size_bytes < size_bytes {
+            let reason = format!("at least that of the snapshot, {}", format_bytes(size_bytes));
+            return Err(invalid("size", &reason));
+        }
+        let volume = self.volume(source)?;
+        let chain = 1 + self.map.bases_below(volume).count();
+        if chain > CHAIN_MAX {
+            return Err(conflict(format!(
+                "volume {} has {CHAIN_MAX} bases below it; wait until it is flattened",
+                volume.name
+            )));
+        }
+        if volume.services.key.is_some() && key.is_none() {
+            return Err(invalid("key", "a clone of an encrypted volume needs one"));
+        }
+        if let (Reply::Volume(id), true) = self.create_with_key(new.clone(), key)? {
+            self.volume_mut(id)?.services.base = Some(Base {
+                volume: source,
+                snapshot,
+                uuid,
+                size_bytes,
+                is_flattening: chain > CHAIN_FLATTENED_ABOVE,
+            });
+            return Ok(Reply::Volume(id));
+        }
+        Err(Refusal::NameTaken(new.name))
+    }
+
+    pub(super) fn flatten(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
+        let base = self.volume_mut(id)?.services.base.as_mut();
+        let changed = base.is_some_and(|base| !std::mem::replace(&mut base.is_flattening, true));
+        Ok(self.reply_to_change(changed))
+    }
+
+    pub(super) fn confirm_flatten(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
+        let changed = self.volume_mut(id)?.services.base.take().is_some();
+        Ok(self.reply_to_change(changed))
+    }
+}

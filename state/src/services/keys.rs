@@ -1,0 +1,106 @@
+//! The keys of encrypted volumes, which the state knows only wrapped, and their rotation.
+//!
+//! The map names the current cluster key. An owner wraps its volume's key with that one, and confirms when a root has the
+//! new wrapping. Until then a recovery from the drives needs the previous key.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::VolumeId;
+
+use crate::command::NewVolume;
+use crate::map::Volume;
+use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
+
+/// A volume's key, encrypted with a cluster key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WrappedKey {
+    /// The ID of that cluster key.
+    pub cluster_key: String,
+    /// In Base64.
+    pub wrapped: String,
+}
+
+impl WrappedKey {
+    fn check(&self) -> Result<(), Refusal> {
+        check_id(&self.cluster_key)?;
+        match self.wrapped.len() {
+            1..=256 => Ok(()),
+            _ => Err(invalid("wrapped key", "1 to 256 characters")),
+        }
+    }
+}
+
+fn check_id(id: &str) -> Result<(), Refusal> {
+    let is_valid = id.len() == 16 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    is_valid
+        .then_some(())
+        .ok_or_else(|| invalid("key ID", "16 hexadecimal digits"))
+}
+
+impl ClusterMap {
+    /// Returns the cluster keys that are needed, each with the volumes that need it.
+    #[must_use]
+    pub fn needed_keys(&self) -> BTreeMap<&str, Vec<&Volume>> {
+        let mut needed: BTreeMap<&str, Vec<&Volume>> = BTreeMap::new();
+        for volume in self.existing_volumes() {
+            let current = volume.services.key.iter().map(|key| &key.cluster_key);
+            for id in current.chain(&volume.services.previous_cluster_key) {
+                needed.entry(id).or_default().push(volume);
+            }
+        }
+        needed
+    }
+}
+
+impl ClusterState {
+    /// Adds a volume, and returns whether it is new. It is encrypted if it has a `key`.
+    pub(super) fn create_with_key(
+        &mut self,
+        new: NewVolume,
+        key: Option<WrappedKey>,
+    ) -> Result<(Reply, bool), Refusal> {
+        key.iter().try_for_each(WrappedKey::check)?;
+        let id = VolumeId(self.next.volume);
+        let reply = self.create_volume(new)?;
+        let is_new = reply == Reply::Volume(id);
+        if let Some(key) = key.filter(|_| is_new) {
+            self.map
+                .cluster_key
+                .get_or_insert_with(|| key.cluster_key.clone());
+            self.volume_mut(id)?.services.key = Some(key);
+        }
+        Ok((reply, is_new))
+    }
+
+    pub(super) fn set_cluster_key(&mut self, id: String) -> Result<Reply, Refusal> {
+        check_id(&id)?;
+        let changed = self.map.cluster_key.replace(id.clone()) != Some(id);
+        Ok(self.reply_to_change(changed))
+    }
+
+    pub(super) fn rewrap(&mut self, id: VolumeId, new: WrappedKey) -> Result<Reply, Refusal> {
+        new.check()?;
+        let is_current = self.map.cluster_key.as_ref() == Some(&new.cluster_key);
+        let services = &mut self.volume_mut(id)?.services;
+        let is_due = |key: &&mut WrappedKey| key.cluster_key != new.cluster_key && is_current;
+        // One step at a time, so that no key is forgotten that a root may still have.
+        let Some(key) = services
+            .key
+            .as_mut()
+            .filter(is_due)
+            .filter(|_| services.previous_cluster_key.is_none())
+        else {
+            return Ok(Reply::Unchanged);
+        };
+        services.previous_cluster_key = Some(std::mem::replace(key, new).cluster_key);
+        Ok(self.reply_to_change(true))
+    }
+
+    pub(super) fn confirm_key(&mut self, id: VolumeId, published: &WrappedKey) -> Result<Reply, Refusal> {
+        let services = &mut self.volume_mut(id)?.services;
+        let changed =
+            services.key.as_ref() == Some(published) && services.previous_cluster_key.take().is_some();
+        Ok(self.reply_to_change(changed))
+    }
+}

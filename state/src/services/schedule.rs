@@ -1,0 +1,120 @@
+//! Schedules: the leader takes a snapshot in each interval since 1970, and deletes the oldest ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{SnapshotId, VolumeId};
+
+use super::{NewSnapshot, ServiceCommand, conflict};
+use crate::map::{Phase, Volume};
+use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
+
+const INTERVAL_SECONDS: std::ops::RangeInclusive<u64> = 5..=366 * 86_400;
+const KEEP_MAX: u32 = 1000;
+const SCHEDULES_MAX: usize = 8;
+
+/// The end of the year 9999, up to which a time has a name.
+const TIME_MAX: u64 = 253_402_300_799;
+
+/// A schedule of one volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// How many of its snapshots stay.
+    pub keep: u32,
+    /// When it last asked for one, in seconds since 1970, or 0.
+    pub last_at: u64,
+}
+
+/// Formats an interval in the largest unit that divides it, such as `90m` or `7d`.
+#[must_use]
+pub fn format_interval(seconds: u64) -> String {
+    let mut units = [(86_400, "d"), (3600, "h"), (60, "m")].into_iter();
+    let (length, unit) = units
+        .find(|(length, _)| seconds > 0 && seconds.is_multiple_of(*length))
+        .unwrap_or((1, "s"));
+    format!("{}{unit}", seconds / length)
+}
+
+impl ClusterState {
+    pub(super) fn set_schedule(&mut self, id: VolumeId, every: u64, keep: u32) -> Result<Reply, Refusal> {
+        if !INTERVAL_SECONDS.contains(&every) {
+            return Err(invalid(
+                "interval",
+                &format!("{} is not from 5s to 366d", format_interval(every)),
+            ));
+        }
+        if keep > KEEP_MAX {
+            return Err(invalid(
+                "number to keep",
+                &format!("{keep} is not from 1 to {KEEP_MAX}"),
+            ));
+        }
+        let Volume { name, services, .. } = self.volume_mut(id)?;
+        let before = services.schedules.get(&every).copied();
+        if keep == 0 {
+            services.schedules.remove(&every);
+        } else if before.is_none() && services.schedules.len() >= SCHEDULES_MAX {
+            return Err(conflict(format!(
+                "volume {name} has {SCHEDULES_MAX} schedules already; remove one first"
+            )));
+        } else {
+            let last_at = before.map_or(0, |before| before.last_at);
+            services.schedules.insert(every, Schedule { keep, last_at });
+        }
+        Ok(self.reply_to_change(before.map_or(0, |before| before.keep) != keep))
+    }
+}
+
+impl ClusterMap {
+    pub(super) fn due_snapshots(&self, unix_now: u64) -> Vec<ServiceCommand> {
+        let bases = self.existing_volumes().filter_map(|clone| clone.services.base);
+        let bases: BTreeSet<(VolumeId, SnapshotId)> =
+            bases.map(|base| (base.volume, base.snapshot)).collect();
+        let mut commands = Vec::new();
+        let is_active = |volume: &&Volume| {
+            let services = &volume.services;
+            matches!(volume.phase, Phase::Serving { .. })
+                && services.trashed.is_none()
+                && services.pending_revert().is_none()
+        };
+        for volume in self.volumes.values().filter(is_active) {
+            for (every, schedule) in &volume.services.schedules {
+                let own = volume.services.snapshots.iter().rev();
+                let own = own.filter(|(_, snapshot)| snapshot.schedule == Some(*every));
+                // One that is being taken is waited for, and does not count yet.
+                let is_idle = own.clone().all(|(_, snapshot)| snapshot.is_ready());
+                let old = own
+                    .filter(|(_, snapshot)| snapshot.is_ready())
+                    .skip(schedule.keep as usize);
+                let unused = old
+                    .filter(|(id, old)| old.allowed_hosts.is_empty() && !bases.contains(&(volume.id, **id)));
+                commands.extend(unused.map(|(id, _)| ServiceCommand::DeleteSnapshot {
+                    volume: volume.id,
+                    snapshot: *id,
+                }));
+                // Not `<`: a clock that ran far ahead must not stop the schedule once it is corrected.
+                let is_due = schedule.last_at / every != unix_now / every;
+                if is_idle && is_due && self.check_snapshot_room(volume, 1).is_ok() {
+                    commands.push(ServiceCommand::CreateSnapshot(scheduled(
+                        volume, *every, unix_now,
+                    )));
+                }
+            }
+        }
+        commands
+    }
+}
+
+fn scheduled(volume: &Volume, every: u64, at: u64) -> NewSnapshot {
+    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(at.min(TIME_MAX)));
+    let time = time.to_string().replace(['-', ':'], "");
+    // The same for a repetition within the interval, and for no other snapshot.
+    let uuid = u128::from_be_bytes(volume.uuid) ^ (u128::from(every) << 64 | u128::from(at / every));
+    NewSnapshot {
+        name: format!("auto-{}-{time}", format_interval(every)),
+        volumes: BTreeMap::from([(volume.id, uuid.to_be_bytes())]),
+        at,
+        schedule: Some(every),
+    }
+}

@@ -1,0 +1,419 @@
+//! Snapshots, groups of them, and reverts.
+//!
+//! ```text
+//! one volume:  Requested ───────────────────────────────────── confirm ─► Ready
+//! a group:     Requested ─ hold ─► Held ─ all held ─► Cut ─ confirm ─► Confirmed ─ all confirmed ─► Ready
+//! ```
+//!
+//! A snapshot that is not ready is given up together with its group.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{ClusterId, Epoch, SnapshotId, VolumeId};
+use weft_proto::nqn::Nqn;
+
+use super::{Services, conflict};
+use crate::map::Volume;
+use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid, names};
+
+/// Most snapshots of one volume.
+pub const SNAPSHOTS_PER_VOLUME_MAX: usize = 1024;
+
+/// Most snapshots in a cluster. Each is part of the map, which every agent follows.
+pub const SNAPSHOTS_MAX: usize = 16_384;
+
+/// Most volumes in a group.
+pub const GROUP_VOLUMES_MAX: usize = 64;
+
+/// A volume's contents at one point.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// Unique among the volume's snapshots.
+    pub name: String,
+    /// The UUID of its namespace.
+    pub uuid: [u8; 16],
+    /// When it was asked for, in seconds since 1970.
+    pub created_at: u64,
+    /// The size of the volume at the time.
+    pub size_bytes: u64,
+    /// How far its owner is with it.
+    pub state: SnapshotState,
+    /// Common to the snapshots that were taken at one point.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<u64>,
+    /// The interval of the schedule that has taken it and will delete it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<u64>,
+    /// The hosts that may read it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub allowed_hosts: BTreeSet<Nqn>,
+}
+
+impl Snapshot {
+    /// Whether it can be read, cloned and reverted to.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.state == SnapshotState::Ready
+    }
+
+    /// Returns the NQN of the subsystem that presents it.
+    #[must_use]
+    pub fn subnqn(&self, cluster: ClusterId) -> Nqn {
+        let uuid = u128::from_be_bytes(self.uuid);
+        let nqn = format!("nqn.2026-11.io.weft:{cluster}:snapshot:{uuid:032x}");
+        nqn.parse().expect("two UUIDs make an NQN of less than 223 bytes")
+    }
+}
+
+/// The progress of a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotState {
+    /// The owner has to cut it.
+    Requested,
+    /// The owner of this epoch has cut it, and holds writes back until the rest of the group is cut.
+    Held(Epoch),
+    /// An owner that has it has to confirm it, and one that does not has to give it up.
+    Cut,
+    /// A root names it. The rest of the group is not there yet.
+    Confirmed,
+    /// It exists.
+    Ready,
+}
+
+/// A snapshot as it is asked for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewSnapshot {
+    /// The name on each volume.
+    pub name: String,
+    /// The volumes, each with the UUID of its snapshot, which the proposer draws.
+    pub volumes: BTreeMap<VolumeId, [u8; 16]>,
+    /// The proposer's clock, in seconds since 1970.
+    pub at: u64,
+    /// The interval of the schedule that asks for it.
+    pub schedule: Option<u64>,
+}
+
+/// A return to a snapshot's contents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revert {
+    /// The snapshot.
+    pub snapshot: SnapshotId,
+    /// Identifies the decision, so that it is carried out once.
+    pub request: u64,
+    /// The owner has confirmed it.
+    pub is_done: bool,
+}
+
+impl Services {
+    /// Returns the snapshot of this name.
+    #[must_use]
+    pub fn snapshot_named(&self, name: &str) -> Option<(SnapshotId, &Snapshot)> {
+        let found = self.snapshots.iter().find(|(_, snapshot)| snapshot.name == name);
+        found.map(|(id, snapshot)| (*id, snapshot))
+    }
+
+    /// Returns the revert that the owner has not confirmed yet.
+    #[must_use]
+    pub fn pending_revert(&self) -> Option<Revert> {
+        self.revert.filter(|revert| !revert.is_done)
+    }
+}
+
+impl ClusterMap {
+    /// Returns all snapshots.
+    pub fn snapshots(&self) -> impl Iterator<Item = (&Volume, SnapshotId, &Snapshot)> {
+        self.existing_volumes().flat_map(|volume| {
+            let snapshots = volume.services.snapshots.iter();
+            snapshots.map(move |(id, snapshot)| (volume, *id, snapshot))
+        })
+    }
+
+    /// Checks that `volume` may have another snapshot, and the cluster `added` more.
+    pub(crate) fn check_snapshot_room(&self, volume: &Volume, added: usize) -> Result<(), Refusal> {
+        if volume.services.snapshots.len() >= SNAPSHOTS_PER_VOLUME_MAX {
+            let name = &volume.name;
+            return Err(conflict(format!(
+                "volume {name} has {SNAPSHOTS_PER_VOLUME_MAX} snapshots, which is the most it can have; delete some"
+            )));
+        }
+        let all: usize = self
+            .volumes
+            .values()
+            .map(|volume| volume.services.snapshots.len())
+            .sum();
+        if all + added > SNAPSHOTS_MAX {
+            return Err(conflict(format!(
+                "the cluster has {all} snapshots, and can have {SNAPSHOTS_MAX}; delete some"
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl ClusterState {
+    pub(super) fn create_snapshot(&mut self, new: &NewSnapshot) -> Result<Reply, Refusal> {
+        names::check(self.map.level, "name", &new.name)?;
+        let uuids: BTreeSet<[u8; 16]> = new.volumes.values().copied().collect();
+        let Some(first) = uuids.first().filter(|_| uuids.len() == new.volumes.len()) else {
+            return Err(invalid("volumes", "at least one, each with a UUID of its own"));
+        };
+        if uuids.len() > GROUP_VOLUMES_MAX {
+            return Err(invalid(
+                "volumes",
+                &format!("at most {GROUP_VOLUMES_MAX} in a group"),
+            ));
+        }
+        // A repetition. The UUIDs also make NQNs, so no second snapshot may get one.
+        if self
+            .map
+            .snapshots()
+            .any(|(_, _, known)| uuids.contains(&known.uuid))
+        {
+            return Ok(Reply::Unchanged);
+        }
+        for id in new.volumes.keys() {
+            let volume = self.check_usable(*id)?;
+            if volume.services.snapshot_named(&new.name).is_some() {
+                return Err(Refusal::NameTaken(format!("{}@{}", volume.name, new.name)));
+            }
+            self.map.check_snapshot_room(volume, uuids.len())?;
+        }
+        // 53 bits, which any reader of JSON keeps.
+        let group = (uuids.len() > 1).then(|| u128::from_be_bytes(*first) as u64 >> 11);
+        for (id, uuid) in &new.volumes {
+            let volume = self.volume_mut(*id)?;
+            let snapshot = Snapshot {
+                name: new.name.clone(),
+                uuid: *uuid,
+                created_at: new.at,
+                size_bytes: volume.size_bytes,
+                state: SnapshotState::Requested,
+                group,
+                schedule: new.schedule,
+                allowed_hosts: BTreeSet::new(),
+            };
+            let services = &mut volume.services;
+            services.last_snapshot += 1;
+            services
+                .snapshots
+                .insert(SnapshotId(services.last_snapshot), snapshot);
+            if let Some(schedule) = new.schedule.and_then(|every| services.schedules.get_mut(&every)) {
+                schedule.last_at = new.at;
+            }
+        }
+        Ok(self.reply_to_change(true))
+    }
+
+    fn snapshot_mut(&mut self, volume: VolumeId, snapshot: SnapshotId) -> Option<&mut Snapshot> {
+        self.volume_mut(volume)
+            .ok()?
+            .services
+            .snapshots
+            .get_mut(&snapshot)
+    }
+
+    /// Returns a snapshot that is ready.
+    pub(super) fn ready_snapshot(&self, volume: VolumeId, id: SnapshotId) -> Result<&Snapshot, Refusal> {
+        let volume = self.volume(volume)?;
+        match volume.services.snapshots.get(&id) {
+            Some(snapshot) if snapshot.is_ready() => Ok(snapshot),
+            Some(Snapshot { name, .. }) => Err(conflict(format!(
+                "snapshot {}@{name} is still being taken; try again",
+                volume.name
+            ))),
+            None => Err(conflict(format!("volume {} has no snapshot {id}", volume.name))),
+        }
+    }
+
+    /// Returns the snapshots of a snapshot's group that are not ready, with their states.
+    fn pending_group(&self, volume: VolumeId, id: SnapshotId) -> Vec<(VolumeId, SnapshotId, SnapshotState)> {
+        let own = self
+            .volume(volume)
+            .ok()
+            .and_then(|found| found.services.snapshots.get(&id));
+        let Some(own) = own.filter(|own| !own.is_ready()) else {
+            return Vec::new();
+        };
+        if own.group.is_none() {
+            return vec![(volume, id, own.state)];
+        }
+        let members = self.map.snapshots();
+        let members = members.filter(|(_, _, other)| other.group == own.group && !other.is_ready());
+        members
+            .map(|(volume, id, member)| (volume.id, id, member.state))
+            .collect()
+    }
+
+    /// Gives a snapshot the state `reached`, and its whole group the state `next` once all `have_reached` it.
+    fn advance(
+        &mut self,
+        (volume, id): (VolumeId, SnapshotId),
+        reached: SnapshotState,
+        have_reached: fn(SnapshotState) -> bool,
+        next: SnapshotState,
+    ) -> Reply {
+        if let Some(snapshot) = self.snapshot_mut(volume, id) {
+            snapshot.state = reached;
+        }
+        let group = self.pending_group(volume, id);
+        if group.iter().all(|(_, _, state)| have_reached(*state)) {
+            for (volume, id, _) in group {
+                if let Some(member) = self.snapshot_mut(volume, id) {
+                    member.state = next;
+                }
+            }
+        }
+        self.reply_to_change(true)
+    }
+
+    pub(super) fn hold_snapshot(&mut self, volume: VolumeId, epoch: Epoch, id: SnapshotId) -> Reply {
+        match self.snapshot_mut(volume, id).map(|snapshot| snapshot.state) {
+            Some(SnapshotState::Requested) => {
+                let is_held = |state| matches!(state, SnapshotState::Held(_));
+                self.advance(
+                    (volume, id),
+                    SnapshotState::Held(epoch),
+                    is_held,
+                    SnapshotState::Cut,
+                )
+            }
+            // A repetition. An owner knows of every earlier epoch's hold before it cuts: it was granted its epoch later.
+            _ => Reply::Unchanged,
+        }
+    }
+
+    pub(super) fn confirm_snapshot(&mut self, volume: VolumeId, id: SnapshotId) -> Reply {
+        match self
+            .snapshot_mut(volume, id)
+            .map(|snapshot| (snapshot.state, snapshot.group))
+        {
+            Some((SnapshotState::Requested, None) | (SnapshotState::Cut, _)) => {
+                let is_confirmed = |state| state == SnapshotState::Confirmed;
+                self.advance(
+                    (volume, id),
+                    SnapshotState::Confirmed,
+                    is_confirmed,
+                    SnapshotState::Ready,
+                )
+            }
+            _ => Reply::Unchanged,
+        }
+    }
+
+    pub(super) fn abort_snapshot(&mut self, volume: VolumeId, id: SnapshotId) -> Reply {
+        let group = self.pending_group(volume, id);
+        for (volume, id, _) in &group {
+            if let Ok(volume) = self.volume_mut(*volume) {
+                volume.services.snapshots.remove(id);
+            }
+        }
+        self.reply_to_change(!group.is_empty())
+    }
+
+    /// Gives up the snapshots of a volume that are not ready, so that no group waits for it.
+    pub(crate) fn abort_snapshots_of(&mut self, id: VolumeId) {
+        let snapshots = self
+            .volume(id)
+            .into_iter()
+            .flat_map(|volume| &volume.services.snapshots);
+        let pending = snapshots.filter(|(_, snapshot)| !snapshot.is_ready());
+        for snapshot in pending.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.abort_snapshot(id, snapshot);
+        }
+    }
+
+    pub(super) fn delete_snapshot(&mut self, id: VolumeId, snapshot: SnapshotId) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        let Some(found) = volume.services.snapshots.get(&snapshot) else {
+            return Ok(Reply::Unchanged);
+        };
+        let what = format!("snapshot {}@{}", volume.name, found.name);
+        self.map.check_no_clones(id, Some(snapshot), &what)?;
+        if volume
+            .services
+            .pending_revert()
+            .is_some_and(|revert| revert.snapshot == snapshot)
+        {
+            return Err(conflict(format!(
+                "its volume is being reverted to {what}; try again afterwards"
+            )));
+        }
+        if !found.is_ready() {
+            return Ok(self.abort_snapshot(id, snapshot));
+        }
+        self.volume_mut(id)?.services.snapshots.remove(&snapshot);
+        Ok(self.reply_to_change(true))
+    }
+
+    pub(super) fn set_snapshot_host(
+        &mut self,
+        volume: VolumeId,
+        id: SnapshotId,
+        host: Nqn,
+        allowed: bool,
+    ) -> Result<Reply, Refusal> {
+        self.ready_snapshot(volume, id)?;
+        if allowed {
+            self.check_usable(volume)?;
+            self.check_host(&host)?;
+        }
+        let hosts = self
+            .snapshot_mut(volume, id)
+            .map(|snapshot| &mut snapshot.allowed_hosts);
+        let changed = hosts.is_some_and(|hosts| {
+            if allowed {
+                hosts.insert(host)
+            } else {
+                hosts.remove(&host)
+            }
+        });
+        Ok(self.reply_to_change(changed))
+    }
+
+    pub(super) fn revert(
+        &mut self,
+        id: VolumeId,
+        snapshot: SnapshotId,
+        request: u64,
+    ) -> Result<Reply, Refusal> {
+        if self
+            .volume(id)?
+            .services
+            .revert
+            .is_some_and(|last| last.request == request)
+        {
+            return Ok(Reply::Unchanged);
+        }
+        if request == 0 {
+            return Err(invalid("request", "not 0"));
+        }
+        let volume = self.check_usable(id)?;
+        self.ready_snapshot(id, snapshot)?;
+        let name = &volume.name;
+        // A host's page cache would write blocks of the abandoned contents into the restored ones.
+        if !volume.allowed_hosts.is_empty() {
+            return Err(conflict(format!(
+                "volume {name} is attached; stop its hosts and guests and run `weft volume detach {name}` first"
+            )));
+        }
+        if !volume.services.snapshots.values().all(Snapshot::is_ready) {
+            return Err(conflict(format!(
+                "a snapshot of volume {name} is being taken; try again"
+            )));
+        }
+        self.volume_mut(id)?.services.revert = Some(Revert {
+            snapshot,
+            request,
+            is_done: false,
+        });
+        Ok(self.reply_to_change(true))
+    }
+
+    pub(super) fn confirm_revert(&mut self, id: VolumeId, request: u64) -> Result<Reply, Refusal> {
+        let revert = self.volume_mut(id)?.services.revert.as_mut();
+        let revert = revert.filter(|revert| revert.request == request);
+        let changed = revert.is_some_and(|revert| !std::mem::replace(&mut revert.is_done, true));
+        Ok(self.reply_to_change(changed))
+    }
+}

@@ -1,0 +1,109 @@
+//! The trash: deleted volumes that can be brought back, and those that stay for their clones.
+//!
+//! A volume in the trash is owned, healed and scrubbed like any other. It has no hosts, and another name, so that its own
+//! is free again.
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{PoolId, VolumeId};
+
+use super::{ServiceCommand, conflict, format_interval};
+use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid, names};
+
+const PERIOD_SECONDS_MAX: u64 = 366 * 86_400;
+
+/// Bytes of a name that are kept before the suffix.
+const STEM_BYTES: usize = 80;
+
+/// What is known of a deletion.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trashed {
+    /// The name that the volume had.
+    pub name: String,
+    /// When it was deleted, in seconds since 1970.
+    pub at: u64,
+    /// From when on it is purged, as soon as it has no clones.
+    pub until: u64,
+}
+
+impl ClusterState {
+    pub(super) fn set_trash_period(&mut self, id: PoolId, seconds: u64) -> Result<Reply, Refusal> {
+        if seconds > PERIOD_SECONDS_MAX {
+            return Err(invalid(
+                "period",
+                &format!("{} is more than 366d", format_interval(seconds)),
+            ));
+        }
+        let pool = self.map.pools.get_mut(&id).ok_or(Refusal::NoSuchPool(id))?;
+        let changed = std::mem::replace(&mut pool.trash_seconds, seconds) != seconds;
+        Ok(self.reply_to_change(changed))
+    }
+
+    pub(super) fn trash(&mut self, id: VolumeId, at: u64) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        if volume.services.trashed.is_some() {
+            return Ok(Reply::Unchanged);
+        }
+        let period = self
+            .map
+            .pools
+            .get(&volume.pool)
+            .map_or(0, |pool| pool.trash_seconds);
+        let stem = volume.name.get(..STEM_BYTES).unwrap_or(&volume.name);
+        let mut names = (1_u32..).map(|attempt| match attempt {
+            1 => format!("{stem}.deleted-{}", id.0),
+            _ => format!("{stem}.deleted-{}-{attempt}", id.0),
+        });
+        let name = names.find(|name| self.map.volume_named(name).is_none());
+        self.abort_snapshots_of(id);
+        let volume = self.volume_mut(id)?;
+        volume.services.trashed = Some(Trashed {
+            name: std::mem::replace(
+                &mut volume.name,
+                name.expect("there are fewer volumes than names"),
+            ),
+            at,
+            until: at.saturating_add(period),
+        });
+        volume.allowed_hosts.clear();
+        for snapshot in volume.services.snapshots.values_mut() {
+            snapshot.allowed_hosts.clear();
+        }
+        Ok(self.reply_to_change(true))
+    }
+
+    pub(super) fn restore_from_trash(&mut self, id: VolumeId, name: String) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        if volume.services.trashed.is_none() {
+            return match volume.name == name {
+                true => Ok(Reply::Unchanged),
+                false => Err(conflict(format!("volume {} is not in the trash", volume.name))),
+            };
+        }
+        names::check(self.map.level, "name", &name)?;
+        if self.map.volume_named(&name).is_some_and(|other| other.id != id) {
+            return Err(Refusal::NameTaken(name));
+        }
+        let volume = self.volume_mut(id)?;
+        (volume.name, volume.services.trashed) = (name, None);
+        Ok(self.reply_to_change(true))
+    }
+
+    pub(super) fn purge(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
+        match self.volume(id) {
+            Ok(volume) if volume.services.trashed.is_none() => {
+                Err(conflict(format!("volume {} is not in the trash", volume.name)))
+            }
+            _ => self.delete_volume(id),
+        }
+    }
+}
+
+impl ClusterMap {
+    pub(super) fn due_purges(&self, unix_now: u64) -> impl Iterator<Item = ServiceCommand> {
+        let is_over = move |trashed: &Trashed| trashed.until <= unix_now;
+        self.existing_volumes()
+            .filter(move |volume| volume.services.trashed.as_ref().is_some_and(is_over))
+            .filter(|volume| self.clones_of(volume.id, None).next().is_none())
+            .map(|volume| ServiceCommand::Purge { volume: volume.id })
+    }
+}
