@@ -122,6 +122,13 @@ impl AgentState {
         })
     }
 
+    /// The offset up to which this agent has flattened `volume`.
+    pub(crate) fn flattened_bytes(&self, volume: VolumeId) -> u64 {
+        self.0["volumes"][volume.to_string()]["flattened_bytes"]
+            .as_u64()
+            .unwrap_or(0)
+    }
+
     /// The hosts and guests that are connected to `volume` through this agent; `None` if the agent does not report them.
     #[must_use]
     pub fn connected_hosts(&self, volume: VolumeId) -> Option<Vec<Nqn>> {
@@ -173,6 +180,11 @@ impl Client {
 
 /// Connects to the admin service of the agent at `address`.
 pub(crate) async fn connect(address: &str, identity: &Identity) -> Result<AdminClient<Channel>> {
+    Ok(AdminClient::new(channel(address, identity).await?))
+}
+
+/// Connects to the control port of the agent at `address`.
+pub(crate) async fn channel(address: &str, identity: &Identity) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| Error::invalid(format!("agent address `{address}`: {}", root_cause(&error))))?
         .connect_timeout(CONNECT_TIMEOUT)
@@ -180,14 +192,13 @@ pub(crate) async fn connect(address: &str, identity: &Identity) -> Result<AdminC
         // hangs or speaks another protocol.
         .http2_keep_alive_interval(CONNECT_TIMEOUT)
         .keep_alive_timeout(CONNECT_TIMEOUT);
-    let channel = transport::connect(&endpoint, identity).await.map_err(|error| {
+    transport::connect(&endpoint, identity).await.map_err(|error| {
         Error::unreachable(format!(
             "cannot connect to the agent at {address} ({})",
             root_cause(&error)
         ))
         .with_hint("check that `weft agent` is running there")
-    })?;
-    Ok(AdminClient::new(channel))
+    })
 }
 
 /// Reads the live state of the agent at `address`.

@@ -18,7 +18,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time to search for a leader before checking whether the first agent belongs to a cluster at all.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval between reads of the cluster map while waiting for a change.
+/// Intervals between reads of the cluster map while waiting for a change: a quarter of the time so far, within these.
+const MAP_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A client of one cluster: the first one that replies to it.
@@ -206,7 +207,7 @@ impl Client {
             if holds || start.elapsed() > self.timeout {
                 return Ok((holds, map));
             }
-            tokio::time::sleep(MAP_POLL_INTERVAL).await;
+            tokio::time::sleep((start.elapsed() / 4).clamp(MAP_POLL_INTERVAL_MIN, MAP_POLL_INTERVAL)).await;
         }
     }
 

@@ -60,10 +60,16 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
         sizes = [volume.size_bytes, spec.size_bytes].map(|bytes| format!("{bytes} bytes"));
     }
     let geometry = volume.next_geometry.unwrap_or(volume.geometry);
+    let is_encrypted = |is_on| if is_on { "on" } else { "off" };
     let mut differences = vec![
         difference("size", &sizes[0], &sizes[1]),
         difference("pool", &view::pool_name(map, volume.pool), &spec.pool),
         difference("erasure code", geometry, spec.geometry.unwrap_or(geometry)),
+        difference(
+            "encryption",
+            is_encrypted(volume.services.key.is_some()),
+            is_encrypted(spec.encrypt),
+        ),
         difference("block size", volume.block_bytes, spec.block_bytes),
     ];
     let missing = wanted.allowed_hosts.difference(&volume.allowed_hosts);

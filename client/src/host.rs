@@ -58,6 +58,27 @@ pub struct HostAttachment {
 }
 
 impl HostAttachment {
+    /// Describes the way of `host` to the subsystem of `volume` or one of its snapshots, which is called `name`.
+    pub(crate) fn new(map: &ClusterMap, volume: &Volume, name: String, subnqn: Nqn, host: Nqn) -> Self {
+        let status = map.secrets.get(&Holder::Host(host.clone()));
+        let secrets = status
+            .map(|status| status.required.kinds.clone())
+            .unwrap_or_default();
+        let lines = connect_lines_to(map, volume, &subnqn).into_iter();
+        Self {
+            connect: lines.map(|line| line + &connect_options(&secrets)).collect(),
+            prepare: Vec::from_iter(
+                secrets
+                    .contains(&Kind::TlsPsk)
+                    .then(|| insert_key_line(&host, &subnqn)),
+            ),
+            secrets,
+            host,
+            subnqn,
+            volume: name,
+        }
+    }
+
     /// Returns all commands to run on the host, with `secrets` in place of their variables.
     #[must_use]
     pub fn commands(&self, secrets: &SecretSet) -> Vec<String> {
@@ -137,23 +158,13 @@ impl Client {
         if !volume.allowed_hosts.contains(host) {
             self.allow_host(volume, host).await?;
         }
-        let status = map.secrets.get(&Holder::Host(host.clone()));
-        let secrets = status
-            .map(|status| status.required.kinds.clone())
-            .unwrap_or_default();
-        let lines = connect_lines(&map, volume).into_iter();
-        Ok(HostAttachment {
-            connect: lines.map(|line| line + &connect_options(&secrets)).collect(),
-            prepare: Vec::from_iter(
-                secrets
-                    .contains(&Kind::TlsPsk)
-                    .then(|| insert_key_line(host, &volume.subnqn)),
-            ),
-            secrets,
-            host: host.clone(),
-            subnqn: volume.subnqn.clone(),
-            volume: volume.name.clone(),
-        })
+        Ok(HostAttachment::new(
+            &map,
+            volume,
+            volume.name.clone(),
+            volume.subnqn.clone(),
+            host.clone(),
+        ))
     }
 
     /// Revokes a host's access to a volume, which closes its connections.
@@ -199,7 +210,11 @@ impl Client {
 
 /// Finds the allowed host that `text` names: as it is stored, as it is displayed, or else without white space around it.
 pub(crate) fn allowed_host<'a>(volume: &'a Volume, text: &str) -> Option<&'a Nqn> {
-    let (hosts, trimmed) = (|| volume.allowed_hosts.iter(), nqn::trim(text));
+    find_host(&volume.allowed_hosts, text)
+}
+
+pub(crate) fn find_host<'a>(allowed: &'a std::collections::BTreeSet<Nqn>, text: &str) -> Option<&'a Nqn> {
+    let (hosts, trimmed) = (|| allowed.iter(), nqn::trim(text));
     (hosts().find(|host| host.as_str() == text))
         .or_else(|| hosts().find(|host| host.to_string() == trimmed))
         .or_else(|| hosts().find(|host| nqn::trim(host.as_str()) == trimmed))
@@ -210,6 +225,14 @@ pub(crate) fn host_access(map: &ClusterMap) -> Vec<HostAccess> {
     for volume in map.volumes.values() {
         for host in &volume.allowed_hosts {
             hosts.entry(host.clone()).or_default().push(volume.name.clone());
+        }
+    }
+    for (volume, _, snapshot) in map.snapshots() {
+        for host in &snapshot.allowed_hosts {
+            hosts
+                .entry(host.clone())
+                .or_default()
+                .push(format!("{}@{}", volume.name, snapshot.name));
         }
     }
     hosts
@@ -224,6 +247,10 @@ pub(crate) fn host_access(map: &ClusterMap) -> Vec<HostAccess> {
 /// the server returns, and removing the last path would remove the block device.
 #[must_use]
 pub fn connect_lines(map: &ClusterMap, volume: &Volume) -> Vec<String> {
+    connect_lines_to(map, volume, &volume.subnqn)
+}
+
+fn connect_lines_to(map: &ClusterMap, volume: &Volume, subnqn: &Nqn) -> Vec<String> {
     let owner = volume.phase.owner().map(|owner| owner.node);
     let mut nodes: Vec<_> = map
         .nodes
@@ -237,10 +264,7 @@ pub fn connect_lines(map: &ClusterMap, volume: &Volume) -> Vec<String> {
             Ok(address) => (address.ip().to_string(), address.port()),
             Err(_) => (address.to_owned(), NVME_TCP_PORT),
         };
-        format!(
-            "nvme connect -t tcp -a {host} -s {port} -n {} -k 5 -c 2 -l -1",
-            volume.subnqn
-        )
+        format!("nvme connect -t tcp -a {host} -s {port} -n {subnqn} -k 5 -c 2 -l -1")
     };
     nodes.into_iter().map(|node| line(&node.nvme_address)).collect()
 }

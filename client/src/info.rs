@@ -231,6 +231,14 @@ pub struct VolumeInfo {
     pub connected_hosts: Vec<ConnectedHost>,
     /// The nodes that are up and did not report their connections.
     pub connections_unknown: Vec<String>,
+    /// The number of its snapshots.
+    pub snapshots: usize,
+    /// `VOLUME@SNAPSHOT` that it is a clone of, until it is flattened.
+    pub clone_of: Option<String>,
+    /// Whether its data is encrypted on the drives.
+    pub encrypted: bool,
+    /// Its limits and its weight.
+    pub qos: weft_state::services::Qos,
 }
 
 impl VolumeInfo {
@@ -251,6 +259,13 @@ impl VolumeInfo {
             ec: volume.geometry,
             size_bytes: volume.size_bytes,
             block_bytes: volume.block_bytes,
+            snapshots: volume.services.snapshots.len(),
+            clone_of: volume.services.base.map(|base| match map.base(&base) {
+                Some((source, snapshot)) => format!("{}@{}", source.name, snapshot.name),
+                None => format!("{}@{}", base.volume, base.snapshot),
+            }),
+            encrypted: volume.services.key.is_some(),
+            qos: volume.services.qos,
             stored_bytes: status.and_then(|status| status.stored_bytes),
             allocated_bytes: owners.report(volume).allocated_bytes,
             owner: owner.map(|node| node.name.clone()),

@@ -20,13 +20,15 @@
 //! Fields marked `#[serde(skip)]` are available to Rust callers only.
 //!
 //! Each noun has a module with its types and an `impl Client` block: `cluster`, `node`, `drive`, `pool`, `volume`,
-//! `host`, `guest` and `upgrade`. So has each part of self-healing. Operations that start background work return at
+//! `host`, `guest` and `upgrade`. So has each part of self-healing, and each data service. Operations that start background work return at
 //! once; another operation reads its progress, for the caller to poll. All share `client` (calls to the metadata service) and `agent` (calls to one agent).
 
 mod agent;
 mod below_level;
 mod client;
+mod clone;
 mod cluster;
+mod contents;
 mod credential_store;
 mod credentials;
 mod drain;
@@ -39,6 +41,7 @@ mod guest;
 mod health;
 mod host;
 mod info;
+mod keys;
 mod maintenance;
 mod node;
 mod out;
@@ -46,6 +49,7 @@ mod owners;
 pub mod parse;
 mod pool;
 pub mod qemu;
+mod qos;
 mod quorum;
 mod rebuild;
 mod reencode;
@@ -55,7 +59,9 @@ mod scrub;
 mod secrets;
 mod security;
 mod settings;
+mod snapshot;
 mod text;
+mod trash;
 mod upgrade;
 pub mod validate;
 pub mod view;
@@ -63,7 +69,9 @@ mod volume;
 
 pub use agent::{AgentState, DriveConnection, IN_NO_CLUSTER, OwnedVolume};
 pub use client::Client;
+pub use clone::FlattenProgress;
 pub use cluster::{ClusterStatus, InitSpec, Membership, PoolStatus};
+pub use contents::{ByteRange, CHUNK_BYTES, Contents};
 pub use credential_store::CredentialStore;
 pub use credentials::{CredentialInfo, RoleSpec, TokenInfo};
 pub use drain::{DrainProgress, Target};
@@ -76,10 +84,12 @@ pub use guest::{GuestAttachment, GuestSpec};
 pub use health::{ACCESS_DENIED, AgentHealth, HealthReport, NO_AGENT, NoLeader};
 pub use host::{ConnectedHost, Detachment, HostAccess, HostAttachment, connect_lines, secret_variable};
 pub use info::{DriveInfo, ExternalInfo, NodeInfo, PoolInfo, VolumeInfo};
+pub use keys::{KeyStatus, NodeKeys};
 pub use maintenance::{MAINTENANCE_MAX, Maintenance, StopVerdict};
 pub use node::{NodeDetails, NodeSummary, Removed};
 pub use out::Marked;
 pub use pool::{ChangedPool, CreatedPool, DeletedPool, PoolSummary};
+pub use qos::ChangedQos;
 pub use rebuild::RebuildStatus;
 pub use reencode::{ChangedGeometry, ReencodeProgress};
 pub use salvage::{PendingSalvage, SalvageReport};
@@ -87,7 +97,9 @@ pub use scrub::{ScrubStatus, StartedScrub};
 pub use secrets::{AgentHost, RevealedSecrets, SecretSummary, parse_secret};
 pub use security::{FIRST_ADMINISTRATOR, NodeSecurity, SecurityStatus};
 pub use settings::{ClusterSettings, SettingsChange};
+pub use snapshot::{Reference, ScheduleInfo, SnapshotInfo};
 pub use text::{format_bytes, format_count, format_duration, format_names, unix_now};
+pub use trash::TrashedVolume;
 pub use upgrade::{FinishedUpgrade, NodeVersion, UpgradeStatus};
 pub use volume::{
     DeletedVolume, MovedVolume, RenamedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeSpec,

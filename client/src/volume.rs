@@ -11,6 +11,7 @@ use weft_state::command::{NewVolume, Refusal};
 use weft_state::health::ClusterHealth;
 use weft_state::map::{Phase, Presentation, Volume};
 use weft_state::redundancy::VolumeHealth;
+use weft_state::services::ServiceCommand;
 use weft_state::{ClusterMap, Command, Level};
 
 use crate::cluster::cluster_id;
@@ -18,7 +19,9 @@ use crate::node::node_named;
 use crate::owners::Owners;
 use crate::pool::pool_named;
 use crate::text::as_display;
-use crate::{Client, Error, Result, VolumeInfo, connect_lines, guest, parse, refusal, validate, view};
+use crate::{
+    Client, Error, Result, TrashedVolume, VolumeInfo, connect_lines, guest, parse, refusal, validate, view,
+};
 
 /// A volume to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +41,8 @@ pub struct VolumeSpec {
     pub block_bytes: u32,
     /// Hosts that are attached from the start.
     pub allowed_hosts: BTreeSet<Nqn>,
+    /// Whether its data is encrypted on the drives.
+    pub encrypt: bool,
 }
 
 impl VolumeSpec {
@@ -52,6 +57,7 @@ impl VolumeSpec {
             no_redundancy: false,
             block_bytes: 4096,
             allowed_hosts: BTreeSet::new(),
+            encrypt: false,
         }
     }
 
@@ -100,6 +106,10 @@ pub enum VolumeState {
     Serving,
     /// The volume is being deleted.
     Deleting,
+    /// The volume is encrypted, and its owner lacks the key.
+    Locked,
+    /// The volume is a clone, and its base is unavailable.
+    WaitingForBase,
 }
 
 impl fmt::Display for VolumeState {
@@ -110,6 +120,8 @@ impl fmt::Display for VolumeState {
             Self::WaitingForDrives => "waiting for drives",
             Self::Serving => "serving",
             Self::Deleting => "deleting",
+            Self::Locked => "locked",
+            Self::WaitingForBase => "waiting for its base",
         })
     }
 }
@@ -198,13 +210,20 @@ pub struct RenamedVolume {
 pub struct DeletedVolume {
     /// Its name.
     pub volume: String,
+    /// Its place in the trash, unless it is gone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trash: Option<TrashedVolume>,
 }
 
 impl Client {
-    /// Lists all volumes.
+    /// Lists all volumes but those in the trash.
     pub async fn volumes(&self) -> Result<Vec<VolumeDetails>> {
         let map = self.map().await?;
-        let volumes: Vec<_> = map.volumes.values().collect();
+        let volumes: Vec<_> = map
+            .volumes
+            .values()
+            .filter(|volume| volume.services.trashed.is_none())
+            .collect();
         let owners = Owners::query_all(self, &map).await;
         let health = self.assessment(&map).await?;
         Ok(volumes
@@ -233,12 +252,27 @@ impl Client {
     /// failure domains for its erasure code.
     pub async fn create_volume(&self, spec: &VolumeSpec) -> Result<SizedVolume> {
         let map = self.map().await?;
-        let result = self
-            .metadata
-            .propose(Command::CreateVolume(spec.resolve(&map)?))
-            .await;
+        let new = spec.resolve(&map)?;
+        let command = match spec.encrypt {
+            true => {
+                let (key, new) = (self.new_volume_key(&map, new.uuid).await?, Box::new(new));
+                ServiceCommand::CreateEncrypted { new, key }.into()
+            }
+            false => Command::CreateVolume(new),
+        };
+        self.propose_volume(&map, spec, command).await
+    }
+
+    /// Proposes the `command` that creates a volume by `spec`.
+    pub(crate) async fn propose_volume(
+        &self,
+        map: &ClusterMap,
+        spec: &VolumeSpec,
+        command: Command,
+    ) -> Result<SizedVolume> {
+        let result = self.metadata.propose(command).await;
         if let Err(ClientError::Refused(Refusal::TooFewDomains { available, .. })) = result {
-            let pool = pool_named(&map, &spec.pool)?;
+            let pool = pool_named(map, &spec.pool)?;
             let geometry = spec.geometry.unwrap_or(pool.geometry);
             return Err(refusal::too_few_domains(geometry, pool.domain, available));
         }
@@ -348,11 +382,12 @@ impl Client {
         })
     }
 
-    /// Deletes a volume and its data, and waits until it is gone.
+    /// Deletes a volume with its snapshots, and waits until it is gone. It goes to the trash instead if its pool keeps
+    /// deleted volumes, or if it has clones.
     ///
     /// # Errors
-    /// `Refused` if hosts or guests are attached and `force` is not set, or if the deletion has not finished at the
-    /// timeout.
+    /// `Refused` if `force` is not set and it is attached or would lose snapshots, or if the deletion has not finished at
+    /// the timeout.
     pub async fn delete_volume(&self, name: &str, force: bool) -> Result<DeletedVolume> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
@@ -361,26 +396,73 @@ impl Client {
             return Err(Error::refused(format!("volume {name} is in use by {users}"))
                 .with_hint("run `weft volume detach` first, or delete it with --force"));
         }
-        let id = volume.id;
-        self.propose(Command::DeleteVolume { volume: id }).await?;
-        let (deleted, _) = self.wait_until(|map| !map.volumes.contains_key(&id)).await?;
-        if !deleted {
-            return Err(Error::refused(format!(
-                "the deletion of volume {name} did not finish within {} s and is still in progress",
-                self.timeout.as_secs()
-            )));
+        let (id, snapshots) = (volume.id, &volume.services.snapshots);
+        let is_recoverable = map
+            .pools
+            .get(&volume.pool)
+            .is_some_and(|pool| pool.trash_seconds > 0);
+        let is_read = snapshots
+            .values()
+            .any(|snapshot| !snapshot.allowed_hosts.is_empty());
+        if !force && (is_read || !is_recoverable && !snapshots.is_empty()) {
+            let count = crate::format_count(snapshots.len(), "snapshot");
+            return Err(
+                Error::refused(format!("volume {name} has {count}")).with_hint(format!(
+                    "see `weft snapshot list {name}`, or delete them too with --force"
+                )),
+            );
+        }
+        let mut trash = None;
+        if volume.services.trashed.is_none() && (is_recoverable || map.clones_of(id, None).next().is_some()) {
+            let at = crate::unix_now();
+            self.propose(ServiceCommand::Trash { volume: id, at }.into())
+                .await?;
+            let map = self.map().await?;
+            trash = map
+                .volumes
+                .get(&id)
+                .and_then(|volume| TrashedVolume::of(&map, volume));
+        } else {
+            self.propose(Command::DeleteVolume { volume: id }).await?;
+            self.wait_for_deletion(volume).await?;
         }
         Ok(DeletedVolume {
             volume: name.to_owned(),
+            trash,
         })
+    }
+
+    /// Deletes a volume that holds nothing of value, such as one whose import has failed. It bypasses the trash.
+    pub async fn discard_volume(&self, name: &str) -> Result<()> {
+        let map = self.map().await?;
+        let volume = volume_named(&map, name)?;
+        self.propose(Command::DeleteVolume { volume: volume.id }).await?;
+        self.wait_for_deletion(volume).await
+    }
+
+    pub(crate) async fn wait_for_deletion(&self, volume: &Volume) -> Result<()> {
+        let (deleted, _) = self
+            .wait_until(|map| !map.volumes.contains_key(&volume.id))
+            .await?;
+        if !deleted {
+            return Err(Error::refused(format!(
+                "the deletion of volume {} did not finish within {} s and is still in progress",
+                volume.name,
+                self.timeout.as_secs()
+            )));
+        }
+        Ok(())
     }
 }
 
 impl VolumeState {
     pub(crate) fn of(volume: &Volume, owners: &Owners, health: &ClusterHealth) -> Self {
+        let status = health.volumes.get(&volume.id).copied().unwrap_or_default();
         match volume.phase {
             Phase::Unowned => Self::Unowned,
             Phase::Recovering { .. } => Self::Recovering,
+            Phase::Serving { .. } if status.is_locked => Self::Locked,
+            Phase::Serving { .. } if status.lacks_base => Self::WaitingForBase,
             Phase::Serving { .. } if !owners.is_readable(volume, health) => Self::WaitingForDrives,
             Phase::Serving { .. } => Self::Serving,
             Phase::Deleting { .. } => Self::Deleting,
@@ -410,8 +492,23 @@ impl VolumeDetails {
 }
 
 pub(crate) fn volume_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Volume> {
-    map.volume_named(name)
-        .ok_or_else(|| Error::not_found("volume", name, map.volumes.values().map(|volume| &volume.name)))
+    map.volume_named(name).ok_or_else(|| {
+        let (trashed, others): (Vec<_>, Vec<_>) = map
+            .volumes
+            .values()
+            .partition(|volume| volume.services.trashed.is_some());
+        let error = Error::not_found("volume", name, others.iter().map(|volume| &volume.name));
+        match trashed
+            .iter()
+            .flat_map(|volume| &volume.services.trashed)
+            .any(|trashed| trashed.name == name)
+        {
+            true => error.with_hint(format!(
+                "it is in the trash; `weft trash restore {name}` brings it back"
+            )),
+            false => error,
+        }
+    })
 }
 
 /// Describes the users of a volume that has allowed hosts: hosts by NQN, guests by node and socket.

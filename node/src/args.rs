@@ -10,6 +10,7 @@ mod recover;
 mod salvage;
 pub(crate) mod secret;
 mod security;
+pub(crate) mod services;
 mod values;
 mod volume;
 
@@ -155,6 +156,15 @@ pub(crate) enum Command {
     /// Manage volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Take, compare and delete snapshots of volumes.
+    #[command(subcommand)]
+    Snapshot(services::SnapshotCommand),
+    /// Bring deleted volumes back, or purge them.
+    #[command(subcommand)]
+    Trash(services::TrashCommand),
+    /// Show and rotate the cluster key of encrypted volumes.
+    #[command(subcommand)]
+    Key(services::KeyCommand),
     /// Follow rebuilds, drains, re-encoding and rebalancing.
     #[command(subcommand)]
     Rebuild(RebuildCommand),
@@ -324,6 +334,8 @@ pub(crate) enum BenchStage {
     Idle,
     /// Whole agents of a secure cluster over TCP, TLS and QUIC.
     Fabric,
+    /// The volume engine with 100 snapshots, and with encryption.
+    Services,
 }
 
 /// The end of `weft --help`: environment variables and exit codes.

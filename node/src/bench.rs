@@ -55,6 +55,7 @@ fn stage(stage: BenchStage) -> Stage {
         BenchStage::Memory => Stage::Memory,
         BenchStage::Idle => Stage::Idle,
         BenchStage::Fabric => Stage::Fabric,
+        BenchStage::Services => Stage::Services,
     }
 }
 

@@ -4,6 +4,7 @@
 //! `docs/operating/configuration.md` shows a complete file.
 
 pub(crate) mod addresses;
+mod encryption;
 pub mod fabric;
 mod guests;
 mod limits;
@@ -22,6 +23,7 @@ use weft_incarnation::bounds::Bounds;
 use weft_proto::band::DriveClass;
 use weft_volume::settings::Settings;
 
+pub use encryption::EncryptionConfig;
 pub use guests::{Account, GuestsConfig};
 pub use limits::LimitsConfig;
 
@@ -80,6 +82,9 @@ pub struct Config {
     /// The vfio-user sockets.
     #[serde(default, skip_serializing_if = "is_default")]
     pub guests: GuestsConfig,
+    /// The cluster keys of encrypted volumes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub encryption: EncryptionConfig,
 }
 
 /// How an agent that is in no cluster gets into one. A member ignores it.
@@ -282,6 +287,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "join",
             "limits",
             "guests",
+            "encryption",
         ],
     ),
     ("drive", &["path", "class"]),
@@ -309,6 +315,7 @@ const KEYS: &[(&str, &[&str])] = &[
     ),
     ("limits", LimitsConfig::KEYS),
     ("guests", GuestsConfig::KEYS),
+    ("encryption", EncryptionConfig::KEYS),
 ];
 
 impl Config {
@@ -432,6 +439,7 @@ impl Config {
             "fabric.polling_us is {}, expected 0 (no polling) to 1000000",
             self.fabric.polling_us
         );
+        self.encryption.check(&self.data_dir)?;
         fabric::check(self)
     }
 }

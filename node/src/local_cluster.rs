@@ -18,7 +18,7 @@ use weft_metadata::service::voters_among;
 use weft_proto::band::DriveClass;
 use weft_security::Identity;
 
-use crate::config::{Config, DriveConfig, EngineConfig, FabricConfig};
+use crate::config::{Config, DriveConfig, EncryptionConfig, EngineConfig, FabricConfig};
 
 /// Where an agent listens: control, NVMe/TCP, discovery, metrics.
 const PORTS: [u16; 4] = [7420, 4420, 8009, 9420];
@@ -46,6 +46,7 @@ pub struct Agents {
     pub list: Vec<Agent>,
     released: bool,
     is_secure: bool,
+    encryption: EncryptionConfig,
 }
 
 /// What the agents are made of.
@@ -107,6 +108,7 @@ impl Agents {
             list: Vec::new(),
             released: false,
             is_secure: false,
+            encryption: EncryptionConfig::default(),
         }
     }
 
@@ -160,6 +162,7 @@ impl Agents {
             drive_directories: Vec::new(),
             limits: Default::default(),
             guests: Default::default(),
+            encryption: self.encryption.clone(),
         };
         let config_path = folder.join("agent.toml");
         fs::write(
@@ -302,6 +305,11 @@ impl Agents {
     /// Sets whether [`Agents::form`] makes a secure cluster.
     pub fn set_secure(&mut self, is_secure: bool) {
         self.is_secure = is_secure;
+    }
+
+    /// Sets where the agents that are added from now on get their cluster keys.
+    pub fn set_key_file(&mut self, path: &Path) {
+        self.encryption.key_file = Some(path.to_owned());
     }
 
     /// Sets the transport of the agents that are added from now on.

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use weft_proto::band::Geometry;
 use weft_state::map::DomainLevel;
 
-use super::values::{one_of, parse_geometry};
+use super::values::{one_of, parse_geometry, parse_period};
 
 /// The values of `--domain`.
 const DOMAINS: [(&str, DomainLevel); 3] = [
@@ -37,13 +37,17 @@ pub(crate) enum PoolCommand {
         /// Pool name.
         pool: String,
     },
-    /// Change a pool's default erasure code. Its volumes keep theirs.
+    /// Change a pool's default erasure code, or its trash. Its volumes keep their erasure codes.
+    #[command(group(clap::ArgGroup::new("change").args(["ec", "trash"]).required(true).multiple(true)))]
     Set {
         /// Pool name.
         pool: String,
         /// Default erasure code of new volumes: K data shards (1 to 16) and M parity shards (1 to 4).
         #[arg(long, value_name = "K+M", value_parser = parse_geometry)]
-        ec: Geometry,
+        ec: Option<Geometry>,
+        /// For how long volumes that are deleted from now on can be brought back, such as 7d, or off.
+        #[arg(long, value_name = "DURATION", value_parser = parse_period)]
+        trash: Option<std::time::Duration>,
     },
     /// Delete a pool that has no volumes.
     Delete {

@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use weft_proto::band::Geometry;
 
 use super::WaitArgs;
+use super::services::{CloneArgs, ExportArgs, ImportArgs, QosArgs};
 use super::values::{one_of, parse_address, parse_size, parse_volume_geometry};
 
 /// `weft volume …`
@@ -33,10 +34,26 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "BYTES", default_value_t = 4096)]
         #[arg(value_parser = one_of([("512", 512_u32), ("4096", 4096)]))]
         block_bytes: u32,
-        /// Succeed if the volume exists with this size, pool and block size, and with the erasure code if --ec is given.
+        /// Encrypt its data on the drives, with a key of its own. Every node needs the cluster key.
+        #[arg(long)]
+        encrypt: bool,
+        /// Succeed if the volume exists with this size, pool, block size and encryption, and with the erasure code if --ec is given.
         #[arg(long)]
         if_not_exists: bool,
     },
+    /// Create a volume that starts with the contents of a snapshot. Nothing is copied.
+    Clone(CloneArgs),
+    /// Make a clone independent of its snapshot, by copying what it still reads from there.
+    Flatten {
+        /// Volume name.
+        name: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Create a volume from a raw image, and print the SHA-256 of its contents.
+    Import(ImportArgs),
+    /// Write a volume or a snapshot to a raw image, and print the SHA-256 of its contents.
+    Export(ExportArgs),
     /// Show a volume with its owner, its allowed and connected hosts, and `nvme connect` commands.
     Show {
         /// Volume name.
@@ -56,7 +73,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// Change a volume's erasure code, or unpin it. Hosts keep using it.
+    /// Change a volume's erasure code, limits or weight, or unpin it. Hosts keep using it.
     Set(VolumeSetArgs),
     /// Grow a volume.
     Resize {
@@ -76,11 +93,11 @@ pub(crate) enum VolumeCommand {
     /// Open a volume that has lost more drives than it has parity shards. Its lost blocks are listed, and read as errors
     /// until they are written.
     Salvage(super::SalvageArgs),
-    /// Delete a volume and its data.
+    /// Delete a volume and its data. It goes to the trash if its pool has one, or as long as it has clones.
     Delete {
         /// Volume name.
         name: String,
-        /// Delete the volume even if hosts or virtual machines are attached.
+        /// Delete the volume even if hosts or virtual machines are attached, or it has snapshots.
         #[arg(long)]
         force: bool,
     },
@@ -88,7 +105,7 @@ pub(crate) enum VolumeCommand {
 
 /// `weft volume set …`
 #[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("change").args(["ec", "unpin"]).required(true).multiple(true)))]
+#[command(group(clap::ArgGroup::new("change").args(["ec", "unpin", "max_iops", "max_bandwidth", "burst", "weight"]).required(true).multiple(true)))]
 #[command(mut_arg("wait", |wait| wait.requires("ec")))]
 pub(crate) struct VolumeSetArgs {
     /// Volume name.
@@ -103,6 +120,8 @@ pub(crate) struct VolumeSetArgs {
     #[arg(long)]
     pub(crate) unpin: bool,
     #[command(flatten)]
+    pub(crate) qos: QosArgs,
+    #[command(flatten)]
     pub(crate) wait: WaitArgs,
 }
 
@@ -111,7 +130,7 @@ pub(crate) struct VolumeSetArgs {
 #[command(group(clap::ArgGroup::new("user").args(["host", "vfio_user"]).required(true)))]
 #[command(group(clap::ArgGroup::new("guest").multiple(true)))]
 pub(crate) struct AttachmentArgs {
-    /// Volume name.
+    /// Volume name, or with --host VOLUME@SNAPSHOT, which is read-only.
     pub(crate) name: String,
     /// The host's NQN (on Linux: /etc/nvme/hostnqn). White space around it is ignored.
     #[arg(long, value_name = "NQN", conflicts_with = "guest")]

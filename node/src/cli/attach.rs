@@ -1,6 +1,6 @@
 //! The commands for hosts and guests: `weft volume attach`, `weft volume detach`, `weft host` and `weft vm`.
 
-use weft_client::{Detachment, GuestSpec, HostAttachment, parse, qemu};
+use weft_client::{Detachment, GuestSpec, HostAttachment, Reference, parse, qemu};
 use weft_proto::nqn;
 use weft_state::secrets::{Holder, SecretSet};
 
@@ -17,7 +17,13 @@ impl Session {
         match (args.attachment.host, args.attachment.vfio_user) {
             (Some(host), _) => {
                 let host = parse::nqn(&host).map_err(usage_error)?;
-                let attached = self.client.attach_host(name, &host).await?;
+                let attached = match Reference::parse(name)? {
+                    Reference {
+                        volume,
+                        snapshot: Some(snapshot),
+                    } => self.client.attach_snapshot(volume, snapshot, &host).await?,
+                    _ => self.client.attach_host(name, &host).await?,
+                };
                 let secrets = self.secrets_to_print(&attached).await;
                 self.output.one(&attached, |attached| {
                     format!(
@@ -25,6 +31,10 @@ impl Session {
                         attached.commands(&secrets).join("\n")
                     )
                 });
+            }
+            (None, Some(_)) if name.contains('@') => {
+                let message = "a guest cannot use a snapshot; attach a clone of it, from `weft volume clone`";
+                return Err(Failure::Error(Exit::Usage, message.to_owned()));
             }
             (None, Some(socket)) => {
                 let mut guest = GuestSpec::new(socket);
@@ -74,7 +84,13 @@ impl Session {
                 if !nqn::trim(host).starts_with("nqn.") {
                     parse::nqn(host).map_err(usage_error)?;
                 }
-                self.client.detach_host_named(name, host).await?
+                match Reference::parse(name)? {
+                    Reference {
+                        volume,
+                        snapshot: Some(snapshot),
+                    } => self.client.detach_snapshot(volume, snapshot, host).await?,
+                    _ => self.client.detach_host_named(name, host).await?,
+                }
             }
             (None, Some(socket)) => {
                 self.client

@@ -12,6 +12,8 @@ mod drive;
 mod events;
 pub(crate) mod exit;
 mod health;
+mod image;
+mod key;
 mod node;
 pub(crate) mod output;
 mod pool;
@@ -24,7 +26,10 @@ mod scrub;
 mod secret;
 mod security;
 mod settings;
+mod snapshot;
 mod status;
+mod transfer;
+mod trash;
 mod upgrade;
 mod volume;
 mod wait;
@@ -148,6 +153,9 @@ impl Session {
             Command::Drive(command) => self.drive(command).await,
             Command::Pool(command) => self.pool(command).await,
             Command::Volume(command) => self.volume(command).await,
+            Command::Snapshot(command) => self.snapshot(command).await,
+            Command::Trash(command) => self.trash(command).await,
+            Command::Key(command) => self.key(command).await,
             Command::Host(command) => self.host(command).await,
             Command::Vm(command) => self.vm(command),
             Command::Upgrade(command) => self.upgrade(command).await,

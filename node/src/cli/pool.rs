@@ -1,6 +1,11 @@
 //! `weft pool`.
 
+use std::time::Duration;
+
+use serde_json::json;
 use weft_client::{PoolSummary, format_count};
+use weft_proto::band::Geometry;
+use weft_state::services::format_interval;
 
 use super::{Result, Session};
 use crate::args::PoolCommand;
@@ -33,19 +38,7 @@ impl Session {
                     false => format!("pool {name} created\n"),
                 });
             }
-            PoolCommand::Set { pool, ec } => {
-                self.output.one(&self.client.set_pool_geometry(&pool, ec).await?, |changed| {
-                    let mut text = format!("new volumes of pool {pool} get {ec}\n");
-                    if changed.volumes_unchanged > 0 {
-                        text += &format!(
-                            "not changed: {} with another erasure code; use `weft volume set NAME --ec {ec}`\n",
-                            format_count(changed.volumes_unchanged, "volume")
-                        );
-                    }
-                    text.extend(changed.too_few_domains.iter().map(|why| format!("warning: {why}\n")));
-                    text
-                });
-            }
+            PoolCommand::Set { pool, ec, trash } => self.set_pool(&pool, ec, trash).await?,
             PoolCommand::Delete { pool } => {
                 self.output
                     .one(&self.client.delete_pool(&pool).await?, |_| match pool.as_str() {
@@ -58,10 +51,48 @@ impl Session {
             PoolCommand::Show { pool } => {
                 self.output
                     .one(&self.client.pool(&pool).await?, |PoolSummary { pool, .. }| {
-                        format!("{} {} domain {}\n", pool.name, pool.geometry, pool.domain)
+                        let trash = match pool.trash_seconds {
+                            0 => String::new(),
+                            seconds => format!(" trash {}", format_interval(seconds)),
+                        };
+                        format!("{} {} domain {}{trash}\n", pool.name, pool.geometry, pool.domain)
                     });
             }
         }
+        Ok(())
+    }
+
+    async fn set_pool(&self, pool: &str, ec: Option<Geometry>, trash: Option<Duration>) -> Result<()> {
+        let (mut result, mut text) = (json!({ "pool": pool }), String::new());
+        if let Some(ec) = ec {
+            let changed = self.client.set_pool_geometry(pool, ec).await?;
+            text += &format!("new volumes of pool {pool} get {ec}\n");
+            if changed.volumes_unchanged > 0 {
+                text += &format!(
+                    "not changed: {} with another erasure code; use `weft volume set NAME --ec {ec}`\n",
+                    format_count(changed.volumes_unchanged, "volume")
+                );
+            }
+            text.extend(
+                changed
+                    .too_few_domains
+                    .iter()
+                    .map(|why| format!("warning: {why}\n")),
+            );
+            result = json!(changed);
+        }
+        if let Some(period) = trash {
+            self.client.set_trash_period(pool, period).await?;
+            text += &match period.as_secs() {
+                0 => format!("pool {pool} frees deleted volumes at once\n"),
+                seconds => format!(
+                    "pool {pool} keeps deleted volumes for {}\n",
+                    format_interval(seconds)
+                ),
+            };
+            result["trash_seconds"] = json!(period.as_secs());
+        }
+        self.output.one(&result, |_| text.clone());
         Ok(())
     }
 }

@@ -2,13 +2,15 @@
 
 use serde_json::{Map, Value, json};
 use weft_client::{
-    ChangedGeometry, UnpinnedVolume, VolumeDetails, VolumeInfo, VolumeSpec, format_bytes, format_count,
+    ChangedGeometry, ChangedQos, UnpinnedVolume, VolumeDetails, VolumeInfo, VolumeSpec, format_bytes,
+    format_count,
 };
 use weft_proto::nqn::Nqn;
 
 use super::output::{or_dash, table};
 use super::wait::{Progress, Wait};
 use super::{Result, Session};
+use crate::args::services::QosArgs;
 use crate::args::{VolumeCommand, VolumeSetArgs};
 
 impl Session {
@@ -40,6 +42,7 @@ impl Session {
                 ec,
                 no_redundancy,
                 block_bytes,
+                encrypt,
                 if_not_exists,
             } => {
                 let mut spec = VolumeSpec::new(&name, size);
@@ -47,8 +50,13 @@ impl Session {
                 spec.geometry = ec;
                 spec.no_redundancy = no_redundancy;
                 spec.block_bytes = block_bytes;
+                spec.encrypt = encrypt;
                 self.create_volume(&spec, if_not_exists).await?;
             }
+            VolumeCommand::Clone(args) => self.clone_volume(args).await?,
+            VolumeCommand::Flatten { name, wait } => self.flatten(&name, wait).await?,
+            VolumeCommand::Import(args) => self.import(args).await?,
+            VolumeCommand::Export(args) => self.export(args).await?,
             VolumeCommand::Show { name } => output.one(&client.volume(&name).await?, details_text),
             VolumeCommand::Attach(args) => self.attach(args).await?,
             VolumeCommand::Detach(args) => self.detach(args).await?,
@@ -68,8 +76,12 @@ impl Session {
                 });
             }
             VolumeCommand::Delete { name, force } => output
-                .one(&client.delete_volume(&name, force).await?, |_| {
-                    format!("volume {name} deleted\n")
+                .one(&client.delete_volume(&name, force).await?, |deleted| match &deleted.trash {
+                    None => format!("volume {name} deleted\n"),
+                    Some(trashed) => format!(
+                        "volume {name} deleted, and kept {}; `weft trash restore {name}` brings it back\n",
+                        super::trash::kept_text(trashed)
+                    ),
                 }),
         }
         Ok(())
@@ -96,6 +108,25 @@ impl Session {
     async fn set_volume(&self, args: VolumeSetArgs) -> Result<()> {
         let (client, name) = (&self.client, &args.name);
         let mut changed = ChangedVolume::default();
+        let QosArgs {
+            max_iops,
+            max_bandwidth,
+            burst,
+            weight,
+        } = args.qos;
+        if max_iops.is_some() || max_bandwidth.is_some() || burst.is_some() || weight.is_some() {
+            let set = client.set_volume_qos(name, |qos| {
+                qos.max_iops = max_iops.unwrap_or(qos.max_iops);
+                qos.max_bytes_per_second = max_bandwidth.map_or(qos.max_bytes_per_second, |mib| mib << 20);
+                qos.burst_ms = burst.map_or(qos.burst_ms, |burst| {
+                    burst.as_millis().try_into().unwrap_or(u64::MAX)
+                });
+                qos.weight = weight.unwrap_or(qos.weight);
+            });
+            let set = set.await?;
+            self.output.note(&format!("volume {name} has {}\n", set.qos));
+            changed.qos = Some(set);
+        }
         if let Some(ec) = args.ec {
             let geometry = client.set_volume_geometry(name, ec, args.no_redundancy).await?;
             self.output.note(&geometry_text(&geometry));
@@ -135,12 +166,13 @@ impl Session {
 struct ChangedVolume {
     geometry: Option<ChangedGeometry>,
     pin: Option<UnpinnedVolume>,
+    qos: Option<ChangedQos>,
 }
 
 impl ChangedVolume {
     /// Merges the results into one object, in which the volume's name appears once.
     fn to_json(&self) -> Map<String, Value> {
-        let objects = [json!(self.geometry), json!(self.pin)];
+        let objects = [json!(self.geometry), json!(self.pin), json!(self.qos)];
         objects
             .iter()
             .filter_map(Value::as_object)
@@ -255,6 +287,37 @@ fn details_text(details: &VolumeDetails) -> String {
         vec!["epoch".into(), volume.epoch.to_string()],
         vec!["hosts".into(), hosts.join(", ")],
     ];
+    let (info, services) = (&details.info, &volume.services);
+    let flattening = if services.base.is_some_and(|base| base.is_flattening) {
+        " (being flattened)"
+    } else {
+        ""
+    };
+    let used = [
+        (
+            "snapshots",
+            (info.snapshots > 0).then(|| info.snapshots.to_string()),
+        ),
+        (
+            "clone of",
+            info.clone_of.as_ref().map(|base| format!("{base}{flattening}")),
+        ),
+        (
+            "encryption",
+            services
+                .key
+                .as_ref()
+                .map(|key| format!("AES-256-XTS, under cluster key {}", key.cluster_key)),
+        ),
+        (
+            "limits",
+            (info.qos != Default::default()).then(|| info.qos.to_string()),
+        ),
+    ];
+    rows.extend(
+        used.into_iter()
+            .filter_map(|(field, value)| Some(vec![field.into(), value?])),
+    );
     rows.extend(
         connections_text(&details.info)
             .into_iter()

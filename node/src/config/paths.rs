@@ -55,7 +55,12 @@ impl Bases {
             drive.path = self.choose("drive.path", &drive.path, Path::exists, is_old_layout, warnings)?;
         }
         let join = &mut config.join;
-        for path in join.bootstrap_secret_file.iter_mut().chain(&mut join.token_file) {
+        let files = [
+            &mut join.bootstrap_secret_file,
+            &mut join.token_file,
+            &mut config.encryption.key_file,
+        ];
+        for path in files.into_iter().flatten() {
             *path = self.expand(path)?;
         }
         for (key, directories) in [

@@ -2,9 +2,10 @@
 //!
 //! A cluster of agents on loopback addresses, a 4+2 volume, and a plain NVMe/TCP host with multipath that reaches
 //! data only through sockets. While its reads and writes are outstanding a storage node and then the owner get
-//! SIGKILL; the volume moves; a node is added; all agents are killed at once and restarted. Then a node is lost
+//! SIGKILL; the volume moves; a node is added; a snapshot is cloned; all agents are killed at once and restarted. Then a node is lost
 //! for good and rebuilt, and m more are lost. Every byte is compared.
 
+mod clone;
 mod host;
 mod input;
 mod load;
@@ -244,6 +245,9 @@ impl Demo<'_> {
         self.load.pause().await;
         self.measure_writes().await?;
 
+        say(json, "take a snapshot, and read everything from a clone of it");
+        self.snapshot_and_clone().await?;
+
         say(json, "kill all agents and restart them");
         for index in 0..self.agents.list.len() {
             self.agents.kill(index)?;
@@ -457,16 +461,27 @@ impl Demo<'_> {
 
     /// Reads the whole input back through a new connection, and returns its SHA-256.
     async fn read_back(&mut self) -> anyhow::Result<String> {
-        let (_, volume) = self.volume().await?;
+        let fresh = self.connect_host(VOLUME).await?;
+        self.read_through(&fresh).await
+    }
+
+    async fn connect_host(&self, name: &str) -> anyhow::Result<Host> {
+        let map = self.client.map().await.context("read the cluster map")?;
+        let volume = map
+            .volume_named(name)
+            .with_context(|| format!("volume {name} no longer exists"))?;
         let deadline = Instant::now() + STEP_TIMEOUT;
-        let fresh = loop {
+        loop {
             // An agent accepts hosts only after it has fenced its previous incarnation.
-            match Host::connect(&volume, &self.agents).await {
-                Ok(host) => break host,
-                Err(error) if Instant::now() >= deadline => return Err(error),
-                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+            match Host::connect(volume, &self.agents).await {
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(100)).await,
+                connected => return connected,
             }
-        };
+        }
+    }
+
+    /// Reads as much as the input has, and returns its SHA-256.
+    async fn read_through(&mut self, fresh: &Host) -> anyhow::Result<String> {
         self.bar.set_position(0);
         let device = fresh.device();
         let read = self.load.read_all(&device, |at| self.bar.set_position(at));

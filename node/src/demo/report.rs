@@ -15,6 +15,10 @@ pub(crate) struct Report {
     pub(crate) input_bytes: u64,
     pub(crate) sha256_written: String,
     pub(crate) sha256_read: String,
+    pub(crate) sha256_clone: String,
+    /// Time of the command that took the snapshot, and of the one that cloned it.
+    pub(crate) snapshot_ms: f64,
+    pub(crate) clone_ms: f64,
     /// Nodes after one was added, and before any was lost for good.
     pub(crate) nodes: usize,
     /// Names of the nodes whose agent got SIGKILL while commands were outstanding.
@@ -105,6 +109,7 @@ impl Report {
         line("input", format!("{} ({})", self.input, mib(self.input_bytes)));
         line("SHA-256 written", self.sha256_written.clone());
         line("SHA-256 read back", self.sha256_read.clone());
+        line("SHA-256 of the clone", self.sha256_clone.clone());
         line("SHA-256 after losses", self.loss.sha256_read.clone());
         line("nodes", self.nodes.to_string());
         line(
@@ -128,6 +133,10 @@ impl Report {
                 mib(self.move_bytes_host),
                 mib(self.move_bytes_metadata)
             ),
+        );
+        line(
+            "snapshot, clone",
+            format!("{:.0} ms, {:.0} ms", self.snapshot_ms, self.clone_ms),
         );
         line(
             "drive bytes/user byte",

@@ -17,7 +17,7 @@ use weft_state::redundancy::VolumeHealth;
 use weft_state::report::AgentReport;
 use weft_volume::engine::HostIo;
 
-/// Most volumes for which an owner exports series, nine for each.
+/// Most volumes for which an owner exports series, up to eleven for each.
 const OWNED_VOLUMES_MAX: usize = 250;
 /// Most volumes for which the leader exports series, two for each.
 const ASSESSED_VOLUMES_MAX: usize = 1000;
@@ -72,6 +72,11 @@ weft_proto::metrics! {
          250 oldest volumes.";
     VOLUME_ALLOCATED = "weft_volume_allocated_bytes", Gauge, "bytes", ["volume"],
         "Drive space of a volume, with parity and garbage. An owner exports it for its 250 oldest volumes.";
+    VOLUME_SNAPSHOTS = "weft_volume_snapshots", Gauge, "snapshots", ["volume"],
+        "Snapshots of a volume that has had any. An owner exports it for its 250 oldest volumes.";
+    HOST_DELAYED = "weft_volume_delayed_commands_total", Counter, "commands", ["volume"],
+        "Commands that have waited for a volume's limit or share since this agent took it over. An owner exports it for \
+         its 250 oldest volumes, once one has waited or a limit is set.";
     VOLUMES_OMITTED = "weft_agent_volumes_without_metrics", Gauge, "volumes", [],
         "Volumes that this agent serves beyond the 250 for which it exports series.";
 }
@@ -154,6 +159,13 @@ impl Snapshot {
             series.add(VOLUME_SIZE, &[name], volume.size_bytes);
             series.add(VOLUME_STORED, &[name], reported.stored_bytes);
             series.add(VOLUME_ALLOCATED, &[name], reported.allocated_bytes);
+            let services = &volume.services;
+            if services.last_snapshot > 0 {
+                series.add(VOLUME_SNAPSHOTS, &[name], services.snapshots.len());
+            }
+            if reported.delayed_commands > 0 || services.qos != Default::default() {
+                series.add(HOST_DELAYED, &[name], reported.delayed_commands);
+            }
         }
     }
 
@@ -268,6 +280,7 @@ mod tests {
             geometry_since: None,
             scrub: weft_state::scrub::ScrubState::default(),
             salvage: Default::default(),
+            services: Default::default(),
         }
     }
 

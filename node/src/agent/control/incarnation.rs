@@ -40,6 +40,7 @@ pub(super) struct IncarnationStart {
     pub(super) guests: crate::config::GuestsConfig,
     pub(super) data: DataThread<DataThreadState>,
     pub(super) security: weft_security::Identity,
+    pub(super) cluster_keys: Arc<crate::agent::cluster_keys::ClusterKeys>,
     pub(super) shared_map: super::certificates::SharedMap,
 }
 
@@ -180,6 +181,7 @@ impl IncarnationStart {
             keep_alive: Duration::from_millis(self.fabric.keep_alive_ms),
             network: self.fabric,
             security: self.security,
+            cluster_keys: self.cluster_keys,
         };
         let ended = ended.clone();
         self.data

@@ -2,6 +2,7 @@
 
 mod admin;
 mod certificates;
+mod data_service;
 mod enrollment;
 mod handover;
 mod identity;
@@ -25,6 +26,7 @@ use tonic::service::Routes;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_metadata::service::{self, MetadataService};
 use weft_proto::grpc::admin::admin_server::AdminServer;
+use weft_proto::grpc::admin::data_server::DataServer;
 use weft_proto::grpc::admin::{
     AddDriveReply, AddDriveRequest, AttachGuestReply, AttachGuestRequest, DetachGuestReply,
     DetachGuestRequest,
@@ -35,6 +37,7 @@ use weft_state::Command;
 use weft_state::command::{NewNode, Reply};
 use weft_state::map::member as member_number;
 
+use super::cluster_keys::ClusterKeys;
 use super::data::thread::DataThread;
 use super::data::{DataPlane, DataThreadState, persisted_guests};
 use super::drives::erasing::Erasures;
@@ -132,6 +135,7 @@ pub(super) struct ControlPlane {
     nvme_listener: TcpListener,
     discovery_listener: TcpListener,
     admin: AdminService,
+    cluster_keys: std::sync::Arc<ClusterKeys>,
     inspector: Inspector,
     /// Dropping this sender stops the running gRPC server.
     server: Option<tokio::sync::oneshot::Sender<()>>,
@@ -175,6 +179,7 @@ impl ControlPlane {
             recovery: Recovery::load(&data_dir)?,
             keys: key_store::KeyStore::new(&config.data_dir),
             issuer: tokio::sync::watch::Sender::new(None),
+            cluster_keys: ClusterKeys::start(config.encryption.clone()),
             config,
             data_dir,
             data,
@@ -323,7 +328,8 @@ impl ControlPlane {
             .try_clone()
             .context("duplicate the control_listen socket")?;
         let listener = tokio::net::TcpListener::from_std(listener).context("control_listen")?;
-        let mut routes = Routes::new(AdminServer::new(self.admin.clone()));
+        let data = data_service::DataService::new(self.data.clone(), self.cluster_keys.clone());
+        let mut routes = Routes::new(AdminServer::new(self.admin.clone())).add_service(DataServer::new(data));
         if let Some(service) = service {
             routes = service.add_to(routes);
             self.inspector.set_metadata_service(service);
@@ -497,6 +503,7 @@ impl ControlPlane {
             fabric: self.config.fabric.clone(),
             limits: self.config.limits.clone(),
             guests: self.config.guests.clone(),
+            cluster_keys: self.cluster_keys.clone(),
             data: self.data.clone(),
             security: self.security.clone(),
         };

@@ -31,6 +31,10 @@ impl Subsystem {
             let cluster = map.cluster.as_ref();
             cluster.is_some_and(|cluster| view::drive_subnqn(cluster.id, drive.uuid) == *subnqn)
         };
+        let is_snapshots_owner = |cluster: &weft_state::map::Cluster| {
+            let prefix = format!("nqn.2026-11.io.weft:{}:snapshot:", cluster.id);
+            subnqn.as_str().starts_with(&prefix) && subnqn.as_str().ends_with(":owner")
+        };
         if *subnqn == Nqn::discovery() {
             Self::Discovery
         } else if map.volumes.values().any(|volume| volume.subnqn == *subnqn) {
@@ -39,6 +43,7 @@ impl Subsystem {
             .volumes
             .values()
             .any(|volume| view::owner_subnqn(&volume.subnqn) == *subnqn)
+            || map.cluster.as_ref().is_some_and(is_snapshots_owner)
         {
             Self::Owner
         } else if map.drives.values().any(is_drive) {

@@ -10,6 +10,7 @@ pub(crate) mod network;
 pub(super) mod persisted_guests;
 mod presenter;
 mod report;
+mod resources;
 pub(crate) mod route;
 pub(crate) mod secrets;
 pub(super) mod target_names;
@@ -33,12 +34,14 @@ use weft_incarnation::ownership::{Ownership, Parts};
 use weft_incarnation::published::Published;
 use weft_incarnation::reach::ReservationKey;
 use weft_metadata::client::MetadataClient;
-use weft_proto::id::{DriveId, NodeId};
+use weft_proto::id::{DriveId, NodeId, VolumeId};
 use weft_state::map::{Cluster, ClusterMap, NODES_MAX, Node};
 use weft_state::security::Phase;
 use weft_target::{Registry, RegistryConfig};
+use weft_volume::engine::Engine;
 use weft_volume::seams::Env;
 
+use super::cluster_keys::ClusterKeys;
 use super::drives::lifecycle::{ActiveDrive, FailedDrive};
 use super::drives::local::{LocalDrive, OpenDrives};
 use super::drives::remote_transport::RemoteTransport;
@@ -103,6 +106,7 @@ pub(crate) struct DataPlaneOptions {
     pub(crate) network: FabricConfig,
     /// This agent's certificate, and whom it trusts.
     pub(crate) security: weft_security::Identity,
+    pub(crate) cluster_keys: Arc<ClusterKeys>,
 }
 
 /// The data plane of one incarnation. Its drive handling is in [`lifecycle`](super::drives::lifecycle).
@@ -134,6 +138,7 @@ pub(crate) struct DataPlane {
     pub(super) target_names: target_names::TargetNames,
     pub(super) upkeep: Upkeep,
     pub(super) secrets: Arc<secrets::SecretCache>,
+    cluster_keys: Arc<ClusterKeys>,
 }
 
 impl DataPlane {
@@ -161,6 +166,7 @@ impl DataPlane {
             keep_alive,
             security,
             network,
+            cluster_keys,
         } = options;
         let first = Node::place(node) * CNTLIDS_PER_NODE;
         let registry = Registry::new(RegistryConfig {
@@ -180,7 +186,14 @@ impl DataPlane {
         let fabric = Fabric::new(identity, env.clone());
         tokio::task::spawn_local(restart_after_panic(panicked, fabric.clone()));
         let followed = Published::new(map.borrow().clone());
-        let network = Network::new(cluster.id, node, network, security, map.clone(), followed.clone());
+        let network = Network::new(
+            cluster.id,
+            node,
+            network,
+            security.clone(),
+            map.clone(),
+            followed.clone(),
+        );
         tokio::task::spawn_local(network.clone().publish(client.clone(), identity.incarnation));
         let presenter = Presenter::new(
             registry.clone(),
@@ -198,6 +211,12 @@ impl DataPlane {
             env,
             fabric: fabric.clone(),
             observer: presenter.clone(),
+            resources: Rc::new(resources::NodeResources {
+                presenter: presenter.clone(),
+                map: followed.clone(),
+                security,
+                keys: Arc::clone(&cluster_keys),
+            }),
             map: followed.clone(),
             settings: engine.settings(),
             bounds: engine.bounds(),
@@ -232,6 +251,7 @@ impl DataPlane {
             target_names: Default::default(),
             upkeep,
             secrets,
+            cluster_keys,
         });
         let drives = open_drives.borrow().clone();
         for drive in drives {
@@ -271,6 +291,11 @@ impl DataPlane {
     /// What this node still waits for, with the other node's name and address.
     pub(crate) async fn is_ready_for(&self, phase: Phase) -> Result<(), String> {
         self.network.is_ready_for(phase).await
+    }
+
+    /// Returns the engine that serves `volume` here, with the map that the data thread has applied.
+    pub(crate) fn engine(&self, volume: VolumeId) -> Option<(Engine, Arc<ClusterMap>)> {
+        Some((self.presenter.engine(volume)?.0, self.followed.borrow().clone()))
     }
 
     /// The guests of this server.

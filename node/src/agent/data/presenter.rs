@@ -1,8 +1,10 @@
-//! Keeps this node's NVMe subsystems in line with the cluster map: local drives for the other nodes, and volumes for
-//! their allowed hosts.
+//! Keeps this node's NVMe subsystems in line with the cluster map: local drives for the other nodes, and volumes and
+//! [snapshots] for their allowed hosts.
 //!
 //! Each map version is compared with the current subsystems, and only the differences are applied. The result does not
 //! depend on earlier versions.
+
+mod snapshots;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +19,7 @@ use weft_incarnation::ownership::Observer;
 use weft_incarnation::published::Published;
 use weft_initiator::HostIdentity;
 use weft_initiator::dial::Dialer;
-use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, NodeId, VolumeId};
+use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, NodeId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
 use weft_proto::units::BLOCK_BYTES;
@@ -30,6 +32,7 @@ use weft_target::{
     SubsystemConfig,
 };
 use weft_volume::engine::TRANSFER_BYTES_MAX;
+use weft_volume::qos::{Limits, Scheduler, Throttle};
 use weft_volume::seams::Env;
 use weft_volume::sub_block::{self, SUB_BLOCK_BYTES, SubBlock};
 
@@ -56,6 +59,15 @@ fn volume_info(volume: &Volume) -> DeviceInfo {
     }
 }
 
+fn limits(qos: weft_state::services::Qos) -> Limits {
+    Limits {
+        iops: qos.max_iops,
+        bytes_per_second: qos.max_bytes_per_second,
+        burst: std::time::Duration::from_millis(qos.burst_ms),
+        weight: qos.weight,
+    }
+}
+
 /// A volume that this node presents.
 struct Presented {
     slot: Rc<Slot>,
@@ -69,6 +81,9 @@ struct Presented {
 /// A volume engine that runs on this node.
 struct Engine {
     engine: weft_volume::engine::Engine,
+    block_bytes: u32,
+    throttle: Throttle,
+    /// The throttle, as hosts use it.
     device: Device,
     /// The engine has been without its lease for so long that hosts should use another path.
     lease_lost: bool,
@@ -95,6 +110,8 @@ pub(crate) struct Presenter {
     /// Reaches the owners of volumes.
     dialer: Arc<dyn Dialer>,
     volumes: RefCell<BTreeMap<VolumeId, Presented>>,
+    snapshots: RefCell<BTreeMap<(VolumeId, SnapshotId), snapshots::PresentedSnapshot>>,
+    scheduler: Rc<Scheduler>,
     /// Volumes with an engine here.
     engines: RefCell<BTreeMap<VolumeId, Engine>>,
     drives: RefCell<BTreeMap<DriveId, DriveUuid>>,
@@ -117,6 +134,8 @@ impl Presenter {
             registry,
             cluster,
             node,
+            scheduler: Scheduler::new(Rc::clone(&env)),
+            snapshots: RefCell::default(),
             env,
             map,
             dialer,
@@ -187,6 +206,14 @@ impl Presenter {
             .map(|found| (found.engine.clone(), !found.lease_lost))
     }
 
+    /// Returns the number of commands that have waited at the volume's throttle.
+    pub(super) fn delayed_commands(&self, volume: VolumeId) -> u64 {
+        let engines = self.engines.borrow();
+        engines
+            .get(&volume)
+            .map_or(0, |found| found.throttle.delayed_commands())
+    }
+
     /// Adds the connections and commands of this node's hosts to `report`.
     pub(super) fn report_hosts(&self, report: &mut AgentReport) {
         for (id, Presented { slot, epoch, .. }) in self.volumes.borrow().iter() {
@@ -231,6 +258,7 @@ impl Presenter {
     /// cannot wait for the next map: the map may have named this owner long ago and not change again.
     fn follow_engine(&self, volume: VolumeId) {
         self.update_lease_lost_gauge();
+        self.route_snapshots_of(volume);
         let volumes = self.volumes.borrow();
         let Some(presented) = volumes.get(&volume) else {
             return;
@@ -287,7 +315,13 @@ impl Presenter {
                 );
             }
         }
-        self.registry.set_discovery(discovery_records(map));
+        self.follow_snapshots(map);
+        for (id, local) in self.engines.borrow().iter() {
+            if let Some(volume) = map.volumes.get(id) {
+                local.throttle.set_limits(limits(volume.services.qos));
+            }
+        }
+        self.registry.set_discovery(discovery_records(map, self.cluster));
         let opening = map.volumes.values().filter(
             |volume| matches!(volume.phase, Phase::Recovering { owner, .. } if owner.node == self.node),
         );
@@ -324,24 +358,13 @@ impl Presenter {
         let owner_subnqn = view::owner_subnqn(subnqn);
         let known = self.volumes.borrow().contains_key(&id);
         if !known {
-            let slot = Slot::new(owner_subnqn.clone(), volume_info(volume));
-            slot.set_dialer(Arc::clone(&self.dialer));
-            slot.keyring
-                .replace(Some(super::host_authentication::forwarding_keyring(map)));
-            let routed = slot.clone();
-            self.add_volume_subsystem(
+            let slot = self.add_subsystems(
+                map,
                 subnqn,
-                volume,
-                Rc::new(move |association, arrival| {
-                    let host = HostIdentity {
-                        hostnqn: association.hostnqn.clone(),
-                        hostid: association.hostid,
-                    };
-                    routed.device(host, association.kato, arrival)
-                }),
+                volume.uuid,
+                volume_info(volume),
+                &volume.allowed_hosts,
             )?;
-            let owned = slot.clone();
-            self.add_volume_subsystem(&owner_subnqn, volume, Rc::new(move |_, _| owned.owner_device()))?;
             let presented = Presented {
                 slot,
                 subnqn: subnqn.clone(),
@@ -376,14 +399,7 @@ impl Presenter {
             Some(engine) => engine.path(),
             // During a takeover there is no owner to forward to. The path will serve again shortly, so it is not
             // reported as inaccessible.
-            None => {
-                let owner = forwarding::remote_owner(volume.phase, self.node);
-                let address = owner.and_then(|owner| map.nodes.get(&owner)?.nvme_address.parse().ok());
-                (
-                    address.map_or(Served::Nowhere, Served::By),
-                    AnaState::NON_OPTIMIZED,
-                )
-            }
+            None => (self.remote_route(map, volume), AnaState::NON_OPTIMIZED),
         };
         presented.slot.set_served(served);
         self.registry.set_ana_state(subnqn, NSID, state)
@@ -397,58 +413,95 @@ impl Presenter {
             .collect()
     }
 
-    fn add_volume_subsystem(
+    /// Returns the route to the volume's owner, if that is another node and serves.
+    fn remote_route(&self, map: &ClusterMap, volume: &Volume) -> Served {
+        let owner = forwarding::remote_owner(volume.phase, self.node);
+        let address = owner.and_then(|owner| map.nodes.get(&owner)?.nvme_address.parse().ok());
+        address.map_or(Served::Nowhere, Served::By)
+    }
+
+    /// Adds the subsystem of a volume or a snapshot and the one of its owner, and returns the route behind both.
+    fn add_subsystems(
         &self,
+        map: &ClusterMap,
         subnqn: &Nqn,
-        volume: &Volume,
-        factory: DeviceFactory,
-    ) -> Result<(), RegistryError> {
-        self.registry.add_subsystem(SubsystemConfig {
-            nqn: subnqn.clone(),
-            serial: serial(volume.uuid),
-            model: "Weft volume".to_owned(),
-            hosts: AllowedHosts::List(volume.allowed_hosts.clone()),
-            namespaces_max: NSID,
-            // True for the owner subsystem, which forwarding agents connect to.
-            traffic_keeps_alive: *subnqn != volume.subnqn,
-        })?;
-        self.registry.add_namespace(
-            subnqn,
-            NamespaceConfig {
+        uuid: [u8; 16],
+        info: DeviceInfo,
+        hosts: &BTreeSet<Nqn>,
+    ) -> Result<Rc<Slot>, RegistryError> {
+        let owner_subnqn = view::owner_subnqn(subnqn);
+        let slot = Slot::new(owner_subnqn.clone(), info);
+        slot.set_dialer(Arc::clone(&self.dialer));
+        slot.keyring
+            .replace(Some(super::host_authentication::forwarding_keyring(map)));
+        let (routed, owned) = (slot.clone(), slot.clone());
+        let for_hosts: DeviceFactory = Rc::new(move |association, arrival| {
+            let host = HostIdentity {
+                hostnqn: association.hostnqn.clone(),
+                hostid: association.hostid,
+            };
+            routed.device(host, association.kato, arrival)
+        });
+        let for_agents: DeviceFactory = Rc::new(move |_, _| owned.owner_device());
+        for (nqn, factory) in [(subnqn, for_hosts), (&owner_subnqn, for_agents)] {
+            self.registry.add_subsystem(SubsystemConfig {
+                nqn: nqn.clone(),
+                serial: serial(uuid),
+                model: "Weft volume".to_owned(),
+                hosts: AllowedHosts::List(hosts.clone()),
+                namespaces_max: NSID,
+                traffic_keeps_alive: *nqn == owner_subnqn,
+            })?;
+            let namespace = NamespaceConfig {
                 nsid: NSID,
-                uuid: volume.uuid,
+                uuid,
                 ana_group: 1,
                 ana_state: AnaState::NON_OPTIMIZED,
                 source: Source::PerAssociation(factory),
-            },
-        )
+            };
+            self.registry.add_namespace(nqn, namespace)?;
+        }
+        Ok(slot)
+    }
+
+    fn remove_subsystems(&self, subnqn: &Nqn) {
+        for subnqn in [&view::owner_subnqn(subnqn), subnqn] {
+            if let Err(error) = self.registry.remove_subsystem(subnqn) {
+                tracing::error!(%subnqn, %error, "cannot remove the subsystem; hosts may still see it");
+            }
+        }
     }
 
     fn withdraw(&self, id: VolumeId) {
-        let Some(gone) = self.volumes.borrow_mut().remove(&id) else {
-            return;
-        };
-        for subnqn in [view::owner_subnqn(&gone.subnqn), gone.subnqn] {
-            if let Err(error) = self.registry.remove_subsystem(&subnqn) {
-                tracing::error!(%subnqn, %error, "cannot remove the subsystem; hosts may still see it");
-            }
+        let gone = self.volumes.borrow_mut().remove(&id);
+        if let Some(gone) = gone {
+            self.remove_subsystems(&gone.subnqn);
+        }
+    }
+
+    /// Adds the emulation of 512-byte blocks to a device of the engine, if hosts see such blocks.
+    fn with_block_size(&self, device: Device, block_bytes: u32) -> Device {
+        match block_bytes {
+            SUB_BLOCK_BYTES => Rc::new(SubBlock::new(device, self.env.clone())),
+            _ => device,
         }
     }
 }
 
 impl Observer for Presenter {
-    /// Routes the volume to its new local engine, with 512-byte emulation if the volume has such blocks.
+    /// Routes the volume to its new local engine, through its throttle.
     fn serves(&self, volume: VolumeId, _owner: Owner, engine: &weft_volume::engine::Engine) {
         let map = self.map.borrow();
-        let block_bytes = map.volumes.get(&volume).map(|found| found.block_bytes);
-        let device: Device = Rc::new(engine.clone());
-        let device = match block_bytes {
-            Some(512) => Rc::new(SubBlock::new(device, self.env.clone())),
-            _ => device,
-        };
+        let found = map.volumes.get(&volume);
+        let block_bytes = found.map_or(BLOCK_BYTES as u32, |found| found.block_bytes);
+        let qos = found.map(|found| found.services.qos).unwrap_or_default();
+        let device = self.with_block_size(Rc::new(engine.clone()), block_bytes);
+        let throttle = self.scheduler.throttle(device, limits(qos));
         let engine = Engine {
             engine: engine.clone(),
-            device,
+            block_bytes,
+            device: Rc::new(throttle.clone()),
+            throttle,
             lease_lost: false,
         };
         self.engines.borrow_mut().insert(volume, engine);
@@ -456,7 +509,11 @@ impl Observer for Presenter {
     }
 
     fn stopped(&self, volume: VolumeId) {
-        self.engines.borrow_mut().remove(&volume);
+        let stopped = self.engines.borrow_mut().remove(&volume);
+        if let Some(stopped) = stopped {
+            // The commands that wait there are refused at once, and go to the next owner.
+            stopped.throttle.set_limits(limits(Default::default()));
+        }
         self.follow_engine(volume);
     }
 
@@ -474,10 +531,19 @@ impl Observer for Presenter {
     }
 }
 
-/// One discovery record per path of each volume, visible to the volume's allowed hosts.
-fn discovery_records(map: &ClusterMap) -> Vec<DiscoveryRecord> {
+/// One discovery record per path of each volume and of each attached snapshot, visible to its allowed hosts.
+fn discovery_records(map: &ClusterMap, cluster: ClusterId) -> Vec<DiscoveryRecord> {
+    let volumes = map
+        .volumes
+        .values()
+        .map(|volume| (volume, volume.subnqn.clone(), &volume.allowed_hosts));
+    let snapshots = map
+        .snapshots()
+        .filter(|(_, _, snapshot)| !snapshot.allowed_hosts.is_empty());
+    let snapshots =
+        snapshots.map(|(volume, _, snapshot)| (volume, snapshot.subnqn(cluster), &snapshot.allowed_hosts));
     let mut records = Vec::new();
-    for volume in map.volumes.values() {
+    for (volume, subnqn, hosts) in volumes.chain(snapshots) {
         for node in map
             .nodes
             .values()
@@ -487,10 +553,10 @@ fn discovery_records(map: &ClusterMap) -> Vec<DiscoveryRecord> {
                 continue;
             };
             records.push(DiscoveryRecord {
-                subnqn: volume.subnqn.clone(),
+                subnqn: subnqn.clone(),
                 address,
                 portid: u16::try_from(node.id.0).unwrap_or(u16::MAX),
-                hosts: AllowedHosts::List(volume.allowed_hosts.clone()),
+                hosts: AllowedHosts::List(hosts.clone()),
             });
         }
     }

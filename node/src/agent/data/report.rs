@@ -68,6 +68,8 @@ impl DataPlane {
             };
             // The engine's own lease lapses for a moment whenever it seals a band.
             volume.leased = has_lease;
+            volume.is_locked = engine.is_locked();
+            volume.delayed_commands = self.presenter.delayed_commands(*id);
             let key = (*id, volume.epoch);
             let mut history = before.remove(&key).unwrap_or_default();
             let io = engine.host_io();
@@ -78,6 +80,13 @@ impl DataPlane {
             true
         });
         self.presenter.report_hosts(&mut report);
+        let needed = map.needed_keys();
+        let current = map.cluster_key.as_deref().filter(|_| !needed.is_empty());
+        let missing = needed
+            .into_keys()
+            .chain(current)
+            .filter(|id| self.cluster_keys.get(id).is_none());
+        report.missing_keys = missing.map(str::to_owned).collect();
         report.drives.left_out = self.left_out_devices();
         report.unserved = sampler.unserved(now, &map, &report);
         // The volumes may have been assessed just before the latest map arrived.

@@ -1,0 +1,209 @@
+//! The contents of a volume or a snapshot, through its owner: which ranges changed, reads and writes.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use weft_proto::grpc::admin::data_client::DataClient;
+use weft_proto::grpc::admin::{ListChangesRequest, ReadRequest, WriteRequest};
+use weft_proto::id::{SnapshotId, VolumeId};
+
+use crate::snapshot::{Reference, snapshot_named};
+use crate::volume::volume_named;
+use crate::{Client, Error, ErrorKind, Result, agent};
+
+/// Most bytes of one read or write.
+pub const CHUNK_BYTES: u64 = 1 << 20;
+
+/// Time for which a call is repeated while the volume is not served: several failovers.
+const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// A range of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct ByteRange {
+    /// Where it starts, a multiple of 4096.
+    pub offset: u64,
+    /// Its length, a multiple of 4096.
+    pub length: u64,
+}
+
+/// A volume or a snapshot that is open for reads. Its calls follow the volume from owner to owner.
+#[derive(Clone, Debug)]
+pub struct Contents {
+    client: Client,
+    /// As the user knows it.
+    name: String,
+    volume: VolumeId,
+    snapshot: Option<SnapshotId>,
+    size_bytes: u64,
+    owner: Arc<Mutex<Option<OwnerConnection>>>,
+}
+
+/// The owner's address, and the connection to it.
+type OwnerConnection = (String, DataClient<Channel>);
+
+impl Client {
+    /// Opens `VOLUME` or `VOLUME@SNAPSHOT`.
+    ///
+    /// # Errors
+    /// `Refused` below level 5.
+    pub async fn contents(&self, name: &str) -> Result<Contents> {
+        let (map, reference) = (self.map().await?, Reference::parse(name)?);
+        Self::require_services(&map)?;
+        let volume = volume_named(&map, reference.volume)?;
+        let snapshot = reference
+            .snapshot
+            .map(|name| snapshot_named(volume, name))
+            .transpose()?;
+        Ok(Contents {
+            client: self.clone(),
+            name: name.to_owned(),
+            volume: volume.id,
+            snapshot: snapshot.map(|(id, _)| id),
+            size_bytes: snapshot.map_or(volume.size_bytes, |(_, snapshot)| snapshot.size_bytes),
+            owner: Arc::default(),
+        })
+    }
+
+    /// Connects to the data service of the agent at `address`.
+    pub(crate) async fn data(&self, address: &str) -> Result<DataClient<Channel>> {
+        Ok(DataClient::new(agent::channel(address, self.identity()).await?))
+    }
+}
+
+impl Contents {
+    /// Returns its size when it was opened.
+    #[must_use]
+    pub fn size_bytes(&self) -> u64 {
+        self.size_bytes
+    }
+
+    /// Returns a page of the ranges from `offset` on that were written or trimmed since the snapshot `since` of the same
+    /// volume, or without one of those that may have data. With it comes the offset of the next page, if there is one.
+    ///
+    /// # Errors
+    /// `Invalid` if `since` is no snapshot of this volume.
+    pub async fn changes(&self, since: Option<&Self>, offset: u64) -> Result<(Vec<ByteRange>, Option<u64>)> {
+        if let Some(since) = since.filter(|since| since.volume != self.volume || since.snapshot.is_none()) {
+            return Err(Error::invalid(format!(
+                "{} is no snapshot of the volume of {}",
+                since.name, self.name
+            )));
+        }
+        let request = ListChangesRequest {
+            volume_id: self.volume.0,
+            since: since.and_then(|since| since.snapshot).map_or(0, |id| id.0),
+            until: self.snapshot.map_or(0, |id| id.0),
+            offset,
+        };
+        let reply = self
+            .call(|mut owner| async move { owner.list_changes(request).await })
+            .await?;
+        let ranges = reply.ranges.iter().map(|range| ByteRange {
+            offset: range.offset,
+            length: range.length,
+        });
+        Ok((ranges.collect(), reply.next_offset))
+    }
+
+    /// Reads at most [`CHUNK_BYTES`].
+    ///
+    /// # Errors
+    /// `Refused` if the volume is locked. `Other` if data is lost.
+    pub async fn read(&self, range: ByteRange) -> Result<Vec<u8>> {
+        let request = ReadRequest {
+            volume_id: self.volume.0,
+            snapshot: self.snapshot.map_or(0, |id| id.0),
+            offset: range.offset,
+            length: range.length,
+        };
+        let data = self
+            .call(|mut owner| async move { owner.read(request).await })
+            .await?
+            .data;
+        if data.len() as u64 != range.length {
+            return Err(Error::new(
+                ErrorKind::Other,
+                format!("the owner of {} sent a short read", self.name),
+            ));
+        }
+        Ok(data)
+    }
+
+    /// Writes at most [`CHUNK_BYTES`] to a volume that has no hosts. A write that was repeated may also take effect later,
+    /// so each range is written once.
+    ///
+    /// # Errors
+    /// `Refused` if it is a snapshot, is attached or locked, or its pool is full.
+    pub async fn write(&self, offset: u64, data: Vec<u8>) -> Result<()> {
+        if self.snapshot.is_some() {
+            return Err(Error::refused(format!(
+                "{} is a snapshot, and never changes",
+                self.name
+            )));
+        }
+        let request = WriteRequest {
+            volume_id: self.volume.0,
+            offset,
+            data,
+        };
+        let write = |mut owner: DataClient<Channel>| {
+            let request = request.clone();
+            async move { owner.write(request).await }
+        };
+        self.call(write).await.map(drop)
+    }
+
+    /// Makes a call to the owner, and repeats it while that is unreachable or does not serve.
+    async fn call<T, F>(&self, call: impl Fn(DataClient<Channel>) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let deadline = Instant::now() + PATIENCE.max(self.client.timeout);
+        loop {
+            let attempt = async {
+                let (address, owner) = self.owner().await?;
+                agent::reply(&address, call(owner).await)
+            };
+            let error = match tokio::time::timeout_at(deadline, attempt).await {
+                Ok(Err(error)) if error.kind() == ErrorKind::Unreachable => error,
+                Ok(result) => return result,
+                Err(_) => Error::unreachable("its owner does not reply"),
+            };
+            self.known_owner().take();
+            if Instant::now() + RETRY_PAUSE >= deadline {
+                let message = format!("{} was not served for a minute: {}", self.name, error.message());
+                return Err(Error::unreachable(message).with_hint("see `weft health`"));
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    fn known_owner(&self) -> std::sync::MutexGuard<'_, Option<(String, DataClient<Channel>)>> {
+        self.owner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn owner(&self) -> Result<(String, DataClient<Channel>)> {
+        if let Some(known) = self.known_owner().clone() {
+            return Ok(known);
+        }
+        let map = self.client.map().await?;
+        let volume = map.existing_volumes().find(|volume| volume.id == self.volume);
+        let volume = volume.filter(|volume| {
+            self.snapshot
+                .is_none_or(|id| volume.services.snapshots.contains_key(&id))
+        });
+        let volume = volume
+            .ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{} has been deleted", self.name)))?;
+        let node = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node));
+        let address = &node
+            .ok_or_else(|| Error::unreachable("it has no owner"))?
+            .control_address;
+        let owner = (address.clone(), self.client.data(address).await?);
+        *self.known_owner() = Some(owner.clone());
+        Ok(owner)
+    }
+}

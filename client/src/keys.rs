@@ -1,0 +1,165 @@
+//! The cluster keys of encrypted volumes: who has which, and their rotation. No key ever reaches a client.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::Serialize;
+use weft_proto::grpc::admin::{ListKeysRequest, NewVolumeKeyRequest};
+use weft_state::ClusterMap;
+use weft_state::map::Node;
+use weft_state::services::{ServiceCommand, WrappedKey};
+
+use crate::{Client, Error, ErrorKind, Result, agent, format_names, view};
+
+/// Longer than an agent waits for its key command.
+const LIST_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The cluster keys, by their IDs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct KeyStatus {
+    /// The key that wraps the keys of new volumes, once there is one.
+    pub current: Option<String>,
+    /// The keys that must not be removed, each with the volumes that need it.
+    pub needed: BTreeMap<String, Vec<String>>,
+    /// No volume needs another key than the current one.
+    pub rotation_done: bool,
+    /// What each node finds in its source now.
+    pub nodes: Vec<NodeKeys>,
+}
+
+/// The keys in one node's source.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct NodeKeys {
+    /// Its name.
+    pub node: String,
+    /// In the order of the source.
+    pub keys: Vec<String>,
+    /// Why it has none.
+    pub error: Option<String>,
+}
+
+impl Client {
+    /// Has each node load its keys again, and says which are needed.
+    pub async fn key_status(&self) -> Result<KeyStatus> {
+        let map = self.map().await?;
+        Self::require_services(&map)?;
+        let nodes = join_all(map.nodes.values().map(|node| self.node_keys(node))).await;
+        Ok(KeyStatus {
+            nodes,
+            ..needed(&map)
+        })
+    }
+
+    /// Does [`Client::key_status`] without asking the nodes.
+    pub async fn key_rotation(&self) -> Result<KeyStatus> {
+        Ok(needed(&self.map().await?))
+    }
+
+    async fn node_keys(&self, node: &Node) -> NodeKeys {
+        let address = &node.control_address;
+        let list = async {
+            agent::reply(
+                address,
+                self.data(address).await?.list_keys(ListKeysRequest {}).await,
+            )
+        };
+        let (keys, error) = match tokio::time::timeout(LIST_TIMEOUT, list).await {
+            Ok(Ok(reply)) => (reply.ids, Some(reply.error).filter(|error| !error.is_empty())),
+            Ok(Err(error)) => (Vec::new(), Some(error.message().to_owned())),
+            Err(_) => (Vec::new(), Some("it does not reply".to_owned())),
+        };
+        let node = node.name.clone();
+        NodeKeys { node, keys, error }
+    }
+
+    /// Makes the first key of the nodes' sources the current one. The owners then wrap their volumes' keys with it, and
+    /// rewrite no data.
+    ///
+    /// # Errors
+    /// `Refused` unless every node has that key first. With `force`, nodes that list no keys are left out.
+    pub async fn rotate_key(&self, force: bool) -> Result<KeyStatus> {
+        let nodes = self.key_status().await?.nodes;
+        let asked = || nodes.iter().filter(|node| !(force && node.keys.is_empty()));
+        if let Some(NodeKeys { node, error, .. }) = asked().find(|node| node.keys.is_empty()) {
+            return Err(Error::refused(format!(
+                "node {node} has no key: {}",
+                error.as_deref().unwrap_or_default()
+            ))
+            .with_hint("fix that first, or rotate without that node with --force"));
+        }
+        let Some(id) = asked().find_map(|node| node.keys.first()) else {
+            return Err(Error::refused("no node has a key").with_hint("see `weft key status`"));
+        };
+        let others: Vec<String> = asked()
+            .filter(|node| node.keys.first() != Some(id))
+            .map(|node| node.node.clone())
+            .collect();
+        if !others.is_empty() {
+            return Err(Error::refused(format!(
+                "key {id} is not the first key of {}",
+                format_names(&others)
+            ))
+            .with_hint("put the new key on the first line of every node's source, above the old one"));
+        }
+        self.propose(ServiceCommand::SetClusterKey { id: id.clone() }.into())
+            .await?;
+        Ok(KeyStatus {
+            nodes,
+            ..self.key_rotation().await?
+        })
+    }
+
+    /// Has an agent draw and wrap the key of a new volume.
+    pub(crate) async fn new_volume_key(&self, map: &ClusterMap, uuid: [u8; 16]) -> Result<WrappedKey> {
+        Self::require_services(map)?;
+        let request = NewVolumeKeyRequest {
+            uuid: uuid.into(),
+            cluster_key: map.cluster_key.clone().unwrap_or_default(),
+        };
+        let mut failure = Error::unreachable("no node is up");
+        for node in map.nodes.values().filter(|node| view::node_is_up(node)) {
+            let address = &node.control_address;
+            let ask = async {
+                agent::reply(
+                    address,
+                    self.data(address).await?.new_volume_key(request.clone()).await,
+                )
+            };
+            match ask.await {
+                Ok(reply) => {
+                    return Ok(WrappedKey {
+                        cluster_key: reply.cluster_key,
+                        wrapped: reply.wrapped,
+                    });
+                }
+                Err(error) if error.kind() == ErrorKind::Unreachable => failure = error,
+                Err(error) => {
+                    let message = format!("node {} cannot encrypt a volume: {}", node.name, error.message());
+                    return Err(Error::new(error.kind(), message));
+                }
+            }
+        }
+        Err(failure)
+    }
+}
+
+fn needed(map: &ClusterMap) -> KeyStatus {
+    let needed = map.needed_keys();
+    KeyStatus {
+        current: map.cluster_key.clone(),
+        rotation_done: needed.keys().all(|id| Some(*id) == map.cluster_key.as_deref()),
+        needed: needed
+            .into_iter()
+            .map(|(id, volumes)| {
+                (
+                    id.to_owned(),
+                    volumes.iter().map(|volume| volume.name.clone()).collect(),
+                )
+            })
+            .collect(),
+        nodes: Vec::new(),
+    }
+}

@@ -1,0 +1,376 @@
+//! Snapshots: taking, listing, attaching and deleting them, reverts and schedules.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::Instant;
+use weft_proto::grpc::admin::CountSnapshotsRequest;
+use weft_proto::id::{SnapshotId, VolumeId};
+use weft_proto::nqn::Nqn;
+use weft_state::map::Volume;
+use weft_state::services::{NewSnapshot, ServiceCommand, Snapshot};
+use weft_state::{ClusterMap, Level};
+
+use crate::cluster::cluster_id;
+use crate::volume::volume_named;
+use crate::{Client, Detachment, Error, HostAttachment, Result, host, parse, refusal, unix_now, validate};
+
+/// Time for the owner to say what each snapshot holds.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// `VOLUME` or `VOLUME@SNAPSHOT`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reference<'a> {
+    /// The volume's name.
+    pub volume: &'a str,
+    /// The snapshot's name.
+    pub snapshot: Option<&'a str>,
+}
+
+impl<'a> Reference<'a> {
+    /// Splits `text` at the `@`.
+    ///
+    /// # Errors
+    /// `Invalid` if a part is empty.
+    pub fn parse(text: &'a str) -> Result<Self> {
+        let (volume, snapshot) = text
+            .split_once('@')
+            .map_or((text, None), |(volume, name)| (volume, Some(name)));
+        if volume.is_empty() || snapshot == Some("") {
+            return Err(Error::invalid(format!(
+                "`{text}` is neither VOLUME nor VOLUME@SNAPSHOT"
+            )));
+        }
+        Ok(Self { volume, snapshot })
+    }
+}
+
+/// A snapshot in its documented JSON shape.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct SnapshotInfo {
+    /// The name of its volume.
+    pub volume: String,
+    /// Its name.
+    pub name: String,
+    /// When it was asked for, in seconds since 1970.
+    pub created_at: u64,
+    /// The size of the volume at the time.
+    pub size_bytes: u64,
+    /// Whether it has been taken.
+    pub ready: bool,
+    /// The data that it alone holds; `None` if the owner has not counted it.
+    pub exclusive_bytes: Option<u64>,
+    /// Common to the snapshots that were taken at one point.
+    pub group: Option<u64>,
+    /// The interval of the schedule that has taken it.
+    pub schedule_seconds: Option<u64>,
+    /// The volumes that read from it.
+    pub clones: Vec<String>,
+    /// The hosts that may read it.
+    pub allowed_hosts: Vec<Nqn>,
+}
+
+impl SnapshotInfo {
+    fn new(map: &ClusterMap, volume: &Volume, id: SnapshotId, snapshot: &Snapshot) -> Self {
+        Self {
+            volume: volume.name.clone(),
+            name: snapshot.name.clone(),
+            created_at: snapshot.created_at,
+            size_bytes: snapshot.size_bytes,
+            ready: snapshot.is_ready(),
+            exclusive_bytes: None,
+            group: snapshot.group,
+            schedule_seconds: snapshot.schedule,
+            clones: map
+                .clones_of(volume.id, Some(id))
+                .map(|clone| clone.name.clone())
+                .collect(),
+            allowed_hosts: snapshot.allowed_hosts.iter().cloned().collect(),
+        }
+    }
+}
+
+/// A schedule of snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ScheduleInfo {
+    /// The name of its volume.
+    pub volume: String,
+    /// Its interval.
+    pub every_seconds: u64,
+    /// How many of its snapshots stay.
+    pub keep: u32,
+    /// When it last took one, in seconds since 1970.
+    pub last_at: Option<u64>,
+}
+
+impl Client {
+    /// Checks that the cluster has reached the level of data services.
+    pub(crate) fn require_services(map: &ClusterMap) -> Result<()> {
+        map.require_level(Level::SERVICES)
+            .map_err(|refusal| refusal::to_error(&refusal, map))
+    }
+
+    /// Takes a snapshot called `name` of each of `volumes`, all at one point, and waits until they exist. An attempt that
+    /// an owner gives up, because it or another has changed or is slow, is repeated.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed name. `Refused` if the name is taken, at a limit, or if the snapshots could not be taken
+    /// within the timeout. None of them exists then.
+    pub async fn create_snapshots(
+        &self,
+        volumes: &[impl AsRef<str> + Sync],
+        name: &str,
+    ) -> Result<Vec<SnapshotInfo>> {
+        validate::name("snapshot name", name)?;
+        let (map, started) = (self.map().await?, Instant::now());
+        Self::require_services(&map)?;
+        let ids = volumes
+            .iter()
+            .map(|volume| Ok(volume_named(&map, volume.as_ref())?.id));
+        let ids: Vec<VolumeId> = ids.collect::<Result<_>>()?;
+        loop {
+            let uuids: BTreeMap<VolumeId, [u8; 16]> = ids.iter().map(|id| (*id, rand::random())).collect();
+            let new = NewSnapshot {
+                name: name.to_owned(),
+                volumes: uuids.clone(),
+                at: unix_now(),
+                schedule: None,
+            };
+            self.propose(ServiceCommand::CreateSnapshot(new).into()).await?;
+            let is_own = |volume: &Volume, snapshot: &Snapshot| uuids.get(&volume.id) == Some(&snapshot.uuid);
+            let is_over = |map: &ClusterMap| {
+                map.snapshots()
+                    .all(|(volume, _, one)| !is_own(volume, one) || one.is_ready())
+            };
+            let (is_over, map) = self.wait_until(is_over).await?;
+            let own: Vec<_> = map
+                .snapshots()
+                .filter(|(volume, _, snapshot)| is_own(volume, snapshot))
+                .collect();
+            if is_over && !own.is_empty() {
+                return Ok(own
+                    .iter()
+                    .map(|(volume, id, one)| SnapshotInfo::new(&map, volume, *id, one))
+                    .collect());
+            }
+            if started.elapsed() >= self.timeout {
+                let delete = |(volume, snapshot, _): &(&Volume, SnapshotId, &Snapshot)| {
+                    let (volume, snapshot) = (volume.id, *snapshot);
+                    ServiceCommand::DeleteSnapshot { volume, snapshot }.into()
+                };
+                self.propose_all(own.iter().map(delete).collect()).await?;
+                let seconds = self.timeout.as_secs();
+                return Err(Error::refused(format!(
+                    "snapshot {name} could not be taken within {seconds} s, and was given up"
+                ))
+                .with_hint("check with `weft health` that each volume serves and its pool has space"));
+            }
+        }
+    }
+
+    /// Lists the snapshots of a volume, or for `None` of all, from the oldest to the newest. Only with a volume are the
+    /// data counted that each alone holds.
+    pub async fn snapshots(&self, volume: Option<&str>) -> Result<Vec<SnapshotInfo>> {
+        let map = self.map().await?;
+        let named = volume.map(|name| volume_named(&map, name)).transpose()?;
+        let count = async {
+            let volume = named.filter(|volume| !volume.services.snapshots.is_empty())?;
+            let address = &map.nodes.get(&volume.phase.owner()?.node)?.control_address;
+            let request = CountSnapshotsRequest {
+                volume_id: volume.id.0,
+            };
+            Some(
+                self.data(address)
+                    .await
+                    .ok()?
+                    .count_snapshots(request)
+                    .await
+                    .ok()?
+                    .into_inner(),
+            )
+        };
+        let counted = tokio::time::timeout(COUNT_TIMEOUT, count)
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_default();
+        let listed = map
+            .snapshots()
+            .filter(|(volume, ..)| named.is_none_or(|named| named.id == volume.id));
+        let info = |(volume, id, snapshot): (&Volume, SnapshotId, &Snapshot)| SnapshotInfo {
+            exclusive_bytes: counted.exclusive_bytes.get(&id.0).copied(),
+            ..SnapshotInfo::new(&map, volume, id, snapshot)
+        };
+        Ok(listed.map(info).collect())
+    }
+
+    /// Deletes a snapshot. Its space returns in the background.
+    ///
+    /// # Errors
+    /// `Refused` if it has clones, or if it has hosts and `force` is not set.
+    pub async fn delete_snapshot(&self, volume: &str, name: &str, force: bool) -> Result<SnapshotInfo> {
+        let map = self.map().await?;
+        let found = volume_named(&map, volume)?;
+        let (id, snapshot) = snapshot_named(found, name)?;
+        if let Some(host) = snapshot.allowed_hosts.first().filter(|_| !force) {
+            return Err(
+                Error::refused(format!("snapshot {volume}@{name} is in use by {host}")).with_hint(format!(
+                    "run `weft volume detach {volume}@{name}` first, or delete it with --force"
+                )),
+            );
+        }
+        let delete = ServiceCommand::DeleteSnapshot {
+            volume: found.id,
+            snapshot: id,
+        };
+        self.propose(delete.into()).await?;
+        Ok(SnapshotInfo::new(&map, found, id, snapshot))
+    }
+
+    /// Gives a volume the contents of its snapshot, and waits until it serves them. All its snapshots stay.
+    ///
+    /// # Errors
+    /// `Refused` if the volume is attached, or if the revert has not finished at the timeout.
+    pub async fn revert_volume(&self, volume: &str, name: &str) -> Result<SnapshotInfo> {
+        let map = self.map().await?;
+        let found = volume_named(&map, volume)?;
+        let ((snapshot, known), id) = (snapshot_named(found, name)?, found.id);
+        let revert = ServiceCommand::Revert {
+            volume: id,
+            snapshot,
+            request: rand::random_range(1..1 << 53),
+        };
+        self.propose(revert.into()).await?;
+        let is_done = |map: &ClusterMap| {
+            map.volumes
+                .get(&id)
+                .is_none_or(|found| found.services.pending_revert().is_none())
+        };
+        if !self.wait_until(is_done).await?.0 {
+            let seconds = self.timeout.as_secs();
+            return Err(Error::refused(format!(
+                "the revert of volume {volume} did not finish within {seconds} s and is still in progress"
+            ))
+            .with_hint("see `weft health`"));
+        }
+        Ok(SnapshotInfo::new(&map, found, snapshot, known))
+    }
+
+    /// Lets a host read a snapshot, and returns the commands that connect it.
+    pub async fn attach_snapshot(&self, volume: &str, name: &str, host: &Nqn) -> Result<HostAttachment> {
+        let host = parse::nqn(host.as_str()).map_err(Error::invalid)?;
+        let map = self.map().await?;
+        let found = volume_named(&map, volume)?;
+        let (id, snapshot) = snapshot_named(found, name)?;
+        self.set_snapshot_host(found.id, id, &host, true).await?;
+        let subnqn = snapshot.subnqn(cluster_id(&map)?);
+        Ok(HostAttachment::new(
+            &map,
+            found,
+            format!("{volume}@{name}"),
+            subnqn,
+            host,
+        ))
+    }
+
+    /// Takes a snapshot from a host, and closes its connections.
+    pub async fn detach_snapshot(&self, volume: &str, name: &str, host: &str) -> Result<Detachment> {
+        let map = self.map().await?;
+        let found = volume_named(&map, volume)?;
+        let (id, snapshot) = snapshot_named(found, name)?;
+        let Some(host) = host::find_host(&snapshot.allowed_hosts, host) else {
+            return Err(Error::not_found(
+                "attached host",
+                host,
+                snapshot.allowed_hosts.iter().map(Nqn::to_string),
+            ));
+        };
+        self.set_snapshot_host(found.id, id, host, false).await?;
+        Ok(Detachment {
+            host: host.clone(),
+            kept: None,
+            volume: format!("{volume}@{name}"),
+            disconnected_from: Vec::new(),
+            connections_unknown: Vec::new(),
+        })
+    }
+
+    async fn set_snapshot_host(
+        &self,
+        volume: VolumeId,
+        snapshot: SnapshotId,
+        host: &Nqn,
+        allowed: bool,
+    ) -> Result<()> {
+        let command = ServiceCommand::SetSnapshotHost {
+            volume,
+            snapshot,
+            host: host.clone(),
+            allowed,
+        };
+        self.propose(command.into()).await.map(drop)
+    }
+
+    /// Has the cluster take a snapshot in each interval of `every`, and keep the last `keep`. With 0 the schedule is
+    /// removed, and its snapshots stay. Returns the volume's schedules.
+    ///
+    /// # Errors
+    /// `Refused` for values out of range. `NotFound` if there is no schedule to remove.
+    pub async fn set_schedule(&self, volume: &str, every: Duration, keep: u32) -> Result<Vec<ScheduleInfo>> {
+        let map = self.map().await?;
+        let (found, every_seconds) = (volume_named(&map, volume)?, every.as_secs());
+        let schedules = &found.services.schedules;
+        if keep == 0 && !schedules.contains_key(&every_seconds) {
+            let format = weft_state::services::format_interval;
+            return Err(Error::not_found(
+                "schedule",
+                &format(every_seconds),
+                schedules.keys().copied().map(format),
+            ));
+        }
+        let command = ServiceCommand::SetSchedule {
+            volume: found.id,
+            every_seconds,
+            keep,
+        };
+        self.propose(command.into()).await?;
+        self.schedules(Some(volume)).await
+    }
+
+    /// Lists the schedules of a volume, or for `None` of all.
+    pub async fn schedules(&self, volume: Option<&str>) -> Result<Vec<ScheduleInfo>> {
+        let map = self.map().await?;
+        let named = volume.map(|name| volume_named(&map, name)).transpose()?;
+        let volumes = map
+            .existing_volumes()
+            .filter(|volume| named.is_none_or(|named| named.id == volume.id));
+        let schedules = volumes.flat_map(|volume| {
+            volume
+                .services
+                .schedules
+                .iter()
+                .map(|(every, schedule)| ScheduleInfo {
+                    volume: volume.name.clone(),
+                    every_seconds: *every,
+                    keep: schedule.keep,
+                    last_at: Some(schedule.last_at).filter(|at| *at > 0),
+                })
+        });
+        Ok(schedules.collect())
+    }
+}
+
+pub(crate) fn snapshot_named<'a>(volume: &'a Volume, name: &str) -> Result<(SnapshotId, &'a Snapshot)> {
+    volume.services.snapshot_named(name).ok_or_else(|| {
+        // The newest are enough to see a typing error.
+        let newest = volume.services.snapshots.values().rev().take(20);
+        Error::not_found(
+            "snapshot",
+            &format!("{}@{name}", volume.name),
+            newest.map(|snapshot| &snapshot.name),
+        )
+    })
+}

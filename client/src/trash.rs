@@ -1,0 +1,126 @@
+//! The trash: deleted volumes that can be brought back.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use weft_state::ClusterMap;
+use weft_state::map::Volume;
+use weft_state::services::ServiceCommand;
+
+use crate::pool::pool_named;
+use crate::{Client, Error, Result, format_names, validate, view};
+
+/// A volume in the trash.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct TrashedVolume {
+    /// The name that it had.
+    pub name: String,
+    /// The name that it has in the trash, which no other volume has.
+    pub entry: String,
+    /// The name of its pool.
+    pub pool: String,
+    /// Its size.
+    pub size_bytes: u64,
+    /// When it was deleted, in seconds since 1970.
+    pub deleted_at: u64,
+    /// From when on it is purged, as soon as it has no clones.
+    pub purge_at: u64,
+    /// The volumes that read from its snapshots.
+    pub clones: Vec<String>,
+}
+
+impl TrashedVolume {
+    pub(crate) fn of(map: &ClusterMap, volume: &Volume) -> Option<Self> {
+        let trashed = volume.services.trashed.as_ref()?;
+        Some(Self {
+            name: trashed.name.clone(),
+            entry: volume.name.clone(),
+            pool: view::pool_name(map, volume.pool),
+            size_bytes: volume.size_bytes,
+            deleted_at: trashed.at,
+            purge_at: trashed.until,
+            clones: map
+                .clones_of(volume.id, None)
+                .map(|clone| clone.name.clone())
+                .collect(),
+        })
+    }
+}
+
+impl Client {
+    /// Sets for how long a pool keeps the volumes that are deleted from now on. Zero frees their space at once.
+    pub async fn set_trash_period(&self, pool: &str, period: Duration) -> Result<()> {
+        let (pool, seconds) = (pool_named(&self.map().await?, pool)?.id, period.as_secs());
+        self.propose(ServiceCommand::SetTrashPeriod { pool, seconds }.into())
+            .await
+            .map(drop)
+    }
+
+    /// Lists the volumes in the trash.
+    pub async fn trash(&self) -> Result<Vec<TrashedVolume>> {
+        let map = self.map().await?;
+        Ok(map
+            .existing_volumes()
+            .filter_map(|volume| TrashedVolume::of(&map, volume))
+            .collect())
+    }
+
+    /// Brings a volume back, with its snapshots and without hosts. `name` is its entry or its former name. Returns the name
+    /// that it has now: `new_name`, or the former one.
+    ///
+    /// # Errors
+    /// `Refused` if another volume has that name, or several in the trash had `name`.
+    pub async fn restore_volume(&self, name: &str, new_name: Option<&str>) -> Result<String> {
+        let map = self.map().await?;
+        let (volume, entry) = trashed_named(&map, name)?;
+        let name = new_name.map_or(entry.name, str::to_owned);
+        new_name
+            .iter()
+            .try_for_each(|name| validate::name("volume name", name))?;
+        if map.volume_named(&name).is_some_and(|other| other.id != volume.id) {
+            return Err(Error::refused(format!("there is another volume {name}"))
+                .with_hint("give a new name with --as"));
+        }
+        let restore = ServiceCommand::Restore {
+            volume: volume.id,
+            name: name.clone(),
+        };
+        self.propose(restore.into()).await?;
+        Ok(name)
+    }
+
+    /// Deletes a volume in the trash for good, and waits until it is gone.
+    ///
+    /// # Errors
+    /// `Refused` if it has clones, or several in the trash had `name`.
+    pub async fn purge_volume(&self, name: &str) -> Result<TrashedVolume> {
+        let map = self.map().await?;
+        let (volume, entry) = trashed_named(&map, name)?;
+        self.propose(ServiceCommand::Purge { volume: volume.id }.into())
+            .await?;
+        self.wait_for_deletion(volume).await?;
+        Ok(entry)
+    }
+}
+
+fn trashed_named<'a>(map: &'a ClusterMap, name: &str) -> Result<(&'a Volume, TrashedVolume)> {
+    let all = || {
+        map.existing_volumes()
+            .filter_map(|volume| Some((volume, TrashedVolume::of(map, volume)?)))
+    };
+    if let Some(found) = all().find(|(_, trashed)| trashed.entry == name) {
+        return Ok(found);
+    }
+    let mut found: Vec<_> = all().filter(|(_, trashed)| trashed.name == name).collect();
+    if found.len() > 1 {
+        let entries: Vec<String> = found.into_iter().map(|(_, trashed)| trashed.entry).collect();
+        return Err(
+            Error::refused(format!("several deleted volumes were called {name}"))
+                .with_hint(format!("name one of {}", format_names(&entries))),
+        );
+    }
+    found
+        .pop()
+        .ok_or_else(|| Error::not_found("deleted volume", name, all().map(|(_, trashed)| trashed.entry)))
+}

@@ -1,0 +1,196 @@
+//! The cluster keys of this agent, from a file, a command or both. They are kept in memory only.
+//!
+//! A key that was loaded once stays until the agent exits, so a key service that is down stops no failover.
+
+use std::io::{Read as _, Seek as _};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use rustix::fs::{MemfdFlags, memfd_create};
+use weft_encryption::{ClusterKey, KEY_TEXT_BYTES_MAX};
+
+use crate::config::EncryptionConfig;
+
+/// Time after which the command is killed.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Pause between two loads that look for a missing key.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Shared by the control runtime and the data thread.
+pub(crate) struct ClusterKeys {
+    config: EncryptionConfig,
+    known: Mutex<Known>,
+    /// Held during a load, so that only one command runs.
+    loading: Mutex<()>,
+}
+
+#[derive(Default)]
+struct Known {
+    keys: Vec<Arc<ClusterKey>>,
+    /// When the last load in the background has ended.
+    reloaded_at: Option<Instant>,
+    is_reloading: bool,
+    /// The error that was logged last.
+    error: Option<String>,
+}
+
+impl ClusterKeys {
+    /// Starts to load the keys in the background.
+    pub(crate) fn start(config: EncryptionConfig) -> Arc<Self> {
+        let keys = Arc::new(Self {
+            config,
+            known: Mutex::default(),
+            loading: Mutex::default(),
+        });
+        keys.reload_soon();
+        keys
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a key without waiting. If it is missing, the source is asked again in the background.
+    pub(crate) fn get(self: &Arc<Self>, id: &str) -> Option<Arc<ClusterKey>> {
+        let found = self.known().keys.iter().find(|key| key.id() == id).cloned();
+        if found.is_none() {
+            self.reload_soon();
+        }
+        found
+    }
+
+    fn reload_soon(self: &Arc<Self>) {
+        let mut known = self.known();
+        let is_recent = known.reloaded_at.is_some_and(|at| at.elapsed() < RELOAD_INTERVAL);
+        if known.is_reloading || is_recent || self.config == EncryptionConfig::default() {
+            return;
+        }
+        let keys = Arc::clone(self);
+        let reload = move || {
+            let error = keys.load().err().map(|error| format!("{error:#}"));
+            let mut known = keys.known();
+            if let Some(error) = error.as_ref().filter(|_| known.error != error) {
+                tracing::error!("cannot load the cluster keys: {error}");
+            }
+            (known.error, known.is_reloading, known.reloaded_at) = (error, false, Some(Instant::now()));
+        };
+        known.is_reloading = std::thread::Builder::new()
+            .name("weft-keys".to_owned())
+            .spawn(reload)
+            .is_ok();
+    }
+
+    /// Reads the source, and returns the IDs of its keys in their order. It blocks.
+    ///
+    /// # Errors
+    /// There is no source, or it cannot be read. The keys of a file count even if the command fails.
+    pub(crate) fn load(&self) -> anyhow::Result<Vec<String>> {
+        let _one_at_a_time = self.loading.lock().unwrap_or_else(PoisonError::into_inner);
+        let EncryptionConfig {
+            key_file,
+            key_command,
+        } = &self.config;
+        let from_command = key_command.split_first().map(|(program, arguments)| {
+            let keys = run(program, arguments).and_then(|text| Ok(ClusterKey::parse_all(&text)?));
+            keys.with_context(|| format!("encryption.key_command `{program}`"))
+        });
+        let from_file = key_file.as_deref().map(|file| {
+            let keys = read(file).and_then(|text| Ok(ClusterKey::parse_all(&text)?));
+            keys.with_context(|| format!("encryption.key_file {}", file.display()))
+        });
+        let (mut ids, mut failure) = (Vec::new(), None);
+        for keys in from_command.into_iter().chain(from_file) {
+            for key in keys.map_err(|error| failure = Some(error)).into_iter().flatten() {
+                ids.push(key.id().to_owned());
+                let known = &mut self.known().keys;
+                if known.iter().all(|other| other.id() != key.id()) {
+                    known.push(Arc::new(key));
+                }
+            }
+        }
+        match failure {
+            Some(error) => Err(error),
+            None if ids.is_empty() => {
+                bail!("no key is configured; set encryption.key_file or encryption.key_command")
+            }
+            None => Ok(ids),
+        }
+    }
+}
+
+fn read_limited(source: impl std::io::Read) -> anyhow::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    source
+        .take(KEY_TEXT_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut text)?;
+    Ok(text)
+}
+
+fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
+    read_limited(std::fs::File::open(file)?)
+}
+
+/// Returns what the program prints. That goes to a file in memory: a child that keeps a pipe open could block a reader.
+fn run(program: &str, arguments: &[String]) -> anyhow::Result<Vec<u8>> {
+    let mut output = std::fs::File::from(memfd_create("weft-keys", MemfdFlags::CLOEXEC)?);
+    let mut command = Command::new(program);
+    command
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(output.try_clone()?);
+    let (mut child, started) = (command.spawn().context("cannot start it")?, Instant::now());
+    let status = loop {
+        if let Some(status) = child.try_wait()? {
+            break status;
+        }
+        if started.elapsed() > COMMAND_TIMEOUT || output.metadata()?.len() > KEY_TEXT_BYTES_MAX as u64 {
+            child.kill()?;
+            child.wait()?;
+            bail!(
+                "it ran for more than {} s, or printed more than 64 KiB",
+                COMMAND_TIMEOUT.as_secs()
+            );
+        }
+        std::thread::sleep(COMMAND_POLL_INTERVAL);
+    };
+    ensure!(
+        status.success(),
+        "it failed ({status}); its messages are in the agent's log"
+    );
+    output.rewind()?;
+    read_limited(output)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of_command(script: &str) -> Arc<ClusterKeys> {
+        ClusterKeys::start(EncryptionConfig {
+            key_file: None,
+            key_command: ["sh", "-c", script].map(str::to_owned).into(),
+        })
+    }
+
+    #[test]
+    fn a_key_stays_when_its_source_fails_and_errors_show_none_of_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("keys");
+        std::fs::write(&file, "ab".repeat(32)).unwrap();
+        let keys = of_command(&format!("cat {}", file.display()));
+        let ids = keys.load().unwrap();
+        std::fs::write(&file, "ab".repeat(31)).unwrap();
+        let error = format!("{:#}", keys.load().unwrap_err());
+        assert!(
+            error.contains("line 1 is not a key") && !error.contains("abab"),
+            "{error}"
+        );
+        assert!(keys.get(&ids[0]).is_some() && keys.get("0").is_none());
+        assert!(format!("{:#}", of_command("exit 3").load().unwrap_err()).contains("exit status: 3"));
+    }
+}

@@ -1,0 +1,261 @@
+//! The gRPC service for the contents of the volumes that this agent serves, and for its cluster keys.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+use weft_block::{BlockDevice as _, BlockError, Device, Durability};
+use weft_encryption::VolumeKey;
+use weft_metadata::access::Origin;
+use weft_proto::grpc::admin::data_server::Data;
+use weft_proto::grpc::admin::{
+    CountSnapshotsReply, CountSnapshotsRequest, ListChangesReply, ListChangesRequest, ListKeysReply,
+    ListKeysRequest, NewVolumeKeyReply, NewVolumeKeyRequest, Range, ReadReply, ReadRequest, WriteReply,
+    WriteRequest,
+};
+use weft_proto::id::{SnapshotId, VolumeId};
+use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, format_bytes};
+use weft_state::map::Volume;
+use weft_state::security::Role;
+use weft_volume::engine::{Engine, TRANSFER_BYTES_MAX};
+use weft_volume::error::VolumeError;
+
+use crate::agent::cluster_keys::ClusterKeys;
+use crate::agent::data::DataThreadState;
+use crate::agent::data::thread::DataThread;
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Calls that an agent works on at once. Each holds up to a MiB, and some read much of a map.
+const CALLS_MAX: usize = 64;
+
+/// Time after which `CountSnapshots` starts on no further snapshot.
+const COUNT_TIME: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub(super) struct DataService {
+    data: DataThread<DataThreadState>,
+    keys: Arc<ClusterKeys>,
+    calls: Arc<Semaphore>,
+}
+
+impl DataService {
+    pub(super) fn new(data: DataThread<DataThreadState>, keys: Arc<ClusterKeys>) -> Self {
+        let calls = Arc::new(Semaphore::new(CALLS_MAX));
+        Self { data, keys, calls }
+    }
+
+    fn admit(&self) -> Result<tokio::sync::OwnedSemaphorePermit, Status> {
+        let permit = Arc::clone(&self.calls).try_acquire_owned();
+        permit.map_err(|_| {
+            Status::unavailable(format!("the agent is working on {CALLS_MAX} such calls already"))
+        })
+    }
+
+    /// Runs `work` on the data thread, if the volume is served here and the caller may use it.
+    async fn on_volume<T: Send + 'static, F: Future<Output = Result<T, Status>> + 'static>(
+        &self,
+        origin: Origin,
+        volume: u64,
+        work: impl FnOnce(Engine, &Volume) -> Result<F, Status> + Send + 'static,
+    ) -> Result<Response<T>, Status> {
+        let (permit, id) = (self.admit()?, VolumeId(volume));
+        let done = self.data.call(async move |state| {
+            // The work goes on when its caller has gone.
+            let _permit = permit;
+            let not_here = || Status::unavailable(format!("volume {id} is not served here"));
+            let data_plane = state.data_plane.borrow().clone();
+            let (engine, map) = data_plane
+                .and_then(|data_plane| data_plane.engine(id))
+                .ok_or_else(not_here)?;
+            let volume = map.volumes.get(&id).ok_or_else(not_here)?;
+            if let Some(Role::VolumeOperator(pools)) = origin.access.role() {
+                origin.require(|_| pools.contains(&volume.pool), "use a volume outside its pools")?;
+            }
+            work(engine, volume)?.await
+        });
+        done.await
+            .map_err(|stopped| Status::unavailable(stopped.to_string()))?
+            .map(Response::new)
+    }
+
+    async fn load_keys(&self) -> Result<anyhow::Result<Vec<String>>, Status> {
+        let (permit, keys) = (self.admit()?, Arc::clone(&self.keys));
+        let loaded = tokio::task::spawn_blocking(move || (keys.load(), permit).0);
+        loaded.await.map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+fn snapshot(id: u64) -> Option<SnapshotId> {
+    (id != 0).then_some(SnapshotId(id))
+}
+
+fn blocks(offset: u64, length: u64) -> Result<LbaRange, Status> {
+    if !(offset | length).is_multiple_of(BLOCK) || length > TRANSFER_BYTES_MAX.into() {
+        let message = format!("{length} bytes at {offset}: use multiples of 4096, and at most 1 MiB");
+        return Err(Status::invalid_argument(message));
+    }
+    Ok(LbaRange {
+        start: Lba(offset / BLOCK),
+        count: length / BLOCK,
+    })
+}
+
+/// Checks that the engine has its key, and the contents that the map gives the volume.
+fn check_readable(engine: &Engine, volume: &Volume) -> Result<(), Status> {
+    if engine.is_locked() {
+        let key = volume.services.key.as_ref().map_or("", |key| &key.cluster_key);
+        let name = &volume.name;
+        return Err(Status::failed_precondition(format!(
+            "volume {name} is encrypted, and its owner lacks cluster key {key}; see `weft key status`"
+        )));
+    }
+    match volume.services.pending_revert() {
+        Some(_) => Err(Status::unavailable(format!(
+            "volume {} is being reverted",
+            volume.name
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn of_block_error(error: BlockError) -> Status {
+    match error {
+        BlockError::Unrecovered { start } => Status::data_loss(format!(
+            "the data at {} is lost; see `weft health`",
+            format_bytes(start.0 * BLOCK)
+        )),
+        BlockError::CapacityExceeded => Status::failed_precondition(VolumeError::PoolFull.to_string()),
+        // Also a range beyond the end: this agent may not know of a resize yet.
+        error => Status::unavailable(error.to_string()),
+    }
+}
+
+#[tonic::async_trait]
+impl Data for DataService {
+    async fn list_changes(
+        &self,
+        request: Request<ListChangesRequest>,
+    ) -> Result<Response<ListChangesReply>, Status> {
+        let (origin, request) = (Origin::of(&request), request.into_inner());
+        let list = async move |engine: Engine, from: Lba| {
+            let changes = engine
+                .changes(snapshot(request.since), snapshot(request.until), from)
+                .await;
+            let changes = changes.map_err(|error| Status::unavailable(error.to_string()))?;
+            let ranges = changes.ranges.iter().map(|range| Range {
+                offset: range.start.0 * BLOCK,
+                length: range.count * BLOCK,
+            });
+            Ok(ListChangesReply {
+                ranges: ranges.collect(),
+                next_offset: changes.next.map(|next| next.0 * BLOCK),
+            })
+        };
+        let from = blocks(request.offset, 0)?.start;
+        self.on_volume(origin, request.volume_id, move |engine, _| {
+            Ok(async move { list(engine, from).await })
+        })
+        .await
+    }
+
+    async fn count_snapshots(
+        &self,
+        request: Request<CountSnapshotsRequest>,
+    ) -> Result<Response<CountSnapshotsReply>, Status> {
+        let count = |engine: Engine, _: &Volume| {
+            Ok(async move {
+                let (started, mut reply) = (std::time::Instant::now(), CountSnapshotsReply::default());
+                // The oldest is usually the largest.
+                for id in engine
+                    .snapshots()
+                    .into_keys()
+                    .rev()
+                    .take_while(|_| started.elapsed() < COUNT_TIME)
+                {
+                    reply
+                        .exclusive_bytes
+                        .extend(engine.exclusive_bytes(id).await.map(|bytes| (id.0, bytes)));
+                }
+                Ok(reply)
+            })
+        };
+        self.on_volume(Origin::of(&request), request.get_ref().volume_id, count)
+            .await
+    }
+
+    async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
+        let (origin, request) = (Origin::of(&request), request.into_inner());
+        let range = blocks(request.offset, request.length)?;
+        let read = move |engine: Engine, volume: &Volume| {
+            check_readable(&engine, volume)?;
+            let device: Device = match snapshot(request.snapshot) {
+                None => std::rc::Rc::new(engine),
+                Some(id) => {
+                    let found = volume.services.snapshots.get(&id);
+                    let found = found
+                        .ok_or_else(|| Status::unavailable(format!("snapshot {id} is not known here")))?;
+                    engine.snapshot_device(id, found.size_bytes)
+                }
+            };
+            Ok(async move {
+                let data = device.read(range).await.map_err(of_block_error)?.to_vec();
+                Ok(ReadReply { data })
+            })
+        };
+        self.on_volume(origin, request.volume_id, read).await
+    }
+
+    async fn write(&self, request: Request<WriteRequest>) -> Result<Response<WriteReply>, Status> {
+        let (origin, request) = (Origin::of(&request), request.into_inner());
+        let range = blocks(request.offset, request.data.len() as u64)?;
+        let write = move |engine: Engine, volume: &Volume| {
+            check_readable(&engine, volume)?;
+            // So a write that was delayed on its way cannot land on a host's data.
+            if !volume.allowed_hosts.is_empty() {
+                return Err(Status::failed_precondition(format!(
+                    "volume {} is attached",
+                    volume.name
+                )));
+            }
+            let written = engine.write(range.start, &[request.data.into()], Durability::Durable);
+            Ok(async move { written.await.map(|()| WriteReply {}).map_err(of_block_error) })
+        };
+        self.on_volume(origin, request.volume_id, write).await
+    }
+
+    async fn list_keys(&self, _: Request<ListKeysRequest>) -> Result<Response<ListKeysReply>, Status> {
+        let (ids, error) = match self.load_keys().await? {
+            Ok(ids) => (ids, String::new()),
+            Err(error) => (Vec::new(), format!("{error:#}")),
+        };
+        Ok(Response::new(ListKeysReply { ids, error }))
+    }
+
+    async fn new_volume_key(
+        &self,
+        request: Request<NewVolumeKeyRequest>,
+    ) -> Result<Response<NewVolumeKeyReply>, Status> {
+        let request = request.into_inner();
+        let uuid = request
+            .uuid
+            .try_into()
+            .map_err(|_| Status::invalid_argument("a UUID has 16 bytes"))?;
+        let mut key = self.keys.get(&request.cluster_key);
+        if key.is_none() {
+            let ids = self.load_keys().await?;
+            let ids = ids.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
+            let id = ids
+                .iter()
+                .find(|id| request.cluster_key.is_empty() || **id == request.cluster_key);
+            key = id.and_then(|id| self.keys.get(id));
+        }
+        let lacks = || Status::failed_precondition(format!("it lacks cluster key {}", request.cluster_key));
+        let key = key.ok_or_else(lacks)?.wrap(&VolumeKey::generate(), uuid);
+        Ok(Response::new(NewVolumeKeyReply {
+            cluster_key: key.cluster_key,
+            wrapped: key.wrapped,
+        }))
+    }
+}

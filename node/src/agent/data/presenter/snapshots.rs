@@ -1,0 +1,164 @@
+//! Presents the snapshots that have hosts or clones, each as a read-only subsystem on every node.
+//!
+//! A clone reads its base as a host does, under its node's NQN. That NQN may connect only to the owner's subsystem.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Instant;
+
+use weft_block::{Device, DeviceInfo};
+use weft_initiator::HostIdentity;
+use weft_proto::id::{HostId, SnapshotId, VolumeId};
+use weft_proto::nqn::Nqn;
+use weft_state::ClusterMap;
+use weft_state::map::Volume;
+use weft_state::services::{Base, Snapshot};
+use weft_target::arrival::Arrival;
+use weft_target::{AllowedHosts, RegistryError};
+
+use super::{NSID, Presenter, volume_info};
+use crate::agent::data::route::{Served, Slot};
+use crate::view;
+
+/// A snapshot that this node presents.
+pub(super) struct PresentedSnapshot {
+    slot: Rc<Slot>,
+    subnqn: Nqn,
+    size_bytes: u64,
+    /// Of the subsystem for hosts, and of the owner's.
+    hosts: [BTreeSet<Nqn>; 2],
+    /// The route that all clones of this node share.
+    for_clones: Option<Device>,
+}
+
+impl Presenter {
+    /// Applies a cluster map to the snapshots' subsystems.
+    pub(super) fn follow_snapshots(&self, map: &ClusterMap) {
+        let bases = map.existing_volumes().filter_map(|clone| clone.services.base);
+        let bases: BTreeSet<_> = bases.map(|base| (base.volume, base.snapshot)).collect();
+        let wanted: BTreeMap<_, _> = map
+            .snapshots()
+            .map(|(volume, id, snapshot)| ((volume.id, id), (volume, snapshot)))
+            .filter(|(key, (_, snapshot))| !snapshot.allowed_hosts.is_empty() || bases.contains(key))
+            .collect();
+        self.snapshots.borrow_mut().retain(|key, presented| {
+            let stays = wanted.contains_key(key);
+            if !stays {
+                presented.slot.set_served(Served::Nowhere);
+                self.remove_subsystems(&presented.subnqn);
+            }
+            stays
+        });
+        for ((_, id), (volume, snapshot)) in wanted {
+            if let Err(error) = self.present_snapshot(map, volume, id, snapshot) {
+                tracing::error!(
+                    volume = volume.name, snapshot = snapshot.name, %error,
+                    "cannot present the snapshot; hosts and clones may not reach it through this node"
+                );
+            }
+        }
+    }
+
+    fn present_snapshot(
+        &self,
+        map: &ClusterMap,
+        volume: &Volume,
+        id: SnapshotId,
+        snapshot: &Snapshot,
+    ) -> Result<(), RegistryError> {
+        let (key, subnqn) = ((volume.id, id), snapshot.subnqn(self.cluster));
+        let subnqns = [subnqn.clone(), view::owner_subnqn(&subnqn)];
+        let mut snapshots = self.snapshots.borrow_mut();
+        let presented = match snapshots.entry(key) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let info = DeviceInfo {
+                    blocks: snapshot.size_bytes / u64::from(volume.block_bytes),
+                    ..volume_info(volume)
+                };
+                let slot = self.add_subsystems(map, &subnqn, snapshot.uuid, info, &BTreeSet::new())?;
+                subnqns
+                    .iter()
+                    .try_for_each(|subnqn| self.registry.set_write_protected(subnqn, NSID))?;
+                new.insert(PresentedSnapshot {
+                    slot,
+                    subnqn,
+                    size_bytes: snapshot.size_bytes,
+                    hosts: Default::default(),
+                    for_clones: None,
+                })
+            }
+        };
+        let hosts = [
+            snapshot.allowed_hosts.clone(),
+            &snapshot.allowed_hosts | &self.node_nqns.borrow(),
+        ];
+        if presented.hosts != hosts {
+            for (subnqn, hosts) in subnqns.iter().zip(&hosts) {
+                self.registry
+                    .set_hosts(subnqn, AllowedHosts::List(hosts.clone()))?;
+            }
+            presented.hosts = hosts;
+        }
+        self.route_snapshot(key, presented, self.remote_route(map, volume))
+    }
+
+    /// Sends a snapshot's reads to the local engine, or else to `remote`.
+    fn route_snapshot(
+        &self,
+        (volume, id): (VolumeId, SnapshotId),
+        presented: &PresentedSnapshot,
+        remote: Served,
+    ) -> Result<(), RegistryError> {
+        let engines = self.engines.borrow();
+        let (served, state) = match engines.get(&volume) {
+            Some(local) => match local.path() {
+                (Served::Here(_), state) => {
+                    let device = local.engine.snapshot_device(id, presented.size_bytes);
+                    (
+                        Served::Here(self.with_block_size(device, local.block_bytes)),
+                        state,
+                    )
+                }
+                elsewhere => elsewhere,
+            },
+            None => (remote, super::AnaState::NON_OPTIMIZED),
+        };
+        match engines.get(&volume).is_some_and(|local| local.lease_lost) {
+            true => presented.slot.silence(),
+            false => presented.slot.set_served(served),
+        }
+        self.registry.set_ana_state(&presented.subnqn, NSID, state)
+    }
+
+    /// Updates the routes of a volume's snapshots after its local engine started, stopped or changed lease state.
+    pub(super) fn route_snapshots_of(&self, volume: VolumeId) {
+        let own = (volume, SnapshotId(0))..=(volume, SnapshotId(u64::MAX));
+        let map = self.map.borrow();
+        let remote = map
+            .volumes
+            .get(&volume)
+            .map_or(Served::Nowhere, |found| self.remote_route(&map, found));
+        for (key, presented) in self.snapshots.borrow().range(own) {
+            if let Err(error) = self.route_snapshot(*key, presented, remote.clone()) {
+                tracing::error!(subnqn = %presented.subnqn, %error, "cannot update the ANA state");
+            }
+        }
+    }
+
+    /// Returns the device through which this node's clones read `base`.
+    pub(crate) fn base_device(&self, base: &Base) -> Option<Device> {
+        let name = view::node_name(&self.map.borrow(), self.node);
+        let mut snapshots = self.snapshots.borrow_mut();
+        let PresentedSnapshot { slot, for_clones, .. } = snapshots.get_mut(&(base.volume, base.snapshot))?;
+        let open = || {
+            let host = HostIdentity {
+                hostnqn: view::node_host_nqn(self.cluster, &name),
+                hostid: HostId(rand::random()),
+            };
+            slot.device(host, None, &Arrival::new(Instant::now()))
+        };
+        Some(for_clones.get_or_insert_with(open).clone())
+    }
+}

@@ -1,0 +1,199 @@
+//! `weft snapshot`, and the clones under `weft volume`.
+
+use serde_json::json;
+use weft_client::{ByteRange, Reference, ScheduleInfo, SnapshotInfo, VolumeSpec, format_bytes, format_count};
+use weft_state::services::format_interval;
+
+use super::exit::Exit;
+use super::output::{self, or_dash, timestamp};
+use super::wait::{Progress, Wait};
+use super::{Failure, Result, Session};
+use crate::args::WaitArgs;
+use crate::args::services::{CloneArgs, NewVolumeArgs, ScheduleCommand, SnapshotCommand, SnapshotName};
+
+impl SnapshotName {
+    /// Returns the names of the volume and the snapshot, in either notation.
+    fn split(&self) -> Result<(&str, &str)> {
+        let reference = Reference::parse(&self.volume)?;
+        match (reference.snapshot, self.name.as_deref()) {
+            (Some(name), None) | (None, Some(name)) => Ok((reference.volume, name)),
+            _ => Err(Failure::Error(
+                Exit::Usage,
+                "name the snapshot once: VOLUME NAME, or VOLUME@NAME".to_owned(),
+            )),
+        }
+    }
+}
+
+impl NewVolumeArgs {
+    /// Changes what was given on the command line.
+    pub(super) fn apply(self, spec: &mut VolumeSpec) {
+        if let Some(pool) = self.pool.filter(|pool| *pool != spec.pool) {
+            (spec.pool, spec.geometry, spec.no_redundancy) = (pool, None, false);
+        }
+        if self.ec.is_some() {
+            (spec.geometry, spec.no_redundancy) = (self.ec, self.no_redundancy);
+        }
+        spec.size_bytes = self.size.unwrap_or(spec.size_bytes);
+        spec.encrypt |= self.encrypt;
+    }
+}
+
+impl Session {
+    pub(super) async fn snapshot(&self, command: SnapshotCommand) -> Result<()> {
+        let Self { client, output, .. } = self;
+        match command {
+            SnapshotCommand::Create(snapshot) => {
+                let (volume, name) = snapshot.split()?;
+                for created in client.create_snapshots(&[volume], name).await? {
+                    output.one(&created, |_| format!("snapshot {volume}@{name} created\n"));
+                }
+            }
+            SnapshotCommand::Group { name, volumes } => {
+                output.one(&client.create_snapshots(&volumes, &name).await?, |created| {
+                    format!(
+                        "snapshot {name} created on {}, at one point\n",
+                        format_count(created.len(), "volume")
+                    )
+                });
+            }
+            SnapshotCommand::List { volume } => output.rows(
+                &[
+                    "VOLUME",
+                    "SNAPSHOT",
+                    "CREATED",
+                    "SIZE",
+                    "EXCLUSIVE",
+                    "STATE",
+                    "CLONES",
+                    "HOSTS",
+                ],
+                &client.snapshots(volume.as_deref()).await?,
+                list_row,
+            ),
+            SnapshotCommand::Delete { snapshot, force } => {
+                let (volume, name) = snapshot.split()?;
+                let deleted = client.delete_snapshot(volume, name, force).await?;
+                output.one(&deleted, |_| format!("snapshot {volume}@{name} deleted\n"));
+            }
+            SnapshotCommand::Revert(snapshot) => {
+                let (volume, name) = snapshot.split()?;
+                let reverted = client.revert_volume(volume, name).await?;
+                output.one(&reverted, |_| {
+                    format!("volume {volume} reverted to snapshot {name}\n")
+                });
+            }
+            SnapshotCommand::Diff { volume, from, to } => self.diff(&volume, &from, to.as_deref()).await?,
+            SnapshotCommand::Schedule(command) => {
+                let schedules = match command {
+                    ScheduleCommand::Set { volume, every, keep } => {
+                        client.set_schedule(&volume, every, keep).await?
+                    }
+                    ScheduleCommand::Remove { volume, every } => {
+                        client.set_schedule(&volume, every, 0).await?
+                    }
+                    ScheduleCommand::List { volume } => client.schedules(volume.as_deref()).await?,
+                };
+                output.rows(&["VOLUME", "EVERY", "KEEP", "LAST"], &schedules, schedule_row);
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints each page as it comes: a large volume may have millions of ranges.
+    async fn diff(&self, volume: &str, from: &str, to: Option<&str>) -> Result<()> {
+        let since = self.client.contents(&format!("{volume}@{from}")).await?;
+        let until = self
+            .client
+            .contents(&to.map_or(volume.to_owned(), |to| format!("{volume}@{to}")))
+            .await?;
+        let (mut next, mut bytes, mut all) = (Some(0), 0, Vec::new());
+        self.output.note(&format!("{:<16}  LENGTH\n", "OFFSET"));
+        while let Some(offset) = next.filter(|_| !output::is_closed()) {
+            let ranges: Vec<ByteRange>;
+            (ranges, next) = until.changes(Some(&since), offset).await?;
+            bytes += ranges.iter().map(|range| range.length).sum::<u64>();
+            let lines = ranges
+                .iter()
+                .map(|range| format!("{:<16}  {}\n", range.offset, range.length));
+            self.output.note(&lines.collect::<String>());
+            all.extend(ranges.into_iter().filter(|_| self.output.json));
+        }
+        let result =
+            json!({ "volume": volume, "from": from, "to": to, "changed_bytes": bytes, "ranges": all });
+        self.output
+            .one(&result, |_| format!("{} changed\n", format_bytes(bytes)));
+        Ok(())
+    }
+
+    pub(super) async fn clone_volume(&self, args: CloneArgs) -> Result<()> {
+        let (CloneArgs { source, name, new }, client) = (args, &self.client);
+        let Reference {
+            volume,
+            snapshot: Some(snapshot),
+        } = Reference::parse(&source)?
+        else {
+            let source = weft_proto::nqn::escape(&source);
+            let message = format!(
+                "a clone is made from VOLUME@SNAPSHOT; take one with `weft snapshot create {source} NAME`"
+            );
+            return Err(Failure::Error(Exit::Usage, message));
+        };
+        let mut spec = client.clone_spec(volume, snapshot, &name).await?;
+        new.apply(&mut spec);
+        self.output
+            .one(&client.clone_volume(volume, snapshot, &spec).await?, |cloned| {
+                format!(
+                    "volume {name} cloned from {source}, {}\n",
+                    format_bytes(cloned.bytes)
+                )
+            });
+        Ok(())
+    }
+
+    pub(super) async fn flatten(&self, name: &str, args: WaitArgs) -> Result<()> {
+        let mut progress = self.client.flatten_volume(name).await?;
+        if args.wait {
+            let mut wait = Wait::start(
+                self.output,
+                &format!("the flattening of volume {name}"),
+                args.timeout,
+            )?;
+            while !progress.done {
+                wait.show(Progress::bytes(progress.remaining_bytes));
+                progress = wait
+                    .poll(async || self.client.flatten_progress(name).await)
+                    .await?;
+            }
+        }
+        self.output.one(&progress, |progress| match progress.done {
+            true => format!("volume {name} is independent\n"),
+            false => format!(
+                "volume {name} is being flattened; follow it with `weft volume flatten {name} --wait`\n"
+            ),
+        });
+        Ok(())
+    }
+}
+
+fn list_row(snapshot: &SnapshotInfo) -> Vec<String> {
+    vec![
+        snapshot.volume.clone(),
+        snapshot.name.clone(),
+        timestamp(snapshot.created_at),
+        format_bytes(snapshot.size_bytes),
+        or_dash(snapshot.exclusive_bytes.map(format_bytes)),
+        if snapshot.ready { "ready" } else { "being taken" }.to_owned(),
+        snapshot.clones.len().to_string(),
+        snapshot.allowed_hosts.len().to_string(),
+    ]
+}
+
+fn schedule_row(schedule: &ScheduleInfo) -> Vec<String> {
+    vec![
+        schedule.volume.clone(),
+        format_interval(schedule.every_seconds),
+        schedule.keep.to_string(),
+        or_dash(schedule.last_at.map(timestamp)),
+    ]
+}

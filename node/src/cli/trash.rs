@@ -1,0 +1,51 @@
+//! `weft trash`.
+
+use serde_json::json;
+use weft_client::{TrashedVolume, format_bytes, format_names};
+
+use super::output::timestamp;
+use super::{Result, Session};
+use crate::args::services::TrashCommand;
+
+impl Session {
+    pub(super) async fn trash(&self, command: TrashCommand) -> Result<()> {
+        let Self { client, output, .. } = self;
+        match command {
+            TrashCommand::List => {
+                let header = ["VOLUME", "ENTRY", "POOL", "SIZE", "DELETED", "KEPT"];
+                output.rows(&header, &client.trash().await?, |trashed| {
+                    vec![
+                        trashed.name.clone(),
+                        trashed.entry.clone(),
+                        trashed.pool.clone(),
+                        format_bytes(trashed.size_bytes),
+                        timestamp(trashed.deleted_at),
+                        kept_text(trashed),
+                    ]
+                });
+            }
+            TrashCommand::Restore { name, new_name } => {
+                let name = client.restore_volume(&name, new_name.as_deref()).await?;
+                output.one(&json!({ "volume": name }), |_| {
+                    format!(
+                        "volume {name} restored; allow a host with `weft volume attach {name} --host NQN`\n"
+                    )
+                });
+            }
+            TrashCommand::Purge { name } => {
+                output.one(&client.purge_volume(&name).await?, |purged| {
+                    format!("volume {} purged\n", purged.name)
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Says for how long a volume stays in the trash.
+pub(super) fn kept_text(trashed: &TrashedVolume) -> String {
+    match trashed.clones[..] {
+        [] => format!("until {}", timestamp(trashed.purge_at)),
+        _ => format!("for its clones {}", format_names(&trashed.clones)),
+    }
+}
