@@ -42,6 +42,8 @@ pub mod nemesis;
 pub mod scenario;
 pub mod sim;
 #[cfg(feature = "agents")]
+pub mod snapshots;
+#[cfg(feature = "agents")]
 pub mod upgrade;
 
 pub use weft_volume::testing::{checker, history};

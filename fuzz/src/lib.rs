@@ -26,6 +26,7 @@ pub mod psk;
 pub mod raft_log;
 pub mod raft_snapshot;
 pub mod reservation;
+pub mod services;
 pub mod stripe;
 pub mod target_queue;
 pub mod text;

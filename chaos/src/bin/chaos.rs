@@ -29,6 +29,7 @@ use weft_chaos::history;
 use weft_chaos::isolation::{Networks, SmallFileSystem, Throttle};
 use weft_chaos::nemesis::{Nemesis, Tools};
 use weft_chaos::scenario::{self, LoadSettings, Scenario, existing};
+use weft_chaos::snapshots;
 use weft_chaos::upgrade::Upgrade;
 use weft_node::config::EngineConfig;
 use weft_node::config::fabric::Transport;
@@ -162,6 +163,7 @@ fn main() -> ExitCode {
 struct Report {
     faults: BTreeMap<&'static str, u64>,
     moves_finished: usize,
+    snapshots_checked: u64,
     harvest: Harvest,
     violations: Vec<Violation>,
     /// Blocks that were compared with the mirror file.
@@ -265,6 +267,17 @@ fn torment(args: &Args, folder: &std::path::Path, began: Instant) -> anyhow::Res
     let volumes = create_volumes(&agents)?;
     let watch = Arc::new(Watch::new(began)?);
     let until = Instant::now() + Duration::from_secs_f64(args.minutes * 60.0);
+    // The release that is upgraded from has no snapshots.
+    let operator = match args.upgrade_from {
+        Some(_) => None,
+        None => {
+            let (addresses, identity) = (agents.control_addresses(), agents.identity());
+            let (volumes, watch, seed) = (volumes.clone(), watch.clone(), args.seed);
+            Some(std::thread::spawn(move || {
+                snapshots::run(addresses, identity, &volumes, seed, &watch)
+            }))
+        }
+    };
     let mut nemesis = Nemesis::new(agents, &volumes, args.seed, began, until, tools);
     let nodes = nemesis.nvme_addresses();
     let hosts = {
@@ -296,6 +309,16 @@ fn torment(args: &Args, folder: &std::path::Path, began: Instant) -> anyhow::Res
         Ok(Ok(harvest)) => report.harvest = harvest,
         Ok(Err(error)) => report.failures.push(format!("the hosts: {error:#}")),
         Err(_) => report.failures.push("a host panicked".to_owned()),
+    }
+    match operator.map(std::thread::JoinHandle::join) {
+        None => {}
+        Some(Ok(Ok(found))) => {
+            report.harvest.history.extend(found.history);
+            report.failures.extend(found.failures);
+            report.snapshots_checked = found.checked;
+        }
+        Some(Ok(Err(error))) => report.failures.push(format!("the snapshots: {error:#}")),
+        Some(Err(_)) => report.failures.push("the check of snapshots panicked".to_owned()),
     }
     match healed {
         Ok(()) => match clients::read_back(&volumes, &nodes[..3], &watch) {
@@ -428,6 +451,7 @@ fn print(args: &Args, report: &Report, folder: &std::path::Path) {
         "minutes": args.minutes,
         "faults": report.faults,
         "moves_finished": report.moves_finished,
+        "snapshots_checked": report.snapshots_checked,
         "commands": harvest.commands,
         "operations_checked": harvest.history.len(),
         "blocks_mirrored": report.mirrored,

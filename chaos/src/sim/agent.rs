@@ -30,6 +30,7 @@ use super::drive::{LocalDrive, RemoteDrive, is_present};
 use super::ownership::Watching;
 use super::process::Process;
 use super::reach::{OtherDrive, OwnDrive};
+use super::resources::AgentResources;
 use super::route::Routes;
 use super::steps::Step;
 
@@ -188,6 +189,12 @@ impl Agent {
         };
         let fabric = Fabric::new(identity, self.process.env());
         let cluster = self.map.borrow().cluster.clone();
+        let delay_ms = if self.cluster.plan.encrypts {
+            self.cluster.draw(0, 1_500)
+        } else {
+            0
+        };
+        let key_delay = Duration::from_millis(delay_ms);
         let ownership = Ownership::new(Parts {
             cluster: cluster.expect("a cluster with an identity"),
             node: self.node,
@@ -195,6 +202,10 @@ impl Agent {
             env: self.process.env(),
             fabric: Rc::clone(&fabric),
             observer: Rc::new(Watching(Rc::downgrade(self))),
+            resources: Rc::new(AgentResources {
+                agent: Rc::downgrade(self),
+                has_keys_from: self.process.now().after(key_delay),
+            }),
             map: Rc::clone(&self.map),
             settings: self.cluster.settings(),
             bounds: self.cluster.bounds(),

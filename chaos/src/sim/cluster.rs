@@ -16,6 +16,7 @@ use weft_state::map::{
     Cluster as ClusterIdentity, DomainLevel, DriveClass, DriveHome, Phase, Presentation,
     Settings as ClusterSettings,
 };
+use weft_state::services::ServiceCommand;
 use weft_state::{Command, Level, Reply};
 use weft_volume::map::MapSettings;
 use weft_volume::settings::{GarbageMax, Settings};
@@ -29,6 +30,8 @@ use super::drive::LocalDrive;
 use super::network::Network;
 use super::plan::Plan;
 use super::raft::Raft;
+use super::resources::wrapped_key;
+use super::snapshots::Snapshots;
 use super::steps::{Coverage, Steps};
 use super::watch::Watch;
 
@@ -53,10 +56,11 @@ pub(super) struct Cluster {
     pub(super) watch: Watch,
     pub(super) coverage: RefCell<Coverage>,
     pub(super) backups: Backups,
+    pub(super) snapshots: Snapshots,
     servers: RefCell<BTreeMap<NodeId, Server>>,
     rng: RefCell<Rng>,
     working: Cell<bool>,
-    /// Tasks of hosts with several paths that have not ended: each waits for its last answer.
+    /// Operators, and tasks of hosts with several paths, that have not ended: each waits for its last answer.
     pub(super) lanes: Cell<u32>,
     /// When each node was last hurt or healed.
     hurt_at: RefCell<BTreeMap<NodeId, u64>>,
@@ -85,9 +89,10 @@ impl Cluster {
             network: Network::new(rng.fork(21)),
             raft: Raft::new(rng.fork(22), voters),
             steps: Rc::default(),
-            watch: Watch::default(),
+            watch: Watch::new(plan.encrypts),
             coverage: RefCell::default(),
             backups: Backups::default(),
+            snapshots: Snapshots::default(),
             servers: RefCell::default(),
             rng: RefCell::new(rng.fork(23)),
             working: Cell::new(true),
@@ -193,7 +198,16 @@ impl Cluster {
 
     /// A volume; the same number makes the same one.
     pub(super) fn new_volume(&self, number: u16) -> Command {
-        Command::CreateVolume(NewVolume {
+        let new = self.describe_volume(number);
+        if !self.plan.encrypts {
+            return Command::CreateVolume(new);
+        }
+        let (new, key) = (Box::new(new), wrapped_key(0));
+        ServiceCommand::CreateEncrypted { new, key }.into()
+    }
+
+    pub(super) fn describe_volume(&self, number: u16) -> NewVolume {
+        NewVolume {
             name: format!("volume-{number}"),
             pool: PoolId(1),
             size_bytes: self.plan.total_blocks() * BLOCK_BYTES as u64,
@@ -206,7 +220,7 @@ impl Cluster {
             allowed_hosts: BTreeSet::new(),
             presentation: Presentation::All,
             preferred: None,
-        })
+        }
     }
 
     /// A server with its drive. Nodes and drives are added in order, so that their numbers are the same.

@@ -6,8 +6,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use weft_block::{BlockDevice as _, BlockError, Durability};
 use weft_buffer::Bytes;
-use weft_proto::id::VolumeId;
-use weft_proto::units::LbaRange;
+use weft_proto::id::{SnapshotId, VolumeId};
+use weft_proto::units::{BLOCK_BYTES, LbaRange};
 
 use super::agent::{Agent, Serving};
 
@@ -22,6 +22,7 @@ pub(super) struct HostCommand {
 #[derive(Clone, Debug)]
 pub(super) enum Operation {
     Read,
+    ReadSnapshot(SnapshotId),
     Write(Bytes),
     Zeroes,
     Deallocate,
@@ -42,8 +43,12 @@ impl Agent {
         let (cluster, process) = (Rc::clone(&self.cluster), self.process.id);
         let mut written = None;
         let io = match &command.operation {
-            Operation::Read => {
-                let read = engine.read(range);
+            Operation::Read | Operation::ReadSnapshot(_) => {
+                let size_bytes = cluster.plan.total_blocks() * BLOCK_BYTES as u64;
+                let read = match command.operation {
+                    Operation::ReadSnapshot(id) => engine.snapshot_device(id, size_bytes).read(range),
+                    _ => engine.read(range),
+                };
                 let reading = async move {
                     let bytes = lease_lost.guard(read).await?;
                     cluster.watch.answered(volume, owner, process);

@@ -90,7 +90,9 @@ impl Socket {
     /// Whether a write or TRIM lies there, of a host itself.
     fn holds_write_of_host(&self) -> bool {
         let changes = |request: &Request| match request {
-            Request::Command(command) => !matches!(command.operation, Operation::Read),
+            Request::Command(command) => {
+                !matches!(command.operation, Operation::Read | Operation::ReadSnapshot(_))
+            }
             Request::KeepAlive | Request::End => false,
         };
         let arrived = self.arrived.borrow();

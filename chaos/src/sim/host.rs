@@ -114,7 +114,7 @@ impl Host {
         }
     }
 
-    async fn send(&self, node: NodeId, command: HostCommand) -> Result<Bytes, BlockError> {
+    pub(super) async fn send(&self, node: NodeId, command: HostCommand) -> Result<Bytes, BlockError> {
         let host = self.process.node;
         let called = self
             .cluster
@@ -132,7 +132,7 @@ impl Host {
         }
     }
 
-    fn now(&self) -> u64 {
+    pub(super) fn now(&self) -> u64 {
         self.cluster.world().now().0
     }
 

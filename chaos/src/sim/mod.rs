@@ -21,20 +21,21 @@
 //! - drives, wires, clocks and hosts: [`drive`], [`network`], [`connection`], [`process`], [`host`], [`multipath`], on
 //!   [`weft_volume::testing`].
 //!
-//! What it does not do: snapshots and tiers, which
-//! the product does not have yet; third-party drives; NVMe and Raft as bytes; a time of day that jumps, which nobody
+//! What it does not do: third-party drives; NVMe and Raft as bytes; a time of day that jumps, which nobody
 //! reads ("Clocks" at the top of the crate).
 //!
 //! # What is checked
 //!
 //! [`watch`] says what is checked all the time; [`run`] checks the rest at the end: that everything is served again
 //! once the faults are over, that every block can be read through several nodes, and that the history is linearizable.
+//! [`snapshots`] and [`clones`] have checks of their own.
 //! [`recovery`] takes all metadata away before that. [`losses`] then takes drives away for good, and checks that every band becomes whole.
 
 mod agent;
 mod association;
 mod backups;
 mod client;
+mod clones;
 mod cluster;
 mod command;
 mod connection;
@@ -50,7 +51,9 @@ mod process;
 mod raft;
 mod reach;
 mod recovery;
+mod resources;
 mod route;
+mod snapshots;
 mod steps;
 mod watch;
 mod write_marks;
@@ -121,6 +124,7 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
         }
     }
     Nemesis::new(&cluster).schedule(&hosts[0]);
+    snapshots::schedule(&cluster);
     let length = cluster.plan.length + Duration::from_millis(200);
     let backup = recovery::Backup::schedule(&cluster, length);
     pass(&world, length);
@@ -150,7 +154,11 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
             Err(failure) => failures.push(failure),
         }
     }
+    if failures.is_empty() {
+        failures.extend(snapshots::verify(&cluster));
+    }
     let history = cluster.watch.take_history();
+    failures.extend(snapshots::check_points(&cluster, &history));
     failures.extend(cluster.watch.violations());
     failures.extend(world.violations());
     failures.extend(crate::checker::check(&history).iter().map(ToString::to_string));
@@ -223,7 +231,7 @@ fn await_answers(cluster: &Rc<Cluster>, failures: &mut Vec<String>) {
     }
     if cluster.lanes.get() > 0 {
         failures.push(format!(
-            "{} commands of hosts with several paths had no answer {HEALED:?} after the faults; {}",
+            "{} commands of operators or of hosts with several paths had no answer {HEALED:?} after the faults; {}",
             cluster.lanes.get(),
             cluster.inspect_engines()
         ));

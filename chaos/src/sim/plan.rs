@@ -65,6 +65,10 @@ pub(super) struct Plan {
     pub(super) caches_written: bool,
     /// Whether all metadata is lost or goes back to a backup, in the middle of the last faults.
     pub(super) loses_metadata: bool,
+    /// Operators who each take a snapshot, or a group of them.
+    pub(super) snapshots: u16,
+    /// Whether the volumes are encrypted.
+    pub(super) encrypts: bool,
 }
 
 /// Blocks that one task of a host with several paths has for itself in each volume.
@@ -139,6 +143,8 @@ impl Plan {
             scrub_period_seconds: [0, 0, 8, 30][rng.index(4)],
             interventions: [0, 1, 3][rng.index(3)],
             loses_metadata: rng.chance(1, 2) && is_intact,
+            snapshots: [0, 0, 3, 8][rng.index(4)],
+            encrypts: rng.chance(1, 4),
         }
     }
 

@@ -9,7 +9,8 @@
 //!   deleted: an owner that was declared dead and lives answers its hosts until it is fenced, from chunks in
 //!   quarantine, and nobody asks for those bytes again;
 //! - an epoch is granted once, to one incarnation, and one process answers for it;
-//! - a root is never followed by an older one.
+//! - a root is never followed by an older one;
+//! - no block of an encrypted volume lands as plaintext.
 //!
 //! It keeps the history of the hosts as well, for [`crate::checker`].
 
@@ -26,8 +27,10 @@ use weft_state::ClusterState;
 use weft_state::map::Owner;
 use weft_volume::error::VolumeError;
 use weft_volume::format::header::{HeaderKey, StripeHeader};
+use weft_volume::seams::Cipher as _;
 use weft_volume::testing::world::Landed;
 
+use super::resources::Scrambler;
 use crate::history::{Block, Outcome, Record, Value, named, observe};
 
 /// 4 KiB blocks in a MiB.
@@ -51,6 +54,8 @@ pub(super) struct Watch {
     /// Volumes whose deletion is over. What lands of them is in chunks of no band.
     deleted: RefCell<BTreeSet<VolumeId>>,
     stale: Cell<bool>,
+    /// The volumes are encrypted.
+    encrypts: bool,
     holders: RefCell<BTreeMap<(DriveId, u32), Holder>>,
     rows: RefCell<HashMap<(BandId, u8, u32), u64, FixedState>>,
     stripes: RefCell<HashMap<StripeKey, Shards, FixedState>>,
@@ -97,6 +102,13 @@ pub(super) struct Open {
 }
 
 impl Watch {
+    pub(super) fn new(encrypts: bool) -> Self {
+        Self {
+            encrypts,
+            ..Self::default()
+        }
+    }
+
     // The history.
 
     pub(super) fn next_version(&self) -> u32 {
@@ -430,8 +442,17 @@ impl Watch {
                 volume: (band.volume.0 - 1) as u16,
                 lba: record.lba.0 as u32,
             };
+            let mut value = observe(block, payload);
+            if self.encrypts {
+                if matches!(value, Value::Written { .. }) {
+                    self.violation(format!("{block:?} lands in {} as plaintext", band.id));
+                }
+                let mut plain = [0; BLOCK_BYTES];
+                Scrambler.decrypt(record.sequence, payload, &mut plain);
+                value = observe(block, &plain);
+            }
             if record.lba.0 < u64::from(u32::MAX)
-                && let Value::Written { client, version } = observe(block, payload)
+                && let Value::Written { client, version } = value
             {
                 let mut places = self.places.borrow_mut();
                 places.entry((block, client, version)).or_default().push(key);

@@ -110,9 +110,54 @@ fn make_secure(agents: &Agents, directory: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Gives `image` a tree of snapshots and limits, and puts a volume into the trash. Returns an encrypted clone.
+async fn use_services(
+    agents: &Agents,
+    load: &Load,
+    image: &mut Image,
+    snapshots: &mut Vec<Image>,
+) -> anyhow::Result<Image> {
+    let run = |line: String| agents.weft_json(&line.split(' ').collect::<Vec<_>>());
+    let attach = |name: String, like: &Image| {
+        let attached = run(format!("volume attach {name} --host {HOSTNQN}"))?;
+        let subnqn = attached["subnqn"].as_str().context("no subnqn")?.parse()?;
+        anyhow::Ok(Image {
+            name,
+            subnqn,
+            ..like.clone()
+        })
+    };
+    let name = image.name.clone();
+    for snapshot in ["first", "second"] {
+        run(format!("snapshot create {name} {snapshot}"))?;
+        snapshots.push(attach(format!("{name}@{snapshot}"), image)?);
+        load.churn(image, &contents::connect(agents, &image.subnqn).await?, 20)
+            .await?;
+    }
+    run(format!("volume detach {name} --host {HOSTNQN}"))?;
+    run(format!("snapshot revert {name} first"))?;
+    *image = attach(name.clone(), &snapshots[0])?;
+    run(format!("volume set {name} --max-iops 1000000 --weight 200"))?;
+    run(format!("snapshot schedule set {name} --every 366d --keep 2"))?;
+    run("pool set default --trash 366d".into())?;
+    run("volume create deleted --size 1MiB --ec 2+1".into())?;
+    run("volume delete deleted".into())?;
+    run(format!("volume clone {name}@second clone --encrypt"))?;
+    let mut clone = attach("clone".into(), &snapshots[1])?;
+    let device = contents::connect(agents, &clone.subnqn).await?;
+    load.churn(&mut clone, &device, 16).await?;
+    Ok(clone)
+}
+
 /// Leaves the drives, the data directories and `contents.json` in `directory`.
 pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> anyhow::Result<()> {
     let mut agents = Agents::in_subnet(directory, contents::options(weft.to_owned()), subnet);
+    // Earlier releases refuse the key in the configuration.
+    if Level(subnet[2].into()) >= Level::SERVICES {
+        let key_file = directory.join(contents::KEY_FILE);
+        fs::write(&key_file, "f1".repeat(32))?;
+        agents.set_key_file(&key_file);
+    }
     for _ in 0..NODES {
         agents.add()?;
     }
@@ -121,7 +166,8 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
     for _ in 0..PADDING_ENTRIES {
         client.propose(Command::Batch(Vec::new())).await?;
     }
-    if client.map().await?.level >= Level::SECURITY {
+    let level = client.map().await?.level;
+    if level >= Level::SECURITY {
         make_secure(&agents, directory)?;
     }
     let load = Load {
@@ -160,6 +206,11 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
         image.verify(&device).await?;
         volumes.push(RefCell::new(image));
     }
+    let mut snapshots = Vec::new();
+    if level >= Level::SERVICES {
+        let clone = use_services(&agents, &load, volumes[0].get_mut(), &mut snapshots).await?;
+        volumes.push(RefCell::new(clone));
+    }
     kill_under_load(&mut agents, &load, &volumes).await?;
 
     for agent in &agents.list {
@@ -173,7 +224,11 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
         fs::rename(boot.path(), state.join("boot"))?;
     }
     let volumes = volumes.into_iter().map(RefCell::into_inner).collect();
-    let contents = serde_json::to_vec(&Contents { subnet, volumes })?;
+    let contents = serde_json::to_vec(&Contents {
+        subnet,
+        volumes,
+        snapshots,
+    })?;
     Ok(fs::write(directory.join("contents.json"), contents)?)
 }
 

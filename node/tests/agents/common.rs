@@ -229,3 +229,28 @@ pub(crate) async fn expect_chunk(device: &Device, chunk: u64, round: u64) {
         "chunk {chunk} is not what round {round} wrote"
     );
 }
+
+/// Runs a command line whose arguments have no spaces, and returns its JSON.
+#[track_caller]
+pub(crate) fn run(agents: &Agents, line: &str) -> serde_json::Value {
+    agents.weft_json(&line.split(' ').collect::<Vec<_>>()).unwrap()
+}
+
+/// Asserts that such a command line exits with `code` and says `text`.
+#[track_caller]
+pub(crate) fn expect_refusal(agents: &Agents, line: &str, code: i32, text: &str) {
+    let output = agents.weft(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.code() == Some(code) && said.contains(text),
+        "{line}: {}: {said}",
+        output.status
+    );
+}
+
+/// Lets the test's host use a volume or `VOLUME@SNAPSHOT`.
+#[track_caller]
+pub(crate) fn attach(agents: &Agents, name: &str) -> Nqn {
+    let attached = run(agents, &format!("volume attach {name} --host {HOSTNQN}"));
+    attached["subnqn"].as_str().unwrap().parse().unwrap()
+}

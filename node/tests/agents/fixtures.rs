@@ -10,13 +10,14 @@ use std::time::Duration;
 use weft_node::local_cluster::Agents;
 use weft_state::Level;
 
-use crate::common::{folder, on_host};
+use crate::common::{folder, on_host, run};
 use contents::{Contents, Image, NODES};
 
 /// A recorded cluster that runs again.
 struct Restored {
     agents: Agents,
     volumes: Vec<Image>,
+    snapshots: Vec<Image>,
     /// Keeps other test processes off the fixture's addresses.
     _claim: TcpListener,
 }
@@ -29,8 +30,11 @@ impl Restored {
         );
         let archive = flate2::read::GzDecoder::new(File::open(archive).unwrap());
         tar::Archive::new(archive).unpack(directory).unwrap();
-        let Contents { subnet, volumes } =
-            serde_json::from_slice(&fs::read(directory.join("contents.json")).unwrap()).unwrap();
+        let Contents {
+            subnet,
+            volumes,
+            snapshots,
+        } = serde_json::from_slice(&fs::read(directory.join("contents.json")).unwrap()).unwrap();
         // The first node finds its cached state, as after a restart of the agent; the others, as after a reboot, do not.
         let state = directory.join("n1/data/metadata/state");
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
@@ -48,6 +52,9 @@ impl Restored {
         };
         let options = contents::options(env!("CARGO_BIN_EXE_weft").into());
         let mut agents = Agents::in_subnet(directory, options, subnet);
+        if directory.join(contents::KEY_FILE).exists() {
+            agents.set_key_file(&directory.join(contents::KEY_FILE));
+        }
         for _ in 0..NODES {
             agents.add().unwrap();
         }
@@ -65,6 +72,7 @@ impl Restored {
         Self {
             agents,
             volumes,
+            snapshots,
             _claim: claim,
         }
     }
@@ -85,6 +93,12 @@ impl Restored {
                         _ => {}
                     }
                 }
+                image.verify(&device).await.unwrap();
+            });
+        }
+        for image in &mut self.snapshots {
+            on_host(async {
+                let device = contents::connect(&self.agents, &image.subnqn).await.unwrap();
                 image.verify(&device).await.unwrap();
             });
         }
@@ -200,6 +214,46 @@ fn a_secure_cluster_of_level_4_opens() {
             4
         );
     });
+}
+
+#[test]
+fn a_cluster_of_level_5_opens_with_its_snapshots_and_its_encrypted_clone() {
+    opens_takes_writes_and_restarts(5, |agents| {
+        let clone = run(agents, "volume show clone");
+        assert_eq!(
+            (&clone["info"]["clone_of"], &clone["info"]["encrypted"]),
+            (&"narrow@second".into(), &true.into())
+        );
+        assert_eq!(run(agents, "volume show narrow")["info"]["qos"]["weight"], 200);
+        assert_eq!(run(agents, "snapshot schedule list")[0]["keep"], 2);
+    });
+}
+
+#[test]
+fn a_volume_of_the_first_release_is_snapshotted_and_cloned() {
+    let directory = folder();
+    let mut cluster = Restored::start(directory.path(), 0, |_| ());
+    cluster.verify_and_write(1);
+    let agents = &cluster.agents;
+    crate::common::expect_refusal(agents, "snapshot create wide s", 4, "weft upgrade finish");
+    agents
+        .wait_until("the upgrade is finished", |agents| {
+            agents.weft_ok(&["upgrade", "finish"]).is_ok()
+        })
+        .unwrap();
+    run(agents, "snapshot create wide s");
+    run(agents, "volume clone wide@s clone");
+    for name in ["wide@s", "clone"] {
+        let attached = run(
+            agents,
+            &format!("volume attach {name} --host {}", contents::HOSTNQN),
+        );
+        cluster.snapshots.push(Image {
+            subnqn: attached["subnqn"].as_str().unwrap().parse().unwrap(),
+            ..cluster.volumes[1].clone()
+        });
+    }
+    cluster.verify_and_write(2);
 }
 
 /// Opens the fixture of `level` after deleting all its data directories.

@@ -12,7 +12,7 @@ use weft_proto::nqn::Nqn;
 use crate::common::{cluster, connect, expect_chunk, folder, on_host, volume_with, write_chunk};
 use crate::external_drives::{ExternalTarget, SUBNQN};
 
-fn write(agents: &Agents, subnqn: &Nqn, chunks: Range<u64>, round: u64) {
+pub(crate) fn write(agents: &Agents, subnqn: &Nqn, chunks: Range<u64>, round: u64) {
     on_host(async {
         let device = connect(agents, subnqn).await;
         for chunk in chunks {
@@ -21,7 +21,7 @@ fn write(agents: &Agents, subnqn: &Nqn, chunks: Range<u64>, round: u64) {
     });
 }
 
-fn expect(agents: &Agents, subnqn: &Nqn, chunks: Range<u64>, round: u64) {
+pub(crate) fn expect(agents: &Agents, subnqn: &Nqn, chunks: Range<u64>, round: u64) {
     on_host(async {
         let device = connect(agents, subnqn).await;
         for chunk in chunks {
@@ -41,7 +41,7 @@ fn copy(from: &Path, to: &Path) {
     );
 }
 
-fn kill_all(agents: &mut Agents) {
+pub(crate) fn kill_all(agents: &mut Agents) {
     (0..agents.list.len()).for_each(|node| agents.kill(node).unwrap());
 }
 
@@ -52,11 +52,11 @@ fn start(agents: &mut Agents, node: usize) {
     agents.wait_until("the agent listens", listens).unwrap();
 }
 
-fn start_all(agents: &mut Agents) {
+pub(crate) fn start_all(agents: &mut Agents) {
     (0..agents.list.len()).for_each(|node| start(agents, node));
 }
 
-fn lose_data_dir(agents: &Agents, node: usize) {
+pub(crate) fn lose_data_dir(agents: &Agents, node: usize) {
     fs::remove_dir_all(&agents.list[node].config.data_dir).unwrap();
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn wait_for_catalogs(agents: &Agents, text: &str) {
 }
 
 /// Runs `weft recover` through the first agent alone. Returns its exit code and its JSON.
-fn recover(agents: &Agents, arguments: &[&str]) -> (i32, Value) {
+pub(crate) fn recover(agents: &Agents, arguments: &[&str]) -> (i32, Value) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
     command.args(["--json", "--cluster", &agents.control_addresses()[0], "recover"]);
     command.env("XDG_CONFIG_HOME", agents.config_home());
@@ -93,7 +93,7 @@ fn results(report: &Value) -> Value {
         .collect()
 }
 
-fn has_check(agents: &Agents, code: &str) -> bool {
+pub(crate) fn has_check(agents: &Agents, code: &str) -> bool {
     let health = agents.weft(&["--json", "health"]).unwrap();
     let health: Value = serde_json::from_slice(&health.stdout).unwrap_or_default();
     health["checks"]

@@ -1,6 +1,6 @@
-//! An operating system boots from an erasure-coded volume: installed over NVMe/TCP, started through an emulated
-//! controller by UEFI and by BIOS, from 512-byte blocks, which is what some firmware needs. Each boots twice, so the
-//! guest's reboot goes through the firmware too.
+//! An operating system is installed over NVMe/TCP, and two guests on different servers boot from clones of it at once:
+//! through emulated controllers, by UEFI and by BIOS, from 512-byte blocks, which is what some firmware needs. Each boots
+//! twice, so the guest's reboot goes through the firmware too.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -26,25 +26,41 @@ pub(super) fn test(program: &Path) -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let agents = cluster(program, folder.path(), 6)?;
     let image = Bytes::from(std::fs::read(guest::boot_image()).context("the disk that prepare made")?);
-    for firmware in ["efi", "bios"] {
-        let create = ["volume", "create", firmware, "--size", "80MiB", "--ec", "4+2"];
-        agents.weft_ok(&[&create[..], &["--block-bytes", "512"]].concat())?;
-        install(&agents, firmware, &image).with_context(|| format!("install on {firmware}"))?;
-        let socket = attach_guest(&agents, folder.path(), firmware, 0)?;
-        let drives = Drives {
-            options: &vm_options(&agents, &[socket])?,
-            more: &[],
-            firmware: Some(firmware),
-        };
-        let mut boots = 0;
-        guest::run_with_drives("boot-system", &[], &drives, |line| {
-            boots +=
-                u32::from(line.contains(&format!("guest: system booted from /dev/nvme0n1p2 by {firmware}")));
-            Ok(())
-        })
-        .with_context(|| format!("boot by {firmware}"))?;
-        ensure!(boots == 2, "{boots} boots by {firmware} instead of 2");
+    let create = ["volume", "create", "golden", "--size", "80MiB", "--ec", "4+2"];
+    agents.weft_ok(&[&create[..], &["--block-bytes", "512"]].concat())?;
+    install(&agents, "golden", &image).context("install the system")?;
+    agents.weft_ok(&["snapshot", "create", "golden", "installed"])?;
+    let mut guests = Vec::new();
+    for (node, firmware) in ["efi", "bios"].into_iter().enumerate() {
+        agents.weft_ok(&["volume", "clone", "golden@installed", firmware])?;
+        let socket = attach_guest(&agents, folder.path(), firmware, node)?;
+        guests.push((firmware, vm_options(&agents, &[socket])?));
     }
+    // Each counts its boots on its drive, so it would notice the other's writes.
+    std::thread::scope(|scope| {
+        let running: Vec<_> = guests
+            .iter()
+            .map(|(firmware, options)| scope.spawn(|| boot_twice(firmware, options)))
+            .collect();
+        running
+            .into_iter()
+            .try_for_each(|guest| guest.join().expect("a guest's thread does not panic"))
+    })
+}
+
+fn boot_twice(firmware: &str, options: &str) -> anyhow::Result<()> {
+    let drives = Drives {
+        options,
+        more: &[],
+        firmware: Some(firmware),
+    };
+    let mut boots = 0;
+    guest::run_with_drives("boot-system", &[], &drives, |line| {
+        boots += u32::from(line.contains(&format!("guest: system booted from /dev/nvme0n1p2 by {firmware}")));
+        Ok(())
+    })
+    .with_context(|| format!("boot by {firmware}"))?;
+    ensure!(boots == 2, "{boots} boots by {firmware} instead of 2");
     Ok(())
 }
 

@@ -8,6 +8,7 @@ use tonic::codegen::{Service as _, http};
 use tonic::transport::Endpoint;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_node::local_cluster::Agents;
+use weft_proto::grpc::admin::data_client::DataClient;
 use weft_proto::grpc::metadata::admission_client::AdmissionClient;
 use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
 use weft_proto::grpc::metadata::{GreetRequest, Heartbeat};
@@ -127,7 +128,16 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
         Identity::of_credential(node_credential(&agents, 1)),
         agents.identity(),
     );
-    let public = ["Propose", "Query", "Watch", "Inspect"];
+    let public = [
+        "Propose",
+        "Query",
+        "Watch",
+        "Inspect",
+        "ListChanges",
+        "CountSnapshots",
+        "ListKeys",
+    ];
+    let contents = ["Read", "Write", "NewVolumeKey"];
     let admin = [
         "Init",
         "Join",
@@ -159,7 +169,12 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
         ("revoked", of(&revoked), "revoked", vec![]),
         ("a removed node", removed, "revoked", vec![]),
         ("read-only", of(&reader), "forbidden", public.to_vec()),
-        ("a volume operator", of(&operator), "forbidden", public.to_vec()),
+        (
+            "a volume operator",
+            of(&operator),
+            "forbidden",
+            [&public[..], &contents].concat(),
+        ),
         (
             "a node",
             node.clone(),
@@ -170,7 +185,7 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
             "an administrator",
             administrator.clone(),
             "forbidden",
-            [&public[..], &admin].concat(),
+            [&public[..], &admin, &contents].concat(),
         ),
     ];
     // What this method allows depends on the request, and is tried below.
@@ -250,6 +265,18 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
             "forbidden",
         );
         expect_denied(client(&agents, &of(&operator)).events(None, 1).await, "forbidden");
+        let owner = &agents.control_addresses()[agents.owner("other").unwrap()];
+        let read = weft_proto::grpc::admin::ReadRequest {
+            volume_id: volume.0,
+            length: 4096,
+            ..Default::default()
+        };
+        let read = DataClient::new(channel(owner, &of(&operator))).read(read).await;
+        assert_eq!(
+            read.unwrap_err().code(),
+            tonic::Code::PermissionDenied,
+            "outside its pools"
+        );
         let third = channel(&agents.control_addresses()[2], &node);
         let greeting = GreetRequest {
             member: first.member(),

@@ -1,0 +1,104 @@
+//! Encryption at rest: what the drives hold, missing keys, and rotation.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::json;
+use weft_node::local_cluster::Agents;
+
+use crate::common::{agents, attach, expect_refusal, folder, pattern, run, volume_with};
+use crate::recovery::{
+    expect, has_check, kill_all, lose_data_dir, recover, start_all, wait_for_catalogs, write,
+};
+
+/// Whether a file below `path` has `needle`.
+fn contains(path: &Path, needle: &[u8]) -> bool {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().any(|entry| contains(&entry.path(), needle)),
+        Err(_) => fs::read(path).is_ok_and(|bytes| memchr::memmem::find(&bytes, needle).is_some()),
+    }
+}
+
+fn is_stored(agents: &Agents, needle: &[u8]) -> bool {
+    agents.list.iter().any(|agent| {
+        let places = [
+            &agent.config.drives[0].path,
+            &agent.config.data_dir,
+            agent.log_path(),
+        ];
+        places.iter().any(|path| contains(path, needle))
+    })
+}
+
+#[test]
+fn drives_hold_no_plaintext_and_a_wrong_key_locks_the_volume() {
+    let folder = folder();
+    let (key_file, old, new) = (folder.path().join("keys"), "5a".repeat(32), "c3".repeat(32));
+    let mut agents = agents(folder.path(), 0, 96);
+    agents.set_key_file(&key_file);
+    for _ in 0..4 {
+        agents.add().unwrap();
+    }
+    agents.form(3).unwrap();
+    let create = "volume create secret --size 16MiB --ec 2+1 --encrypt";
+    expect_refusal(&agents, create, 4, "encryption.key_file");
+    fs::write(&key_file, &old).unwrap();
+    run(&agents, create);
+    let secret = attach(&agents, "secret");
+    write(&agents, &secret, 0..16, 1);
+    run(&agents, "snapshot create secret s");
+    run(&agents, "volume clone secret@s copy");
+    let copy = attach(&agents, "copy");
+    write(&agents, &copy, 0..2, 2);
+    run(&agents, "volume flatten copy --wait");
+    assert_eq!(run(&agents, "volume show copy")["info"]["encrypted"], true);
+    write(&agents, &volume_with(&agents, "plain", "16MiB", "2+1"), 0..1, 3);
+    assert!(
+        is_stored(&agents, &pattern(0, 3)[..64]),
+        "the search finds plaintext"
+    );
+    for needle in [
+        &pattern(0, 1)[..64],
+        &pattern(9, 1)[..64],
+        &pattern(0, 2)[..64],
+        old.as_bytes(),
+    ] {
+        assert!(!is_stored(&agents, needle));
+    }
+
+    // With another key nothing is served, and a lost drive is rebuilt all the same.
+    kill_all(&mut agents);
+    fs::write(&key_file, &new).unwrap();
+    start_all(&mut agents);
+    agents
+        .wait_until("the volume is locked", |agents| {
+            has_check(agents, "volume_locked")
+        })
+        .unwrap();
+    let is_locked = |agents: &Agents| run(agents, "volume show secret")["info"]["state"] == "locked";
+    agents.wait_until("its state says so", is_locked).unwrap();
+    expect_refusal(&agents, "volume export secret@s -", 4, "weft key status");
+    agents.wait_for_drives(4).unwrap();
+    run(&agents, "node drain n4 --wait");
+    fs::write(&key_file, format!("{new}\n{old}\n")).unwrap();
+    expect(&agents, &secret, 0..16, 1);
+
+    let before = run(&agents, "key status")["current"].clone();
+    let rotated = run(&agents, "key rotate --wait");
+    assert!(
+        rotated["rotation_done"] == true && rotated["current"] != before,
+        "{rotated}"
+    );
+
+    // The roots have the new wrapping: a recovery needs the new key alone.
+    wait_for_catalogs(&agents, r#""volumes":[1,2,3]"#);
+    kill_all(&mut agents);
+    fs::write(&key_file, &new).unwrap();
+    (0..4).for_each(|node| lose_data_dir(&agents, node));
+    start_all(&mut agents);
+    let (code, report) = recover(&agents, &["--yes"]);
+    assert_eq!((code, &report["recovered"]), (0, &json!(true)), "{report}");
+    expect(&agents, &attach(&agents, "secret"), 0..16, 1);
+    expect(&agents, &attach(&agents, "copy"), 0..2, 2);
+    expect(&agents, &copy, 2..16, 1);
+}
