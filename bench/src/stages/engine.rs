@@ -29,20 +29,20 @@ use crate::runner::{Output, Plan};
 /// Four data and two parity shards, on as many devices.
 const K: u8 = 4;
 const M: u8 = 2;
-const GEOMETRY: Geometry = Geometry { k: K, m: M };
+pub(super) const GEOMETRY: Geometry = Geometry { k: K, m: M };
 
 /// Size of the volume: larger than the CPU caches, and small enough to be overwritten many times.
-const VOLUME_BYTES: u64 = 128 * MIB;
+pub(super) const VOLUME_BYTES: u64 = 128 * MIB;
 
 /// Size of each device. The pool holds eight times the volume, so most bands are almost dead when they are compacted.
-const DEVICE_BYTES: u64 = 256 * MIB;
+pub(super) const DEVICE_BYTES: u64 = 256 * MIB;
 
-const RANDOM_WRITE: Pattern = Pattern {
+pub(super) const RANDOM_WRITE: Pattern = Pattern {
     read: false,
     random: true,
     depth: 128,
 };
-const RANDOM_READ: Pattern = Pattern {
+pub(super) const RANDOM_READ: Pattern = Pattern {
     read: true,
     ..RANDOM_WRITE
 };

@@ -8,6 +8,7 @@ mod erasure;
 mod fabric;
 mod idle;
 mod memory;
+mod services;
 mod space;
 mod target;
 mod vfio_user;
@@ -38,15 +39,18 @@ pub enum Stage {
     Idle,
     /// Secure clusters of whole agents over TCP, TLS and QUIC.
     Fabric,
+    /// The volume engine with snapshots, and with encryption.
+    Services,
 }
 
 impl Stage {
     /// All stages, in the order in which they run.
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Target,
         Self::VfioUser,
         Self::Drive,
         Self::Engine,
+        Self::Services,
         Self::Erasure,
         Self::Cluster,
         Self::Fabric,
@@ -66,6 +70,7 @@ impl Stage {
             Self::Space => space::run(node, plan, output),
             Self::Memory => memory::run(node, plan, output),
             Self::Fabric => fabric::run(node, plan, output),
+            Self::Services => services::run(node, plan, output),
             Self::Idle => idle::run(node, plan, output),
         }
     }
