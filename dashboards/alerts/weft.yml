@@ -177,6 +177,22 @@ groups:
         annotations:
           summary: "volume {{ $labels.subject }} is unavailable"
           runbook: "docs/operating/alerts.md#weftvolumeunavailable"
+      - alert: WeftVolumeLocked
+        expr: "max by (subject) (weft_health_check{code=\"volume_locked\"})"
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: "the owner of volume {{ $labels.subject }} lacks its key"
+          runbook: "docs/operating/alerts.md#weftvolumelocked"
+      - alert: WeftBaseUnavailable
+        expr: "max by (subject) (weft_health_check{code=\"base_unavailable\"})"
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: "clone {{ $labels.subject }} cannot read its base"
+          runbook: "docs/operating/alerts.md#weftbaseunavailable"
       - alert: WeftSecretLost
         expr: "max by (subject) (weft_health_check{code=\"secret_lost\"})"
         labels:
@@ -351,6 +367,22 @@ groups:
         annotations:
           summary: "anybody who reaches node {{ $labels.subject }} can read and delete all data"
           runbook: "docs/operating/alerts.md#weftclusteropen"
+      - alert: WeftKeyMissing
+        expr: "max by (subject) (weft_health_check{code=\"key_missing\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "node {{ $labels.subject }} lacks a cluster key"
+          runbook: "docs/operating/alerts.md#weftkeymissing"
+      - alert: WeftScheduleStalled
+        expr: "max by (subject) (weft_health_check{code=\"schedule_stalled\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the schedule of volume {{ $labels.subject }} takes no snapshots"
+          runbook: "docs/operating/alerts.md#weftschedulestalled"
       - alert: WeftCertificateExpiring
         expr: "max by (subject) (weft_health_check{code=~\"certificate_expiring|credential_expiring\", severity=\"warning\"})"
         for: 1h

@@ -1,0 +1,54 @@
+# The alerts of data services. Each fires after its delay, and ends with its health check.
+rule_files:
+  - ../weft.yml
+
+evaluation_interval: 1m
+
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="volume_locked", severity="error", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - { alertname: WeftVolumeLocked, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftVolumeLocked
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: critical }
+            exp_annotations: { summary: "the owner of volume s lacks its key", runbook: "docs/operating/alerts.md#weftvolumelocked" }
+      - { alertname: WeftVolumeLocked, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="base_unavailable", severity="error", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - { alertname: WeftBaseUnavailable, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftBaseUnavailable
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: critical }
+            exp_annotations: { summary: "clone s cannot read its base", runbook: "docs/operating/alerts.md#weftbaseunavailable" }
+      - { alertname: WeftBaseUnavailable, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="key_missing", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - { alertname: WeftKeyMissing, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftKeyMissing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "node s lacks a cluster key", runbook: "docs/operating/alerts.md#weftkeymissing" }
+      - { alertname: WeftKeyMissing, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="schedule_stalled", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - { alertname: WeftScheduleStalled, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftScheduleStalled
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "the schedule of volume s takes no snapshots", runbook: "docs/operating/alerts.md#weftschedulestalled" }
+      - { alertname: WeftScheduleStalled, eval_time: 20m, exp_alerts: [] }
