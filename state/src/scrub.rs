@@ -16,6 +16,10 @@ pub struct ScrubState {
     pub running: Option<ScrubPass>,
     /// The last pass that finished. All data that is older than its start has been verified.
     pub last: Option<ScrubPass>,
+    /// The volume was recovered from the drives, and no pass has finished since. A column may be a stale or incomplete
+    /// copy, so the volume may tolerate fewer failures than its bands suggest.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unverified: bool,
 }
 
 /// One pass over all bands of a volume.
@@ -101,6 +105,7 @@ impl ClusterState {
             running.progress = progress;
             if finished {
                 scrub.last = scrub.running.take();
+                scrub.is_unverified = false;
             }
         }
         let changed = *scrub != before;

@@ -73,6 +73,9 @@ fn defect(cluster: &Cluster, state: &ClusterState, without: Option<DriveId>) -> 
         if volume.next_geometry.is_some() || !matches!(volume.phase, Phase::Serving { .. }) {
             return Some(format!("{volume:?} is not served in its geometry"));
         }
+        if volume.scrub.is_unverified {
+            return Some(format!("{} is not verified after its recovery", volume.id));
+        }
         for record in state.layouts[&volume.id].bands.values() {
             let band = &record.band;
             let is_stale = band.geometry != volume.geometry

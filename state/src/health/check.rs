@@ -139,6 +139,7 @@ codes! {
     PoolOvercommitted = "pool_overcommitted", "pools that are smaller than their volumes";
     PoolGeometry = "pool_geometry", "pools whose default erasure code does not fit";
     QuarantineLarge = "quarantine_large", "pools with much space in quarantine";
+    VolumeUnverified = "volume_unverified", "recovered volumes that are not verified yet";
     ScrubOverdue = "scrub_overdue", "volumes whose scrub is overdue";
     KeyMissing = "key_missing", "nodes that lack a cluster key, and could not serve an encrypted volume";
     ScheduleStalled = "schedule_stalled", "volumes whose schedule takes no snapshots";

@@ -392,6 +392,7 @@ fn each_fault_raises_its_check_and_no_other() {
         (Code::ScrubOverdue, Warning, "v", |c| {
             c.volume().scrub.last = pass(NOW - 8 * DAY, 0)
         }),
+        (Code::VolumeUnverified, Warning, "v", |c| c.volume().scrub.is_unverified = true),
         (Code::DataDamaged, Error, "v", |c| {
             c.volume().scrub.running = pass(NOW, 1)
         }),

@@ -384,6 +384,11 @@ impl Assessed<'_> {
             );
             found.add(Code::DataDamaged, Severity::Error, name, &detail, &action);
         }
+        if scrub.is_unverified {
+            let detail = "may tolerate fewer failures than shown";
+            let action = "stop no node until its scrub has finished; `weft scrub status` shows the progress";
+            found.add(Code::VolumeUnverified, Severity::Warning, name, detail, action);
+        }
         let period = self.map.policy.scrub_period_seconds;
         // The leader starts a volume's first pass as soon as it is served.
         let Some(pass) = scrub.last.or(scrub.running) else {

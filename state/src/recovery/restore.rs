@@ -205,7 +205,10 @@ impl ClusterState {
             next_geometry: None,
             // A re-encoding may have been under way.
             geometry_since: Some(epoch),
-            scrub: ScrubState::default(),
+            scrub: ScrubState {
+                is_unverified: true,
+                ..ScrubState::default()
+            },
             salvage: Default::default(),
             services: record.services,
         };

@@ -129,6 +129,7 @@ fn a_new_generation_takes_the_layout_once_and_a_running_cluster_never() {
     let grant = cluster.state.epoch_grant(volume, BandPage::ALL).unwrap();
     assert_eq!((grant.recover, grant.from_drives), (Some(Epoch(1)), true));
     assert_eq!(Some(grant.bands), old.bands(volume, BandPage::ALL));
+    assert!(cluster.state.map.volumes[&volume].scrub.is_unverified);
 }
 
 #[test]
