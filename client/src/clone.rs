@@ -31,6 +31,7 @@ impl Client {
         spec.no_redundancy = spec.geometry.is_some_and(|geometry| geometry.m == 0);
         spec.block_bytes = source.block_bytes;
         spec.encrypt = source.services.key.is_some();
+        spec.compression = Some(source.services.compression);
         Ok(spec)
     }
 

@@ -60,6 +60,7 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
         sizes = [volume.size_bytes, spec.size_bytes].map(|bytes| format!("{bytes} bytes"));
     }
     let geometry = volume.next_geometry.unwrap_or(volume.geometry);
+    let compression = volume.services.compression;
     let is_encrypted = |is_on| if is_on { "on" } else { "off" };
     let mut differences = vec![
         difference("size", &sizes[0], &sizes[1]),
@@ -69,6 +70,11 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
             "encryption",
             is_encrypted(volume.services.key.is_some()),
             is_encrypted(spec.encrypt),
+        ),
+        difference(
+            "compression",
+            compression,
+            spec.compression.unwrap_or(compression),
         ),
         difference("block size", volume.block_bytes, spec.block_bytes),
     ];

@@ -217,8 +217,10 @@ pub struct VolumeInfo {
     pub size_bytes: u64,
     /// The logical block size that hosts see.
     pub block_bytes: u32,
-    /// Data that hosts have stored; `None` if the owner did not report it.
+    /// Data that hosts have stored, after compression; `None` if the owner did not report it.
     pub stored_bytes: Option<u64>,
+    /// The same before compression.
+    pub logical_bytes: Option<u64>,
     /// Space on drives, with parity and garbage; `None` if the owner did not report it.
     pub allocated_bytes: Option<u64>,
     /// The name of the owner's node.
@@ -237,6 +239,8 @@ pub struct VolumeInfo {
     pub clone_of: Option<String>,
     /// Whether its data is encrypted on the drives.
     pub encrypted: bool,
+    /// The codec of new writes.
+    pub compression: weft_proto::compression::Compression,
     /// Its limits and its weight.
     pub qos: weft_state::services::Qos,
 }
@@ -265,7 +269,9 @@ impl VolumeInfo {
                 None => format!("{}@{}", base.volume, base.snapshot),
             }),
             encrypted: volume.services.key.is_some(),
+            compression: volume.services.compression,
             qos: volume.services.qos,
+            logical_bytes: status.and_then(|status| status.logical_bytes),
             stored_bytes: status.and_then(|status| status.stored_bytes),
             allocated_bytes: owners.report(volume).allocated_bytes,
             owner: owner.map(|node| node.name.clone()),

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::Serialize;
 use weft_metadata::client::ClientError;
 use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
 use weft_proto::nqn::Nqn;
 use weft_state::command::{NewVolume, Refusal};
 use weft_state::health::ClusterHealth;
@@ -43,6 +44,8 @@ pub struct VolumeSpec {
     pub allowed_hosts: BTreeSet<Nqn>,
     /// Whether its data is encrypted on the drives.
     pub encrypt: bool,
+    /// Its compression; `None` for the pool's default.
+    pub compression: Option<Compression>,
 }
 
 impl VolumeSpec {
@@ -58,6 +61,7 @@ impl VolumeSpec {
             block_bytes: 4096,
             allowed_hosts: BTreeSet::new(),
             encrypt: false,
+            compression: None,
         }
     }
 
@@ -87,6 +91,10 @@ impl VolumeSpec {
             allowed_hosts: hosts.collect::<Result<_, _>>().map_err(Error::invalid)?,
             presentation: Presentation::All,
             preferred: None,
+            // Below level 5 no pool has a default, and the field would be refused.
+            compression: self
+                .compression
+                .filter(|wanted| !wanted.is_off() || map.level >= Level::SERVICES),
         })
     }
 }

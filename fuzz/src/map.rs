@@ -258,6 +258,7 @@ fn place(row: u16) -> MapEntry {
             counter: u64::from(row) + 1,
         },
         crc: 5,
+        packing: Default::default(),
     }
 }
 

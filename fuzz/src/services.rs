@@ -1,7 +1,9 @@
-//! The layers of a root, and the text of a key file.
+//! The layers of a root, a compressed block, and the text of a key file.
 
 use weft_encryption::{ClusterKey, VolumeKey};
+use weft_proto::compression::Compression;
 use weft_state::services::WrappedKey;
+use weft_volume::format::compressed::{compress, expand};
 use weft_volume::map::LayerTable;
 
 /// The first byte is the root's number of runs. What parses is written and read again to the same, and no wrapped key
@@ -12,6 +14,17 @@ pub fn run(data: &[u8]) {
         && let Some(again) = table.encode()
     {
         assert_eq!(LayerTable::parse(&again, usize::from(*runs)), Ok(table));
+    }
+    let mut block = [0; 4096];
+    if !expand(data, &mut block) {
+        block.iter_mut().zip(data).for_each(|(to, from)| *to = *from);
+    }
+    for stored in Compression::ALL
+        .iter()
+        .filter_map(|codec| compress(*codec, &block))
+    {
+        let mut again = [0; 4096];
+        assert!(expand(&stored, &mut again) && again == block);
     }
     if let Ok(keys) = ClusterKey::parse_all(data) {
         let wrapped = keys[0].wrap(&VolumeKey::from_bytes([1; 32]), [2; 16]);
@@ -35,7 +48,7 @@ fn table<const N: usize>(rows: &[[u64; N]]) -> Vec<u8> {
     head.into_iter().chain(values).collect()
 }
 
-/// A snapshot below a top layer, and keys in each notation.
+/// A snapshot below a top layer, keys in each notation, and a block of each codec.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let section = [
@@ -46,5 +59,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
     .concat();
     assert!(LayerTable::parse(&section, 3).is_ok());
     let text = format!("# keys\n{}\n{}=\n", "5a".repeat(32), "A".repeat(43));
-    vec![[&[3], &section[..]].concat(), text.into_bytes(), vec![0x80; 32]]
+    let block: Vec<u8> = text.bytes().cycle().take(4096).collect();
+    let compressed = Compression::ALL.map(|codec| compress(codec, &block).map(Vec::from));
+    let mut seeds = vec![[&[3], &section[..]].concat(), text.into_bytes(), vec![0x80; 32]];
+    seeds.extend(compressed.into_iter().flatten());
+    seeds
 }

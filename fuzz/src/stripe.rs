@@ -11,8 +11,9 @@ use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, LayerId, Sequence, Strip
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use weft_volume::entry::{ColumnSet, Shape};
 use weft_volume::format::header::{
-    BlockRecord, HeaderError, HeaderKey, MAGIC, ShardPart, StripeHeader, VERSION, ZeroRecord,
+    BlockRecord, HeaderError, HeaderKey, MAGIC, ShardPart, StripeHeader, VERSION, VERSION_PACKED, ZeroRecord,
 };
+use weft_volume::format::packing::{Packing, Position};
 
 use crate::input::Input;
 use crate::memory::bounded;
@@ -74,14 +75,21 @@ fn band() -> Band {
 const IDENTITY: u8 = 1 << 0;
 const LENGTH: u8 = 1 << 1;
 const TAGS: u8 = 1 << 2;
+/// Identity and length are those of a stripe with compressed blocks.
+const PACKED: u8 = 1 << 3;
 
 /// Makes right what `flags` says.
 fn repair(block: &mut [u8], flags: u8) {
+    let (version, record) = if flags & PACKED == 0 {
+        (VERSION, 28)
+    } else {
+        (VERSION_PACKED, 30)
+    };
     let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);
     if flags & IDENTITY != 0 {
         let band = band();
         put(offset_of!(Layout, magic), &MAGIC);
-        put(offset_of!(Layout, version), &VERSION.to_le_bytes());
+        put(offset_of!(Layout, version), &version.to_le_bytes());
         put(offset_of!(Layout, cluster), &CLUSTER.0);
         put(offset_of!(Layout, volume), &band.volume.0.to_le_bytes());
         put(offset_of!(Layout, layer), &band.layer.0.to_le_bytes());
@@ -93,7 +101,7 @@ fn repair(block: &mut [u8], flags: u8) {
         let count = |at: usize| usize::from(u16::from_le_bytes([block[at], block[at + 1]]));
         let blocks = count(offset_of!(Layout, block_count));
         let zeroes = count(offset_of!(Layout, zeroes_count));
-        let length = (FIXED + 28 * blocks + 32 * zeroes) as u32;
+        let length = (FIXED + record * blocks + 32 * zeroes) as u32;
         let at = offset_of!(Layout, length);
         block[at..at + 4].copy_from_slice(&length.to_le_bytes());
     }
@@ -138,7 +146,15 @@ pub fn run(data: &[u8]) {
         let columns: Vec<u8> = header.shape.columns(header.geometry).collect();
         assert_eq!(columns.len(), usize::from(header.shape.w + band.geometry.m));
         assert_eq!(columns[usize::from(part.index)], column);
-        assert!(header.blocks.len() <= usize::from(header.shape.w) * usize::from(header.d));
+        let mut end = (0, 0);
+        for position in (0..header.blocks.len()).map(|index| header.position(index)) {
+            assert!(
+                (position.shard, position.bytes().start) >= end,
+                "blocks do not overlap"
+            );
+            end = (position.shard, position.bytes().end);
+            assert!(end.0 < header.shape.w && end.1 <= usize::from(header.d) * BLOCK_BYTES);
+        }
         assert!(header.row + 1 + u32::from(header.d) <= band.chunk_size.rows());
         let again = header.template(&KEY).shard(part);
         assert_eq!(
@@ -148,7 +164,7 @@ pub fn run(data: &[u8]) {
     });
 }
 
-/// A full stripe, a narrow one with a column passed over, and one of zero records only.
+/// A full stripe, one with compressed blocks, a narrow one with a column passed over, and one of zero records only.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let header = |shape, d, blocks: u64, zeroes: u64| StripeHeader {
@@ -179,6 +195,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
                 sequence: sequence(range),
             })
             .collect(),
+        positions: Default::default(),
     };
     let full = Shape {
         start: 0,
@@ -190,9 +207,19 @@ pub fn seeds() -> Vec<Vec<u8>> {
         w: 1,
         skipped: ColumnSet::NONE.with(1),
     };
+    let position = |shard| Position {
+        shard,
+        depth: 0,
+        packing: Packing { offset: 0, units: 99 },
+    };
+    let packed = StripeHeader {
+        positions: (0..4).map(position).collect(),
+        ..header(full, 1, 4, 1)
+    };
     let mut seeds = Vec::new();
     for (header, index, column) in [
         (header(full, 8, 32, 0), 3, 3),
+        (packed, 3, 3),
         (header(narrow, 2, 1, 1), 1, 0),
         (header(narrow, 0, 0, 3), 0, 5),
     ] {
@@ -202,9 +229,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
             payload_crc: 7,
         };
         let mut block = header.template(&KEY).shard(part).to_vec();
-        let used = FIXED + 28 * header.blocks.len() + 32 * header.zeroes.len();
+        let used = FIXED + 28 * header.blocks.len() + 32 * header.zeroes.len() + 2 * header.positions.len();
         block.truncate(used);
-        for flags in [0, IDENTITY | LENGTH | TAGS] {
+        for flags in [
+            0,
+            IDENTITY | LENGTH | TAGS | if header.positions.is_empty() { 0 } else { PACKED },
+        ] {
             let mut seed = vec![flags, column];
             seed.extend_from_slice(&block);
             seeds.push(seed);

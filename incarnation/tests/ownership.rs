@@ -242,6 +242,7 @@ fn add_pool_with_volume(service: &Service, volume: VolumeId, class: DriveClass) 
         allowed_hosts: BTreeSet::new(),
         presentation: Presentation::All,
         preferred: None,
+        compression: Default::default(),
     }));
 }
 

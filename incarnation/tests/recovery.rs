@@ -162,6 +162,7 @@ impl Scene {
             allowed_hosts: BTreeSet::new(),
             presentation: Presentation::All,
             preferred: None,
+            compression: Default::default(),
         }));
         for command in commands {
             service.apply(command).unwrap();

@@ -334,7 +334,7 @@ pub(crate) enum BenchStage {
     Idle,
     /// Whole agents of a secure cluster over TCP, TLS and QUIC.
     Fabric,
-    /// The volume engine with 100 snapshots, and with encryption.
+    /// The volume engine with 100 snapshots, with encryption, and with compression.
     Services,
 }
 

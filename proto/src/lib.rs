@@ -11,6 +11,7 @@
 //! value means is decided in `target`, `initiator`, `metadata` or `volume`.
 
 pub mod band;
+pub mod compression;
 pub mod deliberate;
 pub mod fabrics;
 #[cfg(feature = "grpc")]

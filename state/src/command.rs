@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{Band, BandPurpose, ChunkAddress, ChunkSize, Geometry, Replacement, RootUpdate};
+use weft_proto::compression::Compression;
 use weft_proto::id::{
     BandId, ClusterId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, NodeId, PoolId, StripeNumber,
     VolumeId,
@@ -411,6 +412,9 @@ pub struct NewVolume {
     pub presentation: Presentation,
     /// The owner of choice.
     pub preferred: Option<NodeId>,
+    /// `None` takes the pool's. Level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
 }
 
 /// Where one band should lie.

@@ -98,6 +98,8 @@ pub struct VolumeStatus {
     pub failures_to_spare: u8,
     /// Data that hosts have stored. `None` without a report of its owner, and `io` and `recovery` are incomplete then.
     pub stored_bytes: Option<u64>,
+    /// The same before compression.
+    pub logical_bytes: Option<u64>,
     /// Host I/O.
     pub io: IoRates,
     /// The data that is left to move.

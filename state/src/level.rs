@@ -29,7 +29,7 @@ impl Level {
     pub const RECOVERY: Self = Self(3);
     /// The cluster can require certificates, and hosts can have secrets.
     pub const SECURITY: Self = Self(4);
-    /// Volumes have data services: snapshots, clones, limits and the trash. Roots can have layers.
+    /// Volumes have data services: snapshots, clones, compression, encryption, limits and the trash.
     pub const SERVICES: Self = Self(5);
     /// The highest level that this release supports.
     pub const MAX: Self = Self::SERVICES;
@@ -64,6 +64,7 @@ impl Command {
     fn own_level(&self) -> Level {
         // No `_` arm: each new command has to state its level.
         match self {
+            Self::CreateVolume(new) if new.compression.is_some() => Level::SERVICES,
             Self::Init(_)
             | Self::SetSettings(_)
             | Self::AddNode(_)

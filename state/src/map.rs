@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{Geometry, WINDOW_ROWS_DEFAULT};
+use weft_proto::compression::Compression;
 use weft_proto::id::{
     ClusterId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, LayerId, MapVersion, NodeId, PoolId,
     VolumeId,
@@ -402,6 +403,9 @@ pub struct Pool {
     /// For how long a deleted volume stays in the trash, in seconds. Level 5.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub trash_seconds: u64,
+    /// The compression of new volumes. Level 5.
+    #[serde(default, skip_serializing_if = "Compression::is_off")]
+    pub compression: Compression,
 }
 
 fn is_zero(value: &u64) -> bool {

@@ -41,6 +41,7 @@ impl ClusterState {
                 classes,
                 tight: false,
                 trash_seconds: 0,
+                compression: Default::default(),
             },
         );
         self.map_changed();

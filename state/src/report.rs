@@ -156,8 +156,10 @@ pub struct VolumeReport {
     pub io: IoRates,
     /// Growth of [`HealingProgress::done_bytes`] over the last few seconds.
     pub healing_bytes_per_second: u64,
-    /// An estimate of the host data, without parity.
+    /// An estimate of the host data, after compression and without parity.
     pub stored_bytes: u64,
+    /// The same before compression.
+    pub logical_bytes: u64,
     /// Drive space of its bands, with parity and garbage.
     pub allocated_bytes: u64,
     /// Whether it has refused a write with Capacity Exceeded in the last few seconds.

@@ -15,6 +15,10 @@ use super::constants::Constants;
 use super::map::{Domain, Pool};
 use super::{ClusterState, Refusal};
 
+/// By how much compression can multiply the share of the page maps in a pool. A block takes 512 bytes at least, and its
+/// part of a header.
+const COMPRESSED_MAP_FACTOR: u64 = 6;
+
 /// How full a pool is: over its drives in service, in MiB of raw capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolSpace {
@@ -180,7 +184,10 @@ impl ClusterState {
         let capacities = || by_domain.values().map(|domain| domain.0);
         let free = || by_domain.values().map(|domain| domain.1);
         let volumes = || self.map.volumes.values().filter(|volume| volume.pool == pool.id);
-        let constants = &self.map.constants;
+        let mut constants = self.map.constants;
+        if volumes().any(|volume| volume.services.was_compressed) {
+            constants.map_divisor = (constants.map_divisor / COMPRESSED_MAP_FACTOR).max(1);
+        }
         let chunks = volumes()
             .map(|volume| ChunkSize::filling(constants.volume_bands_min, volume.size_bytes, volume.geometry));
         // Volumes may be narrower than their pool, and wider. Of those that can have bands now the one with the most parity
@@ -196,7 +203,7 @@ impl ClusterState {
         let width = u8::try_from(by_domain.len()).map_or(widest, |domains| domains.min(widest));
         let depth_mib_empty = depth_mib(capacities(), width);
         let reach_mib = depth_mib_empty * u64::from(width);
-        let internal_reserve_mib = internal_reserve_with(constants, chunks, pool.geometry, reach_mib);
+        let internal_reserve_mib = internal_reserve_with(&constants, chunks, pool.geometry, reach_mib);
         // Losing the largest domain d needs room for its chunks on the others: free − free(d) ≥ taken(d), which is free
         // ≥ capacity(d), or as much of it as bands can take. With only n domains there is nowhere to rebuild to and
         // nothing to keep.

@@ -1,9 +1,10 @@
-//! The data services of a volume: snapshots, its base if it is a clone, its key, limits, and the trash. Level 5.
+//! The data services of a volume: snapshots, its base if it is a clone, its key, compression, limits, and the trash. Level 5.
 //!
 //! The state holds what was asked for, and the volume's owner carries it out and confirms it. Nothing here knows where
 //! data lies. `docs/design/snapshots.md`.
 
 mod clones;
+mod compression;
 mod keys;
 mod qos;
 mod schedule;
@@ -15,6 +16,7 @@ mod trash;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use weft_proto::compression::Compression;
 use weft_proto::id::{Epoch, PoolId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 
@@ -51,6 +53,10 @@ pub struct Services {
     pub key: Option<WrappedKey>,
     /// The cluster key that wrapped it before, while its root may still have that wrapping.
     pub previous_cluster_key: Option<String>,
+    /// The codec of new writes.
+    pub compression: Compression,
+    /// It has had a codec, so its map may be large for the space that it takes.
+    pub was_compressed: bool,
     /// Its limits and its weight.
     pub qos: Qos,
     /// It was deleted, and can be brought back.
@@ -160,6 +166,13 @@ pub enum ServiceCommand {
     Flatten { volume: VolumeId },
     /// The owner has published a root that needs no base.
     ConfirmFlatten { volume: VolumeId, epoch: Epoch },
+    /// Sets the codec of a volume's later writes.
+    SetCompression {
+        volume: VolumeId,
+        compression: Compression,
+    },
+    /// Sets the compression of the volumes that are created in a pool from now on.
+    SetPoolCompression { pool: PoolId, compression: Compression },
     /// Replaces a volume's limits and weight.
     SetQos { volume: VolumeId, qos: Qos },
     /// Sets for how long a pool keeps the volumes that are deleted from now on.
@@ -206,13 +219,15 @@ impl ServiceCommand {
             | Self::SetSchedule { volume, .. }
             | Self::Clone { volume, .. }
             | Self::Flatten { volume }
+            | Self::SetCompression { volume, .. }
             | Self::SetQos { volume, .. }
             | Self::Trash { volume, .. }
             | Self::Restore { volume, .. }
             | Self::Purge { volume } => Acts::OnVolumes(vec![*volume]),
-            Self::SetTrashPeriod { .. } | Self::SetClusterKey { .. } | Self::CreateEncrypted { .. } => {
-                Acts::AsAdministrator
-            }
+            Self::SetTrashPeriod { .. }
+            | Self::SetPoolCompression { .. }
+            | Self::SetClusterKey { .. }
+            | Self::CreateEncrypted { .. } => Acts::AsAdministrator,
         }
     }
 
@@ -276,6 +291,8 @@ impl ClusterState {
             C::ConfirmKey { volume, key, .. } => self.confirm_key(volume, &key),
             C::Flatten { volume } => self.flatten(volume),
             C::ConfirmFlatten { volume, .. } => self.confirm_flatten(volume),
+            C::SetCompression { volume, compression } => self.set_compression(volume, compression),
+            C::SetPoolCompression { pool, compression } => self.set_pool_compression(pool, compression),
             C::SetQos { volume, qos } => self.set_qos(volume, qos),
             C::SetTrashPeriod { pool, seconds } => self.set_trash_period(pool, seconds),
             C::Trash { volume, at } => self.trash(volume, at),

@@ -13,6 +13,7 @@ use super::map::{Domain, Phase, Presentation, Volume};
 use super::pools::check_pool_geometry;
 use super::scrub::ScrubState;
 use super::{ClusterState, Level, invalid, names};
+use crate::services::Services;
 
 impl ClusterState {
     pub(super) fn create_volume(&mut self, new: NewVolume) -> Result<Reply, Refusal> {
@@ -38,6 +39,8 @@ impl ClusterState {
             .get(&new.pool)
             .ok_or(Refusal::NoSuchPool(new.pool))?;
         let geometry = new.geometry.unwrap_or(pool.geometry);
+        let mut services = Services::default();
+        services.set_compression(new.compression.unwrap_or(pool.compression));
         self.check_geometry(geometry)?;
         self.check_size(new.size_bytes, geometry)?;
         let subnqn = self.choose_subnqn(&new)?;
@@ -71,6 +74,7 @@ impl ClusterState {
             allowed_hosts,
             presentation,
             preferred,
+            compression: _,
         } = new;
         self.map.volumes.insert(
             id,
@@ -95,7 +99,7 @@ impl ClusterState {
                 geometry_since: None,
                 scrub: ScrubState::default(),
                 salvage: Default::default(),
-                services: Default::default(),
+                services,
             },
         );
         self.layouts.insert(id, VolumeLayout::default());

@@ -4,8 +4,12 @@
 //! `start` in cyclic order. So (band, row, start, w, skipped) is all that a degraded read needs, and a map
 //! entry never has to name the stripe's first row or depth.
 
+use weft_buffer::Bytes;
 use weft_proto::band::Geometry;
 use weft_proto::id::{BandId, Sequence};
+use weft_proto::units::BLOCK_BYTES;
+
+use crate::format::packing::Packing;
 
 /// A set of columns of one band, bit c for column c.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -98,15 +102,24 @@ pub struct MapEntry {
     pub skipped: ColumnSet,
     /// Given to the block at its first write and kept by every copy; the highest wins.
     pub sequence: Sequence,
-    /// [`crate::format::checksum::block_crc`] of its bytes.
+    /// [`crate::format::checksum::block_crc`] of its stored bytes.
     pub crc: u32,
+    /// Where it lies in its row, if it is compressed.
+    pub packing: Packing,
 }
 
 impl MapEntry {
     /// Whether both say the same place, whatever version lies there.
     #[must_use]
     pub fn same_place(&self, other: &Self) -> bool {
-        (self.band, self.row, self.column) == (other.band, other.row, other.column)
+        (self.band, self.row, self.column, self.packing.offset)
+            == (other.band, other.row, other.column, other.packing.offset)
+    }
+
+    /// Returns its stored bytes among `rows` of its column, which start at row `first` and include it.
+    pub(crate) fn stored_in(&self, rows: &Bytes, first: u32) -> Bytes {
+        let (row, bytes) = ((self.row - first) as usize * BLOCK_BYTES, self.packing.bytes());
+        rows.slice(row + bytes.start..row + bytes.end)
     }
 
     /// The columns of the stripe around it.

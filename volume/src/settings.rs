@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use weft_proto::band::ChunkSize;
+use weft_proto::compression::Compression;
 use weft_proto::id::ClusterId;
 use weft_proto::units::MIB;
 
@@ -33,6 +34,8 @@ pub struct Description {
 /// Limits and times of one engine.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
+    /// The codec of new writes, until [`Engine::set_compression`](crate::engine::Engine::set_compression).
+    pub compression: Compression,
     /// Host stripes in flight. Few make stripes wide at depth, many use fast drives better. Guessed.
     pub stripes_in_flight_max: usize,
     /// Stripes in flight of compaction, checkpoints and recovery.
@@ -64,6 +67,7 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
+            compression: Compression::Off,
             stripes_in_flight_max: 4,
             internal_stripes_in_flight_max: 4,
             stall: Duration::from_millis(300),

@@ -14,7 +14,7 @@ pub struct BandUsage {
     pub sealed: bool,
     /// A read or a takeover may need it. A sealed band without data is freed by the next checkpoint.
     pub holds_data: bool,
-    /// Estimated number of its live blocks.
+    /// Estimated number of its live blocks. Compressed ones count by the room that they take.
     pub live_blocks: u64,
 }
 

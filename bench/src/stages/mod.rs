@@ -10,6 +10,7 @@ mod idle;
 mod memory;
 mod services;
 mod space;
+mod stored_bytes;
 mod target;
 mod vfio_user;
 

@@ -1,4 +1,4 @@
-//! `weft bench services`: the volume of the `engine` stage with snapshots and with encryption, each beside one without.
+//! `weft bench services`: the volume of the `engine` stage with snapshots, encryption and compression, each beside one without.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -6,6 +6,7 @@ use std::time::Instant;
 use tokio::runtime::LocalRuntime;
 use weft_block::memory::MemoryDrive;
 use weft_encryption::{VolumeCipher, VolumeKey};
+use weft_proto::compression::Compression;
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 use weft_volume::engine::Engine;
@@ -24,6 +25,15 @@ const SNAPSHOTS: u64 = 100;
 /// Blocks written between two snapshots: a hundredth of the volume, so that reads end in all layers.
 const CHANGED_BLOCKS: u64 = VOLUME_BYTES / BLOCK_BYTES as u64 / 100;
 
+/// What a volume uses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Feature {
+    None,
+    Snapshots,
+    Encryption,
+    Lz4,
+}
+
 /// A volume in which every block is mapped. Each has its own runtime, so that its background work counts for it alone.
 struct Subject {
     engine: Engine,
@@ -32,7 +42,8 @@ struct Subject {
 }
 
 impl Subject {
-    fn new(node: &Node, is_encrypted: bool) -> anyhow::Result<Self> {
+    fn new(node: &Node, feature: Feature) -> anyhow::Result<Self> {
+        let is_encrypted = feature == Feature::Encryption;
         let runtime = LocalRuntime::new()?;
         let devices = (0..GEOMETRY.n()).map(|_| MemoryDrive::preallocated(DEVICE_BYTES));
         let world = World::new((node.env)(), GEOMETRY, devices.collect());
@@ -45,6 +56,9 @@ impl Subject {
         })?;
         if is_encrypted {
             engine.unlock(Rc::new(VolumeCipher::new(VolumeId(1), &VolumeKey::generate())));
+        }
+        if feature == Feature::Lz4 {
+            engine.set_compression(Compression::Lz4);
         }
         let load = Load::new(Rc::new(engine.clone()), Clock::Cpu);
         runtime.block_on(load.fill())?;
@@ -71,15 +85,19 @@ impl Subject {
     }
 }
 
-/// Measures snapshots and encryption.
+/// Measures snapshots, encryption and compression.
 ///
 /// # Errors
 /// An I/O fails, or the thread cannot be pinned.
 pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     plan.cores.pin_to_subject()?;
-    for (feature, is_encrypted) in [("100 snapshots", false), ("encrypted", true)] {
-        let (plain, subject) = (Subject::new(node, false)?, Subject::new(node, is_encrypted)?);
-        if !is_encrypted {
+    for (title, feature, goal) in [
+        ("100 snapshots", Feature::Snapshots, 0.8),
+        ("encrypted", Feature::Encryption, 0.8),
+        ("LZ4 on random data", Feature::Lz4, 0.9),
+    ] {
+        let (plain, subject) = (Subject::new(node, Feature::None)?, Subject::new(node, feature)?);
+        if feature == Feature::Snapshots {
             let longest = subject.runtime.block_on(subject.take_snapshots())?;
             output.note(format!(
                 "the slowest of {SNAPSHOTS} snapshots took {longest:.1} ms in the engine"
@@ -95,10 +113,10 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
             let paired = measure(plan.pairs, || window(&plain), || window(&subject))?;
             let heading = Heading {
                 stage: "services",
-                workload: format!("{feature}, 4 KiB random {name}, depth 128"),
+                workload: format!("{title}, 4 KiB random {name}, depth 128"),
                 unit: pattern.unit(),
                 baseline_description: "the same volume without",
-                goal: Some(Goal::RatioAtLeast(0.8)),
+                goal: Some(Goal::RatioAtLeast(goal)),
                 processes: 1,
                 drive_kind: "memory",
             };
@@ -107,5 +125,5 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
         plain.engine.abort();
         subject.engine.abort();
     }
-    Ok(())
+    super::stored_bytes::run(node, output)
 }

@@ -264,7 +264,7 @@ fn write_history(harvest: &Harvest, folder: &std::path::Path) -> std::io::Result
 fn torment(args: &Args, folder: &std::path::Path, began: Instant) -> anyhow::Result<Report> {
     let tools = tools(args, folder);
     let agents = form(args, folder, &tools)?;
-    let volumes = create_volumes(&agents)?;
+    let volumes = create_volumes(&agents, args.upgrade_from.is_none())?;
     let watch = Arc::new(Watch::new(began)?);
     let until = Instant::now() + Duration::from_secs_f64(args.minutes * 60.0);
     // The release that is upgraded from has no snapshots.
@@ -403,12 +403,16 @@ fn form(args: &Args, folder: &std::path::Path, tools: &Tools) -> anyhow::Result<
     Ok(agents)
 }
 
-fn create_volumes(agents: &Agents) -> anyhow::Result<Vec<Volume>> {
+/// With `may_compress`, every second volume is compressed.
+fn create_volumes(agents: &Agents, may_compress: bool) -> anyhow::Result<Vec<Volume>> {
     let size = VOLUME_BYTES.to_string();
     let mut volumes = Vec::new();
     for index in 0..VOLUMES {
         let name = format!("v{index}");
         agents.weft_ok(&["volume", "create", &name, "--size", &size, "--ec", "4+2"])?;
+        if may_compress && index % 2 == 1 {
+            agents.weft_ok(&["volume", "set", &name, "--compression", "lz4"])?;
+        }
         let mut subnqn = None;
         for host in clients::hosts(index) {
             let host = clients::host_nqn(host).to_string();

@@ -220,6 +220,7 @@ impl Cluster {
             allowed_hosts: BTreeSet::new(),
             presentation: Presentation::All,
             preferred: None,
+            compression: Some(self.plan.compression),
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
 use weft_volume::testing::rng::Rng;
 
 use super::steps::Fault;
@@ -69,6 +70,8 @@ pub(super) struct Plan {
     pub(super) snapshots: u16,
     /// Whether the volumes are encrypted.
     pub(super) encrypts: bool,
+    /// The compression of new volumes. The operators of snapshots change it.
+    pub(super) compression: Compression,
 }
 
 /// Blocks that one task of a host with several paths has for itself in each volume.
@@ -145,6 +148,12 @@ impl Plan {
             loses_metadata: rng.chance(1, 2) && is_intact,
             snapshots: [0, 0, 3, 8][rng.index(4)],
             encrypts: rng.chance(1, 4),
+            compression: [
+                Compression::Off,
+                Compression::Off,
+                Compression::Lz4,
+                Compression::Zstd,
+            ][rng.index(4)],
         }
     }
 

@@ -1,4 +1,5 @@
-//! An operator takes, reads and deletes snapshots of the volumes while the faults last, and rotates the cluster key.
+//! An operator takes, reads and deletes snapshots of the volumes while the faults last, rotates the cluster key and
+//! changes their compression.
 //!
 //! - What a snapshot holds counts as a read that lasted as long as the command that took it. The checker judges that.
 //! - It never changes, and it exists until it is deleted: also after a recovery from the drives.
@@ -10,6 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use weft_buffer::Bytes;
+use weft_proto::compression::Compression;
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use weft_state::services::{NewSnapshot, ServiceCommand};
@@ -199,6 +201,11 @@ impl Operator {
         }
         let mut volumes: Vec<VolumeId> = (0..cluster.plan.volumes).map(volume_id).collect();
         self.rng.shuffle(&mut volumes);
+        if !cluster.plan.compression.is_off() && is_working() {
+            let (volume, compression) = (volumes[0], Compression::ALL[self.rng.index(3)]);
+            self.propose(ServiceCommand::SetCompression { volume, compression })
+                .await;
+        }
         volumes.truncate(if self.rng.chance(2, 3) { 2 } else { 1 });
         let group = if is_working() {
             self.take(&volumes).await

@@ -432,24 +432,32 @@ impl Watch {
         if part.index >= header.shape.w {
             return;
         }
-        let depth = usize::from(header.d);
-        for (index, payload) in blocks[1..].iter().enumerate() {
-            let record = header.blocks.get(usize::from(part.index) * depth + index);
-            let (Some(record), Some(payload)) = (record, payload) else {
+        for (index, record) in header.blocks.iter().enumerate() {
+            let position = header.position(index);
+            if position.shard != part.index {
+                continue;
+            }
+            let rows = blocks[1..]
+                .iter()
+                .skip(position.depth.into())
+                .take(position.packing.rows() as usize);
+            let rows: Vec<&[u8]> = rows.flatten().map(|row| &row[..]).collect();
+            let rows = rows.concat();
+            let Some(stored) = rows.get(position.packing.bytes()) else {
                 continue;
             };
             let block = Block {
                 volume: (band.volume.0 - 1) as u16,
                 lba: record.lba.0 as u32,
             };
-            let mut value = observe(block, payload);
+            let mut value = observe_stored(block, stored);
             if self.encrypts {
                 if matches!(value, Value::Written { .. }) {
                     self.violation(format!("{block:?} lands in {} as plaintext", band.id));
                 }
-                let mut plain = [0; BLOCK_BYTES];
-                Scrambler.decrypt(record.sequence, payload, &mut plain);
-                value = observe(block, &plain);
+                let plain = &mut [0; BLOCK_BYTES][..stored.len()];
+                Scrambler.decrypt(record.sequence, stored, plain);
+                value = observe_stored(block, plain);
             }
             if record.lba.0 < u64::from(u32::MAX)
                 && let Value::Written { client, version } = value
@@ -458,6 +466,18 @@ impl Watch {
                 places.entry((block, client, version)).or_default().push(key);
             }
         }
+    }
+}
+
+/// Does [`observe`] for a block that may be compressed.
+fn observe_stored(block: Block, stored: &[u8]) -> Value {
+    if stored.len() == BLOCK_BYTES {
+        return observe(block, stored);
+    }
+    let mut contents = [0; BLOCK_BYTES];
+    match weft_volume::format::compressed::expand(stored, &mut contents) {
+        true => observe(block, &contents),
+        false => Value::Foreign,
     }
 }
 

@@ -86,6 +86,7 @@ fn map(nodes: u32) -> ClusterMap {
         allowed_hosts: BTreeSet::new(),
         presentation: Presentation::All,
         preferred: None,
+        compression: Default::default(),
     }));
     state.map
 }

@@ -1,4 +1,4 @@
-//! Carries out what the map asks of a served volume: snapshots, flattening, and its key (`docs/design/snapshots.md`).
+//! Carries out what the map asks of a served volume: snapshots, flattening, its codec and its key (`docs/design/snapshots.md`).
 //!
 //! Each duty is a task that lives as long as the engine serves. None is ever cancelled, since it may be in a checkpoint.
 
@@ -78,9 +78,11 @@ impl Ownership {
         };
         if let Some(found) = served.found(&self.map()) {
             served.unlock(found);
+            engine.set_compression(found.services.compression);
         }
         self.spawn(served.clone().follow_snapshots());
         self.spawn(served.clone().follow_base());
+        self.spawn(served.clone().follow_compression());
         self.spawn(served.follow_key());
     }
 }
@@ -125,6 +127,15 @@ impl Served {
     async fn propose(&self, command: ServiceCommand) {
         if let Err(refusal) = self.ownership.propose(command.into()).await {
             tracing::debug!(volume = %self.volume, %refusal, "the metadata service refused the owner's report");
+        }
+    }
+
+    async fn follow_compression(self) {
+        let mut maps = self.ownership.parts.map.subscribe();
+        while let Some(map) = self.next_map(&mut maps).await {
+            if let Some(found) = self.found(&map) {
+                self.engine.set_compression(found.services.compression);
+            }
         }
     }
 

@@ -290,5 +290,6 @@ fn default_pool() -> Pool {
         classes: DriveClass::ALL.into(),
         tight: false,
         trash_seconds: 0,
+        compression: Default::default(),
     }
 }

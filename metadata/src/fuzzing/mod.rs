@@ -160,6 +160,7 @@ fn commands() -> Vec<Command> {
         allowed_hosts: BTreeSet::new(),
         presentation: Presentation::All,
         preferred: None,
+        compression: None,
     }));
     commands.push(Command::BeginTakeover {
         node: NodeId(1),

@@ -315,6 +315,7 @@ fn volume(pool: PoolId, name: &str) -> Command {
         allowed_hosts: BTreeSet::new(),
         presentation: Presentation::All,
         preferred: None,
+        compression: Default::default(),
     })
 }
 

@@ -110,7 +110,7 @@ fn make_secure(agents: &Agents, directory: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gives `image` a tree of snapshots and limits, and puts a volume into the trash. Returns an encrypted clone.
+/// Gives `image` a tree of snapshots, compression and limits, and puts a volume into the trash. Returns an encrypted clone.
 async fn use_services(
     agents: &Agents,
     load: &Load,
@@ -128,7 +128,8 @@ async fn use_services(
         })
     };
     let name = image.name.clone();
-    for snapshot in ["first", "second"] {
+    for (snapshot, codec) in [("first", "zstd"), ("second", "lz4")] {
+        run(format!("volume set {name} --compression {codec}"))?;
         run(format!("snapshot create {name} {snapshot}"))?;
         snapshots.push(attach(format!("{name}@{snapshot}"), image)?);
         load.churn(image, &contents::connect(agents, &image.subnqn).await?, 20)

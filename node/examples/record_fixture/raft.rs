@@ -174,6 +174,7 @@ impl Driver {
                     allowed_hosts: BTreeSet::new(),
                     presentation: Presentation::Nodes(BTreeSet::new()),
                     preferred: None,
+                    compression: Default::default(),
                 };
                 self.propose(Command::CreateVolume(new)).await?.accepted()?;
             }

@@ -2,8 +2,10 @@
 
 use clap::Subcommand;
 use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
 use weft_state::map::DomainLevel;
 
+use super::services::CODECS;
 use super::values::{one_of, parse_geometry, parse_period};
 
 /// The values of `--domain`.
@@ -37,8 +39,8 @@ pub(crate) enum PoolCommand {
         /// Pool name.
         pool: String,
     },
-    /// Change a pool's default erasure code, or its trash. Its volumes keep their erasure codes.
-    #[command(group(clap::ArgGroup::new("change").args(["ec", "trash"]).required(true).multiple(true)))]
+    /// Change a pool's defaults for new volumes, or its trash. Its volumes keep their settings.
+    #[command(group(clap::ArgGroup::new("change").args(["ec", "trash", "compression"]).required(true).multiple(true)))]
     Set {
         /// Pool name.
         pool: String,
@@ -48,6 +50,9 @@ pub(crate) enum PoolCommand {
         /// For how long volumes that are deleted from now on can be brought back, such as 7d, or off.
         #[arg(long, value_name = "DURATION", value_parser = parse_period)]
         trash: Option<std::time::Duration>,
+        /// Default compression of new volumes.
+        #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
+        compression: Option<Compression>,
     },
     /// Delete a pool that has no volumes.
     Delete {

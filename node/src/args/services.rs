@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use weft_client::parse::duration as parse_duration;
 use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
 
 use super::WaitArgs;
 use super::values::{one_of, parse_budget, parse_rate_limit, parse_size, parse_volume_geometry};
@@ -90,6 +91,13 @@ pub(crate) enum ScheduleCommand {
     },
 }
 
+/// The values of `--compression`.
+pub(super) const CODECS: [(&str, Compression); 3] = [
+    ("lz4", Compression::Lz4),
+    ("zstd", Compression::Zstd),
+    ("off", Compression::Off),
+];
+
 /// What a clone or an import can be given.
 #[derive(Debug, Args)]
 pub(crate) struct NewVolumeArgs {
@@ -108,6 +116,9 @@ pub(crate) struct NewVolumeArgs {
     /// Encrypt its data on the drives. A clone of an encrypted volume always is.
     #[arg(long)]
     pub(crate) encrypt: bool,
+    /// Compress its data. Default: as a clone's source does, otherwise the pool's.
+    #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
+    pub(crate) compression: Option<Compression>,
 }
 
 /// `weft volume clone …`

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
 
 use super::WaitArgs;
-use super::services::{CloneArgs, ExportArgs, ImportArgs, QosArgs};
+use super::services::{CODECS, CloneArgs, ExportArgs, ImportArgs, QosArgs};
 use super::values::{one_of, parse_address, parse_size, parse_volume_geometry};
 
 /// `weft volume …`
@@ -37,7 +38,10 @@ pub(crate) enum VolumeCommand {
         /// Encrypt its data on the drives, with a key of its own. Every node needs the cluster key.
         #[arg(long)]
         encrypt: bool,
-        /// Succeed if the volume exists with this size, pool, block size and encryption, and with the erasure code if --ec is given.
+        /// Compress its data. Default: the pool's.
+        #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
+        compression: Option<Compression>,
+        /// Succeed if the volume exists with this size, pool, block size and encryption, and with the erasure code and compression if they are given.
         #[arg(long)]
         if_not_exists: bool,
     },
@@ -73,7 +77,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// Change a volume's erasure code, limits or weight, or unpin it. Hosts keep using it.
+    /// Change a volume's erasure code, compression, limits or weight, or unpin it. Hosts keep using it.
     Set(VolumeSetArgs),
     /// Grow a volume.
     Resize {
@@ -105,7 +109,7 @@ pub(crate) enum VolumeCommand {
 
 /// `weft volume set …`
 #[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("change").args(["ec", "unpin", "max_iops", "max_bandwidth", "burst", "weight"]).required(true).multiple(true)))]
+#[command(group(clap::ArgGroup::new("change").args(["ec", "unpin", "compression", "max_iops", "max_bandwidth", "burst", "weight"]).required(true).multiple(true)))]
 #[command(mut_arg("wait", |wait| wait.requires("ec")))]
 pub(crate) struct VolumeSetArgs {
     /// Volume name.
@@ -119,6 +123,9 @@ pub(crate) struct VolumeSetArgs {
     /// Let the cluster choose the volume's owner again after `weft volume move`.
     #[arg(long)]
     pub(crate) unpin: bool,
+    /// Compression of later writes. Data that is stored stays as it is.
+    #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
+    pub(crate) compression: Option<Compression>,
     #[command(flatten)]
     pub(crate) qos: QosArgs,
     #[command(flatten)]

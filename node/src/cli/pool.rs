@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use weft_client::{PoolSummary, format_count};
 use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
 use weft_state::services::format_interval;
 
 use super::{Result, Session};
@@ -38,7 +39,12 @@ impl Session {
                     false => format!("pool {name} created\n"),
                 });
             }
-            PoolCommand::Set { pool, ec, trash } => self.set_pool(&pool, ec, trash).await?,
+            PoolCommand::Set {
+                pool,
+                ec,
+                trash,
+                compression,
+            } => self.set_pool(&pool, ec, trash, compression).await?,
             PoolCommand::Delete { pool } => {
                 self.output
                     .one(&self.client.delete_pool(&pool).await?, |_| match pool.as_str() {
@@ -55,14 +61,27 @@ impl Session {
                             0 => String::new(),
                             seconds => format!(" trash {}", format_interval(seconds)),
                         };
-                        format!("{} {} domain {}{trash}\n", pool.name, pool.geometry, pool.domain)
+                        let compression = match pool.compression {
+                            Compression::Off => String::new(),
+                            codec => format!(" compression {codec}"),
+                        };
+                        format!(
+                            "{} {} domain {}{trash}{compression}\n",
+                            pool.name, pool.geometry, pool.domain
+                        )
                     });
             }
         }
         Ok(())
     }
 
-    async fn set_pool(&self, pool: &str, ec: Option<Geometry>, trash: Option<Duration>) -> Result<()> {
+    async fn set_pool(
+        &self,
+        pool: &str,
+        ec: Option<Geometry>,
+        trash: Option<Duration>,
+        compression: Option<Compression>,
+    ) -> Result<()> {
         let (mut result, mut text) = (json!({ "pool": pool }), String::new());
         if let Some(ec) = ec {
             let changed = self.client.set_pool_geometry(pool, ec).await?;
@@ -91,6 +110,11 @@ impl Session {
                 ),
             };
             result["trash_seconds"] = json!(period.as_secs());
+        }
+        if let Some(compression) = compression {
+            self.client.set_pool_compression(pool, compression).await?;
+            text += &format!("new volumes of pool {pool} get compression {compression}\n");
+            result["compression"] = json!(compression);
         }
         self.output.one(&result, |_| text.clone());
         Ok(())

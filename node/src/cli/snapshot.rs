@@ -36,6 +36,7 @@ impl NewVolumeArgs {
         }
         spec.size_bytes = self.size.unwrap_or(spec.size_bytes);
         spec.encrypt |= self.encrypt;
+        spec.compression = self.compression.or(spec.compression);
     }
 }
 

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 use weft_client::{
-    ChangedGeometry, ChangedQos, UnpinnedVolume, VolumeDetails, VolumeInfo, VolumeSpec, format_bytes,
-    format_count,
+    ChangedCompression, ChangedGeometry, ChangedQos, UnpinnedVolume, VolumeDetails, VolumeInfo, VolumeSpec,
+    format_bytes, format_count,
 };
 use weft_proto::nqn::Nqn;
 
@@ -43,6 +43,7 @@ impl Session {
                 no_redundancy,
                 block_bytes,
                 encrypt,
+                compression,
                 if_not_exists,
             } => {
                 let mut spec = VolumeSpec::new(&name, size);
@@ -51,6 +52,7 @@ impl Session {
                 spec.no_redundancy = no_redundancy;
                 spec.block_bytes = block_bytes;
                 spec.encrypt = encrypt;
+                spec.compression = compression;
                 self.create_volume(&spec, if_not_exists).await?;
             }
             VolumeCommand::Clone(args) => self.clone_volume(args).await?,
@@ -127,6 +129,12 @@ impl Session {
             self.output.note(&format!("volume {name} has {}\n", set.qos));
             changed.qos = Some(set);
         }
+        if let Some(compression) = args.compression {
+            changed.compression = Some(client.set_volume_compression(name, compression).await?);
+            self.output.note(&format!(
+                "later writes to volume {name} get compression {compression}\n"
+            ));
+        }
         if let Some(ec) = args.ec {
             let geometry = client.set_volume_geometry(name, ec, args.no_redundancy).await?;
             self.output.note(&geometry_text(&geometry));
@@ -167,12 +175,18 @@ struct ChangedVolume {
     geometry: Option<ChangedGeometry>,
     pin: Option<UnpinnedVolume>,
     qos: Option<ChangedQos>,
+    compression: Option<ChangedCompression>,
 }
 
 impl ChangedVolume {
     /// Merges the results into one object, in which the volume's name appears once.
     fn to_json(&self) -> Map<String, Value> {
-        let objects = [json!(self.geometry), json!(self.pin), json!(self.qos)];
+        let objects = [
+            json!(self.geometry),
+            json!(self.pin),
+            json!(self.qos),
+            json!(self.compression),
+        ];
         objects
             .iter()
             .filter_map(Value::as_object)
@@ -229,7 +243,20 @@ fn data_text(details: &VolumeDetails) -> String {
     let bound = details
         .live_bytes
         .map(|bytes| bytes.min(details.volume.size_bytes));
-    or_dash(details.stored_bytes.or(bound).map(format_bytes))
+    or_dash(details.info.logical_bytes.or(bound).map(format_bytes))
+}
+
+fn compression_text(info: &VolumeInfo) -> String {
+    match (info.logical_bytes, info.stored_bytes) {
+        (Some(logical), Some(stored @ 1..)) => format!(
+            "{}; {} logical, {} stored, ratio {:.2}",
+            info.compression,
+            format_bytes(logical),
+            format_bytes(stored),
+            logical as f64 / stored as f64
+        ),
+        _ => info.compression.to_string(),
+    }
 }
 
 fn geometry_state(details: &VolumeDetails) -> String {
@@ -308,6 +335,10 @@ fn details_text(details: &VolumeDetails) -> String {
                 .key
                 .as_ref()
                 .map(|key| format!("AES-256-XTS, under cluster key {}", key.cluster_key)),
+        ),
+        (
+            "compression",
+            services.was_compressed.then(|| compression_text(info)),
         ),
         (
             "limits",

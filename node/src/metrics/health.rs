@@ -68,8 +68,11 @@ weft_proto::metrics! {
     VOLUME_SIZE = "weft_volume_size_bytes", Gauge, "bytes", ["volume"],
         "Size of a volume. An owner exports it for its 250 oldest volumes.";
     VOLUME_STORED = "weft_volume_stored_bytes", Gauge, "bytes", ["volume"],
-        "Estimate of the data that hosts have stored in a volume, without parity. An owner exports it for its \
-         250 oldest volumes.";
+        "Estimate of the data that hosts have stored in a volume, after compression and without parity. An owner \
+         exports it for its 250 oldest volumes.";
+    VOLUME_LOGICAL = "weft_volume_logical_bytes", Gauge, "bytes", ["volume"],
+        "Estimate of a volume's data before compression. An owner exports it for those of its 250 oldest volumes \
+         that have had compression.";
     VOLUME_ALLOCATED = "weft_volume_allocated_bytes", Gauge, "bytes", ["volume"],
         "Drive space of a volume, with parity and garbage. An owner exports it for its 250 oldest volumes.";
     VOLUME_SNAPSHOTS = "weft_volume_snapshots", Gauge, "snapshots", ["volume"],
@@ -160,6 +163,9 @@ impl Snapshot {
             series.add(VOLUME_STORED, &[name], reported.stored_bytes);
             series.add(VOLUME_ALLOCATED, &[name], reported.allocated_bytes);
             let services = &volume.services;
+            if services.was_compressed {
+                series.add(VOLUME_LOGICAL, &[name], reported.logical_bytes);
+            }
             if services.last_snapshot > 0 {
                 series.add(VOLUME_SNAPSHOTS, &[name], services.snapshots.len());
             }

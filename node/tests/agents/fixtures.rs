@@ -225,6 +225,7 @@ fn a_cluster_of_level_5_opens_with_its_snapshots_and_its_encrypted_clone() {
             (&"narrow@second".into(), &true.into())
         );
         assert_eq!(run(agents, "volume show narrow")["info"]["qos"]["weight"], 200);
+        assert_eq!(clone["info"]["compression"], "lz4");
         assert_eq!(run(agents, "snapshot schedule list")[0]["keep"], 2);
     });
 }

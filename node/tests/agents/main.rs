@@ -6,6 +6,7 @@ mod bad_days;
 mod bad_input;
 mod changed_drives;
 mod common;
+mod compression;
 mod confinement;
 mod control_plane;
 mod drive_faults;

@@ -269,6 +269,12 @@ impl Changes<'_> {
                 pool.compare("pool_changed", "its geometry", old.geometry, new.geometry);
                 let [from, to] = [old, new].map(|pool| format_interval(pool.trash_seconds));
                 pool.compare("pool_changed", "its trash period", from, to);
+                pool.compare(
+                    "pool_changed",
+                    "its compression",
+                    old.compression,
+                    new.compression,
+                );
             }
             (None, _) => pool.add("pool_created", format!("was created with {}", named.geometry)),
             (_, None) => pool.add("pool_deleted", "was deleted"),

@@ -85,6 +85,12 @@ pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(
         )),
         _ => {}
     }
+    if old.compression != new.compression {
+        events.push((
+            "volume_changed",
+            format!("now has compression {}", new.compression),
+        ));
+    }
     if old.qos != new.qos {
         events.push(("volume_changed", format!("now has {}", new.qos)));
     }

@@ -331,7 +331,7 @@ fn each_fault_raises_its_check_and_no_other() {
     use Severity::{Error, Note, Warning};
     type Fault = fn(&mut Cluster);
     // Drive 6 holds no chunk.
-    let faults: [(Code, Severity, &str, Fault); 20] = [
+    let faults: [(Code, Severity, &str, Fault); 21] = [
         (Code::NodeDown, Warning, "node-6", |c| c.kill(6)),
         (Code::DriveFailed, Warning, "drive-6", |c| {
             c.drive(6).state = DriveState::Failed
@@ -392,7 +392,9 @@ fn each_fault_raises_its_check_and_no_other() {
         (Code::ScrubOverdue, Warning, "v", |c| {
             c.volume().scrub.last = pass(NOW - 8 * DAY, 0)
         }),
-        (Code::VolumeUnverified, Warning, "v", |c| c.volume().scrub.is_unverified = true),
+        (Code::VolumeUnverified, Warning, "v", |c| {
+            c.volume().scrub.is_unverified = true
+        }),
         (Code::DataDamaged, Error, "v", |c| {
             c.volume().scrub.running = pass(NOW, 1)
         }),

@@ -155,6 +155,8 @@ impl Assessed<'_> {
         }
         if let Some(report) = self.report {
             status.stored_bytes = Some(report.stored_bytes);
+            // An older owner reports none, and compresses nothing.
+            status.logical_bytes = Some(report.logical_bytes.max(report.stored_bytes));
             status.io = report.io;
             status.recovery = Recovery {
                 progress: report.healing,

@@ -483,3 +483,27 @@ fn a_previous_key_is_needed_until_a_root_has_the_new_wrapping() {
         assert_eq!(found, needed, "{command:?}");
     }
 }
+
+#[test]
+fn compression_comes_from_the_pool_and_raises_its_reserve_for_good() {
+    let mut cluster = Checked::cluster(3, 1 << 20, geometry(2, 1));
+    let wanted = NewVolume {
+        compression: Some(Compression::Off),
+        ..new_volume("plain")
+    };
+    assert_eq!(Command::CreateVolume(wanted.clone()).level(), Level::SERVICES);
+    cluster.state.map.level = Level::SERVICES;
+    let (pool, compression) = (wanted.pool, Compression::Zstd);
+    cluster.accept(C::SetPoolCompression { pool, compression }.into());
+    cluster.accept(Command::CreateVolume(wanted));
+    let map_reserve_mib = |cluster: &Checked| {
+        let space = cluster.state.pool_space(&cluster.state.map.pools[&pool]);
+        space.internal_reserve_mib * 1000 / space.reach_mib
+    };
+    assert_eq!(map_reserve_mib(&cluster), 6);
+    let volume = cluster.volume("inherits");
+    assert_eq!(cluster.services(volume).compression, Compression::Zstd);
+    let compression = Compression::Off;
+    cluster.accept(C::SetCompression { volume, compression }.into());
+    assert_eq!(map_reserve_mib(&cluster), 38);
+}

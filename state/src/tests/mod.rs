@@ -240,6 +240,7 @@ pub(crate) fn new_volume(name: &str) -> NewVolume {
         allowed_hosts: BTreeSet::new(),
         presentation: Presentation::All,
         preferred: None,
+        compression: Default::default(),
     }
 }
 

@@ -204,7 +204,7 @@ async fn copy_from_base(core: &Rc<Core>, range: LbaRange) -> Result<(), VolumeEr
             epoch: INHERITED,
             counter: lba.0 + 1,
         };
-        let data = core.encryption.conceal(sequence, data);
+        let data = core.to_stored(sequence, data);
         let block = BlockWork {
             lba,
             sequence,

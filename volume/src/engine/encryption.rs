@@ -41,7 +41,7 @@ impl Encryption {
         stored.freeze()
     }
 
-    /// Returns the contents of stored host blocks, which have these sequences.
+    /// Decrypts one compressed block, or several uncompressed ones, which have these sequences.
     #[inline]
     pub(crate) fn reveal(&self, sequences: impl IntoIterator<Item = Sequence>, stored: Bytes) -> Bytes {
         let Some(cipher) = self.cipher() else {
@@ -49,10 +49,7 @@ impl Encryption {
         };
         let mut plain = AlignedBuf::new(stored.len());
         let mut sequences = sequences.into_iter();
-        for (stored, plain) in stored
-            .chunks_exact(BLOCK_BYTES)
-            .zip(plain.chunks_exact_mut(BLOCK_BYTES))
-        {
+        for (stored, plain) in stored.chunks(BLOCK_BYTES).zip(plain.chunks_mut(BLOCK_BYTES)) {
             cipher.decrypt(
                 sequences.next().expect("a sequence for each block"),
                 stored,

@@ -18,6 +18,7 @@
 mod base;
 mod checkpoint;
 mod compaction;
+mod compression;
 mod device;
 mod encryption;
 mod health;

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use weft_proto::band::{Band, ChunkAddress, EpochGrant, Geometry};
+use weft_proto::compression::Compression;
 use weft_proto::id::{BandId, Epoch, LayerId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 
@@ -81,6 +82,7 @@ pub(crate) struct Core {
     pub(crate) snapshots: SnapshotState,
     pub(crate) base: BaseState,
     pub(crate) encryption: Encryption,
+    pub(crate) compression: Cell<Compression>,
     pub(crate) health: Health,
     pub(crate) lease: LeaseState,
     pub(crate) space: Space,
@@ -108,6 +110,7 @@ impl Core {
             snapshots: SnapshotState::default(),
             base: BaseState::default(),
             encryption: Encryption::default(),
+            compression: Cell::new(settings.compression),
             health: Health::default(),
             lease: LeaseState::default(),
             space: Space::default(),

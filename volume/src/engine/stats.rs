@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use weft_proto::id::BandId;
 use weft_proto::units::BLOCK_BYTES;
 
 use super::shared::Core;
 use super::{Engine, lease};
-use crate::map::MapStats;
+use crate::map::{MapStats, PageMap};
 use crate::metrics::SentBytes;
 
 /// Counters of one engine since it was opened, and the current state of its volume.
@@ -63,8 +64,10 @@ pub struct Stats {
     pub allocated_bytes: u64,
     /// Upper bound of the live bytes, map blocks included, parity and headers not.
     pub live_bytes: u64,
-    /// Estimate of the live bytes, at most the volume's size. Overwrites and TRIMs count from the next checkpoint on.
+    /// Estimate of the live bytes, after compression. Overwrites and TRIMs count from the next checkpoint on.
     pub stored_bytes: u64,
+    /// The same before compression. Without snapshots it is at most the volume's size.
+    pub logical_bytes: u64,
     /// Parts of host commands that wait for a stripe.
     pub queued: usize,
     /// Stripes in flight.
@@ -111,6 +114,21 @@ impl Engine {
     }
 }
 
+/// Returns [`Stats::logical_bytes`] and [`Stats::stored_bytes`].
+fn estimate_data(core: &Core, map: &PageMap) -> (u64, u64) {
+    let bands = core.bands.borrow();
+    let sum = |figure: fn(&PageMap, BandId) -> u64| bands.keys().map(|band| figure(map, *band)).sum::<u64>();
+    let live = sum(PageMap::live_estimate);
+    let most = if map.is_layered() {
+        u64::MAX
+    } else {
+        core.size_blocks()
+    };
+    let blocks = live.saturating_sub(sum(PageMap::dead_elsewhere)).min(most);
+    let stored = u128::from(sum(PageMap::live_bytes_estimate)) * u128::from(blocks) / u128::from(live.max(1));
+    (blocks * BLOCK_BYTES as u64, stored as u64)
+}
+
 pub(crate) fn collect(core: &Core) -> Stats {
     let counters = &core.counters;
     let bands = core.bands.borrow();
@@ -122,6 +140,7 @@ pub(crate) fn collect(core: &Core) -> Stats {
         SentBytes::Header,
         SentBytes::Map,
     ];
+    let (logical_bytes, stored_bytes) = map.map_or((0, 0), |map| estimate_data(core, map));
     Stats {
         user_bytes: counters.user_bytes.get(),
         user_read_bytes: counters.user_read_bytes.get(),
@@ -150,16 +169,8 @@ pub(crate) fn collect(core: &Core) -> Stats {
         live_bytes: map.map_or(0, |map| {
             bands.keys().map(|band| map.references(*band)).sum::<u64>() * BLOCK_BYTES as u64
         }),
-        stored_bytes: map.map_or(0, |map| {
-            let live: u64 = bands.keys().map(|band| map.live_estimate(*band)).sum();
-            let dead: u64 = bands.keys().map(|band| map.dead_elsewhere(*band)).sum();
-            let most = if map.is_layered() {
-                u64::MAX
-            } else {
-                core.size_blocks()
-            };
-            live.saturating_sub(dead).min(most) * BLOCK_BYTES as u64
-        }),
+        stored_bytes,
+        logical_bytes,
         queued: core.write.queued_host_parts(),
         stripes_in_flight: core.write.stripes_in_flight(),
         leased: lease::is_valid(core),

@@ -20,10 +20,10 @@ use weft_proto::units::{BLOCK_BYTES, Lba};
 
 use fold::Folding;
 
-/// Checksum of a block's bytes as this version of this block by this writer, the volume that wrote the layer.
+/// Checksum of a block's stored bytes as this version of this block by this writer, the volume that wrote the layer.
 #[must_use]
 pub fn block_crc(writer: VolumeId, lba: Lba, sequence: Sequence, block: &[u8]) -> u32 {
-    debug_assert_eq!(block.len(), BLOCK_BYTES);
+    debug_assert!(block.len() <= BLOCK_BYTES);
     payload_crc(block) ^ identity_crc(writer, lba, sequence)
 }
 

@@ -24,6 +24,8 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use super::checksum::block_crc;
+use super::packing::{self, Packing, Position};
 use crate::entry::{ColumnSet, Shape};
 
 /// First bytes of every header block.
@@ -31,6 +33,10 @@ pub const MAGIC: [u8; 8] = *b"WEFTSTRP";
 /// The versions there are: 1, the first, had crc32c for the checksums of blocks and payloads; 2 has those of
 /// [`super::checksum`]; 3 has a checksum of the table, where 2 had the table in its tag.
 pub const VERSION: u16 = 3;
+/// The version of a stripe with compressed blocks. Its table ends with the shard and the length of each block.
+pub const VERSION_PACKED: u16 = 4;
+/// Bytes that a block takes in that last part of the table.
+const PACKED_BYTES: usize = 2;
 /// Read as well, so that an upgrade finds what was written before it.
 const VERSION_BEFORE: u16 = 2;
 /// Room for block and zero records.
@@ -125,7 +131,7 @@ struct RawZeroes {
 }
 const _: () = assert!(size_of::<RawZeroes>() == 32);
 
-/// A block that a stripe carries. Block b lies in data shard b / d, at row + 1 + b mod d.
+/// A block that a stripe carries. [`StripeHeader::position`] says where it lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockRecord {
     /// Which block of the volume (or of its page map).
@@ -171,10 +177,12 @@ pub struct StripeHeader {
     pub geometry: Geometry,
     /// Its columns.
     pub shape: Shape,
-    /// What it carries; at most w·d, the rest of the payload is zeroes.
+    /// What it carries. The rest of the payload is zeroes.
     pub blocks: List<BlockRecord>,
     /// Ranges that read as zeroes.
     pub zeroes: List<ZeroRecord>,
+    /// Where each block lies, if any is compressed. Otherwise it is empty.
+    pub positions: List<Position>,
 }
 
 /// The part of a header that differs between the shards of a stripe.
@@ -249,8 +257,29 @@ impl StripeHeader {
     /// Whether this many blocks and zero records fit one header.
     #[must_use]
     pub fn has_room(blocks: usize, zeroes: usize) -> bool {
-        blocks <= BLOCKS_MAX
-            && blocks * size_of::<RawBlock>() + zeroes * size_of::<RawZeroes>() <= TABLE_BYTES
+        Self::has_room_if(false, blocks, zeroes)
+    }
+
+    /// Does [`Self::has_room`] for a stripe that may have compressed blocks.
+    #[must_use]
+    pub fn has_room_if(is_packed: bool, blocks: usize, zeroes: usize) -> bool {
+        blocks <= BLOCKS_MAX && table_bytes(is_packed, blocks, zeroes) <= TABLE_BYTES
+    }
+
+    /// Returns where block `index` lies. Without compression that is row `index` mod d of data shard `index` / d.
+    #[must_use]
+    pub fn position(&self, index: usize) -> Position {
+        position(&self.positions, self.d.into(), index)
+    }
+
+    /// Whether the blocks in the `payload` of a shard match their checksums. A parity shard has none.
+    #[must_use]
+    pub fn matches_blocks(&self, shard: u8, payload: &[u8]) -> bool {
+        self.blocks.iter().enumerate().all(|(index, record)| {
+            let position = self.position(index);
+            let matches = |stored| block_crc(self.volume, record.lba, record.sequence, stored) == record.crc;
+            position.shard != shard || payload.get(position.bytes()).is_some_and(matches)
+        })
     }
 
     /// Encodes and authenticates the common part.
@@ -260,16 +289,15 @@ impl StripeHeader {
     /// If the tables do not fit: the batcher asks [`Self::has_room`] first.
     #[must_use]
     pub fn template(&self, key: &HeaderKey) -> HeaderTemplate {
+        let is_packed = !self.positions.is_empty();
         assert!(
-            Self::has_room(self.blocks.len(), self.zeroes.len()),
+            Self::has_room_if(is_packed, self.blocks.len(), self.zeroes.len()),
             "a stripe is formed within its header"
         );
-        let length = size_of::<RawHeader>()
-            + self.blocks.len() * size_of::<RawBlock>()
-            + self.zeroes.len() * size_of::<RawZeroes>();
+        let length = size_of::<RawHeader>() + table_bytes(is_packed, self.blocks.len(), self.zeroes.len());
         let raw = RawHeader {
             magic: MAGIC,
-            version: VERSION.into(),
+            version: if is_packed { VERSION_PACKED } else { VERSION }.into(),
             k: self.geometry.k,
             m: self.geometry.m,
             w: self.shape.w,
@@ -318,6 +346,9 @@ impl StripeHeader {
             };
             block.extend_from_slice(raw.as_bytes());
         }
+        for position in &self.positions {
+            block.extend_from_slice(&[position.shard, position.packing.units]);
+        }
         let crc = table_crc(&block[size_of::<RawHeader>()..]);
         block[TABLE_CRC_AT..TABLE_CRC_AT + 8].copy_from_slice(&crc.to_le_bytes());
         let tag = common_tag(key, &block);
@@ -345,7 +376,7 @@ impl StripeHeader {
         if raw.magic != MAGIC {
             return Err(HeaderError::NoMagic);
         }
-        if ![VERSION, VERSION_BEFORE].contains(&raw.version.get()) {
+        if ![VERSION, VERSION_PACKED, VERSION_BEFORE].contains(&raw.version.get()) {
             return Err(raw.unknown_version(key, cluster, band));
         }
         let length = raw.length.get() as usize;
@@ -353,12 +384,10 @@ impl StripeHeader {
             usize::from(raw.block_count.get()),
             usize::from(raw.zeroes_count.get()),
         );
+        let is_packed = raw.version.get() == VERSION_PACKED;
         // The length sizes what is checked, so it is bounded first.
         if length > block.len().min(BLOCK_BYTES)
-            || length
-                != size_of::<RawHeader>()
-                    + block_count * size_of::<RawBlock>()
-                    + zeroes_count * size_of::<RawZeroes>()
+            || length != size_of::<RawHeader>() + table_bytes(is_packed, block_count, zeroes_count)
             || !raw.is_authentic(key, &block[..length])
             || raw.shard_tag != shard_tag(key, block)
         {
@@ -384,14 +413,20 @@ impl StripeHeader {
         if (raw.k, raw.m) != (band.geometry.k, band.geometry.m)
             || !shape.fits(band.geometry)
             || shape.shard_index(band.geometry, column) != Some(raw.index)
-            || !Self::has_room(block_count, zeroes_count)
-            || block_count > slots
+            || !Self::has_room_if(is_packed, block_count, zeroes_count)
+            || if is_packed {
+                block_count == 0
+            } else {
+                block_count > slots
+            }
             || end > u64::from(band.chunk_size.rows())
         {
             return Err(HeaderError::Inconsistent);
         }
         let table = &block[size_of::<RawHeader>()..length];
         let (blocks, zeroes) = table.split_at(block_count * size_of::<RawBlock>());
+        let (zeroes, packed) = zeroes.split_at(zeroes_count * size_of::<RawZeroes>());
+        let positions = packing::positions(raw.w, raw.d.get(), packed.as_chunks().0.iter().copied());
         let header = Self {
             cluster,
             volume: band.volume,
@@ -406,6 +441,7 @@ impl StripeHeader {
             shape,
             blocks: parse_blocks(blocks)?,
             zeroes: parse_zeroes(zeroes)?,
+            positions: positions.ok_or(HeaderError::Inconsistent)?,
         };
         Ok((header, raw.shard_part()))
     }
@@ -505,6 +541,21 @@ impl RawHeader {
             payload_crc: self.payload_crc.get(),
         }
     }
+}
+
+fn table_bytes(is_packed: bool, blocks: usize, zeroes: usize) -> usize {
+    let block_bytes = size_of::<RawBlock>() + usize::from(is_packed) * PACKED_BYTES;
+    blocks * block_bytes + zeroes * size_of::<RawZeroes>()
+}
+
+/// Does [`StripeHeader::position`] for a stripe with these `positions`, and `d` rows in each shard.
+#[inline]
+pub(crate) fn position(positions: &[Position], d: usize, index: usize) -> Position {
+    positions.get(index).copied().unwrap_or_else(|| Position {
+        shard: (index / d) as u8,
+        depth: (index % d) as u8,
+        packing: Packing::default(),
+    })
 }
 
 fn parse_blocks(table: &[u8]) -> Result<List<BlockRecord>, HeaderError> {

@@ -19,6 +19,8 @@ pub(crate) const PAGE_MAGIC: [u8; 8] = *b"WEFTPAGE";
 /// Versions of the map block's layout. 1: the first; records of 45 bytes in leaves too. 2: records of a leaf in as few
 /// bits as they take.
 pub(crate) const PAGE_VERSION: u16 = 2;
+/// The version of a leaf that has records of compressed blocks.
+pub(crate) const LEAF_VERSION_PACKED: u16 = 3;
 
 /// Bytes of the header of a map block.
 pub(crate) const PAGE_HEADER_BYTES: usize = size_of::<PageHeader>();
@@ -118,11 +120,22 @@ pub(crate) use crc_fast::crc32_iscsi as crc32c;
 
 /// Lays out the block `id`: its header, around what `fill` puts into the body of a block of zeroes.
 pub(super) fn seal(identity: MapIdentity, id: PageId, count: usize, fill: impl FnOnce(&mut Block)) -> Bytes {
+    seal_as(PAGE_VERSION, identity, id, count, fill)
+}
+
+/// Does [`seal`] in another version.
+pub(super) fn seal_as(
+    version: u16,
+    identity: MapIdentity,
+    id: PageId,
+    count: usize,
+    fill: impl FnOnce(&mut Block),
+) -> Bytes {
     let mut block = Box::new([0; BLOCK_BYTES]);
     fill(&mut block);
     let mut header = PageHeader {
         magic: PAGE_MAGIC,
-        version: PAGE_VERSION.into(),
+        version: version.into(),
         level: id.level,
         rsvd11: 0,
         count: u16::try_from(count).expect("a block has less than 64 KiB").into(),
@@ -157,7 +170,9 @@ pub(super) fn check(bytes: &Bytes, identity: MapIdentity, id: PageId) -> Result<
         return Err(FormatError::HeaderChecksum);
     }
     // After the checksum, so that a flipped bit is not reported as a newer version.
-    if header.version.get() != PAGE_VERSION {
+    if header.version.get() != PAGE_VERSION
+        && (header.version.get(), header.level) != (LEAF_VERSION_PACKED, 0)
+    {
         return Err(FormatError::Version(header.version.get()));
     }
     if header.body_crc.get() != crc32c(body) {

@@ -8,30 +8,78 @@ use std::collections::HashMap;
 use foldhash::fast::FixedState;
 use weft_proto::id::BandId;
 
-/// References by band. A band that is not listed has none. By hash: every write of a host changes one or two of them.
+use crate::entry::MapEntry;
+
+/// By hash: every write of a host changes one or two of them. A band that is not listed has 0.
+type ByBand = HashMap<BandId, u64, FixedState>;
+
+/// References by band.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BandCounts(HashMap<BandId, u64, FixedState>);
+pub(crate) struct BandCounts {
+    references: ByBand,
+    /// The [units](crate::format::packing::UNIT_BYTES) by which they are shorter than a row each.
+    saved: ByBand,
+}
+
+#[inline]
+fn add(to: &mut ByBand, band: BandId, count: u64) {
+    if count > 0 {
+        let sum = to.entry(band).or_default();
+        *sum = sum.saturating_add(count);
+    }
+}
+
+/// A band that is not listed was forgotten, with all that still names it.
+#[inline]
+fn subtract(from: &mut ByBand, band: BandId, count: u64) {
+    if count > 0
+        && let Some(found) = from.get_mut(&band)
+    {
+        *found = found.saturating_sub(count);
+        if *found == 0 {
+            from.remove(&band);
+        }
+    }
+}
+
+fn sorted(by_band: &ByBand) -> Vec<(BandId, u64)> {
+    let mut counts: Vec<_> = by_band.iter().map(|(band, count)| (*band, *count)).collect();
+    counts.sort_unstable();
+    counts
+}
 
 impl BandCounts {
     pub(crate) fn add(&mut self, band: BandId, count: u64) {
-        if count > 0 {
-            *self.0.entry(band).or_default() += count;
-        }
+        add(&mut self.references, band, count);
     }
 
-    /// A band that is not listed was forgotten, with all that still names it.
     pub(crate) fn subtract(&mut self, band: BandId, count: u64) {
-        if let Some(found) = self.0.get_mut(&band) {
-            *found = found.saturating_sub(count);
-            if *found == 0 {
-                self.0.remove(&band);
-            }
-        }
+        subtract(&mut self.references, band, count);
+    }
+
+    #[inline]
+    pub(crate) fn add_entry(&mut self, entry: &MapEntry) {
+        self.add(entry.band, 1);
+        self.add_saved(entry.band, entry.packing.saved_units());
+    }
+
+    #[inline]
+    pub(crate) fn subtract_entry(&mut self, entry: &MapEntry) {
+        self.subtract(entry.band, 1);
+        subtract(&mut self.saved, entry.band, entry.packing.saved_units());
+    }
+
+    #[inline]
+    pub(crate) fn add_saved(&mut self, band: BandId, units: u64) {
+        add(&mut self.saved, band, units);
     }
 
     pub(crate) fn add_all(&mut self, other: &Self) {
         for (band, count) in other.iter() {
             self.add(band, count);
+        }
+        for (band, units) in &other.saved {
+            self.add_saved(*band, *units);
         }
     }
 
@@ -39,26 +87,37 @@ impl BandCounts {
         for (band, count) in other.iter() {
             self.subtract(band, count);
         }
+        for (band, units) in &other.saved {
+            subtract(&mut self.saved, *band, *units);
+        }
     }
 
     pub(crate) fn of(&self, band: BandId) -> u64 {
-        self.0.get(&band).copied().unwrap_or(0)
+        self.references.get(&band).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn saved_in(&self, band: BandId) -> u64 {
+        self.saved.get(&band).copied().unwrap_or(0)
     }
 
     pub(crate) fn forget(&mut self, band: BandId) {
-        self.0.remove(&band);
+        self.references.remove(&band);
+        self.saved.remove(&band);
     }
 
     /// In ascending order of bands, as a root has them.
     pub(crate) fn sorted(&self) -> Vec<(BandId, u64)> {
-        let mut counts: Vec<_> = self.iter().collect();
-        counts.sort_unstable();
-        counts
+        sorted(&self.references)
+    }
+
+    /// Does [`Self::sorted`] for the saved units.
+    pub(crate) fn sorted_saved(&self) -> Vec<(BandId, u64)> {
+        sorted(&self.saved)
     }
 
     /// In no particular order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (BandId, u64)> {
-        self.0.iter().map(|(band, count)| (*band, *count))
+        self.references.iter().map(|(band, count)| (*band, *count))
     }
 }
 

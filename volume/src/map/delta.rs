@@ -85,11 +85,11 @@ impl Delta {
                     return false;
                 }
                 new.settled |= old.settled;
-                self.counts.subtract(old.entry.band, 1);
+                self.counts.subtract_entry(&old.entry);
                 *old = new;
             }
         }
-        self.counts.add(entry.band, 1);
+        self.counts.add_entry(&entry);
         self.sequence_max = self.sequence_max.max(entry.sequence);
         true
     }
@@ -104,7 +104,7 @@ impl Delta {
     /// Makes `entry` the version of `lba`, whatever is known. Wrong, and for [`Bug::CopyWinsOverNewer`] alone.
     pub(crate) fn replace(&mut self, lba: Lba, entry: MapEntry) {
         if let Some(old) = self.points.remove(&lba.0) {
-            self.counts.subtract(old.entry.band, 1);
+            self.counts.subtract_entry(&old.entry);
         }
         self.insert(lba, entry, true);
     }
@@ -117,7 +117,7 @@ impl Delta {
         let mut remove = |point: &Point| {
             let superseded = point.entry.sequence < sequence;
             if superseded {
-                counts.subtract(point.entry.band, 1);
+                counts.subtract_entry(&point.entry);
             }
             superseded
         };

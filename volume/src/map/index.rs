@@ -43,6 +43,7 @@ const _: () = assert!(std::mem::offset_of!(Child, w) == 40);
 
 impl Child {
     pub(crate) fn new(lba: u64, place: MapEntry) -> Self {
+        debug_assert_eq!(place.packing, Default::default(), "a map block is a whole row");
         Self {
             lba: lba.into(),
             epoch: place.sequence.epoch.0.into(),
@@ -78,6 +79,7 @@ impl Child {
                 counter: self.counter.get(),
             },
             crc: self.crc.get(),
+            packing: Default::default(),
         })
     }
 }

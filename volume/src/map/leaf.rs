@@ -23,10 +23,11 @@ use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::entry::{ColumnSet, MapEntry};
+use crate::format::packing::Packing;
 
 use super::address::PageId;
 use super::bits::{self, BLOCK_BITS, Block};
-use super::block::{FormatError, MapIdentity, PAGE_HEADER_BYTES, seal};
+use super::block::{FormatError, LEAF_VERSION_PACKED, MapIdentity, PAGE_HEADER_BYTES, PAGE_VERSION, seal_as};
 use super::slot::Cell;
 
 /// What a leaf says of a block, or of a range that reads as zeroes.
@@ -50,7 +51,7 @@ impl Item {
 pub(crate) const LEAF_RECORDS_MAX: usize = 1024;
 
 /// Fields of a record, in the order in which they are stored.
-const FIELDS: usize = 12;
+const FIELDS: usize = 14;
 const LBA: usize = 0;
 const EPOCH: usize = 1;
 const COUNTER: usize = 2;
@@ -65,6 +66,9 @@ const ROW: usize = 8;
 const COLUMN: usize = 9;
 const START: usize = 10;
 const SKIPPED: usize = 11;
+/// These two are 0 for an uncompressed block, and take no bits in version 2.
+const OFFSET: usize = 12;
+const UNITS: usize = 13;
 
 /// The highest value of each field: each the highest number of some width.
 const HIGHEST: [u64; FIELDS] = [
@@ -80,6 +84,8 @@ const HIGHEST: [u64; FIELDS] = [
     u8::MAX as u64,
     u8::MAX as u64,
     (1 << 24) - 1,
+    u8::MAX as u64,
+    u8::MAX as u64,
 ];
 
 /// What the records of a leaf have in common; behind the block's header.
@@ -87,10 +93,21 @@ const HIGHEST: [u64; FIELDS] = [
 #[repr(C)]
 struct Frame {
     /// Of each field, what is added to the numbers stored.
-    lowest: [U64; FIELDS],
+    lowest: [U64; OFFSET],
     /// Of each field, bits stored.
     widths: [u8; FIELDS],
-    rsvd108: [u8; 4],
+    /// `lowest` of the fields from [`OFFSET`] on.
+    lowest_packed: [u8; FIELDS - OFFSET],
+}
+
+impl Frame {
+    #[inline]
+    fn lowest_of(&self, field: usize) -> u64 {
+        match field.checked_sub(OFFSET) {
+            None => self.lowest[field].get(),
+            Some(packed) => self.lowest_packed[packed].into(),
+        }
+    }
 }
 
 const _: () = assert!(size_of::<Frame>() == 112);
@@ -123,6 +140,8 @@ fn values(item: &Item) -> Values {
             values[COLUMN] = u64::from(entry.column);
             values[START] = u64::from(entry.start);
             values[SKIPPED] = u64::from(entry.skipped.0);
+            values[OFFSET] = u64::from(entry.packing.offset);
+            values[UNITS] = u64::from(entry.packing.units);
         }
     }
     values
@@ -144,6 +163,10 @@ fn item(values: &Values) -> Item {
             skipped: ColumnSet(values[SKIPPED] as u32),
             sequence,
             crc: values[CRC] as u32,
+            packing: Packing {
+                offset: values[OFFSET] as u8,
+                units: values[UNITS] as u8,
+            },
         }),
     };
     Item {
@@ -255,11 +278,15 @@ impl LeafBuilder {
             }
         }
         let frame = Frame {
-            lowest: lowest.map(U64::new),
+            lowest: std::array::from_fn(|field| lowest[field].into()),
             widths,
-            rsvd108: [0; 4],
+            lowest_packed: [lowest[OFFSET] as u8, lowest[UNITS] as u8],
         };
-        seal(identity, id, self.records.len(), |block| {
+        let (version, fields) = match self.highest[UNITS] {
+            0 => (PAGE_VERSION, OFFSET),
+            _ => (LEAF_VERSION_PACKED, FIELDS),
+        };
+        seal_as(version, identity, id, self.records.len(), |block| {
             block[PAGE_HEADER_BYTES..][..size_of::<Frame>()].copy_from_slice(frame.as_bytes());
             let mut writer = bits::Writer::new(block, LBAS_AT / 8);
             for values in &self.records {
@@ -267,7 +294,7 @@ impl LeafBuilder {
             }
             for values in &self.records {
                 let present = present(values);
-                for field in LBA + 1..FIELDS {
+                for field in LBA + 1..fields {
                     let value = if field < present {
                         values[field] - lowest[field]
                     } else {
@@ -308,6 +335,8 @@ pub(crate) struct Leaf {
     rest_width: usize,
     /// Whether a record may be of more than one LBA.
     has_ranges: bool,
+    /// Whether a record may be of a compressed block.
+    is_packed: bool,
 }
 
 impl Leaf {
@@ -317,7 +346,7 @@ impl Leaf {
             return Err(FormatError::Field("count"));
         }
         let frame = *frame(&bytes);
-        let lowest = frame.lowest.map(U64::get);
+        let lowest: Values = std::array::from_fn(|field| frame.lowest_of(field));
         for field in 0..FIELDS {
             let width = u32::from(frame.widths[field]);
             if width > u64::BITS {
@@ -335,6 +364,7 @@ impl Leaf {
             lba_width: frame.widths[LBA].into(),
             rest_width: (LBA + 1..FIELDS).map(width).sum(),
             has_ranges: (frame.widths[COUNT], lowest[COUNT]) != (0, 1),
+            is_packed: (OFFSET..FIELDS).any(|field| (frame.widths[field], lowest[field]) != (0, 0)),
             bytes,
         };
         if (width(LBA) + leaf.rest_width) * count > RECORD_BITS {
@@ -475,10 +505,14 @@ impl Leaf {
         let mut at = self.rest_at(slot);
         let mut values = [0; FIELDS];
         values[LBA] = self.lba(slot);
-        for (field, value) in values.iter_mut().enumerate().skip(LBA + 1) {
+        let mut next = |field: usize| {
             let width = u32::from(frame.widths[field]);
-            *value = frame.lowest[field].get() + bits::read(block, at, width);
+            values[field] = frame.lowest_of(field) + bits::read(block, at, width);
             at += width as usize;
+        };
+        (LBA + 1..OFFSET).for_each(&mut next);
+        if self.is_packed {
+            (OFFSET..FIELDS).for_each(next);
         }
         values
     }

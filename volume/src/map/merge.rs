@@ -219,7 +219,7 @@ impl Merge {
             if let Cell::Data(entry) = item.cell {
                 // A replay may have entered the same copy a second time: one of them is given back.
                 if kept || slot.best() != Some(item.cell) {
-                    self.superseded.add(entry.band, 1);
+                    self.superseded.add_entry(&entry);
                 } else {
                     kept = true;
                 }

@@ -48,6 +48,7 @@ mod root;
 mod root_format;
 mod root_stripe;
 mod run;
+mod savings;
 mod slot;
 mod store;
 mod superseded;
@@ -92,6 +93,7 @@ pub use moving::PageState;
 pub use root::{Root, RootBand, RootBandState};
 pub use root_stripe::{ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, RootHead};
 pub use run::RunDescriptor;
+pub use savings::SAVINGS_TAG;
 pub use slot::Mapping;
 pub use store::{MapBlock, MapError, PageStore};
 pub(crate) use sweep::SweepOptions;
@@ -511,19 +513,19 @@ impl PageMap {
     }
 
     fn record_references(&self, band: BandId) -> u64 {
+        self.sum_counts(|counts| counts.of(band))
+    }
+
+    /// Adds up a figure of the counts of all records, in memory and in runs.
+    fn sum_counts(&self, figure: impl Fn(&BandCounts) -> u64) -> u64 {
         let in_memory = |layer: &Rc<Layer>| {
             let frozen = layer.frozen.borrow();
-            layer.delta.borrow().counts().of(band)
-                + frozen.as_ref().map_or(0, |frozen| frozen.counts().of(band))
+            figure(layer.delta.borrow().counts())
+                + frozen.as_ref().map_or(0, |frozen| figure(frozen.counts()))
         };
-        let in_memory: u64 = self
-            .current_layers()
-            .unwritten
-            .borrow()
-            .iter()
-            .map(in_memory)
-            .sum();
-        in_memory + self.record_counts.borrow().of(band)
+        let layers = self.current_layers();
+        let in_memory: u64 = layers.unwritten.borrow().iter().map(in_memory).sum();
+        in_memory.saturating_add(figure(&self.record_counts.borrow()))
     }
 
     /// Whether blocks of the map itself lie in `band`.

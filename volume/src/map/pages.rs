@@ -240,6 +240,7 @@ mod tests {
             skipped: ColumnSet::NONE,
             sequence: sequence(20),
             crc,
+            packing: Default::default(),
         };
         let children = [Child::new(3, place(9))];
         let page = |run| Index::encode(IDENTITY, id(run), &children);
@@ -281,6 +282,7 @@ mod tests {
                 counter: 20,
             },
             crc: 9,
+            packing: Default::default(),
         };
         let id = |position| PageId {
             run: 1,

@@ -86,6 +86,7 @@ impl Root {
         crate::format::salvage::SALVAGE_TAG,
         super::LAYERS_TAG,
         Self::ENCRYPTED,
+        super::SAVINGS_TAG,
     ];
 
     /// What it says of a band.

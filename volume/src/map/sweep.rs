@@ -326,7 +326,7 @@ impl PageMap {
                 settled: true,
             };
             if let Cell::Data(entry) = item.cell {
-                counts.add(entry.band, 1);
+                counts.add_entry(&entry);
             } else if let Some(held) = held
                 .as_mut()
                 .filter(|held| (held.end(), held.cell) == (item.lba, item.cell))

@@ -1,7 +1,8 @@
 //! The history of host I/O, with one record per block of each command, and the data pattern that identifies a write.
 //!
 //! A written block has a header with volume, LBA, client and version, followed by a pseudo-random stream derived from
-//! them. A read therefore identifies the write that it returned, and every byte is compared. Zeroes carry no identity:
+//! them. In two of three blocks the stream ends early and its last word repeats, so they compress to mixed lengths.
+//! A read therefore identifies the write that it returned, and every byte is compared. Zeroes carry no identity:
 //! unwritten, zeroed and deallocated blocks are indistinguishable to a reader.
 //!
 //! Times are nanoseconds since the start of the run, on a single clock.
@@ -143,9 +144,11 @@ pub fn stamp_into(bytes: &mut [u8], block: Block, client: u16, version: u32) {
     let (head, stream) = bytes.split_at_mut(HEADER_BYTES);
     head.copy_from_slice(&header(block, client, version));
     let mut count = first_count(block, client, version);
-    for word in stream.as_chunks_mut::<8>().0 {
+    let (random, repeated) = stream.as_chunks_mut::<8>().0.split_at_mut(random_words(count));
+    for word in random {
         *word = next_word(&mut count).to_le_bytes();
     }
+    repeated.fill(next_word(&mut count).to_le_bytes());
 }
 
 /// Returns the client and version in a block's header, without checking the rest of the block.
@@ -173,10 +176,20 @@ pub fn observe(block: Block, bytes: &[u8]) -> Value {
         return Value::Foreign;
     }
     let mut count = first_count(block, client, version);
-    let words = bytes[HEADER_BYTES..].as_chunks::<8>().0.iter();
-    let differing = words.map(|word| u64::from_le_bytes(*word) ^ next_word(&mut count));
+    let (random, repeated) = bytes[HEADER_BYTES..]
+        .as_chunks::<8>()
+        .0
+        .split_at(random_words(count));
     // Compares all words without a branch per word.
-    if differing.fold(0, |all, differing| all | differing) == 0 {
+    let differing = random.iter().fold(0, |all, word| {
+        all | u64::from_le_bytes(*word) ^ next_word(&mut count)
+    });
+    let last = next_word(&mut count);
+    if repeated
+        .iter()
+        .fold(differing, |all, word| all | u64::from_le_bytes(*word) ^ last)
+        == 0
+    {
         Value::Written { client, version }
     } else {
         Value::Foreign
@@ -202,6 +215,12 @@ fn first_count(block: Block, client: u16, version: u32) -> u64 {
     let writer = u64::from(block.volume) << 16 | u64::from(client);
     let first = (identity ^ writer.rotate_left(24)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     first ^ first >> 32
+}
+
+/// Returns the words of the stream that starts at `first_count`.
+fn random_words(first_count: u64) -> usize {
+    const WORDS: u64 = ((BLOCK_BYTES - HEADER_BYTES) / 8) as u64;
+    (first_count % (WORDS * 3 / 2)).min(WORDS) as usize
 }
 
 fn next_word(count: &mut u64) -> u64 {

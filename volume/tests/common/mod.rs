@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use weft_block::{BlockDevice, BlockError, Durability};
 use weft_proto::band::{ChunkSize, Geometry};
+use weft_proto::compression::Compression;
 use weft_proto::id::{BandId, ClusterId, DriveId, IncarnationId, VolumeId};
 use weft_proto::units::{Lba, LbaRange};
 use weft_volume::engine::Engine;
@@ -93,7 +94,11 @@ impl Owner {
 }
 
 impl Fabric {
-    pub fn new(seed: u64, spec: Spec) -> Self {
+    /// Odd seeds compress, with each codec in turn.
+    pub fn new(seed: u64, mut spec: Spec) -> Self {
+        if seed % 2 == 1 {
+            spec.settings.compression = [Compression::Lz4, Compression::Zstd][seed as usize / 2 % 2];
+        }
         let world = World::new(seed);
         world.trace_effects(std::env::var_os("WEFT_TRACE").is_some());
         add_drives(&world, spec.drives, &spec.drive);

@@ -44,6 +44,7 @@ struct VolumeHistory {
     counters: VecDeque<Counters>,
     usage_due: Option<Instant>,
     stored_bytes: u64,
+    logical_bytes: u64,
     allocated_bytes: u64,
 }
 
@@ -157,9 +158,11 @@ impl VolumeHistory {
         if self.usage_due.is_none_or(|due| due <= now) {
             let stats = engine.stats();
             (self.stored_bytes, self.allocated_bytes) = (stats.stored_bytes, stats.allocated_bytes);
+            self.logical_bytes = stats.logical_bytes;
             self.usage_due = Some(now + USAGE_INTERVAL_PER_BAND * stats.bands as u32);
         }
         (report.stored_bytes, report.allocated_bytes) = (self.stored_bytes, self.allocated_bytes);
+        report.logical_bytes = self.logical_bytes;
     }
 }
 

@@ -31,7 +31,9 @@ use crate::band::{BandState, Phase};
 use crate::engine::shared::{Core, State};
 use crate::engine::write;
 use crate::error::VolumeError;
-use crate::map::{LAYERS_TAG, MapError, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, Root, RootBand, RootBandState};
+use crate::map::{
+    LAYERS_TAG, MapError, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, Root, RootBand, RootBandState, SAVINGS_TAG,
+};
 use crate::seams::{DirectoryError, Timestamp};
 use crate::settings::Description;
 
@@ -270,6 +272,7 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
             .map(|known| (Root::VOLUME_RECORD, known.record.clone())),
     );
     extensions.extend(map.layer_section().map(|section| (LAYERS_TAG, section)));
+    extensions.extend(map.savings_section().map(|section| (SAVINGS_TAG, section)));
     extensions.extend(core.encryption.is_on.get().then(|| (Root::ENCRYPTED, Vec::new())));
     let unsettled = in_doubt_chunks_of(core, &freed);
     let (expected_version, _) = core.checkpoint.root.get();

@@ -8,7 +8,6 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use weft_buffer::Bytes;
 use weft_proto::id::BandId;
-use weft_proto::units::BLOCK_BYTES;
 
 use super::copies::LiveBlock;
 use crate::engine::read;
@@ -26,7 +25,12 @@ const READ_ROWS_MAX: u32 = 32;
 /// Reads each block of `live`, and returns the results in the same order.
 pub(super) async fn read_live(core: &Rc<Core>, live: &[LiveBlock]) -> Vec<Result<Bytes, VolumeError>> {
     let mut order: Vec<usize> = (0..live.len()).collect();
-    order.sort_unstable_by_key(|index| location(&live[*index].expected));
+    order.sort_unstable_by_key(|index| {
+        (
+            location(&live[*index].expected),
+            live[*index].expected.packing.offset,
+        )
+    });
     let reads: Vec<_> = coalesce(&order, |index| location(&live[index].expected))
         .map(|neighbours| read_neighbours(core, live, neighbours))
         .collect();
@@ -53,14 +57,13 @@ async fn read_neighbours(core: &Rc<Core>, live: &[LiveBlock], neighbours: &[usiz
     let Some(band) = core.band(first.band) else {
         return Vec::new();
     };
-    let count = last.row - first.row + 1;
+    let count = last.row + last.packing.rows() - first.row;
     let Some(Ok(rows)) = read::read_rows(core, &band, first.column, first.row, count).await else {
         return Vec::new();
     };
-    let blocks = neighbours.iter().map(|&index| {
-        let start = (live[index].expected.row - first.row) as usize * BLOCK_BYTES;
-        (index, rows.slice(start..start + BLOCK_BYTES))
-    });
+    let blocks = neighbours
+        .iter()
+        .map(|&index| (index, live[index].expected.stored_in(&rows, first.row)));
     blocks
         .filter(|(index, block)| {
             let LiveBlock { copy, expected, .. } = &live[*index];

@@ -89,7 +89,7 @@ enum Garbage {
 /// A candidate for compaction.
 struct Victim {
     band: Rc<BandState>,
-    /// Estimated number of live blocks.
+    /// [`Core::live_footprint`].
     live: u64,
 }
 
@@ -417,18 +417,13 @@ fn map_pass_is_cheaper(core: &Core, bands: &[Rc<BandState>]) -> bool {
 /// Relocates the live blocks of one band, and returns the share of a band gained. Returns `None` if the band cannot be
 /// emptied yet, because a merge in progress has blocks in it or a map block could not be moved.
 pub(super) async fn compact(core: &Rc<Core>, band: &Rc<BandState>) -> Result<Option<f64>, VolumeError> {
-    let share = gain(band, live_estimate(core, band));
+    let share = gain(band, core.live_footprint(band));
     if relocate_band(core, band).await? {
         return Ok(mark_emptied(core, band).then_some(share));
     }
     checkpoint::merge_runs(core, MERGE_STEPS_IN_NEED).await;
     checkpoint::run(core, Purpose::Ordinary).await?;
     Ok((!core.map().has_unfinished_runs()).then_some(0.0))
-}
-
-/// Returns the estimated number of live blocks in `band`.
-fn live_estimate(core: &Core, band: &BandState) -> u64 {
-    core.map().live_estimate(band.id).min(band.capacity_blocks())
 }
 
 fn list_victims(core: &Core) -> Vec<Victim> {
@@ -438,7 +433,7 @@ fn list_victims(core: &Core) -> Vec<Victim> {
         .filter(|band| band.is_closed() && !core.compaction.progress(band.id).is_emptied)
         .map(|band| Victim {
             band: Rc::clone(band),
-            live: live_estimate(core, band),
+            live: core.live_footprint(band),
         })
         .collect()
 }

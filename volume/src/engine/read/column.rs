@@ -9,6 +9,7 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use crate::band::BandState;
 use crate::engine::health;
 use crate::engine::shared::Core;
+use crate::entry::MapEntry;
 use crate::sync::with_stall_timeout;
 
 /// One read in this many is timed, to find slow drives. A prime, so that it does not fall in step with the columns.
@@ -36,6 +37,27 @@ pub(super) async fn read_column(
         Some(Ok(bytes)) => Column::Read(bytes),
         Some(Err(BlockError::Unrecovered { .. })) => Column::Lost,
         Some(Err(_)) | None => Column::Unreachable,
+    }
+}
+
+/// Reads from `column` the bytes that lie beside the block at `entry`, or that are this block.
+pub(super) async fn read_stored(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    column: u8,
+    entry: &MapEntry,
+) -> Column {
+    let rows = entry.packing.rows();
+    match read_column(core, band, column, entry.row, rows).await {
+        Column::Read(bytes) => Column::Read(bytes.slice(entry.packing.bytes())),
+        Column::Lost if rows > 1 => {
+            // Only the read of a single row records a medium error.
+            for row in entry.row..entry.row + rows {
+                read_rows(core, band, column, row, 1).await;
+            }
+            Column::Lost
+        }
+        failed => failed,
     }
 }
 

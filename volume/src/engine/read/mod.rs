@@ -1,11 +1,12 @@
 //! The read path.
 //!
-//! [`single_block`] and [`range`] read blocks through the page map, and [`scan`] finds stripes by their headers. All of
+//! [`single_block`], [`range`] and [`packed`] read blocks through the page map, and [`scan`] finds stripes by their headers. All of
 //! them address drives through [`mod@column`], and [`mod@reconstruct`] computes blocks from other columns. This module
 //! completes host reads, and keeps the chunk addresses of the bands current.
 
 mod column;
 mod coverage;
+mod packed;
 mod range;
 mod reconstruct;
 mod scan;

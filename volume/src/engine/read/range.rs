@@ -16,7 +16,8 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{Sequence, SnapshotId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
-use super::column::{Column, read_column};
+use super::column::{Column, read_column, read_stored};
+use super::packed::read_packed;
 use super::reconstruct::{reconstruct, reconstruct_rows};
 use super::{refresh_bands, refresh_bands_soon};
 use crate::engine::shared::{Core, State, ZERO_BLOCK};
@@ -27,7 +28,7 @@ use crate::format::checksum::block_crc;
 use crate::map::{HOST_LBA_END, MapError, Mapping};
 use crate::sync::all;
 
-/// Blocks that one drive read covers: consecutive LBAs on consecutive rows of one column.
+/// Uncompressed blocks that one drive read covers: consecutive LBAs on consecutive rows of one column.
 struct Extent {
     lba: Lba,
     entries: List<MapEntry>,
@@ -50,7 +51,7 @@ impl Extent {
 
 /// A block as it is stored, and its version, which may be later than the one that was looked for. A block that has been
 /// trimmed meanwhile has none.
-type Stored = (Bytes, Option<Sequence>);
+pub(super) type Stored = (Bytes, Option<Sequence>);
 
 /// Reads `range` as of the last write that was visible at the call, or a later one.
 pub(crate) fn read_range(
@@ -81,6 +82,12 @@ pub(crate) async fn read_mapped(
 ) -> Result<Bytes, VolumeError> {
     if let Some(index) = mappings.iter().position(|mapping| mapping.is_lost()) {
         return Err(given_up(Lba(start.0 + index as u64)));
+    }
+    if mappings
+        .iter()
+        .any(|mapping| matches!(mapping, Mapping::Data(entry) if entry.packing.is_compressed()))
+    {
+        return Box::pin(read_packed(core, start, mappings)).await;
     }
     let extents = group_into_extents(start, mappings);
     if let [only] = &extents[..]
@@ -177,7 +184,7 @@ async fn read_extent(core: &Rc<Core>, extent: &Extent) -> Result<Bytes, VolumeEr
     }
 }
 
-fn matches_checksum(core: &Core, lba: Lba, entry: MapEntry, block: &[u8]) -> bool {
+pub(super) fn matches_checksum(core: &Core, lba: Lba, entry: MapEntry, block: &[u8]) -> bool {
     block_crc(core.volume, lba, entry.sequence, block) == entry.crc || planted(Bug::ForgetChecksum)
 }
 
@@ -203,7 +210,7 @@ async fn recover_extent(core: &Rc<Core>, extent: &Extent, mut read: Column) -> R
             Column::Unreachable => recover_block(core, lba, entry).await?,
         };
         recovered.extend_from_slice(&match version.filter(|_| lba < HOST_LBA_END) {
-            Some(version) => core.encryption.reveal([version], block),
+            Some(version) => core.to_contents(lba, version, block)?,
             None => block,
         });
     }
@@ -221,12 +228,12 @@ pub(crate) async fn read_entry(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Re
 
 /// Reads a block of an extent that failed its checksum or had a medium error once more, on its own. Reconstructs and
 /// rewrites it if it is damaged.
-async fn reread_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Stored, VolumeError> {
+pub(super) async fn reread_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Stored, VolumeError> {
     let Some(band) = core.band(entry.band) else {
         return recover_block(core, lba, entry).await;
     };
     let chunk = band.chunk(entry.column);
-    match read_column(core, &band, entry.column, entry.row, 1).await {
+    match read_stored(core, &band, entry.column, &entry).await {
         Column::Read(bytes) if block_crc(core.volume, lba, entry.sequence, &bytes) == entry.crc => {
             return Ok((bytes, Some(entry.sequence)));
         }
@@ -274,7 +281,7 @@ async fn still_maps(core: &Core, lba: Lba, entry: &MapEntry) -> Result<bool, Vol
 }
 
 /// Reconstructs a block from the other columns. If the map now refers to another copy, reads that one instead.
-async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Stored, VolumeError> {
+pub(super) async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Stored, VolumeError> {
     let mut entry = entry;
     let mut refreshed = false;
     loop {
@@ -291,7 +298,7 @@ async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Sto
                     let Some(band) = core.band(found.band) else {
                         continue;
                     };
-                    if let Column::Read(bytes) = read_column(core, &band, found.column, found.row, 1).await
+                    if let Column::Read(bytes) = read_stored(core, &band, found.column, &found).await
                         && block_crc(core.volume, lba, found.sequence, &bytes) == found.crc
                     {
                         return Ok((bytes, Some(found.sequence)));
@@ -336,7 +343,7 @@ pub(crate) async fn read_unmapped(core: &Rc<Core>, lba: Lba, entry: &MapEntry) -
     let band = core
         .band(entry.band)
         .ok_or(VolumeError::UnknownBand { band: entry.band })?;
-    if let Column::Read(bytes) = read_column(core, &band, entry.column, entry.row, 1).await
+    if let Column::Read(bytes) = read_stored(core, &band, entry.column, entry).await
         && block_crc(core.volume, lba, entry.sequence, &bytes) == entry.crc
     {
         return Ok(bytes);

@@ -7,7 +7,7 @@ use weft_buffer::{AlignedBuf, Bytes};
 use weft_erasure::Codec;
 use weft_proto::units::{BLOCK_BYTES, Lba};
 
-use super::column::{Column, read_column};
+use super::column::{Column, read_column, read_stored};
 use crate::band::BandState;
 use crate::engine::health;
 use crate::engine::shared::Core;
@@ -23,25 +23,7 @@ pub(super) async fn reconstruct_rows(
     lba: Lba,
     entries: &[MapEntry],
 ) -> Option<Bytes> {
-    let first = entries
-        .first()
-        .filter(|first| first.shape().fits(band.geometry))?;
-    let wanted = first.shape().shard_index(band.geometry, first.column)?;
-    let mut sources = health::read_order(core, band, first.shape(), Some(wanted));
-    sources.retain(|(index, column)| *index != wanted && health::reads_fast(core, band, *column));
-    let reads = sources.get(..usize::from(first.w))?.iter();
-    let reads = reads.map(|(index, column)| async {
-        match read_column(core, band, *column, first.row, entries.len() as u32).await {
-            Column::Read(bytes) => Some((*index, bytes)),
-            Column::Lost | Column::Unreachable => None,
-        }
-    });
-    let present: Vec<(u8, Bytes)> = join_all(reads).await.into_iter().collect::<Option<_>>()?;
-    let shards: Vec<(u8, &[u8])> = present.iter().map(|(index, rows)| (*index, &rows[..])).collect();
-    let mut output = AlignedBuf::zeroed(entries.len() * BLOCK_BYTES);
-    Codec::new(band.geometry.m)?
-        .reconstruct(first.w, &shards, &[wanted], &mut [&mut output])
-        .ok()?;
+    let output = compute_rows(core, band, entries.first()?, entries.len() as u32).await?;
     let mut blocks = (lba.0..).zip(entries).zip(output.chunks_exact(BLOCK_BYTES));
     if !blocks
         .all(|((lba, entry), block)| block_crc(core.volume, Lba(lba), entry.sequence, block) == entry.crc)
@@ -49,10 +31,38 @@ pub(super) async fn reconstruct_rows(
         return None;
     }
     core.counters.reconstructed.add(entries.len() as u64);
+    Some(output)
+}
+
+/// Computes `count` rows of a column from the row of `first` on, without verifying them. They are right where they belong
+/// to stripes of its shape.
+pub(super) async fn compute_rows(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    first: &MapEntry,
+    count: u32,
+) -> Option<Bytes> {
+    let shape = Some(first.shape()).filter(|shape| shape.fits(band.geometry))?;
+    let wanted = shape.shard_index(band.geometry, first.column)?;
+    let mut sources = health::read_order(core, band, shape, Some(wanted));
+    sources.retain(|(index, column)| *index != wanted && health::reads_fast(core, band, *column));
+    let reads = sources.get(..usize::from(first.w))?.iter();
+    let reads = reads.map(|(index, column)| async {
+        match read_column(core, band, *column, first.row, count).await {
+            Column::Read(bytes) => Some((*index, bytes)),
+            Column::Lost | Column::Unreachable => None,
+        }
+    });
+    let present: Vec<(u8, Bytes)> = join_all(reads).await.into_iter().collect::<Option<_>>()?;
+    let shards: Vec<(u8, &[u8])> = present.iter().map(|(index, rows)| (*index, &rows[..])).collect();
+    let mut output = AlignedBuf::zeroed(count as usize * BLOCK_BYTES);
+    Codec::new(band.geometry.m)?
+        .reconstruct(first.w, &shards, &[wanted], &mut [&mut output])
+        .ok()?;
     Some(output.freeze())
 }
 
-/// Reconstructs one block, from any columns that can be read.
+/// Reconstructs the stored bytes of one block, from any columns that can be read.
 pub(super) async fn reconstruct(
     core: &Rc<Core>,
     band: &Rc<BandState>,
@@ -78,7 +88,7 @@ pub(super) async fn reconstruct(
     let (first, rest) = order.split_at(usize::from(entry.w).min(order.len()));
     for batch in [first, rest] {
         let reads = batch.iter().map(|(index, column)| async {
-            let read = read_column(core, band, *column, entry.row, 1).await;
+            let read = read_stored(core, band, *column, entry).await;
             (*index, read)
         });
         for (index, read) in join_all(reads).await {
@@ -125,7 +135,7 @@ fn decode_block(
         .map(|(index, block)| (*index, &block[..]))
         .collect();
     let w = usize::from(entry.w);
-    let mut output = AlignedBuf::zeroed(BLOCK_BYTES);
+    let mut output = AlignedBuf::zeroed(entry.packing.bytes().len());
     // There are at most 19 shards, of which at most 3 are left out, so the bit sets are small.
     for choice in 0u32..1 << others.len() {
         if choice.count_ones() as usize != w {

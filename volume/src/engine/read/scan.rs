@@ -55,17 +55,18 @@ impl ScannedStripe {
 /// Returns the map entry of block `index` of the stripe with this header.
 pub(crate) fn entry_of(header: &StripeHeader, index: usize) -> Option<MapEntry> {
     let record = header.blocks.get(index)?;
-    let d = usize::from(header.d);
-    let column = header.shape.columns(header.geometry).nth(index / d)?;
+    let position = header.position(index);
+    let column = header.shape.columns(header.geometry).nth(position.shard.into())?;
     Some(MapEntry {
         band: header.band,
-        row: header.row + 1 + (index % d) as u32,
+        row: header.row + 1 + u32::from(position.depth),
         column,
         start: header.shape.start,
         w: header.shape.w,
         skipped: header.shape.skipped,
         sequence: record.sequence,
         crc: record.crc,
+        packing: position.packing,
     })
 }
 

@@ -21,6 +21,7 @@ use super::{complete_host_read, count_read};
 use crate::engine::shared::Core;
 use crate::engine::{health, lease};
 use crate::format::checksum::block_crc;
+use crate::format::packing::Packing;
 use crate::seams::Timestamp;
 use crate::sync::{StallTimer, started};
 
@@ -30,6 +31,7 @@ pub(crate) struct BlockRead {
     lba: Lba,
     sequence: Sequence,
     crc: u32,
+    packing: Packing,
     drive: DriveId,
     arrived: Timestamp,
     /// Keeps the band from being freed during the read.
@@ -46,7 +48,7 @@ impl BlockRead {
         if core.health.slow.reads_slowly(drive) {
             return None;
         }
-        let (device, range) = locate_rows(core, &band, entry.column, entry.row, 1)?;
+        let (device, range) = locate_rows(core, &band, entry.column, entry.row, entry.packing.rows())?;
         core.counters.drive_reads.add(1);
         let io = device.read(range);
         let read = Self {
@@ -54,6 +56,7 @@ impl BlockRead {
             lba,
             sequence: entry.sequence,
             crc: entry.crc,
+            packing: entry.packing,
             drive,
             arrived,
             pin: Rc::clone(&band.pin),
@@ -85,17 +88,18 @@ impl BlockRead {
             },
         );
         let verified = match completion {
-            Some(Ok(bytes)) if self.is_intact(&bytes) => {
-                let bytes = core.encryption.reveal([self.sequence], bytes);
-                let now = core.deps.env.now();
-                health::sample_read(core, self.drive, self.arrived, now);
-                if core.is_serving() && lease::is_valid_at(core, now) {
-                    count_read(core, range, self.arrived, now);
-                    return Ok(bytes);
+            Some(Ok(rows)) => match self.contents(rows) {
+                Some(bytes) => {
+                    let now = core.deps.env.now();
+                    health::sample_read(core, self.drive, self.arrived, now);
+                    if core.is_serving() && lease::is_valid_at(core, now) {
+                        count_read(core, range, self.arrived, now);
+                        return Ok(bytes);
+                    }
+                    Some(bytes)
                 }
-                Some(bytes)
-            }
-            Some(Ok(_)) => None,
+                None => None,
+            },
             Some(Err(error)) => {
                 if !core.is_stopped() {
                     health::handle_drive_error(core, self.drive, &error);
@@ -119,10 +123,20 @@ impl BlockRead {
         .boxed_local())
     }
 
-    /// Whether `bytes` has the length and the checksum of the requested block.
-    fn is_intact(&self, bytes: &[u8]) -> bool {
-        let crc = block_crc(self.core.volume, self.lba, self.sequence, bytes);
-        bytes.len() == BLOCK_BYTES && (crc == self.crc || planted(Bug::ForgetChecksum))
+    /// Returns the contents of the requested block, if `rows` have their length and hold it intact.
+    fn contents(&self, rows: Bytes) -> Option<Bytes> {
+        if rows.len() != self.packing.rows() as usize * BLOCK_BYTES {
+            return None;
+        }
+        let stored = match self.packing.is_compressed() {
+            true => rows.slice(self.packing.bytes()),
+            false => rows,
+        };
+        let crc = block_crc(self.core.volume, self.lba, self.sequence, &stored);
+        if crc != self.crc && !planted(Bug::ForgetChecksum) {
+            return None;
+        }
+        self.core.to_contents(self.lba, self.sequence, stored).ok()
     }
 }
 

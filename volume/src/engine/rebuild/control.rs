@@ -28,7 +28,7 @@ impl Engine {
                 band: Rc::clone(&state.band.borrow()),
                 sealed,
                 holds_data: is_being_written || root == Some(state.id) || map.refers_to(state.id),
-                live_blocks: map.live_estimate(state.id).min(state.capacity_blocks()),
+                live_blocks: core.live_footprint(state),
             }
         };
         core.bands.borrow().values().map(usage).collect()

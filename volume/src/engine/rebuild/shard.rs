@@ -18,7 +18,7 @@ use crate::engine::read::ScannedStripe;
 use crate::engine::shared::Core;
 use crate::engine::{health, read};
 use crate::error::VolumeError;
-use crate::format::checksum::{block_crc, payload_crc};
+use crate::format::checksum::payload_crc;
 use crate::format::header::{HeaderTemplate, ShardPart, StripeHeader};
 use crate::map::{HOST_LBA_END, Mapping, PageId, PageState, is_map_lba};
 
@@ -68,7 +68,7 @@ pub(super) async fn reconstruct_shard(
             }
         }
         if let Some(surviving) = &surviving
-            && let Some(payload) = solve_shard(core, header, wanted, &present)
+            && let Some(payload) = solve_shard(header, wanted, &present)
         {
             let part = ShardPart {
                 index: wanted,
@@ -136,7 +136,7 @@ async fn read_shard(
 }
 
 /// Computes the payload of shard `wanted` from the verified shards in `present`.
-fn solve_shard(core: &Core, header: &StripeHeader, wanted: u8, present: &[(u8, Bytes)]) -> Option<Bytes> {
+fn solve_shard(header: &StripeHeader, wanted: u8, present: &[(u8, Bytes)]) -> Option<Bytes> {
     if let Some((_, payload)) = present.iter().find(|(index, _)| *index == wanted) {
         return Some(payload.clone());
     }
@@ -149,14 +149,7 @@ fn solve_shard(core: &Core, header: &StripeHeader, wanted: u8, present: &[(u8, B
     Codec::new(header.geometry.m)?
         .reconstruct(header.shape.w, &shards, &[wanted], &mut [&mut payload])
         .ok()?;
-    let blocks = payload.chunks_exact(BLOCK_BYTES).enumerate();
-    let is_valid = wanted >= header.shape.w
-        || blocks.into_iter().all(|(depth, block)| {
-            let record = header.blocks.get(usize::from(wanted) * d + depth);
-            record
-                .is_none_or(|record| block_crc(core.volume, record.lba, record.sequence, block) == record.crc)
-        });
-    is_valid.then(|| payload.freeze())
+    header.matches_blocks(wanted, &payload).then(|| payload.freeze())
 }
 
 /// Whether the stripe holds anything in use: a block that the map refers to, or the root.

@@ -35,7 +35,9 @@ use crate::engine::{checkpoint, page_store, read, salvage, snapshots, write};
 use crate::entry::ColumnSet;
 use crate::error::VolumeError;
 use crate::format::header::{StripeHeader, ZeroRecord};
-use crate::map::{HOST_LBA_END, MapError, MapIdentity, Mapping, PageMap, Root, RootBandState, RootHead};
+use crate::map::{
+    HOST_LBA_END, MapError, MapIdentity, Mapping, PageMap, Root, RootBandState, RootHead, SAVINGS_TAG,
+};
 
 pub use opening::Opening;
 pub use root_reader::RootReader;
@@ -81,7 +83,11 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     let map = match &root {
         Some(root) => {
             let layers = root.layer_table().map_err(MapError::Root)?;
-            PageMap::load_layers(identity, store, core.settings.map, &root.map, &layers)
+            let map = PageMap::load_layers(identity, store, core.settings.map, &root.map, &layers);
+            if let Some(section) = root.extensions.get(&SAVINGS_TAG) {
+                map.load_savings(section).map_err(MapError::Root)?;
+            }
+            map
         }
         None => PageMap::new(identity, store, core.settings.map),
     };

@@ -179,13 +179,14 @@ impl Walk<'_> {
         let own = self.rows.block(header.row, column)?;
         let part = header.parse_sibling(known, own, &self.core.identity.key, column)?;
         let d = usize::from(header.d);
+        let is_packed = !header.positions.is_empty();
         let mut crc = payload_crc(&[]);
         let mut payload = Vec::with_capacity(d);
         for (depth, row) in (0..d).zip(header.row + 1..) {
             let block = self.rows.block(row, column)?;
             let content = payload_crc(block);
             // Padding and parity have no record.
-            if let Some(record) = header.blocks.get(index * d + depth)
+            if let Some(record) = header.blocks.get(index * d + depth).filter(|_| !is_packed)
                 && content_crc(header.volume, record.lba, record.sequence, record.crc) != content
             {
                 return None;
@@ -193,7 +194,9 @@ impl Walk<'_> {
             crc = followed_by_block(crc, content);
             payload.push(block.clone());
         }
-        (crc == part.payload_crc).then_some(payload)
+        let matches_blocks =
+            || !is_packed || header.matches_blocks(part.index, &AlignedBuf::gather(&payload));
+        (crc == part.payload_crc && matches_blocks()).then_some(payload)
     }
 }
 

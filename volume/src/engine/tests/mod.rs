@@ -1,5 +1,6 @@
 //! The engine on simulated drives: cases that the model and crash tests in `volume/tests` do not cover closely.
 
+mod compression;
 mod degraded;
 mod group_commit;
 mod lifecycle;
@@ -57,10 +58,21 @@ fn small() -> Settings {
     }
 }
 
+/// A fill with bits from this one on stands for a block of so many random words, followed by zeroes.
+const RANDOM_WORDS_SHIFT: u32 = 54;
+
 /// A block whose bytes follow from a number; 0 is the zero block.
 fn block(fill: u64) -> Bytes {
     let mut bytes = vec![0; BLOCK_BYTES];
-    if fill != 0 {
+    if fill >> RANDOM_WORDS_SHIFT != 0 {
+        let mut rng = Rng::new(fill);
+        for word in bytes
+            .chunks_exact_mut(8)
+            .take((fill >> RANDOM_WORDS_SHIFT) as usize)
+        {
+            word.copy_from_slice(&rng.next_u64().to_le_bytes());
+        }
+    } else if fill != 0 {
         for (index, word) in bytes.chunks_exact_mut(8).enumerate() {
             word.copy_from_slice(&(fill.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ index as u64).to_le_bytes());
         }

@@ -52,7 +52,7 @@ impl Fixture {
     }
 
     /// Scrubs every band, and returns the sums.
-    fn scrub_all(&self) -> Scrubbed {
+    pub(super) fn scrub_all(&self) -> Scrubbed {
         let mut sum = Scrubbed {
             is_complete: true,
             ..Scrubbed::default()
@@ -73,14 +73,14 @@ impl Fixture {
         sum
     }
 
-    fn entry_of(&self, lba: u64) -> MapEntry {
+    pub(super) fn entry_of(&self, lba: u64) -> MapEntry {
         let core = Rc::clone(&self.engine.0);
         let mapping = self.run(async move { core.map().lookup(Lba(lba)).await });
         mapping.unwrap().entry().expect("the block was written")
     }
 
     /// Returns the drive and its block at `row` of shard `index` of the stripe around `entry`.
-    fn locate(&self, entry: &MapEntry, index: usize, row: u32) -> (Rc<SimDrive>, u64) {
+    pub(super) fn locate(&self, entry: &MapEntry, index: usize, row: u32) -> (Rc<SimDrive>, u64) {
         let band = self.engine.0.band(entry.band).unwrap();
         let column = entry.shape().columns(band.geometry).nth(index).unwrap();
         let chunk = band.chunk(column).unwrap();
@@ -102,7 +102,7 @@ impl Fixture {
     }
 
     /// Checks that every block reads with any two of `drives` drives dead.
-    fn check_without_any_two(&self, drives: u32) {
+    pub(super) fn check_without_any_two(&self, drives: u32) {
         for first in 1..drives {
             for second in first + 1..=drives {
                 let set = |health| [first, second].map(|drive| self.set_health(drive, health));

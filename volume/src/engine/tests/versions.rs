@@ -9,7 +9,7 @@ use crate::engine::compaction;
 use crate::settings::GarbageMax;
 use crate::testing::monitor::assert_clean;
 
-const FUTURE_VERSION: u8 = 4;
+const FUTURE_VERSION: u8 = 5;
 
 /// A header block on a drive, with the bytes that the engine wrote.
 struct Header {

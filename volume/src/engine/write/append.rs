@@ -19,6 +19,7 @@ use weft_proto::band::BandPurpose;
 
 use super::band_prefetch::{NextBand, next_band};
 use super::in_flight::{discard_copy, send_stripe};
+use super::packing;
 use super::stream::Stream;
 use super::work::{BlockWork, Work, ZeroWork};
 use crate::band::BandState;
@@ -106,8 +107,17 @@ fn form_stripes(core: &Rc<Core>, purpose: BandPurpose, in_flight: &mut Vec<Poole
                 continue;
             }
         };
-        let (blocks, zeroes) = count_queued(stream, BLOCKS_MAX);
-        let Some(plan) = plan_stripe(&band, skipped, transfer, blocks, zeroes) else {
+        let (blocks, zeroes, is_packed) = count_queued(stream, BLOCKS_MAX);
+        let plan = match is_packed {
+            false => plan_stripe(&band, skipped, transfer, blocks, zeroes),
+            true => {
+                let lengths = queued_lengths(stream, blocks);
+                choose_shape(&band, skipped, transfer, blocks, |w, d_max| {
+                    packing::fit(&lengths, w, d_max)
+                })
+            }
+        };
+        let Some(plan) = plan else {
             return;
         };
         let work = dequeue(core, stream, plan.blocks);
@@ -117,7 +127,7 @@ fn form_stripes(core: &Rc<Core>, purpose: BandPurpose, in_flight: &mut Vec<Poole
 
 /// Dequeues `blocks` blocks, and the zero records that precede the next block.
 fn dequeue(core: &Rc<Core>, stream: &Stream, blocks: usize) -> (List<BlockWork>, List<ZeroWork>) {
-    let (blocks, zeroes) = count_queued(stream, blocks);
+    let (blocks, zeroes, _) = count_queued(stream, blocks);
     let parts = blocks + zeroes;
     let (mut blocks, mut zeroes, mut dead) = (List::with_capacity(blocks), List::new(), List::new());
     stream
@@ -193,25 +203,34 @@ pub(super) fn divert_reappends(core: &Core, stream: &Stream) {
     }
 }
 
-/// Counts the blocks and zero records at the front of the queue that fit one header, up to `blocks_max` blocks.
-fn count_queued(stream: &Stream, blocks_max: usize) -> (usize, usize) {
-    let (mut blocks, mut zeroes) = (0, 0);
+/// Counts the blocks and zero records at the front of the queue that fit one header, up to `blocks_max` blocks. Also
+/// returns whether one of these blocks is compressed.
+fn count_queued(stream: &Stream, blocks_max: usize) -> (usize, usize, bool) {
+    let (mut blocks, mut zeroes, mut is_packed) = (0, 0, false);
     for work in stream.queue.borrow().iter() {
         let next = match work {
-            Work::Block(_) => (blocks + 1, zeroes),
-            Work::Zeroes(_) => (blocks, zeroes + 1),
+            Work::Block(block) => (blocks + 1, zeroes, is_packed || block.is_compressed()),
+            Work::Zeroes(_) => (blocks, zeroes + 1, is_packed),
         };
-        if next.0 > blocks_max || !StripeHeader::has_room(next.0, next.1) {
+        if next.0 > blocks_max || !StripeHeader::has_room_if(next.2, next.0, next.1) {
             break;
         }
-        (blocks, zeroes) = next;
+        (blocks, zeroes, is_packed) = next;
     }
-    (blocks, zeroes)
+    (blocks, zeroes, is_packed)
 }
 
-/// Chooses the shape that uses the fewest band rows per block. That counts the rows written, and a share of the
-/// adjacent columns that are too few for another such stripe: the next stripe starts below them, and a wasted row costs
-/// a full pool as much as a written one. Returns `None` if no row is free.
+/// Returns the stored lengths of the first `blocks` blocks of the queue.
+fn queued_lengths(stream: &Stream, blocks: usize) -> List<usize> {
+    let queue = stream.queue.borrow();
+    let lengths = queue.iter().filter_map(|work| match work {
+        Work::Block(block) => Some(block.data.len()),
+        Work::Zeroes(_) => None,
+    });
+    lengths.take(blocks).collect()
+}
+
+/// Plans a stripe of uncompressed blocks and zero records. Returns `None` if no row is free.
 pub(super) fn plan_stripe(
     band: &BandState,
     skipped: ColumnSet,
@@ -219,17 +238,33 @@ pub(super) fn plan_stripe(
     blocks: usize,
     zeroes: usize,
 ) -> Option<Plan> {
-    let writer = band.writer.borrow();
-    let m = band.geometry.m;
     if blocks == 0 {
         debug_assert!(zeroes > 0, "a stripe carries something");
-        return (writer.room(1 + m, skipped)? >= 1).then_some(Plan {
+        return (band.writer.borrow().room(1 + band.geometry.m, skipped)? >= 1).then_some(Plan {
             w: 1,
             d: 0,
             blocks: 0,
         });
     }
     let blocks = blocks.min(BLOCKS_MAX);
+    choose_shape(band, skipped, transfer, blocks, |w, d_max| {
+        let d = d_max.min((blocks as u32).div_ceil(u32::from(w)));
+        (d, blocks.min(d as usize * usize::from(w)))
+    })
+}
+
+/// Chooses the shape that uses the fewest band rows per block. That counts the rows written, and a share of the
+/// adjacent columns that are too few for another such stripe: the next stripe starts below them, and a wasted row costs
+/// a full pool as much as a written one. `fit` is as [`packing::fit`].
+fn choose_shape(
+    band: &BandState,
+    skipped: ColumnSet,
+    transfer: u32,
+    blocks: usize,
+    fit: impl Fn(u8, u32) -> (u32, usize),
+) -> Option<Plan> {
+    let writer = band.writer.borrow();
+    let m = band.geometry.m;
     let healthy = band.geometry.n() - skipped.count();
     // A stripe wider than the number of blocks would only be padded.
     let w_max = band.geometry.k.min(healthy.checked_sub(m)?).min(blocks as u8);
@@ -241,11 +276,10 @@ pub(super) fn plan_stripe(
     let mut best: Option<((u8, u64, u64), Plan)> = None;
     for w in 1..=w_max {
         let room = writer.room(w + m, skipped).unwrap_or(0).min(transfer);
-        let d = room.saturating_sub(1).min((blocks as u32).div_ceil(u32::from(w)));
-        if d == 0 {
+        if room <= 1 {
             continue;
         }
-        let carried = blocks.min(d as usize * usize::from(w));
+        let (d, carried) = fit(w, room - 1);
         // Costs are per block, in units of 2^-16. `abreast` stripes of this width fit side by side.
         let abreast = healthy / (w + m);
         let per_block = |columns: u64| ((u64::from(d + 1) * columns) << 16) / carried as u64;

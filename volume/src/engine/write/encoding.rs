@@ -1,13 +1,15 @@
 //! Encodes the shards of a stripe. Each is a header block and d payload blocks.
 //!
 //! Data shards reference the blocks in place and derive their checksums from the blocks' checksums, so they are ready
-//! at once. Only parity needs computing, which happens on demand.
+//! at once. Only parity needs computing, which happens on demand. A stripe with compressed blocks is copied into whole
+//! rows first.
 
 use weft_buffer::{AlignedBuf, Bytes, List};
 use weft_erasure::Codec;
 use weft_proto::band::Geometry;
 use weft_proto::units::BLOCK_BYTES;
 
+use super::packing;
 use super::work::BlockWork;
 use crate::engine::shared::ZERO_BLOCK;
 use crate::entry::Shape;
@@ -44,6 +46,13 @@ impl Encoding {
             data: List::with_capacity(w),
         };
         for (index, column) in encoding.columns().take(w) {
+            if !header.positions.is_empty() {
+                let payload = packing::payload(blocks, &header.positions, index, d);
+                let crc = payload_crc(&payload);
+                let shard = encoding.shard(index, column, [Bytes::new(), payload].into(), crc);
+                encoding.data.push(shard);
+                continue;
+            }
             let mut crc = payload_crc(&[]);
             let mut buffers = List::with_capacity(1 + d);
             buffers.push(Bytes::new());

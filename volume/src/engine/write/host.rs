@@ -89,7 +89,7 @@ where
 fn part_to_work(core: &Core, part: Part, sequence: Sequence, op: &Shared<Op>) -> Work {
     match part {
         Part::Block(lba, plain) => {
-            let data = core.encryption.conceal(sequence, plain);
+            let data = core.to_stored(sequence, plain);
             Work::Block(BlockWork {
                 lba,
                 sequence,

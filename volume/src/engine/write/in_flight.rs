@@ -19,6 +19,7 @@ use weft_proto::units::{BLOCK_BYTES, Lba};
 
 use super::append::Plan;
 use super::encoding::{Encoding, Shard};
+use super::packing;
 use super::stream::Stream;
 use super::work::{Abandoned, BlockWork, Target, Work, ZeroWork};
 use crate::band::{BandState, Reservation};
@@ -26,7 +27,8 @@ use crate::engine::compaction::LiveBlock;
 use crate::engine::shared::{Core, State};
 use crate::engine::{checkpoint, health};
 use crate::entry::{ColumnSet, MapEntry};
-use crate::format::header::{BlockRecord, StripeHeader, ZeroRecord};
+use crate::format::header::{BlockRecord, StripeHeader, ZeroRecord, position};
+use crate::format::packing::Position;
 use crate::metrics::SentBytes;
 use crate::sync::{StallTimer, yield_now};
 
@@ -43,6 +45,7 @@ struct InFlightStripe {
     d: u32,
     blocks: List<BlockWork>,
     zeroes: List<ZeroWork>,
+    positions: List<Position>,
 }
 
 /// The column, chunk and result of one shard write.
@@ -57,7 +60,7 @@ pub(super) fn send_stripe(
     band: &Rc<BandState>,
     skipped: ColumnSet,
     plan: Plan,
-    (blocks, zeroes): (List<BlockWork>, List<ZeroWork>),
+    (mut blocks, zeroes): (List<BlockWork>, List<ZeroWork>),
 ) -> Option<PooledFuture<()>> {
     if blocks.is_empty() && zeroes.is_empty() {
         return None;
@@ -68,6 +71,7 @@ pub(super) fn send_stripe(
     } else {
         (plan.w, plan.d)
     };
+    let positions = packing::arrange(&mut blocks, w, d);
     let reappends = blocks.iter().any(|block| !block.abandoned_in.is_empty())
         || zeroes.iter().any(|record| !record.abandoned_in.is_empty());
     let (number, closed_through) = {
@@ -96,6 +100,7 @@ pub(super) fn send_stripe(
                 sequence: record.sequence,
             })
             .collect(),
+        positions,
     };
     let encoding = Encoding::new(&header, &core.identity.key, &blocks);
     let bytes = count_stripe(core, band.geometry, w, d, &blocks);
@@ -109,6 +114,7 @@ pub(super) fn send_stripe(
         d,
         blocks,
         zeroes,
+        positions: header.positions,
     };
     let mut writes = ShardWrites(List::with_capacity(usize::from(w + band.geometry.m)));
     send_shards(core, &stripe, encoding.data(), &mut writes);
@@ -128,7 +134,8 @@ pub(super) fn send_stripe(
     Some(PooledFuture::new(await_stripe(Rc::clone(core), stripe, writes)))
 }
 
-/// Updates the metrics for one stripe, and returns the bytes that it writes to drives.
+/// Updates the metrics for one stripe, and returns the bytes that it adds to the log. Blocks count as uncompressed
+/// there, since the log budget also bounds the records in memory and in a replay.
 fn count_stripe(core: &Core, geometry: Geometry, w: u8, d: u32, blocks: &[BlockWork]) -> u64 {
     let counters = &core.counters;
     counters.stripe_sent(w, d);
@@ -137,15 +144,17 @@ fn count_stripe(core: &Core, geometry: Geometry, w: u8, d: u32, blocks: &[BlockW
     let parity = u64::from(geometry.m) * u64::from(d) * block;
     counters.sent(SentBytes::Header, header);
     counters.sent(SentBytes::Parity, parity);
+    let mut padding = u64::from(w) * u64::from(d) * block;
     for alike in blocks.chunk_by(|one, next| traffic_kind(core, one) == traffic_kind(core, next)) {
-        counters.sent(traffic_kind(core, &alike[0]), alike.len() as u64 * block);
+        let bytes = alike.iter().map(|block| block.data.len() as u64).sum();
+        counters.sent(traffic_kind(core, &alike[0]), bytes);
+        padding -= bytes;
     }
     // Padding counts as the same kind of traffic as the stripe's first block.
-    let padding = u64::from(w) * u64::from(d) - blocks.len() as u64;
     if let Some(first) = blocks.first() {
-        counters.sent(traffic_kind(core, first), padding * block);
+        counters.sent(traffic_kind(core, first), padding);
     }
-    header + parity + u64::from(w) * u64::from(d) * block
+    header + parity + padding + blocks.len() as u64 * block
 }
 
 fn traffic_kind(core: &Core, work: &BlockWork) -> SentBytes {
@@ -310,6 +319,7 @@ fn complete_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
         band,
         d,
         number,
+        positions,
         ..
     } = stripe;
     for record in zeroes {
@@ -323,16 +333,17 @@ fn complete_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
         record.op.part_done();
     }
     for (index, block) in blocks.iter().enumerate() {
-        let (shard, depth) = (index / d as usize, index % d as usize);
+        let position = position(&positions, d as usize, index);
         let entry = MapEntry {
             band: band.id,
-            row: reservation.row + 1 + depth as u32,
-            column: columns[shard],
+            row: reservation.row + 1 + u32::from(position.depth),
+            column: columns[usize::from(position.shard)],
             start: reservation.shape.start,
             w: reservation.shape.w,
             skipped: reservation.shape.skipped,
             sequence: block.sequence,
             crc: block.crc,
+            packing: position.packing,
         };
         make_visible(core, block, entry, &band);
     }

@@ -11,6 +11,7 @@ mod encoding;
 mod group_commit;
 mod host;
 mod in_flight;
+mod packing;
 mod root;
 mod strays;
 mod stream;

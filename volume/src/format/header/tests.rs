@@ -62,6 +62,7 @@ fn header() -> StripeHeader {
             },
         }]
         .into(),
+        positions: Default::default(),
     }
 }
 
@@ -186,7 +187,7 @@ fn example_of_future_version(version: u16) -> Vec<u8> {
 
 #[test]
 fn an_unknown_version_is_reported_only_if_the_tag_verifies() {
-    for version in [4, 0x100, u16::MAX] {
+    for version in [5, 0x100, u16::MAX] {
         let mut block = example_of_future_version(version);
         assert_eq!(parse(&block), Err(HeaderError::Version(version)));
         block[128] ^= 1;
@@ -359,4 +360,22 @@ fn nothing_of_its_memory_s_last_user_is_in_a_header() {
     drop(BytesMut::from(&[0xff; BLOCK_BYTES][..]));
     let template = header().template(&KEY);
     assert!(template.shard(PART)[252..].iter().all(|byte| *byte == 0));
+}
+
+#[test]
+fn a_stripe_with_a_compressed_block_is_version_4_and_ends_with_shards_and_lengths() {
+    let mut header = header();
+    let record = header.blocks[0];
+    header.blocks = [record; 3].into();
+    header.positions = packing::positions(1, 2, [[0, 0], [0, 40], [0, 200]].into_iter()).unwrap();
+    let block = header.template(&KEY).shard(PART);
+    assert_eq!(block[8..10], [4, 0]);
+    assert_eq!(block[192 + 3 * 28 + 32..][..8], [0, 0, 0, 40, 0, 200, 0, 0]);
+    assert_eq!(header.position(2).bytes(), 4096 + 640..4096 + 3840);
+    assert_eq!(parse(&block), Ok((header.clone(), PART)));
+    header.positions[2].packing.units = 217;
+    assert_eq!(
+        parse(&header.template(&KEY).shard(PART)),
+        Err(HeaderError::Inconsistent)
+    );
 }

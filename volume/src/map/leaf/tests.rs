@@ -37,6 +37,7 @@ fn scattered(index: u64) -> Item {
             skipped: ColumnSet::NONE,
             sequence: sequence(7, (random >> 8) % (1 << 30)),
             crc: (random >> 13) as u32,
+            packing: Default::default(),
         }),
         settled: true,
     }
@@ -93,6 +94,7 @@ fn blocks_that_were_written_one_after_another_take_half_as_much_again() {
             skipped: ColumnSet::NONE,
             sequence: sequence(7, 1 << 40 | index),
             crc: (index as u32).wrapping_mul(0x9e37_79b9),
+            packing: Default::default(),
         }),
         settled: true,
     };
@@ -115,6 +117,7 @@ fn fields_may_be_as_large_as_they_come_and_nothing_past_that_can_be_read() {
             skipped: ColumnSet(if extreme { 0xff_ffff } else { 0xff_fff0 }),
             sequence: sequence(if extreme { u64::MAX } else { u64::MAX - 5 }, u64::MAX),
             crc: if extreme { u32::MAX } else { 7 },
+            packing: Default::default(),
         }),
         settled: extreme,
     };
@@ -149,14 +152,20 @@ fn any_item() -> impl Strategy<Value = Item> {
         number(),
         any::<u32>(),
         any::<u16>(),
-        any::<[u8; 3]>(),
+        any::<[u8; 5]>(),
         0u32..1 << 24,
     );
     let version = (number(), number(), any::<bool>());
     (1u64..1 << 50, prop::option::weighted(0.8, place), version).prop_map(
         |(count, place, (epoch, counter, settled))| {
             let sequence = sequence(epoch, counter);
-            let data = |(band, crc, row, [column, start, w], skipped): (u64, u32, u16, [u8; 3], u32)| {
+            let data = |(band, crc, row, [column, start, w, offset, units], skipped): (
+                u64,
+                u32,
+                u16,
+                [u8; 5],
+                u32,
+            )| {
                 Cell::Data(MapEntry {
                     band: BandId(band),
                     row: row.into(),
@@ -166,6 +175,11 @@ fn any_item() -> impl Strategy<Value = Item> {
                     skipped: ColumnSet(skipped),
                     sequence,
                     crc,
+                    packing: if units % 2 == 0 {
+                        Packing::default()
+                    } else {
+                        Packing { offset, units }
+                    },
                 })
             };
             Item {

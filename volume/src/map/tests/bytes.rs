@@ -64,6 +64,7 @@ fn block_entry() -> MapEntry {
         skipped: ColumnSet::NONE.with(5),
         sequence: sequence(1000),
         crc: 0xDEAD_BEEF,
+        packing: Default::default(),
     }
 }
 
@@ -127,6 +128,7 @@ fn example_root() -> Root {
                         skipped: ColumnSet::NONE,
                         sequence: sequence(1002),
                         crc: 0xCAFE_F00D,
+                        packing: Default::default(),
                     },
                     leaves: 1,
                     records: 2,

@@ -57,6 +57,7 @@ impl Overwritten {
             skipped: ColumnSet::NONE,
             sequence: self.sequence(),
             crc: 0,
+            packing: Default::default(),
         };
         assert!(self.map.insert(Lba(lba), entry));
         self.places.insert(lba, band);

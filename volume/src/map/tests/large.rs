@@ -38,6 +38,7 @@ fn entry(lba: u64, counter: u64) -> MapEntry {
         skipped: ColumnSet::NONE,
         sequence: sequence(counter),
         crc: counter as u32,
+        packing: Default::default(),
     }
 }
 

@@ -82,6 +82,7 @@ impl MemoryStore {
                 counter: self.counter.get(),
             }),
             crc: crate::map::block::crc32c(&data),
+            packing: Default::default(),
         };
         let old = self
             .blocks
@@ -126,6 +127,7 @@ impl MemoryStore {
                     skipped: ColumnSet::NONE,
                     sequence: *sequence,
                     crc: crate::map::block::crc32c(data),
+                    packing: Default::default(),
                 };
                 (*lba, entry, data.clone())
             })

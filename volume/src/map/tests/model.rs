@@ -70,6 +70,7 @@ fn entry(band: BandId, row: u32, lba: u64, sequence: Sequence) -> MapEntry {
         skipped: ColumnSet(0x10_0001),
         sequence,
         crc: lba as u32,
+        packing: Default::default(),
     }
 }
 

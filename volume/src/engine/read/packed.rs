@@ -1,0 +1,105 @@
+//! Reads a range that has compressed blocks. Neighbours on a drive are read with one command, whatever their LBAs.
+//!
+//! A block that this does not return intact is left to [`super::range`], which reconstructs and repairs it.
+
+use std::rc::Rc;
+
+use weft_buffer::{AlignedBuf, Bytes, List, PooledFuture};
+use weft_proto::units::{BLOCK_BYTES, Lba};
+
+use super::column::{Column, read_column};
+use super::range::{Stored, matches_checksum, recover_block, reread_block};
+use super::reconstruct::compute_rows;
+use super::refresh_bands_soon;
+use crate::engine::shared::Core;
+use crate::entry::MapEntry;
+use crate::error::VolumeError;
+use crate::map::Mapping;
+use crate::sync::all;
+
+/// Reads the blocks from `start` on that a lookup has found. Those without data are zeroes.
+pub(super) async fn read_packed(
+    core: &Rc<Core>,
+    start: Lba,
+    mappings: &[Mapping],
+) -> Result<Bytes, VolumeError> {
+    let blocks = (start.0..).zip(mappings);
+    let mut blocks: List<(Lba, MapEntry)> = blocks
+        .filter_map(|(lba, mapping)| Some((Lba(lba), mapping.entry()?)))
+        .collect();
+    blocks.sort_unstable_by_key(|(_, entry)| (entry.band, entry.column, entry.row, entry.packing.offset));
+    let groups = blocks.chunk_by(|(_, one), (_, next)| {
+        (one.band, one.column, one.shape()) == (next.band, next.column, next.shape())
+            && next.row <= one.row + one.packing.rows()
+    });
+    let reads = groups.map(|group| {
+        let (core, group) = (Rc::clone(core), group.iter().copied().collect::<List<_>>());
+        PooledFuture::new(async move { read_neighbours(&core, &group).await })
+    });
+    let read = all(reads.collect::<Vec<_>>().into_iter()).await;
+    let mut bytes = AlignedBuf::new(mappings.len() * BLOCK_BYTES);
+    for (block, mapping) in bytes.chunks_exact_mut(BLOCK_BYTES).zip(mappings) {
+        if mapping.entry().is_none() {
+            block.fill(0);
+        }
+    }
+    for group in read {
+        for (lba, (stored, version)) in group? {
+            let block = &mut bytes[(lba.0 - start.0) as usize * BLOCK_BYTES..][..BLOCK_BYTES];
+            match version {
+                Some(version) => core.write_contents(lba, version, stored, block)?,
+                None => block.fill(0),
+            }
+        }
+    }
+    Ok(bytes.freeze())
+}
+
+/// Reads and verifies blocks of one column, which are in the order in which they are stored.
+async fn read_neighbours(
+    core: &Rc<Core>,
+    blocks: &[(Lba, MapEntry)],
+) -> Result<List<(Lba, Stored)>, VolumeError> {
+    let (first, last) = (blocks[0].1, blocks[blocks.len() - 1].1);
+    let (rows, is_computed) = read_span(core, &first, last.row + last.packing.rows() - first.row).await;
+    let mut found = List::with_capacity(blocks.len());
+    for &(lba, entry) in blocks {
+        let intact = match &rows {
+            Column::Read(rows) => Some(entry.stored_in(rows, first.row))
+                .filter(|stored| matches_checksum(core, lba, entry, stored)),
+            Column::Lost | Column::Unreachable => None,
+        };
+        let stored = match (intact, &rows) {
+            (Some(stored), _) => {
+                core.counters.reconstructed.add(is_computed.into());
+                (stored, Some(entry.sequence))
+            }
+            // Boxed, because these futures are many times larger than that of a successful read.
+            (None, Column::Unreachable) => Box::pin(recover_block(core, lba, entry)).await?,
+            (None, _) => Box::pin(reread_block(core, lba, entry)).await?,
+        };
+        found.push((lba, stored));
+    }
+    Ok(found)
+}
+
+/// Returns `count` rows from that of `first` on, and whether they were computed because their drive is slow or away.
+async fn read_span(core: &Rc<Core>, first: &MapEntry, count: u32) -> (Column, bool) {
+    let Some(band) = core.band(first.band) else {
+        return (Column::Unreachable, false);
+    };
+    let compute = || Box::pin(compute_rows(core, &band, first, count));
+    let chunk = band.chunk(first.column);
+    if chunk.is_some_and(|chunk| core.health.slow.reads_slowly(chunk.drive))
+        && let Some(rows) = compute().await
+    {
+        return (Column::Read(rows), true);
+    }
+    match read_column(core, &band, first.column, first.row, count).await {
+        Column::Unreachable => {
+            refresh_bands_soon(core);
+            (compute().await.map_or(Column::Unreachable, Column::Read), true)
+        }
+        read => (read, false),
+    }
+}
