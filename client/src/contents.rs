@@ -68,6 +68,24 @@ impl Client {
         })
     }
 
+    /// Opens `VOLUME@SNAPSHOT`, which must still be the snapshot with this UUID.
+    ///
+    /// # Errors
+    /// `NotFound` if it was deleted, even if another has its name now.
+    pub async fn contents_by_uuid(&self, name: &str, uuid: [u8; 16]) -> Result<Contents> {
+        let (contents, map) = (self.contents(name).await?, self.map().await?);
+        let found = map.snapshots().find(|(_, _, snapshot)| snapshot.uuid == uuid);
+        match found
+            .is_some_and(|(volume, id, _)| (volume.id, Some(id)) == (contents.volume, contents.snapshot))
+        {
+            true => Ok(contents),
+            false => Err(Error::new(
+                ErrorKind::NotFound,
+                format!("{name} has been deleted"),
+            )),
+        }
+    }
+
     /// Connects to the data service of the agent at `address`.
     pub(crate) async fn data(&self, address: &str) -> Result<DataClient<Channel>> {
         Ok(DataClient::new(agent::channel(address, self.identity()).await?))

@@ -48,6 +48,13 @@ impl VolumeKey {
         Self(bytes)
     }
 
+    /// Returns a key for one purpose, which reveals nothing of this key or of those for other purposes.
+    #[must_use]
+    pub fn derive(&self, purpose: &str) -> [u8; KEY_BYTES] {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), purpose.as_bytes());
+        tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.0
     }

@@ -1,5 +1,6 @@
 //! The command line's definitions. Their doc comments are the help texts, and the source of `docs/operating/cli.md`.
 
+pub(crate) mod backup;
 mod cluster;
 mod config;
 mod drive;
@@ -159,6 +160,9 @@ pub(crate) enum Command {
     /// Take, compare and delete snapshots of volumes.
     #[command(subcommand)]
     Snapshot(services::SnapshotCommand),
+    /// Back volumes up to a directory or to S3, and restore them.
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     /// Bring deleted volumes back, or purge them.
     #[command(subcommand)]
     Trash(services::TrashCommand),

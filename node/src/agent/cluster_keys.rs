@@ -131,7 +131,7 @@ fn read_limited(source: impl std::io::Read) -> anyhow::Result<Vec<u8>> {
     Ok(text)
 }
 
-fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
     read_limited(std::fs::File::open(file)?)
 }
 

@@ -11,7 +11,7 @@
 //!  metrics                          └─ cluster map (watch) ─────► DataPlane
 //! ```
 
-mod cluster_keys;
+pub(crate) mod cluster_keys;
 mod control;
 pub(crate) mod data;
 mod drives;

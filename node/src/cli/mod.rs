@@ -4,6 +4,7 @@
 //! [`Session::run`]. Then regenerate the command reference (see `reference.rs`).
 
 mod attach;
+mod backup;
 mod cluster;
 mod config;
 mod credential;
@@ -154,6 +155,7 @@ impl Session {
             Command::Pool(command) => self.pool(command).await,
             Command::Volume(command) => self.volume(command).await,
             Command::Snapshot(command) => self.snapshot(command).await,
+            Command::Backup(command) => self.backup(command).await,
             Command::Trash(command) => self.trash(command).await,
             Command::Key(command) => self.key(command).await,
             Command::Host(command) => self.host(command).await,

@@ -32,13 +32,13 @@ const GAP_BYTES_MAX: u64 = 64 << 10;
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Shows on standard error how far a transfer has come.
-struct Meter {
+pub(super) struct Meter {
     bar: ProgressBar,
     line_at: Instant,
 }
 
 impl Meter {
-    fn new(total: Option<u64>) -> Self {
+    pub(super) fn new(total: Option<u64>) -> Self {
         let template = match total {
             Some(_) => "[{bar:20}] {bytes} of {total_bytes}, {bytes_per_sec}",
             None => "{bytes}, {bytes_per_sec}",
@@ -52,7 +52,7 @@ impl Meter {
         }
     }
 
-    fn set(&mut self, position: u64) {
+    pub(super) fn set(&mut self, position: u64) {
         self.bar.set_position(position);
         if !std::io::stderr().is_terminal() && self.line_at.elapsed() >= LINE_INTERVAL {
             let total = self

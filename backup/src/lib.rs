@@ -1,0 +1,36 @@
+//! Backups of volumes, in a directory or in S3 (`docs/format/backup.md`).
+//!
+//! ```text
+//! manifest ─► an index page for each GiB ─► a chunk for each MiB that is not all zeroes
+//! ```
+//!
+//! Pages and chunks are named by their checksum. So each backup is complete by itself, shares what has not changed with
+//! all others, and can be deleted in any order. This crate knows no cluster: volumes are a [`Source`] or a [`Sink`].
+
+pub mod codec;
+mod create;
+mod error;
+mod location;
+mod lock;
+mod manifest;
+mod prune;
+mod repository;
+mod restore;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+pub use create::Source;
+pub use error::{Error, Result};
+pub use location::Location;
+pub use manifest::{BackupName, Description, Manifest};
+pub use prune::Pruned;
+pub use repository::{Entry, Repository};
+pub use restore::Sink;
+pub use verify::Verified;
+
+/// The unit in which data is stored, and in which a backup differs from its parent.
+pub const CHUNK_BYTES: u64 = 1 << 20;
+
+/// Chunks that are read, stored or written at once.
+const DEPTH: usize = 8;

@@ -1,0 +1,216 @@
+//! `weft backup create`: chooses the snapshot, and keeps the one that the next backup is compared with.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::SystemTime;
+
+use weft_backup::{BackupName, CHUNK_BYTES, Description, Entry, Repository, Source};
+use weft_client::{ByteRange, Client, Contents, Reference, format_bytes, validate};
+use weft_state::map::Volume;
+
+use super::{info, of_volume};
+use crate::args::backup::RepositoryArgs;
+use crate::cli::exit::Exit;
+use crate::cli::transfer::Meter;
+use crate::cli::{Failure, Result, Session};
+
+/// A snapshot in the cluster.
+struct Snapshot<'a> {
+    client: &'a Client,
+    contents: Contents,
+    /// `VOLUME@SNAPSHOT` of the volume's snapshots, by UUID.
+    siblings: BTreeMap<[u8; 16], String>,
+    meter: RefCell<Meter>,
+}
+
+impl Source for Snapshot<'_> {
+    fn has_snapshot(&self, uuid: [u8; 16]) -> bool {
+        self.siblings.contains_key(&uuid)
+    }
+
+    async fn changes(
+        &self,
+        since: Option<[u8; 16]>,
+        offset: u64,
+    ) -> weft_backup::Result<(Vec<Range<u64>>, Option<u64>)> {
+        let mut base = None;
+        if let Some(uuid) = since {
+            base = Some(
+                self.client
+                    .contents_by_uuid(&self.siblings[&uuid], uuid)
+                    .await
+                    .map_err(of_volume)?,
+            );
+        }
+        let (ranges, next) = self
+            .contents
+            .changes(base.as_ref(), offset)
+            .await
+            .map_err(of_volume)?;
+        Ok((
+            ranges
+                .iter()
+                .map(|range| range.offset..range.offset + range.length)
+                .collect(),
+            next,
+        ))
+    }
+
+    async fn read(&self, offset: u64) -> weft_backup::Result<Vec<u8>> {
+        let length = CHUNK_BYTES;
+        self.contents
+            .read(ByteRange { offset, length })
+            .await
+            .map_err(of_volume)
+    }
+
+    fn progress(&self, offset: u64) {
+        self.meter.borrow_mut().set(offset);
+    }
+}
+
+impl Session {
+    async fn volume_now(&self, name: &str) -> Result<Volume> {
+        Ok(self.client.volume(name).await?.volume)
+    }
+
+    pub(super) async fn create_backup(
+        &self,
+        source: &str,
+        name: Option<String>,
+        full: bool,
+        place: &RepositoryArgs,
+    ) -> Result<()> {
+        let (Reference { volume, snapshot }, keys) = (Reference::parse(source)?, place.keys()?);
+        name.iter()
+            .try_for_each(|name| validate::name("backup name", name))?;
+        self.client.contents(source).await?;
+        let found = self.volume_now(volume).await?;
+        if found.services.key.is_some() && keys.is_empty() {
+            let message =
+                format!("volume {volume} is encrypted; give its backups a key of their own with --key-file");
+            return Err(Failure::Error(Exit::Refused, message));
+        }
+        let repository = Repository::open_or_create(&place.repository, &keys).await?;
+        let prefix = format!("backup-{}-", repository.short_id());
+        let entries = repository.list(Some(volume)).await?;
+        let (snapshot_name, name) = match snapshot {
+            Some(snapshot) => (snapshot.to_owned(), name.unwrap_or_else(|| snapshot.to_owned())),
+            None => match interrupted(&entries, &found, &prefix, name.as_deref()) {
+                Some((snapshot, name)) => {
+                    eprintln!("weft: resuming backup {volume}@{name}, of the time when it began");
+                    (snapshot, name)
+                }
+                None => {
+                    let time = humantime::format_rfc3339_millis(SystemTime::now())
+                        .to_string()
+                        .replace(['-', ':'], "");
+                    self.client
+                        .create_snapshots(&[volume], &format!("{prefix}{time}"))
+                        .await?;
+                    (format!("{prefix}{time}"), name.unwrap_or(time))
+                }
+            },
+        };
+        let found = self.volume_now(volume).await?;
+        let manifest = self
+            .store_snapshot(&repository, &found, &snapshot_name, name, full)
+            .await?;
+        if snapshot.is_none() {
+            let older = found
+                .services
+                .snapshots
+                .values()
+                .take_while(|other| other.name != snapshot_name);
+            for old in older.filter(|old| old.name.starts_with(&prefix)) {
+                if let Err(error) = self.client.delete_snapshot(volume, &old.name, false).await {
+                    eprintln!("weft: the snapshot of an earlier backup stays: {error}");
+                }
+            }
+        }
+        let (name, read, added) = (
+            manifest.description.name.clone(),
+            manifest.read_bytes,
+            manifest.added_bytes,
+        );
+        let text = format!(
+            "backup {name} stored: read {}, added {}\n",
+            format_bytes(read),
+            format_bytes(added)
+        );
+        let entry = Entry {
+            name,
+            is_complete: true,
+            manifest: Some(manifest),
+        };
+        self.output.one(&info(&entry), |_| text.clone());
+        Ok(())
+    }
+
+    async fn store_snapshot(
+        &self,
+        repository: &Repository,
+        volume: &Volume,
+        snapshot: &str,
+        name: String,
+        full: bool,
+    ) -> Result<weft_backup::Manifest> {
+        let reference = format!("{}@{snapshot}", volume.name);
+        let Some((_, snapshot)) = volume
+            .services
+            .snapshot_named(snapshot)
+            .filter(|(_, found)| found.is_ready())
+        else {
+            return Err(Failure::Error(
+                Exit::Refused,
+                format!("snapshot {reference} is gone, or is still being taken"),
+            ));
+        };
+        let description = Description {
+            name: BackupName {
+                volume: volume.name.clone(),
+                name,
+            },
+            volume_uuid: volume.uuid,
+            snapshot_uuid: snapshot.uuid,
+            created_at: snapshot.created_at,
+            size_bytes: snapshot.size_bytes,
+            block_bytes: volume.block_bytes,
+            geometry: volume.geometry,
+            encrypted: volume.services.key.is_some(),
+        };
+        let siblings = volume.services.snapshots.values();
+        let source = Snapshot {
+            client: &self.client,
+            contents: self.client.contents_by_uuid(&reference, snapshot.uuid).await?,
+            siblings: siblings
+                .map(|other| (other.uuid, format!("{}@{}", volume.name, other.name)))
+                .collect(),
+            meter: RefCell::new(Meter::new(Some(snapshot.size_bytes))),
+        };
+        Ok(repository.create(description, &source, full).await?)
+    }
+}
+
+/// Returns the snapshot and the name of the volume's newest backup, if that is incomplete and can be resumed.
+fn interrupted(
+    entries: &[Entry],
+    volume: &Volume,
+    prefix: &str,
+    name: Option<&str>,
+) -> Option<(String, String)> {
+    let newest = entries.last().filter(|newest| {
+        entries
+            .iter()
+            .all(|entry| entry.name != newest.name || !entry.is_complete)
+    })?;
+    let uuid = newest.manifest.as_ref()?.description.snapshot_uuid;
+    let snapshot = volume
+        .services
+        .snapshots
+        .values()
+        .find(|snapshot| snapshot.uuid == uuid)?;
+    let is_wanted = snapshot.name.starts_with(prefix) && name.is_none_or(|name| name == newest.name.name);
+    is_wanted.then(|| (snapshot.name.clone(), newest.name.name.clone()))
+}
