@@ -2,6 +2,10 @@
 //!
 //! Each side stores its lock and then lists all locks, so at least one of two sees the other. A lock is renewed while its
 //! work runs. One that is not renewed expires by the store's clock, so a killed process blocks nothing for long.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "other machines judge a lock by the time of day"
+)]
 
 use std::cell::Cell;
 use std::pin::pin;

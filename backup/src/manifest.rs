@@ -6,6 +6,7 @@ use std::fmt;
 use object_store::path::Path;
 use serde::{Deserialize, Serialize};
 use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
 
 use crate::CHUNK_BYTES;
 use crate::codec::Id;
@@ -54,6 +55,8 @@ pub struct Description {
     pub snapshot_uuid: [u8; 16],
     /// When the snapshot was taken, in seconds since 1970.
     pub created_at: u64,
+    /// Higher for each later snapshot of the volume. It orders those of one second.
+    pub snapshot_number: u64,
     /// A multiple of [`CHUNK_BYTES`].
     pub size_bytes: u64,
     /// The size of the blocks that hosts saw.
@@ -62,6 +65,8 @@ pub struct Description {
     pub geometry: Geometry,
     /// Whether the volume was encrypted.
     pub encrypted: bool,
+    /// The volume's compression.
+    pub compression: Compression,
 }
 
 /// A backup, or as much of one as has been stored.

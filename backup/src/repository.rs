@@ -283,19 +283,11 @@ impl Repository {
                 .await?;
             entries.extend(read.into_iter().flatten());
         }
-        let created_at = |entry: &Entry| {
-            entry
-                .manifest
-                .as_ref()
-                .map(|manifest| manifest.description.created_at)
+        let age = |entry: &Entry| {
+            let description = &entry.manifest.as_ref()?.description;
+            Some((description.created_at, description.snapshot_number))
         };
-        entries.sort_by_key(|entry| {
-            (
-                entry.name.volume.clone(),
-                created_at(entry),
-                entry.name.name.clone(),
-            )
-        });
+        entries.sort_by_key(|entry| (entry.name.volume.clone(), age(entry), entry.name.name.clone()));
         Ok(entries)
     }
 }

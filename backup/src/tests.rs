@@ -51,11 +51,13 @@ impl Volume {
             },
             volume_uuid: [1; 16],
             snapshot_uuid: [number as u8; 16],
-            created_at: number as u64,
+            created_at: 1,
+            snapshot_number: number as u64,
             size_bytes: CHUNKS * CHUNK_BYTES,
             block_bytes: 4096,
             geometry: Geometry { k: 2, m: 1 },
             encrypted: false,
+            compression: Default::default(),
         };
         repository.create(description, self, full).await
     }
@@ -144,7 +146,7 @@ async fn each_backup_reads_only_changes_and_outlives_the_others() {
     for deleted in [1, 0, 1, 0] {
         for entry in repository.list(None).await.unwrap() {
             let manifest = entry.manifest.unwrap();
-            let wanted = &volume.snapshots[manifest.description.created_at as usize];
+            let wanted = &volume.snapshots[manifest.description.snapshot_number as usize];
             assert_eq!(&volume.restore(&repository, &manifest).await.unwrap(), wanted);
         }
         let planned = repository
@@ -232,6 +234,7 @@ async fn damage_to_any_object_is_found_never_restored_and_repaired_by_a_full_bac
 }
 
 #[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "locks expire by the time of day")]
 async fn a_prune_and_a_backup_exclude_each_other_until_a_lock_expires() {
     let (_directory, location, repository) = repository(&[]).await;
     let beside = async |first, second| {
@@ -278,4 +281,52 @@ async fn a_wrong_key_or_place_is_refused() {
             .iter()
             .all(|text| text.parse::<Location>().is_err())
     );
+}
+
+/// The repositories of the fixture, each with its keys.
+fn fixture() -> [(Location, Vec<ClusterKey>); 2] {
+    let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/backup-1");
+    [
+        ("plain", vec![]),
+        ("encrypted", vec![ClusterKey::from_bytes(&[7; 32])]),
+    ]
+    .map(|(name, keys)| (Location::Directory(directory.join(name)), keys))
+}
+
+fn fixture_images() -> [Image; 2] {
+    [
+        [(0, 1), (5, 2), (2050, 3)].into(),
+        [(0, 1), (6, 4), (2050, 3)].into(),
+    ]
+}
+
+async fn record_the_fixture() {
+    for (location, keys) in fixture() {
+        let repository = Repository::open_or_create(&location, &keys).await.unwrap();
+        let mut volume = Volume::default();
+        for image in fixture_images() {
+            volume.snapshots.push(image);
+            volume.back_up(&repository, false).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn repositories_of_format_1_restore() {
+    if std::env::var_os("WEFT_RECORD_FIXTURE").is_some() {
+        record_the_fixture().await;
+    }
+    for (location, keys) in fixture() {
+        let repository = Repository::open(&location, &keys).await.unwrap();
+        let mut images = Vec::new();
+        for entry in repository.list(None).await.unwrap() {
+            images.push(
+                Volume::default()
+                    .restore(&repository, &entry.manifest.unwrap())
+                    .await
+                    .unwrap(),
+            );
+        }
+        assert_eq!(images, fixture_images());
+    }
 }

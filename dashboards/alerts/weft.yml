@@ -406,6 +406,14 @@ groups:
         annotations:
           summary: "agents keep refusing peers at the {{ $labels.port }} port"
           runbook: "docs/operating/alerts.md#weftaccessdenied"
+      - alert: WeftVolumeUnverified
+        expr: "max by (subject) (weft_health_check{code=\"volume_unverified\"})"
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "volume {{ $labels.subject }} was recovered, and its scrub has not finished"
+          runbook: "docs/operating/alerts.md#weftvolumeunverified"
       - alert: WeftScrubOverdue
         expr: "max by (subject) (weft_health_check{code=\"scrub_overdue\"})"
         for: 1h

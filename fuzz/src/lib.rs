@@ -12,6 +12,7 @@
 //! `fuzz/run SECONDS` runs all of them.
 
 pub mod auth;
+pub mod backup;
 pub mod command;
 pub mod credential;
 pub mod guest;

@@ -7,8 +7,11 @@ mod common;
 use std::time::Duration;
 
 use common::{Fabric, Host, Spec, VOLUME, random_operation, seeds};
-use weft_block::BlockError;
+use weft_block::{BlockDevice as _, BlockError, Durability};
+use weft_buffer::Bytes;
+use weft_proto::compression::Compression;
 use weft_proto::id::DriveId;
+use weft_proto::units::{Lba, LbaRange};
 use weft_volume::testing::drive::Health;
 use weft_volume::testing::rng::Rng;
 use weft_volume::testing::world::InFlight;
@@ -344,4 +347,56 @@ fn a_nearly_full_pool_survives_kills() {
         });
         fabric.verify(&owner, "after a trim");
     }
+}
+
+/// These blocks make the map as large as it can be beside the data.
+#[test]
+fn a_pool_that_is_full_of_the_shortest_blocks_takes_overwrites_after_a_trim() {
+    let mut spec = Spec::new(4, 2, 6);
+    (spec.blocks, spec.metadata.reserve_mib) = (1 << 18, 4);
+    spec.settings.compression = Compression::Lz4;
+    spec.settings.log_budget_bytes = 32 << 20;
+    spec.settings.map = Default::default();
+    let fabric = Fabric::new(0, spec);
+    let block = |version: u64| Bytes::from(version.to_le_bytes().repeat(512));
+    let range = |start, count| LbaRange {
+        start: Lba(start),
+        count,
+    };
+    let owner = fabric.open();
+    let engine = owner.host.engine.clone();
+    let versions = fabric.run(&owner, async move {
+        let mut end = 0;
+        while engine
+            .write(Lba(end), &vec![block(1); 128], Durability::Cached)
+            .await
+            .is_ok()
+        {
+            end += 128;
+        }
+        assert!(end * 512 > 25 << 20, "only {end} blocks were taken");
+        let (kept, mut rng) = (end * 3 / 4, Rng::new(1));
+        engine.deallocate(vec![range(kept, end)]).await.unwrap();
+        let mut versions = vec![1; kept as usize];
+        for version in 2..end / 64 {
+            let lbas: Vec<u64> = (0..128).map(|_| rng.below(kept)).collect();
+            let writes = lbas
+                .iter()
+                .map(|lba| engine.write(Lba(*lba), &[block(version)], Durability::Cached));
+            futures_util::future::try_join_all(writes).await.unwrap();
+            lbas.iter().for_each(|lba| versions[*lba as usize] = version);
+        }
+        versions
+    });
+    fabric.crash(InFlight::Mixed);
+    let owner = fabric.open();
+    let engine = owner.host.engine.clone();
+    fabric.run(&owner, async move {
+        for (lba, version) in (0..).zip(versions) {
+            assert!(
+                engine.read(range(lba, 1)).await.unwrap() == block(version),
+                "block {lba}"
+            );
+        }
+    });
 }

@@ -23,7 +23,7 @@ fn fabric() -> Fabric {
     spec.blocks = BLOCKS;
     spec.settings.log_budget_bytes = 64 << 20;
     spec.settings.garbage_max = GarbageMax::always(0.2);
-    Fabric::new(1, spec)
+    Fabric::new(2, spec)
 }
 
 fn contents(lba: u64) -> Bytes {

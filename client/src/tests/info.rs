@@ -21,7 +21,7 @@ fn list_and_show_have_the_documented_shape() {
     let owners = Owners {
         agents: BTreeMap::from([(NodeId(2), serde_json::from_value(agent).unwrap())]),
     };
-    let health = health(json!({ "failures_to_spare": 1, "stored_bytes": 4096 }));
+    let health = health(json!({ "failures_to_spare": 1, "stored_bytes": 4096, "logical_bytes": 4096 }));
     for (heading, result) in [
         ("Node", to_json(NodeSummary::new(&map, node))),
         ("Node", to_json(NodeDetails::new(&map, node, None))),

@@ -502,6 +502,17 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'weft_health_check{instance="a", code="volume_unverified", severity="warning", subject="v1"}', values: '_ 1x61' }
+    alert_rule_test:
+      - { alertname: WeftVolumeUnverified, eval_time: 60m, exp_alerts: [] }
+      - alertname: WeftVolumeUnverified
+        eval_time: 61m
+        exp_alerts:
+          - exp_labels: { subject: v1, severity: warning }
+            exp_annotations: { summary: "volume v1 was recovered, and its scrub has not finished", runbook: "docs/operating/alerts.md#weftvolumeunverified" }
+
+  - interval: 1m
+    input_series:
       - { series: 'weft_health_check{instance="a", code="scrub_overdue", severity="warning", subject="v1"}', values: '_ 1x61' }
     alert_rule_test:
       - { alertname: WeftScrubOverdue, eval_time: 60m, exp_alerts: [] }

@@ -103,6 +103,14 @@ impl Session {
                     (snapshot, name)
                 }
                 None => {
+                    if let Some(taken) = entries
+                        .iter()
+                        .find(|entry| entry.is_complete && name.as_ref() == Some(&entry.name.name))
+                    {
+                        let message = format!("backup {} exists; give another --name", taken.name);
+                        return Err(Failure::Error(Exit::Refused, message));
+                    }
+                    #[expect(clippy::disallowed_methods, reason = "for a name, not for an interval")]
                     let time = humantime::format_rfc3339_millis(SystemTime::now())
                         .to_string()
                         .replace(['-', ':'], "");
@@ -157,7 +165,7 @@ impl Session {
         full: bool,
     ) -> Result<weft_backup::Manifest> {
         let reference = format!("{}@{snapshot}", volume.name);
-        let Some((_, snapshot)) = volume
+        let Some((id, snapshot)) = volume
             .services
             .snapshot_named(snapshot)
             .filter(|(_, found)| found.is_ready())
@@ -175,10 +183,12 @@ impl Session {
             volume_uuid: volume.uuid,
             snapshot_uuid: snapshot.uuid,
             created_at: snapshot.created_at,
+            snapshot_number: id.0,
             size_bytes: snapshot.size_bytes,
             block_bytes: volume.block_bytes,
             geometry: volume.geometry,
             encrypted: volume.services.key.is_some(),
+            compression: volume.services.compression,
         };
         let siblings = volume.services.snapshots.values();
         let source = Snapshot {

@@ -71,6 +71,7 @@ impl Session {
         );
         let mut spec = VolumeSpec::new(&partial, backup.size_bytes);
         (spec.block_bytes, spec.encrypt) = (backup.block_bytes, backup.encrypted && !no_encrypt);
+        spec.compression = Some(backup.compression).filter(|codec| !codec.is_off());
         new.apply(&mut spec);
         if spec.size_bytes < backup.size_bytes {
             return refused(format!(

@@ -1,4 +1,4 @@
-//! Compressed blocks of mixed lengths: their space, damage, rebuilds, compaction and a full pool.
+//! Compressed blocks of mixed lengths: their space, damage, rebuilds and compaction.
 
 use std::time::Duration;
 
@@ -6,7 +6,6 @@ use weft_proto::band::ChunkSize;
 use weft_proto::compression::Compression;
 
 use super::*;
-use crate::format::compressed::STORED_BYTES_MIN;
 
 const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
 
@@ -164,38 +163,4 @@ fn compaction_packs_lone_writes_and_then_rests_whatever_the_lengths() {
         );
         fixture.check_all();
     }
-}
-
-#[test]
-fn a_pool_that_is_full_of_the_shortest_blocks_takes_overwrites_after_a_trim() {
-    let mut fixture = empty(Compression::Lz4, 6, 16);
-    fixture.set_reserve(4);
-    let mut end = 0;
-    loop {
-        let fills: Vec<u64> = (0..128).map(|_| fixture.fill(1..=1)).collect();
-        match fixture.write(end, &fills) {
-            Ok(()) => end += 128,
-            Err(error) => break assert_eq!(error, BlockError::CapacityExceeded),
-        }
-    }
-    assert!(
-        end * STORED_BYTES_MIN as u64 > 25 * MIB,
-        "only {end} blocks were taken"
-    );
-    let kept = end * 2 / 3;
-    let trimmed = LbaRange {
-        start: Lba(kept),
-        count: end + 128 - kept,
-    };
-    fixture.run(fixture.engine.deallocate(vec![trimmed])).unwrap();
-    fixture.model.split_off(&kept);
-    fixture.rest();
-    for _ in 0..end / 128 {
-        let writes: BTreeMap<u64, u64> = (0..128)
-            .map(|_| (fixture.rng.below(kept), fixture.fill(1..=1)))
-            .collect();
-        fixture.write_all(&Vec::from_iter(writes));
-    }
-    fixture.fail_over();
-    fixture.check_all();
 }

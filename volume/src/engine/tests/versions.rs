@@ -97,12 +97,12 @@ impl Fixture {
     /// Then restores `headers`, which stands for running the newer release again, and checks every block.
     fn check_refused(mut self, error: &VolumeError, before: &(u64, Vec<Band>), headers: &[Header]) {
         assert!(
-            matches!(error, VolumeError::UnknownStripeVersion { version: 4, .. }),
+            matches!(error, VolumeError::UnknownStripeVersion { version: 5, .. }),
             "{error:?}"
         );
         let text = error.to_string();
         assert!(
-            text.contains("version 4") && text.contains("run the newer release again"),
+            text.contains("version 5") && text.contains("run the newer release again"),
             "{text}"
         );
         assert_eq!(self.footprint(), *before);

@@ -200,7 +200,7 @@ fn an_unknown_version_is_reported_only_if_the_tag_verifies() {
 
 #[test]
 fn an_unknown_version_left_over_from_another_band_is_not_reported() {
-    let block = example_of_future_version(4);
+    let block = example_of_future_version(5);
     let other_band = Band {
         id: BandId(9),
         ..band()
