@@ -210,7 +210,7 @@ impl ClusterState {
                 ..ScrubState::default()
             },
             salvage: Default::default(),
-            services: record.services,
+            services: record.services.recovered(),
         };
         if let Some(key) = &volume.services.key {
             self.map

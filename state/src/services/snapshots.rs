@@ -79,6 +79,8 @@ pub enum SnapshotState {
     Confirmed,
     /// It exists.
     Ready,
+    /// A recovery has found it in a root. As [`Self::Cut`], but its fate is its own: its group may have been ready for long.
+    Recovered,
 }
 
 /// A snapshot as it is asked for.
@@ -111,6 +113,14 @@ impl Services {
     pub fn snapshot_named(&self, name: &str) -> Option<(SnapshotId, &Snapshot)> {
         let found = self.snapshots.iter().find(|(_, snapshot)| snapshot.name == name);
         found.map(|(id, snapshot)| (*id, snapshot))
+    }
+
+    /// Returns them as a recovery takes them from a root.
+    pub(crate) fn recovered(mut self) -> Self {
+        for snapshot in self.snapshots.values_mut() {
+            snapshot.state = SnapshotState::Recovered;
+        }
+        self
     }
 
     /// Returns the revert that the owner has not confirmed yet.
@@ -235,7 +245,7 @@ impl ClusterState {
         let Some(own) = own.filter(|own| !own.is_ready()) else {
             return Vec::new();
         };
-        if own.group.is_none() {
+        if own.group.is_none() || own.state == SnapshotState::Recovered {
             return vec![(volume, id, own.state)];
         }
         let members = self.map.snapshots();
@@ -288,6 +298,9 @@ impl ClusterState {
             .snapshot_mut(volume, id)
             .map(|snapshot| (snapshot.state, snapshot.group))
         {
+            Some((SnapshotState::Recovered, _)) => {
+                self.advance((volume, id), SnapshotState::Ready, |_| true, SnapshotState::Ready)
+            }
             Some((SnapshotState::Requested, None) | (SnapshotState::Cut, _)) => {
                 let is_confirmed = |state| state == SnapshotState::Confirmed;
                 self.advance(

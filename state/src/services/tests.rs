@@ -178,6 +178,32 @@ fn a_group_is_given_up_as_a_whole() {
 }
 
 #[test]
+fn a_recovered_snapshot_neither_waits_for_its_group_nor_goes_with_it() {
+    let (epoch, snapshot) = (Epoch(1), FIRST);
+    let (_, volume, _) = serving();
+    for ending in [
+        None,
+        Some(C::AbortSnapshot {
+            volume,
+            epoch,
+            snapshot,
+        }),
+        Some(C::DeleteSnapshot { volume, snapshot }),
+    ] {
+        let (mut cluster, a, b) = serving();
+        cluster.accept(create("s", &[a, b]));
+        for volume in cluster.state.map.volumes.values_mut() {
+            volume.services = volume.services.for_root().recovered();
+        }
+        if let Some(ending) = ending {
+            cluster.accept(ending.into());
+        }
+        cluster.confirm(b);
+        assert_eq!(cluster.states(b), [SnapshotState::Ready]);
+    }
+}
+
+#[test]
 fn a_base_stays_for_its_clones_and_a_long_chain_is_flattened() {
     let (mut cluster, a, _) = serving();
     let snapshot = cluster.snapshot(a, "s");
