@@ -50,6 +50,7 @@
 pub mod batch;
 pub mod copy;
 pub mod drive;
+mod extended;
 #[cfg(feature = "testing")]
 pub mod faulty;
 pub mod huge;
@@ -63,6 +64,7 @@ pub mod stream;
 #[cfg(feature = "testing")]
 pub mod testing;
 
+pub use extended::{COPY_RANGES_MAX, EXTENDED_BYTES_MAX, Extended, Response};
 pub use io::Io;
 
 use std::rc::Rc;
@@ -178,6 +180,11 @@ pub trait BlockDevice {
 
     /// Makes every write that completed before this call durable.
     fn flush(&self) -> Io<()>;
+
+    /// Executes a command that volumes have and drives do not.
+    fn extended(&self, _command: &Extended) -> Io<Response> {
+        Io::ready(Ok(Response::Unsupported))
+    }
 }
 
 /// Why a device could not do what it was asked, in terms a host can be told.

@@ -9,7 +9,7 @@ use serde::Serialize;
 use weft_proto::grpc::admin::{AttachGuestRequest, DetachGuestRequest};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
-use weft_state::map::Node;
+use weft_state::map::{Node, Volume};
 
 use crate::cluster::cluster_id;
 use crate::owners::Owners;
@@ -77,19 +77,8 @@ impl Client {
         let host = view::guest_nqn_of(cluster_id(&map)?, volume);
         if !spec.shared {
             let own = node_at(self, &map, agent).await;
-            for (node, socket) in locate(self, &map, &volume.name).await {
-                // An unreachable node does not block the attachment: it may be dead, with its guest restarting here.
-                if let Some(socket) = socket
-                    && own != Some(node)
-                {
-                    return Err(Error::refused(format!(
-                        "node {} has a guest of volume {} at {socket}, and two guests corrupt a file system that is \
-                         not made for sharing",
-                        node.name, volume.name
-                    ))
-                    .with_hint("detach it there first, or use --shared for a cluster file system"));
-                }
-            }
+            check_no_other_guest(self, &map, volume, own).await?;
+            self.revoke_idle_adapters(&map, volume).await?;
         }
         let was_allowed = volume.allowed_hosts.contains(&host);
         if !was_allowed {
@@ -168,8 +157,31 @@ impl Client {
     }
 }
 
+/// Checks that no agent has a guest of `volume`, apart from that of `own`.
+pub(crate) async fn check_no_other_guest(
+    client: &Client,
+    map: &ClusterMap,
+    volume: &Volume,
+    own: Option<&Node>,
+) -> Result<()> {
+    for (node, socket) in locate(client, map, &volume.name).await {
+        // An unreachable node does not block the attachment: it may be dead, with its guest restarting here.
+        if let Some(socket) = socket
+            && own != Some(node)
+        {
+            return Err(Error::refused(format!(
+                "node {} has a guest of volume {} at {socket}, and two guests corrupt a file system that is \
+                 not made for sharing",
+                node.name, volume.name
+            ))
+            .with_hint("detach it there first, or use --shared for a cluster file system"));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the node whose agent is at `address`, which may be another name or address than the one it advertises.
-async fn node_at<'a>(client: &Client, map: &'a ClusterMap, address: &str) -> Option<&'a Node> {
+pub(crate) async fn node_at<'a>(client: &Client, map: &'a ClusterMap, address: &str) -> Option<&'a Node> {
     if let Some(node) = map.nodes.values().find(|node| node.control_address == address) {
         return Some(node);
     }

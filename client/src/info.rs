@@ -6,7 +6,7 @@
 use serde::Serialize;
 use weft_metadata::Status;
 use weft_proto::band::{DriveClass, Geometry};
-use weft_proto::id::{DriveId, DriveUuid, NodeId, PoolId, VolumeId};
+use weft_proto::id::{DriveId, DriveUuid, HostId, NodeId, PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
 use weft_state::health::ClusterHealth;
@@ -243,6 +243,22 @@ pub struct VolumeInfo {
     pub compression: weft_proto::compression::Compression,
     /// Its limits and its weight.
     pub qos: weft_state::services::Qos,
+    /// The type of the NVMe reservation that is held.
+    pub reservation: Option<&'static str>,
+    /// The hosts that have registered for reservations.
+    pub registrants: Vec<RegistrantInfo>,
+}
+
+/// A host that has registered for the reservations of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct RegistrantInfo {
+    /// Its Host Identifier.
+    pub hostid: HostId,
+    /// Its reservation key, in hexadecimal.
+    pub key: String,
+    /// Whether it holds the reservation.
+    pub holder: bool,
 }
 
 impl VolumeInfo {
@@ -250,6 +266,12 @@ impl VolumeInfo {
         let status = health.volumes.get(&volume.id);
         let owner = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node));
         let connections = owners.connections(map, volume);
+        let table = &volume.services.reservations.table;
+        let registrant = |(hostid, key): (&HostId, &u64)| RegistrantInfo {
+            hostid: *hostid,
+            key: format!("{key:#x}"),
+            holder: table.is_holder(*hostid),
+        };
         Self {
             id: volume.id,
             name: volume.name.clone(),
@@ -271,6 +293,8 @@ impl VolumeInfo {
             encrypted: volume.services.key.is_some(),
             compression: volume.services.compression,
             qos: volume.services.qos,
+            reservation: table.held().map(|held| held.rtype.name()),
+            registrants: table.registrants().iter().map(registrant).collect(),
             logical_bytes: status.and_then(|status| status.logical_bytes),
             stored_bytes: status.and_then(|status| status.stored_bytes),
             allocated_bytes: owners.report(volume).allocated_bytes,

@@ -23,6 +23,7 @@
 //! `host`, `guest` and `upgrade`. So has each part of self-healing, and each data service. Operations that start background work return at
 //! once; another operation reads its progress, for the caller to poll. All share `client` (calls to the metadata service) and `agent` (calls to one agent).
 
+mod adapter;
 mod agent;
 mod below_level;
 mod client;
@@ -43,6 +44,7 @@ mod health;
 mod host;
 mod info;
 mod keys;
+pub mod libvirt;
 mod maintenance;
 mod node;
 mod out;
@@ -68,6 +70,7 @@ pub mod validate;
 pub mod view;
 mod volume;
 
+pub use adapter::{AdapterAccess, AdapterSpec};
 pub use agent::{AgentState, DriveConnection, IN_NO_CLUSTER, OwnedVolume};
 pub use client::Client;
 pub use clone::FlattenProgress;
@@ -85,7 +88,7 @@ pub use existing::EnsuredVolume;
 pub use guest::{GuestAttachment, GuestSpec};
 pub use health::{ACCESS_DENIED, AgentHealth, HealthReport, NO_AGENT, NoLeader};
 pub use host::{ConnectedHost, Detachment, HostAccess, HostAttachment, connect_lines, secret_variable};
-pub use info::{DriveInfo, ExternalInfo, NodeInfo, PoolInfo, VolumeInfo};
+pub use info::{DriveInfo, ExternalInfo, NodeInfo, PoolInfo, RegistrantInfo, VolumeInfo};
 pub use keys::{KeyStatus, NodeKeys};
 pub use maintenance::{MAINTENANCE_MAX, Maintenance, StopVerdict};
 pub use node::{NodeDetails, NodeSummary, Removed};

@@ -1,6 +1,6 @@
-//! QEMU (10.1 or later) options and QMP commands for volumes that are attached with vfio-user. Needs no cluster.
+//! QEMU (10.1 or later) options and QMP commands for volumes that are attached with vfio-user or vhost-user. Needs no cluster.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -10,6 +10,22 @@ use crate::{Error, Result, validate};
 /// Guest memory in MiB where the caller names none.
 pub const DEFAULT_MEMORY_MIB: u32 = 1024;
 
+/// What an operator has to know of a guest with a vfio-user drive.
+pub const MIGRATION_WARNING: &str = "do not migrate this guest: QEMU would lose the state of its vfio-user drives without a word; \
+                                     attach volumes with --vhost-user for that";
+
+/// Milliseconds between QEMU's attempts to reach an adapter that has ended.
+const RECONNECT_MS: u32 = 250;
+
+/// The socket of one of a guest's drives.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Drive {
+    /// An NVMe drive.
+    VfioUser(PathBuf),
+    /// A virtio disk.
+    VhostUser(PathBuf),
+}
+
 /// Options for QEMU's command line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
@@ -17,6 +33,8 @@ pub struct Options {
     /// Each option with its value, quoted for a shell.
     #[serde(rename = "qemu")]
     pub arguments: Vec<String>,
+    /// What the operator should know.
+    pub warnings: Vec<String>,
 }
 
 /// A QMP command that hot-plugs a drive.
@@ -26,6 +44,9 @@ pub struct HotPlug {
     /// The `device_add` command, ready to send to QEMU's monitor.
     #[serde(rename = "qmp")]
     pub command: Value,
+    /// The `chardev-add` command that has to be sent before it, for a virtio disk.
+    #[serde(rename = "qmp_before", skip_serializing_if = "Option::is_none")]
+    pub before: Option<Value>,
 }
 
 /// Returns the options for a guest with one drive for each socket, in boot order. vfio-user requires shared guest
@@ -34,7 +55,19 @@ pub struct HotPlug {
 /// # Errors
 /// `Invalid` if there is no socket, or a path is not UTF-8.
 pub fn options(sockets: &[impl AsRef<Path>], memory_mib: u32) -> Result<Options> {
-    if sockets.is_empty() {
+    let drives: Vec<Drive> = sockets
+        .iter()
+        .map(|socket| Drive::VfioUser(socket.as_ref().to_owned()))
+        .collect();
+    options_for(&drives, memory_mib)
+}
+
+/// As [`options`], for drives of both kinds.
+///
+/// # Errors
+/// `Invalid` if there is no drive, or a path is not UTF-8.
+pub fn options_for(drives: &[Drive], memory_mib: u32) -> Result<Options> {
+    if drives.is_empty() {
         return Err(Error::invalid("at least one vfio-user socket is required"));
     }
     let mut arguments = vec![
@@ -42,14 +75,43 @@ pub fn options(sockets: &[impl AsRef<Path>], memory_mib: u32) -> Result<Options>
         format!("-object memory-backend-memfd,id=weft-memory,size={memory_mib}M,share=on"),
         "-machine q35,memory-backend=weft-memory".to_owned(),
     ];
-    for (index, socket) in sockets.iter().enumerate() {
-        let mut device = device(&format!("weft{index}"), socket.as_ref())?;
+    let quoted = |text: String| format!("'{}'", text.replace('\'', r"'\''"));
+    for (index, drive) in drives.iter().enumerate() {
         // QEMU uses boot index 0 for a kernel given on its command line.
-        device["bootindex"] = (index + 1).into();
-        // QEMU accepts this device only as JSON, which is single-quoted for the shell.
-        arguments.push(format!("-device '{}'", device.to_string().replace('\'', r"'\''")));
+        let (id, boot) = (format!("weft{index}"), index + 1);
+        match drive {
+            Drive::VfioUser(socket) => {
+                // QEMU accepts this device only as JSON.
+                let mut device = device(&id, socket)?;
+                device["bootindex"] = boot.into();
+                arguments.push(format!("-device {}", quoted(device.to_string())));
+            }
+            Drive::VhostUser(socket) => {
+                let path = validate::path(socket)?.replace(',', ",,");
+                arguments.push(format!(
+                    "-chardev {}",
+                    quoted(format!(
+                        "socket,id={id}-socket,path={path},reconnect-ms={RECONNECT_MS}"
+                    ))
+                ));
+                arguments.push(format!(
+                    "-device vhost-user-blk-pci,id={id},chardev={id}-socket,bootindex={boot}"
+                ));
+            }
+        }
     }
-    Ok(Options { arguments })
+    Ok(Options {
+        arguments,
+        warnings: warnings(drives),
+    })
+}
+
+pub(crate) fn warnings(drives: &[Drive]) -> Vec<String> {
+    let has_vfio_user = drives.iter().any(|drive| matches!(drive, Drive::VfioUser(_)));
+    has_vfio_user
+        .then(|| MIGRATION_WARNING.to_owned())
+        .into_iter()
+        .collect()
 }
 
 /// Returns the command that plugs a socket's drive into the `pcie-root-port` with the ID `port`. The device is named
@@ -62,10 +124,26 @@ pub fn hot_plug(socket: &Path, port: &str) -> Result<HotPlug> {
     device["bus"] = port.into();
     Ok(HotPlug {
         command: json!({ "execute": "device_add", "arguments": device }),
+        before: None,
     })
 }
 
-fn device(id: &str, socket: &Path) -> Result<Value> {
+/// As [`hot_plug`], for a virtio disk.
+///
+/// # Errors
+/// `Invalid` if the path is not UTF-8.
+pub fn hot_plug_vhost_user(socket: &Path, port: &str) -> Result<HotPlug> {
+    let (id, chardev) = (format!("weft-{port}"), format!("weft-{port}-socket"));
+    let address = json!({ "type": "unix", "data": { "path": validate::path(socket)? } });
+    let backend = json!({ "type": "socket", "data": { "addr": address, "server": false, "reconnect-ms": RECONNECT_MS } });
+    let device = json!({ "driver": "vhost-user-blk-pci", "id": id, "chardev": chardev, "bus": port });
+    Ok(HotPlug {
+        command: json!({ "execute": "device_add", "arguments": device }),
+        before: Some(json!({ "execute": "chardev-add", "arguments": { "id": chardev, "backend": backend } })),
+    })
+}
+
+pub(crate) fn device(id: &str, socket: &Path) -> Result<Value> {
     Ok(json!({
         "driver": "vfio-user-pci",
         "id": id,
@@ -87,6 +165,17 @@ mod tests {
             "a kernel given to QEMU takes index 0"
         );
         assert!(options[4].contains(r"/run/it'\''s"), "{}", options[4]);
+    }
+
+    #[test]
+    fn a_virtio_disk_reconnects_and_only_vfio_user_is_warned_of() {
+        let disk = options_for(&[Drive::VhostUser("/run/a,b'c".into())], 512).unwrap();
+        assert_eq!(
+            disk.arguments[3],
+            r"-chardev 'socket,id=weft0-socket,path=/run/a,,b'\''c,reconnect-ms=250'"
+        );
+        assert!(disk.warnings.is_empty());
+        assert_eq!(options(&["/run/a"], 512).unwrap().warnings, [MIGRATION_WARNING]);
     }
 
     #[test]

@@ -279,6 +279,22 @@ groups:
         annotations:
           summary: "drive {{ $labels.subject }} is slow or beyond its error budget"
           runbook: "docs/operating/alerts.md#weftdriveunhealthy"
+      - alert: WeftDriveSmartWarning
+        expr: "max by (subject) (weft_health_check{code=\"drive_smart\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "drive {{ $labels.subject }} reports wear, media errors or a critical warning"
+          runbook: "docs/operating/alerts.md#weftdrivesmartwarning"
+      - alert: WeftGuestWithoutPath
+        expr: "weft_adapter_guests_without_path > 0"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "guests of the adapter {{ $labels.instance }} cannot reach their volumes"
+          runbook: "docs/operating/alerts.md#weftguestwithoutpath"
       - alert: WeftDriveLeftOver
         expr: "max by (subject) (weft_health_check{code=~\"drive_out|drive_draining|drive_drained\"})"
         for: 1d

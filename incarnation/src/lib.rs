@@ -43,6 +43,7 @@ pub mod ownership;
 pub mod published;
 pub mod reach;
 pub mod recovery;
+pub mod reservations;
 pub mod scrub;
 pub mod silenced;
 mod strays;

@@ -80,6 +80,7 @@ impl Association {
             return;
         }
         let mut ended = connection.watch_closed();
+        let is_admin = self.connections.borrow().is_empty();
         self.connections.borrow_mut().push(connection);
         let association = Rc::downgrade(self);
         tokio::task::spawn_local(async move {
@@ -87,7 +88,8 @@ impl Association {
                 Ok(reason) => reason.unwrap_or(CloseReason::PeerClosed),
                 Err(_) => CloseReason::Disconnected,
             };
-            if let Some(association) = association.upgrade() {
+            // A controller that shuts down closes its I/O queues before it reports that it has.
+            if let Some(association) = association.upgrade().filter(|own| is_admin || !own.ending.get()) {
                 association.close(reason);
             }
         });

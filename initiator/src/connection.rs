@@ -83,6 +83,18 @@ impl Connection {
         answer
     }
 
+    /// Starts a fused pair.
+    pub(crate) fn submit_pair(&self, first: Command, second: Command) -> [Answer; 2] {
+        let [(one, first_answer), (other, second_answer)] =
+            [(); 2].map(|()| reply::channel(Err(CommandError::Lost)));
+        let mut queue = self.queue.borrow_mut();
+        queue.submit_pair([(first, one), (second, other)], Instant::now());
+        deliver(&mut queue);
+        drop(queue);
+        self.wake();
+        [first_answer, second_answer]
+    }
+
     /// Ends the connection. Commands without an answer are lost.
     pub(crate) fn close(&self, reason: CloseReason) {
         let mut queue = self.queue.borrow_mut();

@@ -48,6 +48,10 @@ pub struct ControllerInfo {
     pub dataset_management: bool,
     /// Whether it takes reservations.
     pub reservations: bool,
+    /// Whether it takes fused Compare and Write.
+    pub compare_and_write: bool,
+    /// Whether it takes Copy.
+    pub copy: bool,
     /// Most in-capsule data of an I/O command, in bytes.
     pub capsule_bytes_max: u32,
     /// Most ranges of one Dataset Management.
@@ -340,11 +344,20 @@ impl Controller {
 
     /// Starts an I/O command on the next queue.
     pub(crate) fn submit_io(&self, command: Command, now: Instant) -> Answer {
+        self.next_queue().submit_at(command, now)
+    }
+
+    /// Starts a fused pair on the next queue.
+    pub(crate) fn submit_pair(&self, first: Command, second: Command) -> [Answer; 2] {
+        self.next_queue().submit_pair(first, second)
+    }
+
+    #[inline]
+    fn next_queue(&self) -> &Connection {
         let index = self.next_io.get();
         self.next_io.set((index + 1) % self.io.len().max(1));
         // A discovery controller has no I/O queue: its admin queue refuses the opcode.
-        let connection = self.io.get(index).unwrap_or(&self.admin);
-        connection.submit_at(command, now)
+        self.io.get(index).unwrap_or(&self.admin)
     }
 }
 

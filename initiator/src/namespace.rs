@@ -9,6 +9,7 @@
 //!
 //! NVM Command Set Specification 1.0, "NVM Commands".
 
+mod extended;
 mod parts;
 
 use std::cell::Cell;
@@ -18,7 +19,7 @@ use std::time::Instant;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use weft_block::batch::recent;
-use weft_block::{BlockDevice, DeviceInfo, Durability, Io};
+use weft_block::{BlockDevice, DeviceInfo, Durability, Extended, Io, Response};
 use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::nvme::command::{DSM_RANGES_MAX, DsmRange, submit};
 use weft_proto::nvme::identify::{IdentifyNamespace, rescap};
@@ -335,6 +336,10 @@ impl BlockDevice for Namespace {
             flush.await?;
             Ok(())
         })
+    }
+
+    fn extended(&self, command: &Extended) -> Io<Response> {
+        self.start_extended(command)
     }
 }
 

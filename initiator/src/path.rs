@@ -16,8 +16,10 @@ use std::time::{Duration, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::{Notify, watch};
+use weft_proto::nvme::command::LogPageId;
 use weft_proto::nvme::event::AsyncEvent;
-use weft_proto::nvme::log::AnaState;
+use weft_proto::nvme::log::{AnaState, ReservationNotification, ReservationNotificationType};
+use zerocopy::FromBytes as _;
 
 use crate::association::Events;
 use crate::controller::Controller;
@@ -113,7 +115,12 @@ struct Shared {
     look: Notify,
     /// Called after any change that may make a path usable or unusable.
     changed: Rc<dyn Fn()>,
+    /// Called for each reservation notification. Without it they are not read.
+    notified: RefCell<Option<Notified>>,
 }
+
+/// Takes a reservation notification.
+pub(crate) type Notified = Rc<dyn Fn(ReservationNotificationType)>;
 
 impl std::fmt::Debug for Path {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -145,6 +152,7 @@ impl Path {
             held: RefCell::default(),
             look: Notify::new(),
             changed,
+            notified: RefCell::default(),
         });
         let task = tokio::task::spawn_local(keep(shared.clone())).abort_handle();
         Self { shared, task }
@@ -152,6 +160,10 @@ impl Path {
 
     pub(crate) fn options(&self) -> &ConnectOptions {
         &self.shared.options
+    }
+
+    pub(crate) fn set_notified(&self, notified: Notified) {
+        self.shared.notified.replace(Some(notified));
     }
 
     /// What is connected, if anything is.
@@ -234,6 +246,23 @@ impl Shared {
     fn set_state(&self, state: PathState) {
         self.state.send_replace(state);
         (self.changed)();
+    }
+
+    /// Reads one reservation notification. The controller raises the event again if it has more.
+    async fn read_notification(&self, live: &Live) {
+        let Some(notified) = self.notified.borrow().clone() else {
+            return;
+        };
+        let bytes = size_of::<ReservationNotification>() as u32;
+        if let Ok(page) = live
+            .controller
+            .log_page(LogPageId::RESERVATION_NOTIFICATION, 0, bytes)
+            .await
+            && let Ok(page) = ReservationNotification::read_from_bytes(&page)
+            && page.nsid.get() == self.nsid
+        {
+            notified(page.notification);
+        }
     }
 
     /// Reads the access state. Answers whether it is one that stays by itself.
@@ -349,6 +378,7 @@ async fn serve(path: &Shared, live: Live, mut events: Events) -> Option<Disconne
                     }
                 }
             }
+            Some(AsyncEvent::RESERVATION_LOG) => path.read_notification(&live).await,
             Some(_) => {}
         }
     }

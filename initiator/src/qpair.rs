@@ -26,6 +26,7 @@ use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::nvme::cqe::Cqe;
 use weft_proto::nvme::sgl::SglDescriptor;
+use weft_proto::nvme::sqe::Fuse;
 use weft_proto::nvme::status::Status;
 use weft_proto::tcp::header::{MAXH2CDATA_MIN, PDA_MAX};
 use weft_proto::tcp::{
@@ -192,6 +193,27 @@ impl<T> HostQueue<T> {
         }
     }
 
+    /// Takes a fused pair. Both start at once, when two slots are free, or neither does.
+    pub fn submit_pair(&mut self, pair: [(Command, T); 2], now: Instant) {
+        if self.closed().is_some() || self.slots.len() < 2 {
+            let refused = pair.map(|(_, context)| (context, Err(CommandError::NotSent)));
+            return self.completions.extend(refused);
+        }
+        let begin_by = pair[0].0.begin_by;
+        for ((command, context), fuse) in pair.into_iter().zip([Fuse::First, Fuse::Second]) {
+            let sqe = command.sqe.with_fuse(fuse);
+            self.waiting.push_back((
+                Command {
+                    sqe,
+                    begin_by,
+                    ..command
+                },
+                context,
+            ));
+        }
+        self.start_waiting(now);
+    }
+
     /// Where received bytes are appended; then [`HostQueue::handle_received`].
     pub fn receive_buffer(&mut self) -> &mut BytesMut {
         self.framer.buffer(RECEIVE_BYTES)
@@ -304,8 +326,9 @@ impl<T> HostQueue<T> {
     }
 
     fn start_waiting(&mut self, now: Instant) {
+        let slots = |next: &(Command, T)| 1 + usize::from(next.0.sqe.fuse() == Ok(Fuse::First));
         while self.has_slot()
-            && let Some((command, context)) = self.waiting.pop_front()
+            && let Some((command, context)) = self.waiting.pop_front_if(|next| slots(next) <= self.free.len())
         {
             self.start(command, context, now);
         }

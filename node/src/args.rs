@@ -1,5 +1,6 @@
 //! The command line's definitions. Their doc comments are the help texts, and the source of `docs/operating/cli.md`.
 
+pub(crate) mod adapter;
 pub(crate) mod backup;
 mod cluster;
 mod config;
@@ -21,6 +22,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 use crate::cli::exit::Exit;
+pub(crate) use adapter::VmCommand;
 pub(crate) use cluster::{ClusterCommand, EventsArgs, SettingsArgs};
 pub(crate) use config::ConfigCommand;
 pub(crate) use drive::{DriveAddArgs, DriveCommand};
@@ -94,6 +96,9 @@ pub(crate) enum Command {
         #[arg(long, hide = true)]
         exit_with_stdin: bool,
     },
+    /// Serve volumes to this server's virtual machines, in the foreground. They keep their drives when agents restart or
+    /// fail.
+    Adapter(adapter::AdapterArgs),
     /// Check an agent's configuration file.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -178,7 +183,7 @@ pub(crate) enum Command {
     /// Show the hosts that have access to volumes, and manage their secrets.
     #[command(subcommand)]
     Host(HostCommand),
-    /// Print QEMU settings for virtual machines that use volumes as NVMe drives.
+    /// Print QEMU and libvirt settings for virtual machines that use volumes.
     #[command(subcommand)]
     Vm(VmCommand),
     /// Make the cluster secure, and manage its certificates.
@@ -214,29 +219,6 @@ pub(crate) enum Command {
     /// Fill a page map in a separate process, so that `bench` can measure its memory.
     #[command(hide = true)]
     BenchMap(BenchMapArgs),
-}
-
-/// `weft vm …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum VmCommand {
-    /// Print the options for QEMU 10.1 or later to use or boot from volumes that are attached with --vfio-user.
-    Qemu {
-        /// The vfio-user sockets, one for each volume, in boot order.
-        #[arg(required = true)]
-        paths: Vec<PathBuf>,
-        /// Guest memory in MiB.
-        #[arg(long, value_name = "MIB", default_value_t = weft_client::qemu::DEFAULT_MEMORY_MIB)]
-        memory_mib: u32,
-    },
-    /// Print the QMP command that hot-plugs a volume, attached with --vfio-user, into a running guest. The guest needs
-    /// a free port, created with `-device pcie-root-port,id=PORT,chassis=1`.
-    Qmp {
-        /// The vfio-user socket.
-        path: PathBuf,
-        /// ID of the `pcie-root-port` to plug the drive into.
-        #[arg(long)]
-        port: String,
-    },
 }
 
 /// `weft host …`
@@ -340,6 +322,8 @@ pub(crate) enum BenchStage {
     Fabric,
     /// The volume engine with 100 snapshots, with encryption, and with compression.
     Services,
+    /// A guest through `weft adapter`, beside one through the agent.
+    Adapter,
 }
 
 /// The end of `weft --help`: environment variables and exit codes.

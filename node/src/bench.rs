@@ -56,6 +56,7 @@ fn stage(stage: BenchStage) -> Stage {
         BenchStage::Idle => Stage::Idle,
         BenchStage::Fabric => Stage::Fabric,
         BenchStage::Services => Stage::Services,
+        BenchStage::Adapter => Stage::Adapter,
     }
 }
 

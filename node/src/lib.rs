@@ -2,6 +2,7 @@
 //!
 //! - [`config`], `args`: the configuration file and the command line, parsed and validated;
 //! - `agent`: the daemon of one server: drives, incarnation, ownership, presentation, control;
+//! - `adapter`: the daemon that serves guests through any agent;
 //! - `cli`: the client commands, which call [`weft_client`] and print its results;
 //! - `demo`: a cluster with failures and data verification, on one machine;
 //! - `bench`: each stage of the data path against its baseline;
@@ -10,6 +11,7 @@
 //!
 //! Architecture invariant: nothing depends on this crate but tests.
 
+mod adapter;
 mod affinity;
 mod agent;
 mod args;
@@ -48,6 +50,7 @@ pub fn main() -> ExitCode {
     let cli = Cli::parse();
     let default_filter = match cli.command {
         Command::Agent { .. } => AGENT_LOG,
+        Command::Adapter(ref args) if args.command.is_none() => "info",
         // The demo's host would warn about every path that the demo cuts on purpose.
         Command::Demo(_) => "error",
         _ => "warn",
@@ -72,6 +75,7 @@ pub fn main() -> ExitCode {
             config,
             exit_with_stdin,
         } => agent::main(&config, exit_with_stdin),
+        Command::Adapter(args) if args.command.is_none() => on_this_thread(adapter::main(args)),
         Command::BenchPeer { drives } => on_this_thread(bench::peer(drives)),
         Command::BenchMap(args) => bench::fill_map(args),
         Command::Bench(args) => bench::run(&args, cli.json),

@@ -1,6 +1,8 @@
 //! Agents on one machine: real processes, each with its own loopback address, data folder and drive files. What the
 //! demo, the cluster tests and the guest tests stand on.
 
+mod adapter;
+
 use std::cell::RefCell;
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -19,6 +21,7 @@ use weft_proto::band::DriveClass;
 use weft_security::Identity;
 
 use crate::config::{Config, DriveConfig, EncryptionConfig, EngineConfig, FabricConfig};
+pub use adapter::Adapter;
 
 /// Where an agent listens: control, NVMe/TCP, discovery, metrics.
 const PORTS: [u16; 4] = [7420, 4420, 8009, 9420];

@@ -67,7 +67,7 @@ fn render(recorder: &Recorder) -> String {
         + &snapshot.render()
 }
 
-/// Every metric that an agent can export, by name.
+/// Every metric that an agent or an adapter can export, by name.
 #[must_use]
 pub fn list() -> Vec<Metric> {
     let tables = [
@@ -78,6 +78,8 @@ pub fn list() -> Vec<Metric> {
         weft_target::metrics::METRICS,
         weft_volume::metrics::METRICS,
         crate::agent::data::network::METRICS,
+        crate::adapter::metrics::METRICS,
+        crate::agent::SMART_METRICS,
         health::METRICS,
         METRICS,
     ];
@@ -86,8 +88,22 @@ pub fn list() -> Vec<Metric> {
     metrics
 }
 
-/// Serves `/metrics`, with a description of every metric. Counters begin at 0 and not with their first event, which an
-/// alert on an increase would miss otherwise; those with labels do as soon as the labels' values are known.
+/// Gives a metric its description. Counters begin at 0 and not with their first event, which an alert on an increase would
+/// miss otherwise; those with labels do as soon as the labels' values are known.
+pub(crate) fn describe(metric: &Metric) {
+    match metric.kind {
+        Kind::Counter => {
+            metrics::describe_counter!(metric.name, metric.help);
+            if metric.labels.is_empty() {
+                metrics::counter!(metric.name).increment(0);
+            }
+        }
+        Kind::Gauge => metrics::describe_gauge!(metric.name, metric.help),
+        Kind::Histogram => metrics::describe_histogram!(metric.name, metric.help),
+    }
+}
+
+/// Serves `/metrics`, with a description of every metric.
 ///
 /// # Errors
 /// The address is not free.
@@ -103,18 +119,7 @@ pub(crate) fn serve(
         })
         .with_context(|| format!("metrics_listen = \"{listen}\": cannot listen"))?;
     let recorder = Recorder::install();
-    for metric in list() {
-        match metric.kind {
-            Kind::Counter => {
-                metrics::describe_counter!(metric.name, metric.help);
-                if metric.labels.is_empty() {
-                    metrics::counter!(metric.name).increment(0);
-                }
-            }
-            Kind::Gauge => metrics::describe_gauge!(metric.name, metric.help),
-            Kind::Histogram => metrics::describe_histogram!(metric.name, metric.help),
-        }
-    }
+    list().iter().for_each(describe);
     weft_security::denials::register();
     metrics::gauge!(BUILD_INFO, "version" => crate::VERSION).set(1);
     metrics::gauge!(MAX_LEVEL).set(weft_state::Level::MAX.0);

@@ -91,6 +91,10 @@ pub enum Bug {
     CloneForgetsZeroes,
     /// The volumes of a group take writes before all of them are cut.
     GroupDoesNotHold,
+    /// A Compare and Write lets other writes pass between its two halves.
+    CompareAndWriteIsNotAtomic,
+    /// A volume's next owner starts without its reservations.
+    TakeoverForgetsReservations,
 }
 
 impl Bug {
@@ -138,6 +142,8 @@ impl Bug {
         Self::SupersedeAcrossLayers,
         Self::CloneForgetsZeroes,
         Self::GroupDoesNotHold,
+        Self::CompareAndWriteIsNotAtomic,
+        Self::TakeoverForgetsReservations,
     ];
 }
 

@@ -29,7 +29,8 @@ impl Level {
     pub const RECOVERY: Self = Self(3);
     /// The cluster can require certificates, and hosts can have secrets.
     pub const SECURITY: Self = Self(4);
-    /// Volumes have data services: snapshots, clones, compression, encryption, limits and the trash.
+    /// Volumes have data services: snapshots, clones, compression, encryption, limits and the trash. Their owners
+    /// execute reservation commands, Compare and Write, and Copy.
     pub const SERVICES: Self = Self(5);
     /// The highest level that this release supports.
     pub const MAX: Self = Self::SERVICES;

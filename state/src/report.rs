@@ -124,6 +124,9 @@ pub struct DriveObservations {
     pub slow: BTreeSet<DriveId>,
     /// Devices of its own server that it refuses to use.
     pub left_out: Vec<LeftOutDevice>,
+    /// What the SMART data of its own server's drives warns of.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub smart_warnings: BTreeMap<DriveId, String>,
 }
 
 /// A device that an agent has opened and refuses to use.

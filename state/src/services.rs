@@ -1,4 +1,5 @@
-//! The data services of a volume: snapshots, its base if it is a clone, its key, compression, limits, and the trash. Level 5.
+//! The data services of a volume: snapshots, its base if it is a clone, its key, compression, limits, reservations,
+//! and the trash. Level 5.
 //!
 //! The state holds what was asked for, and the volume's owner carries it out and confirms it. Nothing here knows where
 //! data lies. `docs/design/snapshots.md`.
@@ -7,6 +8,7 @@ mod clones;
 mod compression;
 mod keys;
 mod qos;
+mod reservations;
 mod schedule;
 mod snapshots;
 #[cfg(test)]
@@ -19,10 +21,12 @@ use serde::{Deserialize, Serialize};
 use weft_proto::compression::Compression;
 use weft_proto::id::{Epoch, PoolId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
+use weft_proto::nvme::reservation::table::{Notice, ReservationTable};
 
 pub use clones::{Base, CHAIN_FLATTENED_ABOVE};
 pub use keys::WrappedKey;
 pub use qos::Qos;
+pub use reservations::{REGISTRANTS_MAX, Reservations};
 pub use schedule::{Schedule, format_interval};
 pub use snapshots::{
     GROUP_VOLUMES_MAX, NewSnapshot, Revert, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX, Snapshot, SnapshotState,
@@ -59,6 +63,9 @@ pub struct Services {
     pub was_compressed: bool,
     /// Its limits and its weight.
     pub qos: Qos,
+    /// What its hosts have registered and reserved.
+    #[serde(skip_serializing_if = "Reservations::is_unused")]
+    pub reservations: Reservations,
     /// It was deleted, and can be brought back.
     pub trashed: Option<Trashed>,
 }
@@ -76,6 +83,7 @@ impl Services {
     pub fn for_root(&self) -> Self {
         let mut services = self.clone();
         services.previous_cluster_key = None;
+        services.reservations.notices.clear();
         for snapshot in services.snapshots.values_mut() {
             snapshot.state = SnapshotState::Cut;
         }
@@ -175,6 +183,15 @@ pub enum ServiceCommand {
     SetPoolCompression { pool: PoolId, compression: Compression },
     /// Replaces a volume's limits and weight.
     SetQos { volume: VolumeId, qos: Qos },
+    /// The owner has applied a host's reservation command, with this result.
+    SetReservations {
+        volume: VolumeId,
+        epoch: Epoch,
+        /// One above that of the table that it was applied to.
+        serial: u64,
+        table: ReservationTable,
+        notices: Vec<Notice>,
+    },
     /// Sets for how long a pool keeps the volumes that are deleted from now on.
     SetTrashPeriod { pool: PoolId, seconds: u64 },
     /// Moves a volume to the trash, and detaches its hosts.
@@ -211,6 +228,7 @@ impl ServiceCommand {
             | Self::ConfirmRevert { volume, epoch, .. }
             | Self::Rewrap { volume, epoch, .. }
             | Self::ConfirmKey { volume, epoch, .. }
+            | Self::SetReservations { volume, epoch, .. }
             | Self::ConfirmFlatten { volume, epoch } => Acts::AsOwner(*volume, *epoch),
             Self::CreateSnapshot(new) => Acts::OnVolumes(new.volumes.keys().copied().collect()),
             Self::DeleteSnapshot { volume, .. }
@@ -238,6 +256,7 @@ impl ServiceCommand {
             | Self::ConfirmSnapshot { .. }
             | Self::ConfirmRevert { .. }
             | Self::Rewrap { .. }
+            | Self::SetReservations { .. }
             | Self::ConfirmKey { .. } => None,
             Self::CreateSnapshot(new) if new.schedule.is_some() => None,
             Self::AbortSnapshot { .. } | Self::ConfirmFlatten { .. } => Some(Sender::Cluster),
@@ -294,6 +313,13 @@ impl ClusterState {
             C::SetCompression { volume, compression } => self.set_compression(volume, compression),
             C::SetPoolCompression { pool, compression } => self.set_pool_compression(pool, compression),
             C::SetQos { volume, qos } => self.set_qos(volume, qos),
+            C::SetReservations {
+                volume,
+                serial,
+                table,
+                notices,
+                ..
+            } => self.set_reservations(volume, serial, table, notices),
             C::SetTrashPeriod { pool, seconds } => self.set_trash_period(pool, seconds),
             C::Trash { volume, at } => self.trash(volume, at),
             C::Restore { volume, name } => self.restore_from_trash(volume, name),
@@ -370,6 +396,10 @@ pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
         check(
             services.snapshots.keys().all(|id| id.0 <= services.last_snapshot),
             "reuses a snapshot's number",
+        );
+        check(
+            services.reservations.table.is_consistent(),
+            "has a reservation without a holder",
         );
         let source = services.base.and_then(|base| state.map.base(&base));
         let is_exposed =

@@ -116,6 +116,17 @@ impl Admission {
         self.limits.get()
     }
 
+    /// Returns the I/O queues that a new controller of a host may have. More than [`Limits::NARROW_IO_QUEUES`] are granted
+    /// only from the first quarter of its connections, so that a host with many volumes can still connect all of them.
+    pub(crate) fn io_queues_for(&self, hostnqn: &Nqn) -> u16 {
+        let limits = self.limits();
+        let left = (limits.host_connections_max() / 4).saturating_sub(self.hosts.connections(hostnqn));
+        let room = u16::try_from(left)
+            .unwrap_or(u16::MAX)
+            .max(Limits::NARROW_IO_QUEUES);
+        limits.host_io_queues.clamp(1, room)
+    }
+
     /// Makes room for a new connection, which takes a second at most. Returns `None` if its address has too many.
     pub(crate) async fn admit(self: &Rc<Self>, address: IpAddr) -> Option<Ticket> {
         let (address, limits) = (address.to_canonical(), self.limits());

@@ -514,7 +514,10 @@ impl Connection {
                 match answer {
                     AdminAnswer::Now(completion) => self.complete_admin(completion, request.arrived),
                     // It may wait for ever: not a command in flight for those who look at the gauge.
-                    AdminAnswer::Parked => metrics::command_dropped(),
+                    AdminAnswer::Parked => {
+                        metrics::command_dropped();
+                        self.qpair.handle_parked(request.cid());
+                    }
                     AdminAnswer::Later(completion) => {
                         let arrived = request.arrived;
                         self.running.push(Task::Other(Box::pin(async move {
@@ -550,7 +553,7 @@ impl Connection {
                 };
                 let is_pair = request.fused_first.is_some();
                 match nvm::start(request, Some(&mut self.tally)) {
-                    nvm::Execution::Finished(completion) => self.qpair.handle_completion(completion),
+                    nvm::Execution::Finished(completion) => self.complete_io(completion),
                     nvm::Execution::Running(command) => {
                         commands_started(is_pair);
                         match held {
@@ -574,9 +577,23 @@ impl Connection {
 
     fn finish_command(&mut self, finished: Finished) {
         if let Some(first) = finished.first {
-            self.qpair.handle_completion(first);
+            self.complete_io(first);
         }
-        self.qpair.handle_completion(finished.completion);
+        self.complete_io(finished.completion);
+    }
+
+    #[inline]
+    fn complete_io(&mut self, completion: Completion) {
+        if !completion.status.is_success()
+            && let Some(Queue {
+                controller,
+                qid: qid @ 1..,
+                ..
+            }) = &self.queue
+        {
+            controller.note_completion(*qid, &completion);
+        }
+        self.qpair.handle_completion(completion);
     }
 
     fn complete_admin(&mut self, completion: Completion, arrived: Instant) {
@@ -611,7 +628,7 @@ impl Connection {
         {
             while let Some(completion) = controller.poll_event() {
                 progress = true;
-                self.qpair.handle_completion(completion);
+                self.qpair.send_completion(completion);
             }
         }
         let controller = self.queue.as_ref().map(|queue| &queue.controller);

@@ -19,8 +19,9 @@ use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::fabrics::property::{
     Capabilities, Configuration, ControllerStatus, Property, ShutdownNotification,
 };
-use weft_proto::nvme::command::AdminCommand;
+use weft_proto::nvme::command::{AdminCommand, Cns};
 use weft_proto::nvme::event::AsyncEvent;
+use weft_proto::nvme::identify::IDENTIFY_BYTES;
 use weft_proto::nvme::log::ReservationNotificationType;
 use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
@@ -29,22 +30,24 @@ use crate::metrics;
 use crate::namespace::{Admitted, Association, OpenNamespace};
 use crate::outstanding::Outstanding;
 use crate::registry::{Registry, Subsystem};
-use crate::request::{Completion, Pieces, Request};
+use crate::request::{Completion, Pieces, Request, TRANSFER_BYTES_MAX};
 use crate::silence::{Heard, ReadEmpty, Silence};
 
 pub(crate) use feature::kato;
+pub(crate) use image::ControllerImage;
 
 mod event;
 mod feature;
 mod identify;
+mod image;
 mod log_page;
 
 /// Vendor and device. The numbers are given out by the PCI-SIG and Weft has none: these are not taken, and drivers
 /// find an NVMe controller by its class.
 pub(crate) const PCI_VENDOR: u16 = 0x5746;
 
-/// NVM Express 1.4: the revision whose mandatory parts are all here.
-pub(crate) const VERSION: u32 = 0x0001_0400;
+/// NVM Express 2.0.
+pub(crate) const VERSION: u32 = 0x0002_0000;
 
 /// Bound of a change of CSTS.RDY, in units of 500 ms. It changes at once; hosts want a number that is not 0.
 const READY_TIMEOUT_500MS: u8 = 15;
@@ -261,7 +264,7 @@ impl Controller {
         }
     }
 
-    fn wake_admin(&self) {
+    pub(crate) fn wake_admin(&self) {
         if let Some(Some(waker)) = self.queues.borrow().get(&0) {
             waker.wake_by_ref();
         }
@@ -384,6 +387,22 @@ impl Controller {
             Err(status) => return AdminAnswer::Now(request.complete(status)),
         };
         let answer = match command {
+            // Before the page is read, which may clear it.
+            AdminCommand::GetLogPage(page)
+                if page.bytes > request.answer_bytes_max.into()
+                    && page.bytes <= TRANSFER_BYTES_MAX.into() =>
+            {
+                Err(Status::INVALID_SGL_LENGTH.dnr())
+            }
+            AdminCommand::Identify {
+                cns: Cns::NAMESPACE,
+                nsid,
+                ..
+            } if request.answer_bytes_max as usize >= IDENTIFY_BYTES
+                && let Some(open) = self.volume(nsid) =>
+            {
+                return AdminAnswer::Later(Box::pin(identify::identify_volume(open, request.cid())));
+            }
             AdminCommand::GetLogPage(page) => self.log_page(&page),
             AdminCommand::Identify { cns, csi, nsid, .. } => self.identify(cns, csi, nsid),
             // Best effort, and there is none: a command is in a device or complete. Bit 0 says "not aborted".
@@ -410,12 +429,17 @@ impl Controller {
             }
             AdminCommand::KeepAlive => Ok(Vec::new()),
         };
-        AdminAnswer::Now(match answer {
-            Ok(data) => request
-                .complete(Status::SUCCESS)
-                .with_data(cut(data, request.answer_bytes_max)),
-            Err(status) => request.complete(status),
-        })
+        AdminAnswer::Now(with_data(request, answer))
+    }
+
+    /// Adds an I/O command that has failed to the error log.
+    #[inline]
+    pub(crate) fn note_completion(&self, sqid: u16, completion: &Completion) {
+        if !completion.status.is_success()
+            && let Some(subsystem) = &self.subsystem
+        {
+            subsystem.health.log(sqid, completion);
+        }
     }
 
     fn handle_fabrics(&self, request: &IoRequest) -> Completion {
@@ -444,8 +468,11 @@ impl Controller {
         match (property, wide) {
             (Property::CAP, true) => {
                 let mqes_z = self.registry.config().queue_entries_max - 1;
-                Ok(Capabilities::new(mqes_z, READY_TIMEOUT_500MS).0)
+                Ok(Capabilities::new(mqes_z, READY_TIMEOUT_500MS)
+                    .with_ready_timeouts()
+                    .0)
             }
+            (Property::CRTO, false) => Ok(READY_TIMEOUT_500MS.into()),
             (Property::VS, false) => Ok(u64::from(VERSION)),
             (Property::CC, false) => Ok(u64::from(self.cc.get().0)),
             (Property::CSTS, false) => Ok(u64::from(self.csts.get().0)),
@@ -492,13 +519,15 @@ impl Controller {
     }
 }
 
-/// Data for the host, not more than it takes.
-fn cut(mut data: Vec<u8>, bytes_max: u32) -> Vec<Bytes> {
-    data.truncate(bytes_max as usize);
-    if data.is_empty() {
-        Vec::new()
-    } else {
-        vec![Bytes::from(data)]
+/// Completes a command with data for the host, which has to fit its SGL.
+fn with_data(request: &IoRequest, answer: Result<Vec<u8>, Status>) -> Completion {
+    match answer {
+        Ok(data) if data.is_empty() => request.complete(Status::SUCCESS),
+        Ok(data) if data.len() > request.answer_bytes_max as usize => {
+            request.complete(Status::INVALID_SGL_LENGTH.dnr())
+        }
+        Ok(data) => request.complete(Status::SUCCESS).with_data([Bytes::from(data)]),
+        Err(status) => request.complete(status),
     }
 }
 

@@ -5,18 +5,17 @@
 //!
 //! NVM Command Set Specification 1.0; reservations in the Base Specification.
 
+mod extended;
 mod running;
 
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use smallvec::smallvec;
 use weft_block::batch::recent;
 use weft_block::{BlockError, DeviceInfo, Durability, Io};
 use weft_buffer::{Bytes, BytesMut};
-use weft_proto::nvme::command::{BlockRange, DsmRange, NvmCommand, ReservationCommand};
+use weft_proto::nvme::command::{BlockRange, DsmRange, NvmCommand};
 use weft_proto::nvme::log::AnaState;
-use weft_proto::nvme::reservation::{AcquireAction, AcquireData, RegisterData, ReleaseAction, ReleaseData};
 use weft_proto::nvme::status::Status;
 use weft_proto::units::{Lba, LbaRange};
 use zerocopy::FromBytes;
@@ -24,9 +23,9 @@ use zerocopy::FromBytes;
 use crate::controller::IoRequest;
 use crate::fused::{Entry, Kind, Pass};
 use crate::metrics::{self, Op, Tally};
-use crate::namespace::{Admitted, CommandDevice, OpenNamespace};
+use crate::namespace::{Admitted, CommandDevice};
 use crate::request::{Completion, Pieces, TRANSFER_BYTES_MAX};
-use crate::status::{of_block_error, of_reservation_error};
+use crate::status::of_block_error;
 
 pub(crate) use running::Running;
 use running::{DeviceIo, InDevice};
@@ -82,6 +81,7 @@ fn op_of(command: &Result<NvmCommand, Status>) -> Op {
         Ok(NvmCommand::WriteZeroes { .. }) => Op::WriteZeroes,
         Ok(NvmCommand::DatasetManagement { .. }) => Op::Deallocate,
         Ok(NvmCommand::Verify { .. }) => Op::Verify,
+        Ok(NvmCommand::Copy { .. }) => Op::Copy,
         Ok(NvmCommand::Reservation(_)) => Op::Reservation,
         Err(_) => Op::Other,
     }
@@ -181,9 +181,11 @@ fn status(admitted: Option<&Admitted>, arrived: Instant, error: &BlockError) -> 
 fn start_read(request: &IoRequest, range: BlockRange) -> Result<DeviceIo, Status> {
     let access = admitted(request)?;
     let info = access.open.info();
-    if transfer_bytes(range, &info)? > u64::from(request.answer_bytes_max) {
+    let bytes = transfer_bytes(range, &info)?;
+    if bytes > u64::from(request.answer_bytes_max) {
         return Err(Status::INVALID_SGL_LENGTH.dnr());
     }
+    access.open.namespace.health.reads.add(bytes);
     let mut parts = parts(range.lba_range(), &info);
     let (first, second) = (parts.next(), parts.next());
     Ok(match (first, second) {
@@ -200,9 +202,11 @@ fn start_write(request: &IoRequest, range: BlockRange, durability: Durability) -
     let data = &request.data[..];
     let access = admitted(request)?;
     let info = access.open.info();
-    if transfer_bytes(range, &info)? != total(data) {
+    let bytes = transfer_bytes(range, &info)?;
+    if bytes != total(data) {
         return Err(Status::INVALID_SGL_LENGTH.dnr());
     }
+    access.open.namespace.health.writes.add(bytes);
     let range = range.lba_range();
     match access.open.namespace.fused.enter(Kind::Shared) {
         Entry::Entered(pass) => {
@@ -322,8 +326,11 @@ async fn execute_command(request: &IoRequest, command: NvmCommand) -> Outcome {
                 Err(late) => Err(late),
             }
         }
+        NvmCommand::Copy { destination, ranges } => {
+            return extended::copy(access, destination, ranges, &gather(data)).await;
+        }
         NvmCommand::Reservation(command) => {
-            return reservation(access.open, command, &gather(data), answer_bytes_max).await;
+            return extended::reservation(access, command, &gather(data), answer_bytes_max).await;
         }
     };
     outcome.map_err(|error| status_of(access, &error))
@@ -331,6 +338,10 @@ async fn execute_command(request: &IoRequest, command: NvmCommand) -> Outcome {
 
 /// What the host is told; a command that a Preempt and Abort ended says so.
 fn status_of(access: CommandDevice<'_>, error: &BlockError) -> Status {
+    if let BlockError::Unrecovered { start } = error {
+        let namespace = &access.open.namespace;
+        namespace.health.add_media_error(namespace.nsid, *start);
+    }
     if *error == BlockError::ReservationConflict && access.is_aborted() {
         Status::ABORTED_PREEMPT
     } else {
@@ -494,7 +505,7 @@ async fn compare(access: CommandDevice<'_>, range: BlockRange, info: &DeviceInfo
     }
 }
 
-/// Compare and Write, as one step among this registry's commands.
+/// Compare and Write, as one step: at a shared volume's owner, and otherwise among this registry's commands.
 async fn execute_fused(first: IoRequest, second: IoRequest) -> Finished {
     let commands = (NvmCommand::parse(&first.sqe), NvmCommand::parse(&second.sqe));
     let (compared, written) = match commands {
@@ -527,14 +538,18 @@ async fn compare_and_write(
         Ok(both) => both,
         Err(status) => return (Err(status), not_written),
     };
-    if !comparing.open.namespace.offers_fused {
+    if !comparing.open.namespace.offers_fused && !comparing.open.is_shared_volume() {
         return (Err(Status::INVALID_FIELD.dnr()), not_written);
     }
     let info = comparing.open.info();
     match transfer_bytes(range, &info) {
-        Ok(bytes) if bytes == total(&second.data) => {}
+        Ok(bytes) if bytes == total(&first.data) && bytes == total(&second.data) => {}
         Ok(_) => return (Err(Status::INVALID_SGL_LENGTH.dnr()), not_written),
         Err(status) => return (Err(status), not_written),
+    }
+    if comparing.open.is_shared_volume() {
+        return extended::compare_and_write(writing, range.start, gather(&first.data), gather(&second.data))
+            .await;
     }
     // All other writes wait meanwhile, and what is compared may lie on drives that are away. Nothing is written yet.
     let compared = async {
@@ -586,64 +601,4 @@ fn dsm_ranges(data: &[u8], count: u16, info: &DeviceInfo) -> Result<Vec<LbaRange
         }
     }
     Ok(ranges)
-}
-
-async fn reservation(
-    open: &OpenNamespace,
-    command: ReservationCommand,
-    data: &[u8],
-    answer_bytes_max: u32,
-) -> Outcome {
-    let Some((namespace, host)) = open.reserved() else {
-        return Err(Status::INVALID_OPCODE.dnr());
-    };
-    let too_short = |_| Status::INVALID_SGL_LENGTH.dnr();
-    let done = match command {
-        ReservationCommand::Register {
-            action,
-            ignore_existing_key,
-            persist,
-        } => {
-            let (keys, _) = RegisterData::read_from_prefix(data).map_err(|_| too_short(()))?;
-            let (crkey, nrkey) = (keys.crkey.get(), keys.nrkey.get());
-            namespace
-                .register(host, action, ignore_existing_key, crkey, nrkey, persist)
-                .await
-        }
-        ReservationCommand::Acquire { action, rtype } => {
-            let (keys, _) = AcquireData::read_from_prefix(data).map_err(|_| too_short(()))?;
-            let (crkey, prkey) = (keys.crkey.get(), keys.prkey.get());
-            match action {
-                AcquireAction::Acquire => namespace.acquire(host, crkey, rtype).await,
-                AcquireAction::Preempt => namespace.preempt(host, crkey, prkey, rtype).await,
-                AcquireAction::PreemptAndAbort => {
-                    namespace.preempt_and_abort(host, crkey, prkey, rtype).await
-                }
-            }
-        }
-        ReservationCommand::Release { action, rtype } => {
-            let (keys, _) = ReleaseData::read_from_prefix(data).map_err(|_| too_short(()))?;
-            match action {
-                ReleaseAction::Release => namespace.release(host, keys.crkey.get(), rtype).await,
-                ReleaseAction::Clear => namespace.clear(host, keys.crkey.get()).await,
-            }
-        }
-        ReservationCommand::Report { bytes, extended } => {
-            // Host identifiers have 128 bits here, which the short structure cannot hold.
-            if !extended {
-                return Err(Status::HOSTID_INCONSISTENT_FORMAT.dnr());
-            }
-            let mut report = namespace.report().to_bytes();
-            let bytes = bytes.min(u64::from(answer_bytes_max));
-            report.resize(
-                usize::try_from(bytes)
-                    .unwrap_or(usize::MAX)
-                    .min(TRANSFER_BYTES_MAX as usize),
-                0,
-            );
-            return Ok(smallvec![Bytes::from(report)]);
-        }
-    };
-    done.map(|()| Pieces::new())
-        .map_err(|error| of_reservation_error(&error))
 }

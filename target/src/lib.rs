@@ -1,4 +1,4 @@
-//! NVMe controllers presented to hosts and peers over NVMe/TCP, and to guests over vfio-user.
+//! NVMe controllers presented to hosts and peers over NVMe/TCP, and to guests over vfio-user; virtio disks over vhost-user.
 //!
 //! ```text
 //!  socket ─ connection ─ qpair (no socket, no clock) ─┬─ controller (admin queue)
@@ -8,6 +8,7 @@
 //!
 //! - [`Registry`]: what is presented, to whom, in which ANA state; changed at run time by its owner;
 //! - [`serve`]: connections on a listener; [`vfio_user`]: the same controllers as PCI Express functions of guests;
+//! - [`vhost_user`]: a device as a virtio disk, for guests that migrate;
 //! - [`authenticate`]: DH-HMAC-CHAP, with secrets that the registry's owner supplies;
 //! - [`reservation`]: NVMe reservations over a device, with or without a socket;
 //! - [`qpair`]: the queue pair's state machine; [`silence`]: what the words of a host are worth that was not heard for
@@ -31,6 +32,8 @@ mod connect;
 mod connection;
 mod controller;
 mod fused;
+mod guest;
+mod health;
 mod io;
 pub mod metrics;
 mod namespace;
@@ -45,9 +48,11 @@ mod serve;
 pub mod silence;
 pub mod status;
 pub mod vfio_user;
+pub mod vhost_user;
 
 pub use admission::Limits;
-pub use namespace::{Association, DeviceFactory, NamespaceConfig, Source};
+pub use guest::files::Files;
+pub use namespace::{Association, DeviceFactory, NamespaceConfig, Profile, Source};
 pub use registry::{AllowedHosts, DiscoveryRecord, Registry, RegistryConfig, RegistryError, SubsystemConfig};
 pub use serve::serve;
 

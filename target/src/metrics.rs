@@ -76,10 +76,12 @@ pub enum Op {
     Reservation,
     /// An I/O command that was not understood.
     Other,
+    /// Copy.
+    Copy,
 }
 
 impl Op {
-    const ALL: [(Self, &'static str); 10] = [
+    const ALL: [(Self, &'static str); 11] = [
         (Self::Admin, "admin"),
         (Self::Read, "read"),
         (Self::Write, "write"),
@@ -90,6 +92,7 @@ impl Op {
         (Self::Verify, "verify"),
         (Self::Reservation, "reservation"),
         (Self::Other, "other"),
+        (Self::Copy, "copy"),
     ];
 }
 

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
+use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Extended, Io, Response};
 use weft_buffer::Bytes;
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
@@ -12,6 +12,7 @@ use weft_proto::nvme::log::AnaState;
 use weft_proto::units::{Lba, LbaRange};
 
 use crate::arrival::Arrival;
+use crate::health::Health;
 use crate::reservation::ReservedNamespace;
 use crate::reservation::namespace::{Admission, HostNamespace};
 
@@ -41,6 +42,18 @@ pub enum Source {
     /// A device made once per association, without reservations of ours: a volume, which a non-owner forwards with
     /// that host's identity. Ownership that moves is the device's own affair; it stays open.
     PerAssociation(DeviceFactory),
+}
+
+/// What the device of a [`Source::PerAssociation`] offers besides reads and writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Profile {
+    /// Nothing.
+    #[default]
+    Plain,
+    /// It is thinly provisioned and answers [`Extended::Usage`]. A write within an aligned 4 KiB is atomic.
+    Volume,
+    /// Also every other [`Extended`] command: reservations, which always persist, Compare and Write, and Copy.
+    SharedVolume,
 }
 
 /// What a namespace is.
@@ -76,6 +89,11 @@ pub(crate) struct Namespace {
     pub(crate) offers_fused: bool,
     pub(crate) fused: crate::fused::FusedGate,
     pub(crate) is_write_protected: Cell<bool>,
+    pub(crate) profile: Cell<Profile>,
+    /// The last answer to [`Extended::Usage`].
+    pub(crate) used_bytes: Cell<Option<u64>>,
+    /// Of its subsystem.
+    pub(crate) health: Rc<Health>,
 }
 
 /// A namespace as one association has it open.
@@ -126,6 +144,11 @@ impl OpenNamespace {
             Backend::Reserved(reserved) => Some(reserved.parts()),
             Backend::Plain(_) => None,
         }
+    }
+
+    /// Whether its device executes reservation commands, Compare and Write, and Copy.
+    pub(crate) fn is_shared_volume(&self) -> bool {
+        self.namespace.profile.get() == Profile::SharedVolume
     }
 
     /// Admits one command, of which the first part has just arrived.
@@ -202,6 +225,10 @@ impl BlockDevice for Closed {
     fn flush(&self) -> Io<()> {
         Io::ready(Err(BlockError::NotReady))
     }
+
+    fn extended(&self, _: &Extended) -> Io<Response> {
+        Io::ready(Err(BlockError::NotReady))
+    }
 }
 
 /// What one command may do it with.
@@ -272,6 +299,13 @@ impl CommandDevice<'_> {
         match self.access() {
             Access::Reserved(admission) => admission.deallocate(ranges),
             Access::Plain(device) => device.deallocate(ranges),
+        }
+    }
+
+    pub(crate) fn extended(&self, command: &Extended) -> Io<Response> {
+        match self.access() {
+            Access::Reserved(_) => Io::ready(Ok(Response::Unsupported)),
+            Access::Plain(device) => device.extended(command),
         }
     }
 

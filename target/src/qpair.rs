@@ -264,13 +264,26 @@ impl<T> QueuePair<T> {
 
     /// Takes the end of a command that was answered by [`Self::handle_pdu`].
     pub fn handle_completion(&mut self, completion: Completion) {
+        if self.inflight.remove(completion.cid) {
+            self.send_completion(completion);
+        }
+    }
+
+    /// A command waits for an event. SPDK uses its identifier again when it detaches, so that is free from now on.
+    pub(crate) fn handle_parked(&mut self, cid: u16) {
+        self.inflight.remove(cid);
+    }
+
+    /// Sends a completion. Callers outside use it only for a command that was parked.
+    #[inline]
+    pub(crate) fn send_completion(&mut self, completion: Completion) {
         let Completion {
             cid,
             status,
             result,
             data,
         } = completion;
-        if !self.inflight.remove(cid) || self.is_closing() {
+        if self.is_closing() {
             return;
         }
         if matches!(self.state, State::Connecting) {

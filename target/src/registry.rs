@@ -23,7 +23,8 @@ use zerocopy::IntoBytes as _;
 use crate::admission::Admission;
 use crate::authenticate::{Authenticator, Requirement};
 use crate::controller::Controller;
-use crate::namespace::{AnaGroupState, Association, Namespace, NamespaceConfig, Source};
+use crate::health::Health;
+use crate::namespace::{AnaGroupState, Association, Namespace, NamespaceConfig, Profile, Source};
 use crate::outstanding::{Outstanding, VOLUME_DROPPED_MAX};
 use crate::refusals::Refusals;
 use crate::reservation::table::Notice;
@@ -52,8 +53,12 @@ pub struct RegistryConfig {
     /// begin. For devices that send commands on to others; what this crate does itself needs none.
     pub command_quiesce: Duration,
     /// Whether fused Compare and Write is offered for [`Source::PerAssociation`] namespaces. A pair is atomic only among
-    /// the commands of this registry, so this must be off if other nodes present the same namespaces.
+    /// the commands of this registry, so this must be off if other nodes present the same namespaces. It does not concern
+    /// a [`Profile::SharedVolume`].
     pub fused_per_association: bool,
+    /// Whether a later write may overtake an earlier one in a [`Source::PerAssociation`] device, as in one that retries. A
+    /// host that comes back then waits for all that it has left behind.
+    pub devices_reorder: bool,
 }
 
 impl Default for RegistryConfig {
@@ -67,6 +72,7 @@ impl Default for RegistryConfig {
             firmware: env!("CARGO_PKG_VERSION").to_owned(),
             command_quiesce: Duration::ZERO,
             fused_per_association: true,
+            devices_reorder: false,
         }
     }
 }
@@ -195,6 +201,8 @@ pub(crate) struct Subsystem {
     ana_groups: RefCell<BTreeMap<u32, Rc<AnaGroupState>>>,
     ana_change_count: Cell<u64>,
     outstanding: RefCell<BTreeMap<(Nqn, HostId), Rc<Outstanding>>>,
+    devices_reorder: bool,
+    pub(crate) health: Rc<Health>,
 }
 
 impl Registry {
@@ -273,6 +281,8 @@ impl Registry {
             ana_groups: RefCell::default(),
             ana_change_count: Cell::new(0),
             outstanding: RefCell::default(),
+            devices_reorder: self.config.devices_reorder,
+            health: Rc::new(Health::new()),
             config,
         };
         subsystems.insert(subsystem.config.nqn.clone(), Rc::new(subsystem));
@@ -367,6 +377,9 @@ impl Registry {
             source,
             fused: Default::default(),
             is_write_protected: Cell::new(false),
+            profile: Cell::default(),
+            used_bytes: Cell::new(None),
+            health: Rc::clone(&subsystem.health),
         };
         subsystem.namespaces.borrow_mut().insert(nsid, Rc::new(namespace));
         self.namespace_event(&subsystem, nsid);
@@ -418,6 +431,31 @@ impl Registry {
             .set(true);
         self.namespace_event(&subsystem, nsid);
         Ok(())
+    }
+
+    /// Says what a namespace's device offers. Hosts that are connected may learn of it only when they connect again.
+    ///
+    /// # Errors
+    /// [`RegistryError`].
+    pub fn set_profile(&self, subnqn: &Nqn, nsid: u32, profile: Profile) -> Result<(), RegistryError> {
+        let subsystem = self.expect_subsystem(subnqn)?;
+        if self.expect_namespace(&subsystem, nsid)?.profile.replace(profile) != profile {
+            self.namespace_event(&subsystem, nsid);
+        }
+        Ok(())
+    }
+
+    /// Passes a reservation notice on to the controllers of its host.
+    pub fn notify(&self, subnqn: &Nqn, nsid: u32, notice: Notice) {
+        for controller in self
+            .subsystem(subnqn)
+            .iter()
+            .flat_map(|subsystem| self.controllers_of(subsystem))
+        {
+            if controller.association().hostid == notice.host {
+                controller.reservation_notice(nsid, notice.kind);
+            }
+        }
     }
 
     /// Sets the ANA state of the group that a namespace belongs to; hosts are told if it changes.
@@ -608,11 +646,7 @@ impl Registry {
             if !subsystem.namespaces.borrow().contains_key(&nsid) {
                 return false;
             }
-            for controller in registry.controllers_of(&subsystem) {
-                if controller.association().hostid == notice.host {
-                    controller.reservation_notice(nsid, notice.kind);
-                }
-            }
+            registry.notify(&subsystem.config.nqn, nsid, notice);
             true
         });
     }
@@ -631,6 +665,14 @@ impl Subsystem {
             .any(|namespace| matches!(namespace.source, Source::Reserved(_)))
     }
 
+    /// Whether it presents a [`Profile::SharedVolume`].
+    pub(crate) fn has_shared_volumes(&self) -> bool {
+        let namespaces = self.namespaces.borrow();
+        namespaces
+            .values()
+            .any(|namespace| namespace.profile.get() == Profile::SharedVolume)
+    }
+
     /// Whether a host may have only one association with it.
     pub(crate) fn is_single_path(&self) -> bool {
         let namespaces = self.namespaces.borrow();
@@ -642,7 +684,11 @@ impl Subsystem {
     /// How many commands of its dropped connections a host that comes back is not made to wait for. A volume takes writes in
     /// the order in which they arrive, whichever connection they came by: there they only must not become too many.
     pub(crate) fn dropped_max(&self) -> usize {
-        if self.has_drives() { 0 } else { VOLUME_DROPPED_MAX }
+        if self.has_drives() || self.devices_reorder {
+            0
+        } else {
+            VOLUME_DROPPED_MAX
+        }
     }
 
     /// What dropped connections of a host still have in a device.

@@ -17,6 +17,7 @@ pub mod engine;
 pub mod entry;
 pub mod error;
 pub mod format;
+pub mod gate;
 pub mod map;
 pub mod memory_directory;
 pub mod metrics;

@@ -20,7 +20,7 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use weft_target::vfio_user::mapping::Mapping;
 
-use crate::load::payload::BLOCK;
+use crate::load::payload::{BLOCK, noise};
 use crate::machine::CpuClock;
 use crate::measure::latency::Latencies;
 use crate::measure::pairs::{CpuPerIo, Window};
@@ -128,6 +128,10 @@ pub struct Guest {
     phase: u32,
     free: Vec<u16>,
     started: Vec<Instant>,
+    /// How long it waits for a completion.
+    timeout: Duration,
+    /// It sleeps between its looks at the queue.
+    is_patient: bool,
 }
 
 impl Guest {
@@ -143,6 +147,8 @@ impl Guest {
             phase: 1,
             free: (0..DEPTH_MAX as u16).rev().collect(),
             started: vec![now; DEPTH_MAX],
+            timeout: CONTROLLER_TIMEOUT,
+            is_patient: false,
         }
     }
 
@@ -152,6 +158,7 @@ impl Guest {
     /// The socket fails, or the controller rejects a request.
     pub fn connect(path: &Path) -> anyhow::Result<Self> {
         let memory = Memory::new()?;
+        memory.mapping.write(at::DATA, &noise(DEPTH_MAX * BLOCK));
         let mut guest = Self::on(memory.clone());
         let socket =
             UnixStream::connect(path).with_context(|| format!("cannot connect to {}", path.display()))?;
@@ -207,6 +214,16 @@ impl Guest {
         Ok(guest)
     }
 
+    /// Makes it a guest for tests, which waits up to `timeout` for a completion and does not spin.
+    #[must_use]
+    pub fn patient(self, timeout: Duration) -> Self {
+        Self {
+            timeout,
+            is_patient: true,
+            ..self
+        }
+    }
+
     /// Keeps `load.depth` commands outstanding for `window`.
     ///
     /// # Errors
@@ -231,8 +248,13 @@ impl Guest {
             outstanding -= completed;
             if completed > 0 {
                 last = now;
-            } else if now - last > CONTROLLER_TIMEOUT {
-                anyhow::bail!("{outstanding} commands did not complete within {CONTROLLER_TIMEOUT:?}");
+            } else if now - last > self.timeout {
+                anyhow::bail!(
+                    "{outstanding} commands did not complete within {:?}",
+                    self.timeout
+                );
+            } else if self.is_patient {
+                std::thread::sleep(Duration::from_millis(2));
             } else {
                 std::hint::spin_loop();
             }

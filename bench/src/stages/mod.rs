@@ -1,5 +1,6 @@
 //! One module for each stage of `weft bench`, and one for `--against`.
 
+mod adapter;
 pub(crate) mod against;
 mod cluster;
 mod drive;
@@ -42,11 +43,13 @@ pub enum Stage {
     Fabric,
     /// The volume engine with snapshots, and with encryption.
     Services,
+    /// A guest through `weft adapter`, beside one through the agent.
+    Adapter,
 }
 
 impl Stage {
     /// All stages, in the order in which they run.
-    pub(crate) const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 12] = [
         Self::Target,
         Self::VfioUser,
         Self::Drive,
@@ -55,6 +58,7 @@ impl Stage {
         Self::Erasure,
         Self::Cluster,
         Self::Fabric,
+        Self::Adapter,
         Self::Space,
         Self::Memory,
         Self::Idle,
@@ -72,6 +76,7 @@ impl Stage {
             Self::Memory => memory::run(node, plan, output),
             Self::Fabric => fabric::run(node, plan, output),
             Self::Services => services::run(node, plan, output),
+            Self::Adapter => adapter::run(node, plan, output),
             Self::Idle => idle::run(node, plan, output),
         }
     }

@@ -25,6 +25,7 @@ mod operation;
 mod port;
 mod probe;
 mod ring;
+mod smart;
 mod threads;
 mod within;
 

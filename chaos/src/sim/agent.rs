@@ -68,6 +68,7 @@ pub(super) struct Agent {
 pub(super) struct Serving {
     pub(super) owner: Owner,
     pub(super) engine: Engine,
+    pub(super) gate: weft_volume::gate::Gate,
     pub(super) lease_lost: Rc<LeaseLost>,
 }
 

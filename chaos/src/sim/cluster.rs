@@ -210,7 +210,8 @@ impl Cluster {
         NewVolume {
             name: format!("volume-{number}"),
             pool: PoolId(1),
-            size_bytes: self.plan.total_blocks() * BLOCK_BYTES as u64,
+            // The counter of `sharing` lies behind the blocks that the checker judges.
+            size_bytes: (self.plan.total_blocks() + u64::from(self.plan.shares)) * BLOCK_BYTES as u64,
             block_bytes: BLOCK_BYTES as u32,
             geometry: None,
             uuid: [number as u8; 16],

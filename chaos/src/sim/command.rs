@@ -4,10 +4,11 @@ use std::rc::Rc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
-use weft_block::{BlockDevice as _, BlockError, Durability};
+use weft_block::{BlockError, Durability, Extended, Response};
 use weft_buffer::Bytes;
-use weft_proto::id::{SnapshotId, VolumeId};
+use weft_proto::id::{HostId, SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, LbaRange};
+use weft_volume::gate::Caller;
 
 use super::agent::{Agent, Serving};
 
@@ -26,7 +27,12 @@ pub(super) enum Operation {
     Write(Bytes),
     Zeroes,
     Deallocate,
+    /// In the name of this host. It completes with one byte after a miscompare, and with the report that was asked for.
+    Extended(HostId, Box<Extended>),
 }
+
+/// The identity of every host but those that [`super::sharing`] fences.
+pub(super) const TRUSTED: HostId = HostId([0; 16]);
 
 /// A submitted command. It completes with the data of a read, and with no bytes otherwise.
 pub(super) type InFlight = LocalBoxFuture<'static, Result<Bytes, BlockError>>;
@@ -37,17 +43,18 @@ impl Agent {
         let Serving {
             owner,
             engine,
+            gate,
             lease_lost,
         } = serving;
         let (volume, range) = (command.volume, command.range);
         let (cluster, process) = (Rc::clone(&self.cluster), self.process.id);
-        let mut written = None;
+        let (mut written, device) = (None, gate.device(Caller::new(TRUSTED)));
         let io = match &command.operation {
             Operation::Read | Operation::ReadSnapshot(_) => {
                 let size_bytes = cluster.plan.total_blocks() * BLOCK_BYTES as u64;
                 let read = match command.operation {
                     Operation::ReadSnapshot(id) => engine.snapshot_device(id, size_bytes).read(range),
-                    _ => engine.read(range),
+                    _ => device.read(range),
                 };
                 let reading = async move {
                     let bytes = lease_lost.guard(read).await?;
@@ -56,12 +63,26 @@ impl Agent {
                 };
                 return reading.boxed_local();
             }
+            Operation::Extended(host, command) => {
+                let io = gate.device(Caller::new(*host)).extended(command);
+                let executing = async move {
+                    let response = lease_lost.guard(io).await?;
+                    cluster.watch.answered(volume, owner, process);
+                    Ok(match response {
+                        Response::Done => Bytes::new(),
+                        Response::Miscompare => Bytes::from_static(&[1]),
+                        Response::Reservations(status) => status.to_bytes().into(),
+                        other => panic!("no simulated host is answered with {other:?}"),
+                    })
+                };
+                return executing.boxed_local();
+            }
             Operation::Write(bytes) => {
                 written = Some(bytes.clone());
-                engine.write(range.start, std::slice::from_ref(bytes), Durability::Durable)
+                device.write(range.start, std::slice::from_ref(bytes), Durability::Durable)
             }
-            Operation::Zeroes => engine.write_zeroes(range, false, Durability::Durable),
-            Operation::Deallocate => engine.deallocate(vec![range]),
+            Operation::Zeroes => device.write_zeroes(range, false, Durability::Durable),
+            Operation::Deallocate => device.deallocate(vec![range]),
         };
         let writing = async move {
             lease_lost.guard(io).await?;

@@ -2,7 +2,7 @@
 //!
 //! # What is real
 //!
-//! - the engine (`weft-volume`): every write, read, checkpoint, compaction and recovery;
+//! - the engine (`weft-volume`): every write, read, checkpoint, compaction and recovery, and the gate in front of it;
 //! - what an incarnation does with drives and volumes (`weft-incarnation`): registrations, the lease, fences, takeover,
 //!   planned moves, deletion, grants of bands, the planner of rebuilds, drains and rebalancing, scrubs;
 //! - where a host's command goes, how long it may wait and when it is retried (`weft_incarnation::forwarding`);
@@ -28,7 +28,7 @@
 //!
 //! [`watch`] says what is checked all the time; [`run`] checks the rest at the end: that everything is served again
 //! once the faults are over, that every block can be read through several nodes, and that the history is linearizable.
-//! [`snapshots`] and [`clones`] have checks of their own.
+//! [`snapshots`], [`clones`] and [`sharing`] have checks of their own.
 //! [`recovery`] takes all metadata away before that. [`losses`] then takes drives away for good, and checks that every band becomes whole.
 
 mod agent;
@@ -53,6 +53,7 @@ mod reach;
 mod recovery;
 mod resources;
 mod route;
+mod sharing;
 mod snapshots;
 mod steps;
 mod watch;
@@ -125,6 +126,7 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
     }
     Nemesis::new(&cluster).schedule(&hosts[0]);
     snapshots::schedule(&cluster);
+    let sharing = sharing::schedule(&cluster);
     let length = cluster.plan.length + Duration::from_millis(200);
     let backup = recovery::Backup::schedule(&cluster, length);
     pass(&world, length);
@@ -156,6 +158,7 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
     }
     if failures.is_empty() {
         failures.extend(snapshots::verify(&cluster));
+        failures.extend(sharing.and_then(|sharing| sharing.verify(&cluster)));
     }
     let history = cluster.watch.take_history();
     failures.extend(snapshots::check_points(&cluster, &history));

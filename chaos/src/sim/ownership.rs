@@ -5,6 +5,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use weft_incarnation::ownership::{self, Observer, StepGuard};
+use weft_incarnation::reservations;
 use weft_incarnation::silenced::LeaseLost;
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, VolumeId};
 use weft_state::map::Owner;
@@ -12,6 +13,7 @@ use weft_volume::engine::Engine;
 use weft_volume::error::VolumeError;
 
 use super::agent::{Agent, Recovering, Serving};
+use super::client::Service;
 use super::steps::Step;
 
 /// Between two looks at whether compaction moves anything.
@@ -28,8 +30,20 @@ impl Observer for Watching {
             .cluster
             .world()
             .note(|| format!("{node} serves {volume} under {epoch}"));
+        let (device, metadata) = (
+            Rc::new(engine.clone()),
+            Rc::new(Service(Rc::clone(&agent.client))),
+        );
         let serving = Serving {
             owner,
+            gate: reservations::gate(
+                &agent.map.borrow(),
+                volume,
+                engine,
+                device,
+                metadata,
+                agent.process.env(),
+            ),
             engine: engine.clone(),
             lease_lost: Rc::default(),
         };

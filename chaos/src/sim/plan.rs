@@ -72,6 +72,8 @@ pub(super) struct Plan {
     pub(super) encrypts: bool,
     /// The compression of new volumes. The operators of snapshots change it.
     pub(super) compression: Compression,
+    /// Whether hosts count up a block of the first volume by Compare and Write, and one of them is fenced again and again.
+    pub(super) shares: bool,
 }
 
 /// Blocks that one task of a host with several paths has for itself in each volume.
@@ -154,6 +156,7 @@ impl Plan {
                 Compression::Lz4,
                 Compression::Zstd,
             ][rng.index(4)],
+            shares: rng.chance(1, 3),
         }
     }
 

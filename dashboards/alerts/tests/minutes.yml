@@ -532,3 +532,21 @@ tests:
         exp_alerts:
           - exp_labels: { subject: d1, severity: warning }
             exp_annotations: { summary: "drive d1 lacks recent writes", runbook: "docs/operating/alerts.md#weftdriveoutdated" }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="drive_smart", severity="warning", subject="d1"}', values: '_ 1x6' }
+      - { series: 'weft_adapter_guests_without_path{instance="b"}', values: '0 0 2 2 2 0' }
+    alert_rule_test:
+      - { alertname: WeftDriveSmartWarning, eval_time: 5m, exp_alerts: [] }
+      - alertname: WeftDriveSmartWarning
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { subject: d1, severity: warning }
+            exp_annotations: { summary: "drive d1 reports wear, media errors or a critical warning", runbook: "docs/operating/alerts.md#weftdrivesmartwarning" }
+      - { alertname: WeftGuestWithoutPath, eval_time: 2m, exp_alerts: [] }
+      - alertname: WeftGuestWithoutPath
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { instance: b, severity: critical }
+            exp_annotations: { summary: "guests of the adapter b cannot reach their volumes", runbook: "docs/operating/alerts.md#weftguestwithoutpath" }

@@ -124,7 +124,7 @@ impl Ownership {
                 .values()
                 .flat_map(|volume| volume.engine.slow_drives())
                 .collect(),
-            left_out: Vec::new(),
+            ..DriveObservations::default()
         };
         for (id, volume) in volumes.iter().filter(|(_, volume)| volume.is_surveyed()) {
             let volume = VolumeReport {

@@ -289,6 +289,8 @@ async fn controller_info(
         write_zeroes: optional(oncs::WRITE_ZEROES),
         dataset_management,
         reservations: optional(oncs::RESERVATIONS),
+        compare_and_write: identity.fuses.get() & 1 != 0,
+        copy: optional(oncs::COPY),
         capsule_bytes_max: capsule_bytes_max.min(TRANSFER_BYTES_MAX),
         dsm_ranges_max,
         dsm_range_blocks_max,

@@ -15,7 +15,7 @@ pub(crate) mod cluster_keys;
 mod control;
 pub(crate) mod data;
 mod drives;
-mod state_file;
+pub(crate) mod state_file;
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
@@ -25,7 +25,8 @@ use weft_metadata::service::Exclusion;
 
 use crate::config::Config;
 use control::ExitReason;
-pub(crate) use control::rescue;
+pub(crate) use control::{raise_file_limit, rescue};
+pub(crate) use drives::smart::METRICS as SMART_METRICS;
 
 /// Runs the agent until it is shut down. Returns the exit code.
 pub(crate) fn main(config: &Path, exit_with_stdin: bool) -> u8 {

@@ -63,8 +63,8 @@ pub(crate) enum VolumeCommand {
         /// Volume name.
         name: String,
     },
-    /// Attach a volume to an NVMe/TCP host and print the `nvme connect` commands, or to a virtual machine on an agent's
-    /// server and print the QEMU options.
+    /// Attach a volume to an NVMe/TCP host and print the `nvme connect` commands, or to a virtual machine and
+    /// print the QEMU options.
     Attach(AttachArgs),
     /// Detach a volume from a host or a virtual machine, and close its connections.
     Detach(AttachmentArgs),
@@ -134,7 +134,9 @@ pub(crate) struct VolumeSetArgs {
 
 /// `weft volume attach …` and `weft volume detach …`
 #[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("user").args(["host", "vfio_user"]).required(true)))]
+#[command(group(clap::ArgGroup::new("user").args(["host", "vfio_user", "vhost_user"]).required(true)))]
+#[command(group(clap::ArgGroup::new("socket").args(["vfio_user", "vhost_user"])))]
+#[command(group(clap::ArgGroup::new("adapted").args(["adapter", "vhost_user"]).multiple(true)))]
 #[command(group(clap::ArgGroup::new("guest").multiple(true)))]
 pub(crate) struct AttachmentArgs {
     /// Volume name, or with --host VOLUME@SNAPSHOT, which is read-only.
@@ -142,11 +144,22 @@ pub(crate) struct AttachmentArgs {
     /// The host's NQN (on Linux: /etc/nvme/hostnqn). White space around it is ignored.
     #[arg(long, value_name = "NQN", conflicts_with = "guest")]
     pub(crate) host: Option<String>,
-    /// Absolute path of the vfio-user socket on the agent's server, which the virtual machine connects to.
+    /// Absolute path of the socket at which the virtual machine finds the volume as an NVMe drive.
     #[arg(long, value_name = "PATH", group = "guest")]
     pub(crate) vfio_user: Option<PathBuf>,
-    /// Control address of the agent on the virtual machine's server. Default: the first address of --cluster.
-    #[arg(long, value_name = "HOST:PORT", requires = "vfio_user", group = "guest", value_parser = parse_address)]
+    /// Absolute path of the socket at which the virtual machine finds the volume as a virtio disk, with which it can be
+    /// migrated. This server's `weft adapter` serves it.
+    #[arg(long, value_name = "PATH", group = "guest")]
+    pub(crate) vhost_user: Option<PathBuf>,
+    /// Have this server's `weft adapter` serve the vfio-user socket instead of an agent. Recommended.
+    #[arg(long, requires = "socket", group = "guest")]
+    pub(crate) adapter: bool,
+    /// The adapter's control socket.
+    #[arg(long, value_name = "PATH", default_value = super::adapter::CONTROL_SOCKET, requires = "adapted")]
+    pub(crate) adapter_socket: PathBuf,
+    /// Control address of the agent on the virtual machine's server. Default: the first address of --cluster, or for an
+    /// adapter the node that has an address of this server.
+    #[arg(long, value_name = "HOST:PORT", requires = "socket", group = "guest", value_parser = parse_address)]
     pub(crate) agent: Option<String>,
 }
 
@@ -156,10 +169,13 @@ pub(crate) struct AttachArgs {
     #[command(flatten)]
     pub(crate) attachment: AttachmentArgs,
     /// Map the NVMe doorbells into the guest, which saves guests other than Linux a VM exit for each command. The agent
-    /// polls the doorbells instead, which occupies one CPU core while the guest runs.
-    #[arg(long, requires = "vfio_user", group = "guest")]
+    /// or adapter polls the doorbells instead, which occupies one CPU core while the guest runs.
+    #[arg(long, requires = "vfio_user", conflicts_with = "vhost_user", group = "guest")]
     pub(crate) map_doorbells: bool,
     /// Attach even if a guest on another server has the volume. Only for cluster file systems.
-    #[arg(long, requires = "vfio_user", group = "guest")]
+    #[arg(long, requires = "socket", group = "guest")]
     pub(crate) shared: bool,
+    /// Attach for a guest that is about to be migrated to this server. Detach the volume on the other server afterwards.
+    #[arg(long, requires = "vhost_user", conflicts_with = "vfio_user", group = "guest")]
+    pub(crate) incoming: bool,
 }

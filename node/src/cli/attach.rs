@@ -1,11 +1,15 @@
 //! The commands for hosts and guests: `weft volume attach`, `weft volume detach`, `weft host` and `weft vm`.
 
-use weft_client::{Detachment, GuestSpec, HostAttachment, Reference, parse, qemu};
+use weft_client::qemu::{self, Drive};
+use weft_client::{Detachment, GuestSpec, HostAttachment, Reference, libvirt, parse};
 use weft_proto::nqn;
 use weft_state::secrets::{Holder, SecretSet};
 
+use super::adapter::socket_of;
 use super::exit::Exit;
+use super::output::Output;
 use super::{Failure, Result, Session};
+use crate::args::adapter::DriveSockets;
 use crate::args::{AttachArgs, AttachmentArgs, HostCommand, VmCommand};
 
 /// Separates QEMU options, so that they can be pasted into a shell.
@@ -14,6 +18,13 @@ const LINE_CONTINUATION: &str = " \\\n";
 impl Session {
     pub(super) async fn attach(&self, args: AttachArgs) -> Result<()> {
         let name = &args.attachment.name;
+        if args.attachment.host.is_none() && name.contains('@') {
+            let message = "a guest cannot use a snapshot; attach a clone of it, from `weft volume clone`";
+            return Err(Failure::Error(Exit::Usage, message.to_owned()));
+        }
+        if let Some((protocol, socket)) = socket_of(&args.attachment) {
+            return self.attach_to_adapter(&args, protocol, socket).await;
+        }
         match (args.attachment.host, args.attachment.vfio_user) {
             (Some(host), _) => {
                 let host = parse::nqn(&host).map_err(usage_error)?;
@@ -32,10 +43,6 @@ impl Session {
                     )
                 });
             }
-            (None, Some(_)) if name.contains('@') => {
-                let message = "a guest cannot use a snapshot; attach a clone of it, from `weft volume clone`";
-                return Err(Failure::Error(Exit::Usage, message.to_owned()));
-            }
             (None, Some(socket)) => {
                 let mut guest = GuestSpec::new(socket);
                 guest.agent = args.attachment.agent;
@@ -49,8 +56,9 @@ impl Session {
                             attached.qemu.join(LINE_CONTINUATION)
                         )
                     });
+                print_warnings(self.output, &[qemu::MIGRATION_WARNING.to_owned()]);
             }
-            (None, None) => unreachable!("clap requires --host or --vfio-user"),
+            (None, None) => unreachable!("clap requires a host or a socket"),
         }
         Ok(())
     }
@@ -77,6 +85,9 @@ impl Session {
     }
 
     pub(super) async fn detach(&self, args: AttachmentArgs) -> Result<()> {
+        if let Some((_, socket)) = socket_of(&args) {
+            return self.detach_from_adapter(&args, socket).await;
+        }
         let name = &args.name;
         let detached = match (&args.host, &args.vfio_user) {
             (Some(host), _) => {
@@ -97,7 +108,7 @@ impl Session {
                     .detach_guest(name, socket, args.agent.as_deref())
                     .await?
             }
-            (None, None) => unreachable!("clap requires --host or --vfio-user"),
+            (None, None) => unreachable!("clap requires a host or a socket"),
         };
         self.output.one(&detached, detachment_text);
         Ok(())
@@ -116,18 +127,60 @@ impl Session {
 
     pub(super) fn vm(&self, command: VmCommand) -> Result<()> {
         match command {
-            VmCommand::Qemu { paths, memory_mib } => {
-                self.output.one(&qemu::options(&paths, memory_mib)?, |options| {
-                    format!("{}\n", options.arguments.join(LINE_CONTINUATION))
-                })
+            VmCommand::Qemu { drives, memory_mib } => {
+                let options = qemu::options_for(&drives_of(drives), memory_mib)?;
+                self.output.one(&options, |options| qemu_text(&options.arguments));
+                print_warnings(self.output, &options.warnings);
             }
-            VmCommand::Qmp { path, port } => {
-                self.output.one(&qemu::hot_plug(&path, &port)?, |plug| {
-                    format!("{}\n", plug.command)
+            VmCommand::Libvirt(drives) => {
+                let domain = libvirt::domain(&drives_of(drives))?;
+                self.output.one(&domain, |domain| domain.xml.clone());
+                print_warnings(self.output, &domain.warnings);
+            }
+            VmCommand::Qmp {
+                path,
+                port,
+                vhost_user,
+            } => {
+                let plug = if vhost_user {
+                    qemu::hot_plug_vhost_user
+                } else {
+                    qemu::hot_plug
+                };
+                self.output.one(&plug(&path, &port)?, |plug| {
+                    plug.before
+                        .iter()
+                        .chain([&plug.command])
+                        .map(|command| format!("{command}\n"))
+                        .collect()
                 });
+                if !vhost_user {
+                    print_warnings(self.output, &[qemu::MIGRATION_WARNING.to_owned()]);
+                }
             }
         }
         Ok(())
+    }
+}
+
+fn drives_of(sockets: DriveSockets) -> Vec<Drive> {
+    let virtio = sockets.vhost_user.into_iter().map(Drive::VhostUser);
+    sockets
+        .paths
+        .into_iter()
+        .map(Drive::VfioUser)
+        .chain(virtio)
+        .collect()
+}
+
+pub(super) fn qemu_text(arguments: &[String]) -> String {
+    format!("{}\n", arguments.join(LINE_CONTINUATION))
+}
+
+/// Prints to standard error, so that the result can be pasted into a command.
+pub(super) fn print_warnings(output: Output, warnings: &[String]) {
+    for warning in warnings.iter().filter(|_| !output.json) {
+        eprintln!("warning: {warning}");
     }
 }
 

@@ -3,6 +3,7 @@
 //! To add a noun, add its variant to [`Command`], a module here with an `impl Session` block, and an arm to
 //! [`Session::run`]. Then regenerate the command reference (see `reference.rs`).
 
+mod adapter;
 mod attach;
 mod backup;
 mod cluster;
@@ -143,6 +144,10 @@ impl Session {
             Command::Security(command) => self.security(command).await,
             Command::Credential(command) => self.credential(command).await,
             Command::Token(command) => self.token(command).await,
+            Command::Adapter(args) => {
+                self.adapter(args.command.expect("main runs the adapter itself"))
+                    .await
+            }
             Command::Config(command) => self.config(command),
             Command::Status => self.status().await,
             Command::Health => self.health().await,

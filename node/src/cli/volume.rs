@@ -344,11 +344,19 @@ fn details_text(details: &VolumeDetails) -> String {
             "limits",
             (info.qos != Default::default()).then(|| info.qos.to_string()),
         ),
+        ("reservation", info.reservation.map(str::to_owned)),
     ];
     rows.extend(
         used.into_iter()
             .filter_map(|(field, value)| Some(vec![field.into(), value?])),
     );
+    rows.extend(info.registrants.iter().map(|registrant| {
+        let field = if registrant.holder { "holder" } else { "registrant" };
+        vec![
+            field.into(),
+            format!("host ID {}, key {}", registrant.hostid, registrant.key),
+        ]
+    }));
     rows.extend(
         connections_text(&details.info)
             .into_iter()

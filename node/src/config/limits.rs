@@ -45,6 +45,9 @@ impl Default for LimitsConfig {
 }
 
 impl LimitsConfig {
+    /// The most I/O queues that a controller can be allowed.
+    pub(crate) const IO_QUEUES_MAX: u16 = 1024;
+
     pub(super) const KEYS: &[&str] = &[
         "host_connections",
         "host_controllers",
@@ -59,9 +62,14 @@ impl LimitsConfig {
     pub(super) fn check(&self) -> anyhow::Result<()> {
         const MOST: usize = 1 << 20;
         // A Linux host needs all queues of a controller open at once.
-        let controller = self.host_io_queues.saturating_add(1);
+        let controller = self.host_io_queues.min(Limits::NARROW_IO_QUEUES.into()) + 1;
         for (key, value, least, most) in [
-            ("host_io_queues", self.host_io_queues, 1, 16),
+            (
+                "host_io_queues",
+                self.host_io_queues,
+                1,
+                Self::IO_QUEUES_MAX.into(),
+            ),
             ("host_connections", self.host_connections, controller, MOST),
             ("host_controllers", self.host_controllers, 1, 511),
             ("host_in_flight_mib", self.host_in_flight_mib, 1, MOST),

@@ -55,7 +55,7 @@ impl Recorder {
     }
 
     /// Everything, in Prometheus' text format.
-    pub(super) fn render(&self) -> String {
+    pub(crate) fn render(&self) -> String {
         // A copy, so that the data thread never waits for the text.
         let Series {
             counters,

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod adapter;
 mod backup;
 mod bad_days;
 mod bad_input;
@@ -36,6 +37,7 @@ mod replaced;
 mod resize;
 mod salvage;
 mod security;
+mod shared_volumes;
 mod sigterm;
 mod snapshots;
 mod transfer;

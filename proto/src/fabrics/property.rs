@@ -15,6 +15,8 @@ impl Property {
     pub const CSTS: Self = Self(0x1c);
     /// NVM Subsystem Reset, 4 bytes.
     pub const NSSR: Self = Self(0x20);
+    /// Controller Ready Timeouts, 4 bytes.
+    pub const CRTO: Self = Self(0x68);
 }
 
 /// Controller Capabilities.

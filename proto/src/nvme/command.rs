@@ -56,6 +56,10 @@ impl LogPageId {
     pub const COMMANDS_SUPPORTED: Self = Self(0x05);
     /// Asymmetric Namespace Access.
     pub const ANA: Self = Self(0x0c);
+    /// Feature Identifiers Supported and Effects.
+    pub const FEATURES_SUPPORTED: Self = Self(0x12);
+    /// NVMe-MI Commands Supported and Effects.
+    pub const MANAGEMENT_SUPPORTED: Self = Self(0x13);
     /// Discovery.
     pub const DISCOVERY: Self = Self(0x70);
     /// Reservation Notification.
@@ -250,6 +254,13 @@ pub enum NvmCommand {
         /// Where.
         range: BlockRange,
     },
+    /// Copy, with source ranges of format 0.
+    Copy {
+        /// Where the first block goes.
+        destination: Lba,
+        /// Source ranges in the data, 1 to 256.
+        ranges: u16,
+    },
     /// One of the reservation commands.
     Reservation(ReservationCommand),
 }
@@ -315,6 +326,12 @@ impl NvmCommand {
                 deallocate: cdw11 & 1 << 2 != 0,
             },
             NvmOpcode::VERIFY => Self::Verify { range },
+            // Bits 11:8 are the format of the source ranges.
+            NvmOpcode::COPY if cdw12 >> 8 & 0xf != 0 => return Err(Status::INVALID_FIELD.dnr()),
+            NvmOpcode::COPY => Self::Copy {
+                destination: range.start,
+                ranges: (cdw12 & 0xff) as u16 + 1,
+            },
             _ => Self::Reservation(ReservationCommand::parse(sqe)?),
         })
     }
@@ -404,6 +421,33 @@ const _: () = assert!(size_of::<DsmRange>() == 16);
 
 /// Most ranges of one Dataset Management.
 pub const DSM_RANGES_MAX: u16 = 256;
+
+/// One source range of a Copy, in format 0.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    zerocopy::FromBytes,
+    zerocopy::IntoBytes,
+    zerocopy::Immutable,
+    zerocopy::KnownLayout,
+    zerocopy::Unaligned,
+)]
+#[repr(C)]
+pub struct CopyRange {
+    /// Reserved.
+    pub rsvd0: [u8; 8],
+    /// Starting LBA.
+    pub slba: zerocopy::little_endian::U64,
+    /// Length in logical blocks, zero-based.
+    pub nlb_z: zerocopy::little_endian::U16,
+    /// Reserved, and protection information.
+    pub rsvd18: [u8; 14],
+}
+
+const _: () = assert!(size_of::<CopyRange>() == 32);
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Asynchronous events (Base Specification, "Asynchronous Event Request command").
 
 /// What dword 0 of an Asynchronous Event Request's completion says.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct AsyncEvent(pub u32);
 
 impl AsyncEvent {

@@ -70,7 +70,7 @@ impl NumberOfQueues {
 }
 
 /// Asynchronous Event Configuration: which notices a host wants (dword 11).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct AsyncEventConfig(pub u32);
 
 impl AsyncEventConfig {

@@ -262,6 +262,8 @@ pub mod oncs {
     pub const RESERVATIONS: u16 = 1 << 5;
     /// Verify.
     pub const VERIFY: u16 = 1 << 7;
+    /// Copy.
+    pub const COPY: u16 = 1 << 8;
 }
 
 /// Bits of SGLS.
@@ -347,7 +349,7 @@ pub struct IdentifyNamespace {
     pub npda: U16,
     /// Namespace Optimal Write Size, zero-based blocks.
     pub nows: U16,
-    /// Reserved here (Copy limits).
+    /// The limits of Copy: see [`Self::set_copy_limits`].
     pub rsvd74: [u8; 18],
     /// ANA Group Identifier.
     pub anagrpid: U32,
@@ -391,6 +393,13 @@ pub mod rescap {
 }
 
 impl IdentifyNamespace {
+    /// States that a Copy takes 256 source ranges (MSRC) and `blocks` blocks, in one range (MSSRL) or in all (MCL).
+    pub fn set_copy_limits(&mut self, blocks: u16) {
+        self.rsvd74[..2].copy_from_slice(&blocks.to_le_bytes());
+        self.rsvd74[2..6].copy_from_slice(&u32::from(blocks).to_le_bytes());
+        self.rsvd74[6] = u8::MAX;
+    }
+
     /// Bytes of a logical block as formatted; `None` for a format the structure does not hold or a size
     /// outside of 512 bytes to 64 KiB.
     #[must_use]
@@ -468,16 +477,16 @@ pub mod nidt {
     pub const CSI: u8 = 4;
 }
 
-/// The Namespace Identification Descriptor list of a namespace with a UUID and the NVM command set.
+/// The Namespace Identification Descriptor list of a namespace with the NVM command set, whose UUID is also its NGUID.
 #[must_use]
 pub fn namespace_descriptors(uuid: &[u8; 16]) -> Vec<u8> {
-    let mut list = vec![0; IDENTIFY_BYTES];
-    list[0] = nidt::UUID;
-    list[1] = 16;
-    list[4..20].copy_from_slice(uuid);
-    list[20] = nidt::CSI;
-    list[21] = 1;
-    // The identifier itself is one byte: 0, the NVM command set.
+    let mut list = Vec::with_capacity(IDENTIFY_BYTES);
+    // The NVM command set is 0. It comes last, because nvme-cli 2.3 shows nothing after it.
+    for (kind, value) in [(nidt::UUID, &uuid[..]), (nidt::NGUID, uuid), (nidt::CSI, &[0])] {
+        list.extend([kind, value.len() as u8, 0, 0]);
+        list.extend(value);
+    }
+    list.resize(IDENTIFY_BYTES, 0);
     list
 }
 
@@ -534,7 +543,8 @@ mod tests {
         let list = namespace_descriptors(&uuid);
         assert_eq!(list.len(), IDENTIFY_BYTES);
         assert_eq!(&list[..4], &[3, 16, 0, 0]);
-        assert_eq!(&list[20..26], &[4, 1, 0, 0, 0, 0]);
+        assert_eq!((&list[20..24], &list[24..40]), (&[2, 16, 0, 0][..], &uuid[..]));
+        assert_eq!(&list[40..46], &[4, 1, 0, 0, 0, 0]);
         assert_eq!(uuid_of_descriptors(&list), Some(uuid));
     }
 

@@ -266,6 +266,17 @@ pub fn commands_supported(admin: &[(u8, u32)], io: &[(u8, u32)]) -> Vec<u8> {
     page
 }
 
+/// The Supported Log Pages page or the Feature Identifiers Supported and Effects page, which have the same shape: a
+/// dword for each identifier, with bit 0 set if it is supported.
+#[must_use]
+pub fn identifiers_supported(identifiers: impl IntoIterator<Item = u8>) -> Vec<u8> {
+    let mut page = vec![0; 1024];
+    for identifier in identifiers {
+        page[usize::from(identifier) * 4] = 1;
+    }
+    page
+}
+
 /// Reservation Notification page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
@@ -310,6 +321,8 @@ impl ReservationNotification {
     Immutable,
     KnownLayout,
     Unaligned,
+    serde::Serialize,
+    serde::Deserialize,
 )]
 #[repr(transparent)]
 pub struct ReservationNotificationType(pub u8);

@@ -95,4 +95,6 @@ impl NvmOpcode {
     pub const RESERVATION_ACQUIRE: Self = Self(0x11);
     /// Reservation Release.
     pub const RESERVATION_RELEASE: Self = Self(0x15);
+    /// Copy.
+    pub const COPY: Self = Self(0x19);
 }

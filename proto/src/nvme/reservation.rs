@@ -1,6 +1,8 @@
 //! Reservation data structures and codes (Base Specification, "Reservation Register / Acquire / Release /
 //! Report command").
 
+pub mod table;
+
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::mem::offset_of;
@@ -50,6 +52,19 @@ impl ReservationType {
     #[must_use]
     pub fn to_wire(self) -> u8 {
         self as u8
+    }
+
+    /// Returns its name in the specification, in lower case.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::WriteExclusive => "write exclusive",
+            Self::ExclusiveAccess => "exclusive access",
+            Self::WriteExclusiveRegistrantsOnly => "write exclusive, registrants only",
+            Self::ExclusiveAccessRegistrantsOnly => "exclusive access, registrants only",
+            Self::WriteExclusiveAllRegistrants => "write exclusive, all registrants",
+            Self::ExclusiveAccessAllRegistrants => "exclusive access, all registrants",
+        }
     }
 
     /// Whether every registrant is a holder.
@@ -102,6 +117,44 @@ pub enum ReleaseAction {
     Release,
     /// 1: releases the reservation and removes every registrant.
     Clear,
+}
+
+/// A Reservation Register, Acquire or Release with its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the fields are those of the commands and their data")]
+pub enum ReservationChange {
+    Register {
+        action: RegisterAction,
+        ignore_existing_key: bool,
+        persist: PersistChange,
+        current_key: u64,
+        new_key: u64,
+    },
+    Acquire {
+        action: AcquireAction,
+        rtype: ReservationType,
+        current_key: u64,
+        preempt_key: u64,
+    },
+    Release {
+        action: ReleaseAction,
+        rtype: Option<ReservationType>,
+        current_key: u64,
+    },
+}
+
+impl ReservationChange {
+    /// Whether it is a Preempt and Abort.
+    #[must_use]
+    pub fn aborts(self) -> bool {
+        matches!(
+            self,
+            Self::Acquire {
+                action: AcquireAction::PreemptAndAbort,
+                ..
+            }
+        )
+    }
 }
 
 /// Data of Reservation Register.

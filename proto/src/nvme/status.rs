@@ -120,6 +120,8 @@ statuses! {
     AUTHENTICATION_REQUIRED = 1, 0x91;
     /// Invalid Queue Type (fabrics).
     INVALID_QUEUE_TYPE = 1, 0x85;
+    /// Overlapping I/O Range.
+    OVERLAPPING_RANGE = 1, 0x87;
 
     /// Write Fault.
     WRITE_FAULT = 2, 0x80;
@@ -148,6 +150,9 @@ statuses! {
 
 impl Status {
     const DNR: u16 = 1 << 14;
+
+    /// Command Size Limit Exceeded, of a Copy. It shares its code with [`Self::CONNECT_RESTART_DISCOVERY`].
+    pub const SIZE_LIMIT_EXCEEDED: Self = Self::new(1, 0x83);
     const CODE_MASK: u16 = 0x07ff;
 
     /// From Status Code Type and Status Code.

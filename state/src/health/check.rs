@@ -122,6 +122,7 @@ codes! {
     DrivePathDown = "drive_path_down", "drives that some nodes cannot reach";
     DriveSlow = "drive_slow", "slow drives";
     DriveErrors = "drive_errors", "drives beyond their error budget";
+    DriveSmart = "drive_smart", "drives whose SMART data has a warning";
     DriveOut = "drive_out", "working drives that are marked out";
     DriveDraining = "drive_draining", "drives that are being drained";
     DriveDrained = "drive_drained", "drained drives, ready for removal";

@@ -62,6 +62,14 @@ pub(super) fn check(
                 format!("check the drive and its link; to replace it, run `weft drive drain {name}`");
             found.add(Code::DriveSlow, Severity::Warning, name, "", &action);
         }
+        if let Some(warning) = reports
+            .values()
+            .find_map(|report| report.drives.smart_warnings.get(&drive.id))
+        {
+            let action =
+                format!("check it with `nvme smart-log`; to replace it, run `weft drive drain {name}`");
+            found.add(Code::DriveSmart, Severity::Warning, name, warning, &action);
+        }
         let budget = map.policy.drive_error_budget;
         if budget > 0 && drive.errors > budget {
             let detail = format!("{} errors, {budget} allowed", drive.errors);

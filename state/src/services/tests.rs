@@ -533,3 +533,40 @@ fn compression_comes_from_the_pool_and_raises_its_reserve_for_good() {
     cluster.accept(C::SetCompression { volume, compression }.into());
     assert_eq!(map_reserve_mib(&cluster), 38);
 }
+
+#[test]
+fn reservations_change_in_order_and_under_the_owners_epoch() {
+    use weft_proto::id::HostId;
+    use weft_proto::nvme::log::ReservationNotificationType;
+
+    let (mut cluster, volume, _) = serving();
+    let notice = Notice {
+        host: HostId([1; 16]),
+        kind: ReservationNotificationType::RESERVATION_RELEASED,
+    };
+    let set = |epoch, serial: u64| {
+        let table = ReservationTable::restore(serial as u32, [(notice.host, serial)].into(), None).unwrap();
+        C::SetReservations {
+            volume,
+            epoch: Epoch(epoch),
+            serial,
+            table,
+            notices: vec![notice],
+        }
+    };
+    cluster.refuses(set(0, 1), "stale");
+    cluster.refuses(set(1, 2), "does not follow");
+    for serial in 1..=40 {
+        cluster.accept(set(1, serial).into());
+    }
+    assert_eq!(cluster.accept(set(1, 39).into()), Reply::Unchanged);
+    let known = &cluster.services(volume).reservations;
+    assert_eq!(
+        (
+            known.table.generation(),
+            known.notices_after(38).count(),
+            known.notices.len()
+        ),
+        (40, 2, 16)
+    );
+}

@@ -43,6 +43,10 @@ impl Subsystem {
 }
 
 impl Hosts {
+    pub(super) fn connections(&self, hostnqn: &Nqn) -> usize {
+        self.0.borrow().get(hostnqn).map_or(0, |host| host.connections)
+    }
+
     pub(super) fn check(
         &self,
         limits: &Limits,

@@ -39,12 +39,12 @@ pub struct Limits {
 }
 
 impl Default for Limits {
-    /// Enough for a host with 960 volumes and 16 I/O queues for each. The numbers are estimates.
+    /// Enough for a host with 700 volumes, however many processors it has. The numbers are estimates.
     fn default() -> Self {
         Self {
             host_connections: 16384,
             host_controllers: 32,
-            host_io_queues: 16,
+            host_io_queues: 256,
             host_bytes: 2 << 30,
             unauthenticated_connections: 16384,
             address_connections: 8192,
@@ -55,6 +55,9 @@ impl Default for Limits {
 }
 
 impl Limits {
+    /// The most I/O queues of a controller whose host has used a quarter of its connections.
+    pub const NARROW_IO_QUEUES: u16 = 16;
+
     /// The effective limits on unauthenticated connections: in all, and from one address.
     pub(super) fn unauthenticated_max(&self) -> (usize, usize) {
         let share = descriptors() / UNAUTHENTICATED_DESCRIPTOR_SHARE;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use serde::{Deserialize, Serialize};
 use weft_proto::nvme::event::AsyncEvent;
 use weft_proto::nvme::feature::AsyncEventConfig;
 use weft_proto::nvme::log::{ReservationNotification, ReservationNotificationType};
@@ -15,7 +16,7 @@ const NOTIFICATIONS_MAX: usize = 64;
 /// Most entries of a Changed Namespace List; beyond, it says "many".
 const CHANGED_MAX: usize = 1024;
 
-#[derive(Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Events {
     /// Which notices the host asked for.
     pub(super) config: AsyncEventConfig,
@@ -138,7 +139,7 @@ impl Events {
 }
 
 /// Reservation Notification Mask by namespace, part of the features.
-#[derive(Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct NotificationMasks(BTreeMap<u32, u32>);
 
 impl NotificationMasks {

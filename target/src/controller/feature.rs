@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use weft_proto::nvme::NSID_ALL;
 use weft_proto::nvme::feature::{AsyncEventConfig, FeatureId, HOST_BEHAVIOR_BYTES, NumberOfQueues};
 use weft_proto::nvme::log::ReservationNotificationType;
 use weft_proto::nvme::status::Status;
 
 use super::event::NotificationMasks;
-use super::{AdminAnswer, Controller, IoRequest, KEEP_ALIVE_GRANULARITY_100MS, Transport, cut};
+use super::{AdminAnswer, Controller, IoRequest, KEEP_ALIVE_GRANULARITY_100MS, Transport, with_data};
 use crate::request::Completion;
 
 /// What a host has set. Nothing of it survives a controller reset.
-#[derive(Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Features {
     /// Granted by Number of Queues.
     pub(super) io_queues: Option<u16>,
@@ -48,10 +49,13 @@ impl Controller {
         let serves_agents = self
             .subsystem()
             .is_some_and(|subsystem| subsystem.serves_agents());
-        if serves_agents || self.transport != Transport::Fabrics {
-            return supported;
+        match self.transport {
+            Transport::Memory { .. } => supported.min(crate::vfio_user::IO_QUEUES_MAX),
+            Transport::Fabrics if serves_agents => supported,
+            Transport::Fabrics => {
+                supported.min(self.registry.admission.io_queues_for(&self.association.hostnqn))
+            }
         }
-        supported.min(self.registry.admission.limits().host_io_queues.max(1))
     }
 
     pub(super) fn set_feature(
@@ -146,7 +150,11 @@ impl Controller {
             return AdminAnswer::Now(request.complete(Status::INVALID_NAMESPACE.dnr()));
         };
         let Some((reserved, _)) = open.reserved() else {
-            return AdminAnswer::Now(request.complete(Status::INVALID_FIELD.dnr()));
+            return AdminAnswer::Now(request.complete(match (open.is_shared_volume(), ptpl) {
+                (true, true) => Status::SUCCESS,
+                (true, false) => Status::FEATURE_NOT_CHANGEABLE.dnr(),
+                (false, _) => Status::INVALID_FIELD.dnr(),
+            }));
         };
         let reserved = reserved.clone();
         let completion = request.complete(Status::SUCCESS);
@@ -163,12 +171,23 @@ impl Controller {
 
     pub(super) fn get_feature(&self, request: &IoRequest, fid: FeatureId, sel: u8, nsid: u32) -> Completion {
         match self.feature(fid, sel, nsid) {
-            Ok((value, data)) => request
-                .complete(Status::SUCCESS)
-                .with_result(u64::from(value))
-                .with_data(cut(data, request.answer_bytes_max)),
+            Ok((value, mut data)) => {
+                // Without bit 0 (EXHID) a host asks for 64 bits of its identifier.
+                if fid == FeatureId::HOST_IDENTIFIER && request.sqe.cdw11.get() & 1 == 0 {
+                    data.truncate(8);
+                }
+                with_data(request, Ok(data)).with_result(value.into())
+            }
             Err(status) => request.complete(status),
         }
+    }
+
+    /// Returns the features that this controller has.
+    pub(super) fn features_supported(&self) -> impl Iterator<Item = u8> {
+        let nsid = self
+            .subsystem()
+            .and_then(|subsystem| subsystem.namespaces.borrow().keys().next().copied());
+        (0..=u8::MAX).filter(move |fid| self.feature(FeatureId(*fid), 0, nsid.unwrap_or(0)).is_ok())
     }
 
     /// A feature's value, and its data for those that have some.
@@ -201,8 +220,11 @@ impl Controller {
             FeatureId::RESERVATION_NOTIFICATION_MASK => features.notification_masks.mask(nsid),
             FeatureId::RESERVATION_PERSISTENCE => {
                 let open = self.namespace(nsid).ok_or(Status::INVALID_NAMESPACE.dnr())?;
-                let (reserved, _) = open.reserved().ok_or(Status::INVALID_FIELD.dnr())?;
-                u32::from(reserved.report().ptpl)
+                match open.reserved() {
+                    Some((reserved, _)) => u32::from(reserved.report().ptpl),
+                    None if open.is_shared_volume() => 1,
+                    None => return Err(Status::INVALID_FIELD.dnr()),
+                }
             }
             FeatureId::INTERRUPT_COALESCING | FeatureId::INTERRUPT_VECTOR
                 if matches!(self.transport, Transport::Memory { .. }) =>

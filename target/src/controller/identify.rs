@@ -1,5 +1,10 @@
 //! Identify: what a controller and its namespaces say of themselves.
 
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use weft_block::{EXTENDED_BYTES_MAX, Extended, Response};
+use weft_buffer::Bytes;
 use weft_proto::nvme::NSID_ALL;
 use weft_proto::nvme::command::Cns;
 use weft_proto::nvme::feature::AsyncEventConfig;
@@ -13,9 +18,10 @@ use zerocopy::{FromZeros, IntoBytes};
 
 use super::event::REQUESTS_MAX;
 use super::{Controller, KEEP_ALIVE_GRANULARITY_100MS, PCI_VENDOR, Transport, VERSION};
-use crate::namespace::OpenNamespace;
+use crate::health::ERRORS_MAX;
+use crate::namespace::{OpenNamespace, Profile};
 use crate::qpair::CAPSULE_BYTES_MAX;
-use crate::request::TRANSFER_BYTES_MAX;
+use crate::request::{Completion, TRANSFER_BYTES_MAX};
 
 /// Seconds that a change of ANA state may take (ANATT). An unplanned takeover is done within two; hosts give up on a
 /// path that stays in transition for longer.
@@ -24,7 +30,27 @@ const ANATT_SECONDS: u8 = 10;
 /// CSI of the NVM command set, the only one here.
 const CSI_NVM: u8 = 0;
 
+/// How long an Identify waits for a volume's usage. It then reports the last one, so that hosts can connect to a volume
+/// that nobody serves.
+const USAGE_WAIT: Duration = Duration::from_millis(250);
+
+/// Identify Namespace of a volume, with its present usage.
+pub(super) async fn identify_volume(open: Rc<OpenNamespace>, cid: u16) -> Completion {
+    let asked = open.admit().at(Instant::now()).extended(&Extended::Usage);
+    if let Ok(Ok(Response::UsedBytes(bytes))) = tokio::time::timeout(USAGE_WAIT, asked).await {
+        open.namespace.used_bytes.set(Some(bytes));
+    }
+    Completion::new(cid, Status::SUCCESS)
+        .with_data([Bytes::copy_from_slice(identify_namespace(&open).as_bytes())])
+}
+
 impl Controller {
+    /// Returns a namespace if it is a volume.
+    pub(super) fn volume(&self, nsid: u32) -> Option<Rc<OpenNamespace>> {
+        self.namespace(nsid)
+            .filter(|open| open.namespace.profile.get() >= Profile::Volume)
+    }
+
     pub(super) fn identify(&self, cns: Cns, csi: u8, nsid: u32) -> Result<Vec<u8>, Status> {
         let invalid_field = Status::INVALID_FIELD.dnr();
         let (cns, csi_matters) = match cns {
@@ -168,15 +194,24 @@ impl Controller {
         }
         data.nn = subsystem.config.namespaces_max.into();
         data.mnan = subsystem.config.namespaces_max.into();
-        let reservations = if subsystem.has_drives() {
+        data.elpe = (ERRORS_MAX - 1) as u8;
+        let (has_drives, has_volumes) = (subsystem.has_drives(), subsystem.has_shared_volumes());
+        let reservations = if has_drives || has_volumes {
             oncs::RESERVATIONS
         } else {
             0
         };
-        data.oncs =
-            (oncs::COMPARE | oncs::DATASET_MANAGEMENT | oncs::WRITE_ZEROES | oncs::VERIFY | reservations)
-                .into();
-        data.fuses = u16::from(config.fused_per_association || subsystem.has_drives()).into();
+        let copy = if has_volumes { oncs::COPY } else { 0 };
+        data.oncs = (oncs::COMPARE
+            | oncs::DATASET_MANAGEMENT
+            | oncs::WRITE_ZEROES
+            | oncs::VERIFY
+            | reservations
+            | copy)
+            .into();
+        // Source ranges of format 0.
+        data.cdfs = u16::from(has_volumes).into();
+        data.fuses = u16::from(config.fused_per_association || has_drives || has_volumes).into();
         // Bits 2:1 say 10b: Flush takes no NSID of all namespaces.
         data.vwc = u8::from(self.volatile_write_cache()) | 0b10 << 1;
         data
@@ -208,6 +243,22 @@ fn identify_namespace(open: &OpenNamespace) -> IdentifyNamespace {
         data.npda = blocks_z.into();
         data.nows = blocks_z.into();
     }
+    if open.namespace.profile.get() >= Profile::Volume {
+        // Thinly provisioned (THINP), with atomic units of its own (NSABP).
+        data.nsfeat |= 0b11;
+        let used = open.namespace.used_bytes.get();
+        data.nuse = used
+            .map_or(info.blocks, |bytes| {
+                (bytes / u64::from(info.block_bytes)).min(info.blocks)
+            })
+            .into();
+        let blocks_z = ((4096 / info.block_bytes).max(1) as u16 - 1).into();
+        (data.nawun, data.nawupf, data.nacwu) = (blocks_z, blocks_z, blocks_z);
+        (data.nabsn, data.nabspf) = (blocks_z, blocks_z);
+    }
+    if open.is_shared_volume() {
+        data.set_copy_limits((EXTENDED_BYTES_MAX / info.block_bytes) as u16);
+    }
     data
 }
 
@@ -222,8 +273,10 @@ fn identify_namespace_independent(open: &OpenNamespace) -> IdentifyNamespaceInde
 }
 
 fn reservation_capabilities(open: &OpenNamespace) -> u8 {
-    open.reserved().map_or(0, |(reserved, _)| {
-        let ptpl = if reserved.can_persist() { rescap::PTPL } else { 0 };
-        ptpl | rescap::ALL_TYPES | rescap::IEKEY_1_3
-    })
+    let can_persist = match open.reserved() {
+        Some((drive, _)) => drive.can_persist(),
+        None if open.is_shared_volume() => true,
+        None => return 0,
+    };
+    rescap::ALL_TYPES | rescap::IEKEY_1_3 | if can_persist { rescap::PTPL } else { 0 }
 }

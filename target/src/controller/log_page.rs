@@ -4,8 +4,8 @@ use weft_proto::nvme::command::{GetLogPage, LogPageId};
 use weft_proto::nvme::event::AsyncEvent;
 use weft_proto::nvme::identify::namespace_list;
 use weft_proto::nvme::log::{
-    AnaGroupDescriptor, AnaHeader, AnaLog, EFFECT_CONTENT_CHANGE, EFFECT_SUPPORTED, ErrorEntry, SmartLog,
-    commands_supported, firmware_slot,
+    AnaGroupDescriptor, AnaHeader, AnaLog, EFFECT_CONTENT_CHANGE, EFFECT_SUPPORTED, ErrorEntry, LIST_BYTES,
+    commands_supported, firmware_slot, identifiers_supported,
 };
 use weft_proto::nvme::opcode::{AdminOpcode, NvmOpcode};
 use weft_proto::nvme::status::Status;
@@ -14,8 +14,25 @@ use zerocopy::{FromZeros, IntoBytes};
 use super::{Controller, Transport};
 use crate::request::TRANSFER_BYTES_MAX;
 
-/// What a SMART page shows: a temperature that alarms nobody (kelvin), and all spare available.
-const TEMPERATURE_KELVIN: u16 = 310;
+/// The pages of a discovery controller, and of an I/O controller.
+const DISCOVERY_PAGES: [LogPageId; 4] = [
+    LogPageId::SUPPORTED,
+    LogPageId::ERROR,
+    LogPageId::FEATURES_SUPPORTED,
+    LogPageId::DISCOVERY,
+];
+const PAGES: [LogPageId; 10] = [
+    LogPageId::SUPPORTED,
+    LogPageId::ERROR,
+    LogPageId::SMART,
+    LogPageId::FIRMWARE_SLOT,
+    LogPageId::CHANGED_NAMESPACES,
+    LogPageId::COMMANDS_SUPPORTED,
+    LogPageId::ANA,
+    LogPageId::FEATURES_SUPPORTED,
+    LogPageId::MANAGEMENT_SUPPORTED,
+    LogPageId::RESERVATION_NOTIFICATION,
+];
 
 impl Controller {
     pub(super) fn log_page(&self, request: &GetLogPage) -> Result<Vec<u8>, Status> {
@@ -59,17 +76,17 @@ impl Controller {
                     Ok((request.offset & !1023, part.ok_or(Status::INVALID_FIELD.dnr())?))
                 }
                 LogPageId::ERROR => Ok((0, ErrorEntry::new_zeroed().as_bytes().to_vec())),
+                LogPageId::SUPPORTED => Ok((0, identifiers_supported(DISCOVERY_PAGES.map(|page| page.0)))),
+                LogPageId::FEATURES_SUPPORTED => Ok((0, identifiers_supported(self.features_supported()))),
                 _ => Err(unknown),
             };
         };
         let whole = match request.lid {
-            LogPageId::ERROR => ErrorEntry::new_zeroed().as_bytes().to_vec(),
-            LogPageId::SMART => {
-                let mut smart = SmartLog::new_zeroed();
-                smart.temperature = TEMPERATURE_KELVIN.into();
-                smart.avail_spare = 100;
-                smart.as_bytes().to_vec()
-            }
+            LogPageId::SUPPORTED => identifiers_supported(PAGES.map(|page| page.0)),
+            LogPageId::FEATURES_SUPPORTED => identifiers_supported(self.features_supported()),
+            LogPageId::MANAGEMENT_SUPPORTED => vec![0; LIST_BYTES],
+            LogPageId::ERROR => subsystem.health.error_page(),
+            LogPageId::SMART => subsystem.health.smart_page(),
             LogPageId::FIRMWARE_SLOT => {
                 let mut revision = [b' '; 8];
                 weft_proto::nvme::identify::fill_field(&mut revision, &self.registry.config().firmware, b' ');
@@ -78,7 +95,9 @@ impl Controller {
             LogPageId::CHANGED_NAMESPACES => {
                 namespace_list(self.events.borrow_mut().changed_namespaces(retain).into_iter())
             }
-            LogPageId::COMMANDS_SUPPORTED => self.effects(subsystem.has_drives()),
+            LogPageId::COMMANDS_SUPPORTED => {
+                self.effects(subsystem.has_drives(), subsystem.has_shared_volumes())
+            }
             LogPageId::ANA => {
                 let log = subsystem.ana_log(request.lsp & AnaLog::GROUPS_ONLY != 0);
                 let mut page = log.to_bytes();
@@ -98,7 +117,7 @@ impl Controller {
         Ok((0, whole))
     }
 
-    fn effects(&self, has_reservations: bool) -> Vec<u8> {
+    fn effects(&self, has_drives: bool, has_volumes: bool) -> Vec<u8> {
         const SUPPORTED: u32 = EFFECT_SUPPORTED;
         const WRITES: u32 = EFFECT_SUPPORTED | EFFECT_CONTENT_CHANGE;
         let mut admin = vec![
@@ -130,7 +149,8 @@ impl Controller {
             (NvmOpcode::DATASET_MANAGEMENT, WRITES),
             (NvmOpcode::VERIFY, SUPPORTED),
         ];
-        if has_reservations {
+        io.extend(has_volumes.then_some((NvmOpcode::COPY, WRITES)));
+        if has_drives || has_volumes {
             io.extend([
                 (NvmOpcode::RESERVATION_REGISTER, SUPPORTED),
                 (NvmOpcode::RESERVATION_REPORT, SUPPORTED),

@@ -12,6 +12,6 @@
 
 pub mod file;
 pub mod namespace;
-pub mod table;
 
 pub use namespace::{ReservationError, ReservedNamespace};
+pub use weft_proto::nvme::reservation::table;

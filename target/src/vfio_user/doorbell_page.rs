@@ -14,6 +14,8 @@ use rustix::io::Errno;
 
 use super::mapping::Mapping;
 use super::registers::{DOORBELLS_AT, DOORBELLS_BYTES, Doorbell};
+use crate::guest::files::Files;
+use crate::guest::memory::map_sealed;
 
 /// See the module.
 pub(super) struct DoorbellPage {
@@ -40,6 +42,20 @@ impl DoorbellPage {
             mapping,
             seen: vec![0; DOORBELLS_BYTES as usize / 4],
         })
+    }
+
+    /// Returns its file's position, and what was found at the last look.
+    pub(super) fn image(&self, files: &mut Files) -> Result<(usize, Vec<u32>), Errno> {
+        Ok((files.add(&self.file)?, self.seen.clone()))
+    }
+
+    pub(super) fn restore((file, seen): &(usize, Vec<u32>), files: &Files) -> Result<Self, Errno> {
+        let file = files.get(*file)?;
+        let mapping = map_sealed(&file, DOORBELLS_AT, DOORBELLS_BYTES)?;
+        let seen = (seen.len() == DOORBELLS_BYTES as usize / 4)
+            .then(|| seen.clone())
+            .ok_or(Errno::INVAL)?;
+        Ok(Self { file, mapping, seen })
     }
 
     /// The file, for a client.

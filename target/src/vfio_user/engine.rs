@@ -21,11 +21,11 @@ use weft_proto::nvme::status::Status;
 use zerocopy::FromBytes;
 
 use super::doorbell_page::DoorbellPage;
-use super::memory::{Fault, GuestMemory};
 use super::queue::{CompletionQueue, SubmissionQueue};
 use super::registers::Doorbell;
 use super::transfer::{Refusal, Segments, admin_bytes, io_bytes};
 use crate::controller::{Controller, IoRequest};
+use crate::guest::memory::{Fault, GuestMemory};
 use crate::io::{self as nvm, Finished, VERIFY_BYTES};
 use crate::metrics::{self, Op, Tally};
 use crate::request::{Completion, Pieces, Request, Transfer, direction};
@@ -34,8 +34,10 @@ use crate::running_set::RunningSet;
 mod admin;
 mod again;
 mod doorbell;
+mod image;
 
 use again::{Again, is_passing};
+pub(super) use image::EngineImage;
 
 /// Commands taken from one queue in one turn, so that other queues have theirs.
 const COMMANDS_PER_TURN: u32 = 64;
@@ -87,7 +89,7 @@ enum Taken {
 }
 
 /// Where doorbells and event indices are in guest memory.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 struct Shadow {
     doorbells: u64,
     events: u64,
@@ -96,7 +98,9 @@ struct Shadow {
 /// See the module.
 pub(super) struct Engine {
     controller: Rc<Controller>,
-    /// By QID; the admin queue is 0.
+    /// The highest QID that there can be.
+    io_queues: u16,
+    /// By QID, up to the highest that there was; the admin queue is 0.
     submission: Vec<Option<SubmissionQueue>>,
     completion: Vec<Option<CompletionQueue>>,
     shadow: Option<Shadow>,
@@ -115,17 +119,20 @@ pub(super) struct Engine {
     tally: Tally,
     /// No more commands are taken.
     stopped: bool,
+    /// None are taken for now, without the host knowing.
+    pub(super) paused: bool,
     /// Something met a fault that may pass.
     retry_at: Option<Instant>,
 }
 
 impl Engine {
     pub(super) fn new(controller: Rc<Controller>, io_queues: u16, mapped: Option<DoorbellPage>) -> Self {
-        let queues = usize::from(io_queues) + 1;
         Self {
             controller,
-            submission: (0..queues).map(|_| None).collect(),
-            completion: (0..queues).map(|_| None).collect(),
+            io_queues,
+            submission: vec![None],
+            completion: vec![None],
+            paused: false,
             shadow: None,
             mapped,
             running: RunningSet::new(),
@@ -137,6 +144,13 @@ impl Engine {
             stopped: true,
             retry_at: None,
         }
+    }
+
+    /// Makes room for the queues of `qid`.
+    fn reach(&mut self, qid: usize) {
+        let queues = self.submission.len().max(qid + 1);
+        self.submission.resize_with(queues, || None);
+        self.completion.resize_with(queues, || None);
     }
 
     /// Begins a life with its admin queues.
@@ -252,7 +266,7 @@ impl Engine {
         let mut taken = 0;
         // The admin queue's commands hold no data, and are what a host asks when the others take long.
         while taken < COMMANDS_PER_TURN
-            && !self.stopped
+            && !(self.stopped || self.paused)
             && (sqid == 0 || self.executing_bytes <= EXECUTING_BYTES_MAX)
         {
             let Some(queue) = &self.submission[usize::from(sqid)] else {
@@ -442,7 +456,7 @@ impl Engine {
                 nvm::Execution::Finished(completion) => completion.into(),
                 nvm::Execution::Running(running) => running.await,
             };
-            let finished = if is_passing(&finished.completion) {
+            let finished = if again::is_repeated(&finished) {
                 Box::pin(again.until_served(finished)).await
             } else {
                 finished
@@ -561,7 +575,11 @@ impl Engine {
         let Completion {
             cid, status, result, ..
         } = *completion;
-        target.post(memory, sqid, sqhd, cid, status, result)
+        target.post(memory, sqid, sqhd, cid, status, result)?;
+        if sqid > 0 {
+            self.controller.note_completion(sqid, completion);
+        }
+        Ok(())
     }
 
     fn running_on(&mut self, sqid: u16, change: isize) {

@@ -7,6 +7,8 @@
 //! dropped, and the controller gets ready again only when none is left: otherwise an old write could land on top of a
 //! new one. The same goes for what a former connection to a drive left behind; a volume orders its commands itself.
 
+mod image;
+
 use std::future::pending;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -23,12 +25,13 @@ use weft_proto::nvme::event::AsyncEvent;
 use super::doorbell_page::DoorbellPage;
 use super::engine::Engine;
 use super::interrupt::Interrupts;
-use super::memory::GuestMemory;
 use super::pci::Config;
 use super::queue::{CompletionQueue, SubmissionQueue};
 use super::registers::{BAR0_BYTES, DOORBELLS_AT, Doorbell, MSIX_PENDING_AT, MSIX_TABLE_AT, at};
 use crate::controller::{Controller, VERSION};
+use crate::guest::memory::GuestMemory;
 use crate::metrics;
+pub(super) use image::FunctionImage;
 
 /// Most entries of a queue. As many as hosts ask for.
 pub(super) const QUEUE_ENTRIES_MAX: u32 = 1024;
@@ -38,7 +41,7 @@ pub(super) const QUEUE_ENTRIES_MAX: u32 = 1024;
 const READY_TIMEOUT_500MS: u8 = 255;
 
 /// Everything that a reset of the controller throws away.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Registers {
     cc: Configuration,
     /// Interrupt mask of the line (INTMS, INTMC).
@@ -125,7 +128,18 @@ impl Function {
             progress |= self.engine.poll_queues(&self.memory, now);
         }
         self.interrupt();
+        self.interrupts.poll_unmask(cx);
         progress
+    }
+
+    /// Stops taking commands, or goes on.
+    pub(super) fn set_paused(&mut self, is_paused: bool) {
+        self.engine.paused = is_paused;
+    }
+
+    /// Whether every command that was taken has been completed.
+    pub(super) fn is_idle(&self) -> bool {
+        self.engine.is_idle()
     }
 
     /// Whether commands are taken and completed.

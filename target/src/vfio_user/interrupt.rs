@@ -3,39 +3,25 @@
 //! The virtual machine monitor keeps the MSI-X table and masks vectors itself. INTx is a level: it masks itself when it
 //! was signalled, and when the client unmasks it while the level is still up it is signalled again.
 
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
+use std::task::Context;
 
-use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
 
 use super::message::{
     INTERRUPT_ERROR, INTERRUPT_INTX, INTERRUPT_MSIX, INTERRUPT_REQUEST, InterruptAction, SetInterrupts,
 };
+use crate::guest::eventfd::{Signal, Wakeup};
+use crate::guest::files::Files;
 
-/// An eventfd.
-#[derive(Debug)]
-struct Signal(OwnedFd);
-
-impl Signal {
-    /// Takes a descriptor of a client, if it is an eventfd: a write to anything else could wait, or do harm.
-    fn new(file: OwnedFd) -> Result<Self, Errno> {
-        let name = rustix::fs::readlink(format!("/proc/self/fd/{}", file.as_raw_fd()), Vec::new())?;
-        if name.as_bytes() != b"anon_inode:[eventfd]" {
-            return Err(Errno::INVAL);
-        }
-        // A counter that is full makes a write wait, and everybody on this thread with it.
-        fcntl_setfl(&file, fcntl_getfl(&file)? | OFlags::NONBLOCK)?;
-        Ok(Self(file))
-    }
-
-    #[expect(
-        clippy::host_endian_bytes,
-        reason = "the kernel reads a number of its own byte order"
-    )]
-    fn raise(&self) {
-        // A full counter says what one more would say.
-        let _ = rustix::io::write(&self.0, &1u64.to_ne_bytes());
-    }
+/// The interrupts, for another process.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct InterruptsImage {
+    msix: Vec<(u16, usize)>,
+    intx: Option<usize>,
+    intx_unmask: Option<usize>,
+    intx_masked: bool,
 }
 
 /// See the module.
@@ -43,6 +29,8 @@ impl Signal {
 pub(super) struct Interrupts {
     msix: Vec<Option<Signal>>,
     intx: Option<Signal>,
+    /// KVM signals it when the guest has handled the interrupt.
+    intx_unmask: Option<Wakeup>,
     intx_masked: bool,
     intx_level: bool,
 }
@@ -52,6 +40,7 @@ impl Interrupts {
         Self {
             msix: (0..vectors).map(|_| None).collect(),
             intx: None,
+            intx_unmask: None,
             intx_masked: false,
             intx_level: false,
         }
@@ -76,10 +65,17 @@ impl Interrupts {
         }
         if set.action == InterruptAction::Disable {
             match set.index {
-                INTERRUPT_INTX => self.intx = None,
+                INTERRUPT_INTX => (self.intx, self.intx_unmask) = (None, None),
                 INTERRUPT_MSIX => self.msix.iter_mut().for_each(|signal| *signal = None),
                 _ => {}
             }
+            return Ok(());
+        }
+        if set.action == InterruptAction::ConnectUnmask {
+            if (set.index, set.count) != (INTERRUPT_INTX, 1) || files.len() > 1 {
+                return Err(Errno::INVAL);
+            }
+            self.intx_unmask = files.into_iter().next().map(Wakeup::new).transpose()?;
             return Ok(());
         }
         let meant = |at: u32| set.which.is_none_or(|which| which[at as usize] != 0);
@@ -117,6 +113,39 @@ impl Interrupts {
                 _ => {}
             }
         }
+        Ok(())
+    }
+
+    /// Unmasks the line if its eventfd says so. Call it after [`Self::set_line`].
+    pub(super) fn poll_unmask(&mut self, cx: &mut Context<'_>) {
+        if self.intx_unmask.as_ref().is_some_and(|unmask| unmask.poll(cx)) {
+            self.intx_masked = false;
+            self.raise_line();
+        }
+    }
+
+    pub(super) fn image(&self, files: &mut Files) -> Result<InterruptsImage, Errno> {
+        let connected = (0..)
+            .zip(&self.msix)
+            .filter_map(|(vector, signal)| Some((vector, signal.as_ref()?)));
+        Ok(InterruptsImage {
+            msix: connected
+                .map(|(vector, signal)| Ok((vector, files.add(signal)?)))
+                .collect::<Result<_, Errno>>()?,
+            intx: files.add_some(self.intx.as_ref())?,
+            intx_unmask: files.add_some(self.intx_unmask.as_ref())?,
+            intx_masked: self.intx_masked,
+        })
+    }
+
+    pub(super) fn restore(&mut self, image: &InterruptsImage, files: &Files) -> Result<(), Errno> {
+        for &(vector, file) in &image.msix {
+            *self.msix.get_mut(usize::from(vector)).ok_or(Errno::INVAL)? =
+                Some(Signal::new(files.get(file)?)?);
+        }
+        self.intx = files.make(image.intx, Signal::new)?;
+        self.intx_unmask = files.make(image.intx_unmask, Wakeup::new)?;
+        self.intx_masked = image.intx_masked;
         Ok(())
     }
 
@@ -222,6 +251,32 @@ mod tests {
         interrupts.set_line(false);
         interrupts.set(&unmask, Vec::new()).unwrap();
         assert_eq!(raised(&theirs), 0);
+    }
+
+    #[tokio::test]
+    async fn an_eventfd_unmasks_the_line() {
+        let mut interrupts = Interrupts::new(4);
+        let ((line, signalled), (unmask, handled)) = (event(), event());
+        interrupts
+            .set(&set(INTERRUPT_INTX, 1, InterruptAction::Connect), vec![line])
+            .unwrap();
+        interrupts
+            .set(
+                &set(INTERRUPT_INTX, 1, InterruptAction::ConnectUnmask),
+                vec![unmask],
+            )
+            .unwrap();
+        interrupts.set_line(true);
+        assert_eq!(raised(&signalled), 1);
+        rustix::io::write(&handled, &1u64.to_ne_bytes()).unwrap();
+        let again = std::future::poll_fn(|cx| {
+            interrupts.poll_unmask(cx);
+            match raised(&signalled) {
+                0 => std::task::Poll::Pending,
+                count => std::task::Poll::Ready(count),
+            }
+        });
+        assert_eq!((again.await, raised(&handled)), (1, 0));
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! that both sides poll (doorbells, event indices, phase tags) are atomics.
 //!
 //! The file behind a mapping must not shrink while it is mapped, or an access would end this process with SIGBUS;
-//! the server maps only what is sealed against that.
+//! a file that is not sealed against that is accessed only by [`Mapping::try_read`] and [`Mapping::try_write`].
 #![expect(
     unsafe_code,
     reason = "memory that another process shares can only be mapped and accessed through raw pointers"
@@ -14,7 +14,7 @@
 
 use std::os::fd::BorrowedFd;
 use std::ptr::NonNull;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
 
 use rustix::fs::fstatfs;
 use rustix::io::Errno;
@@ -96,6 +96,47 @@ impl Mapping {
         unsafe { copy_cold(from.as_ptr(), to, from.len()) };
     }
 
+    /// Has the kernel copy bytes out. Returns `None` where [`Self::read`] would end the process.
+    pub(crate) fn try_read(&self, offset: usize, to: &mut [u8]) -> Option<()> {
+        let [own, mapped] = [to.as_mut_ptr(), self.at(offset, to.len())].map(|start| piece(start, to.len()));
+        // SAFETY: the kernel writes only to `to`, which is borrowed exclusively, and checks the other side itself.
+        let copied = unsafe { libc::process_vm_readv(libc::getpid(), &own, 1, &mapped, 1, 0) };
+        (usize::try_from(copied) == Ok(to.len())).then_some(())
+    }
+
+    /// Has the kernel copy bytes in. Returns `None` where [`Self::write`] would end the process.
+    pub(crate) fn try_write(&self, offset: usize, from: &[u8]) -> Option<()> {
+        let [own, mapped] =
+            [from.as_ptr().cast_mut(), self.at(offset, from.len())].map(|start| piece(start, from.len()));
+        // SAFETY: the kernel only reads `from`, and writes only within the mapping, into which no reference exists.
+        let copied = unsafe { libc::process_vm_writev(libc::getpid(), &own, 1, &mapped, 1, 0) };
+        (usize::try_from(copied) == Ok(from.len())).then_some(())
+    }
+
+    /// As [`Self::load_u32`], at a multiple of 2.
+    pub fn load_u16(&self, offset: usize) -> u16 {
+        let at = self.at(offset, 2);
+        assert!(at.cast::<u16>().is_aligned(), "a word at {offset}");
+        // SAFETY: mapped and aligned; shared memory is accessed as an atomic.
+        u16::from_le(unsafe { AtomicU16::from_ptr(at.cast()) }.load(Ordering::Acquire))
+    }
+
+    /// As [`Self::store_u32`], at a multiple of 2.
+    pub fn store_u16(&self, offset: usize, value: u16) {
+        assert!(self.writable, "a write to memory that is read-only");
+        let at = self.at(offset, 2);
+        assert!(at.cast::<u16>().is_aligned(), "a word at {offset}");
+        // SAFETY: as in `load_u16`.
+        unsafe { AtomicU16::from_ptr(at.cast()) }.store(value.to_le(), Ordering::Release);
+    }
+
+    /// Sets bits of a byte whose others may change meanwhile, after whatever was written before.
+    pub(crate) fn set_bits(&self, offset: usize, bits: u8) {
+        assert!(self.writable, "a write to memory that is read-only");
+        // SAFETY: mapped; shared memory is accessed as an atomic.
+        unsafe { AtomicU8::from_ptr(self.at(offset, 1)) }.fetch_or(bits, Ordering::Release);
+    }
+
     /// Reads a word at a multiple of 4, before whatever is read after it.
     pub fn load_u32(&self, offset: usize) -> u32 {
         let at = self.at(offset, 4);
@@ -123,6 +164,13 @@ impl Mapping {
             AtomicU64::from_ptr(at.cast()).store(first.to_le(), Ordering::Relaxed);
             AtomicU64::from_ptr(at.add(8).cast()).store(second.to_le(), Ordering::Release);
         }
+    }
+}
+
+fn piece(start: *mut u8, bytes: usize) -> libc::iovec {
+    libc::iovec {
+        iov_base: start.cast(),
+        iov_len: bytes,
     }
 }
 

@@ -156,7 +156,7 @@ impl Header {
 }
 
 /// A range of guest memory that the client offers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DmaMap {
     /// The device may read it.
     pub readable: bool,
@@ -194,6 +194,8 @@ pub enum InterruptAction {
     Mask,
     /// Lets it through again.
     Unmask,
+    /// Sets the eventfd by which the client unmasks it; without one, takes that away.
+    ConnectUnmask,
 }
 
 /// A parsed Set IRQs.
@@ -442,8 +444,9 @@ fn set_interrupts(body: &[u8]) -> Result<SetInterrupts<'_>, Errno> {
         (DATA_NONE | DATA_BOOL, ACTION_TRIGGER) => InterruptAction::Trigger,
         (DATA_NONE | DATA_BOOL, ACTION_MASK) => InterruptAction::Mask,
         (DATA_NONE | DATA_BOOL, ACTION_UNMASK) => InterruptAction::Unmask,
-        // Eventfds that the client would mask and unmask by: nobody uses them.
-        (DATA_EVENTFD, ACTION_MASK | ACTION_UNMASK) => return Err(Errno::NOTSUP),
+        (DATA_EVENTFD, ACTION_UNMASK) => InterruptAction::ConnectUnmask,
+        // Nobody masks by an eventfd.
+        (DATA_EVENTFD, ACTION_MASK) => return Err(Errno::NOTSUP),
         _ => return Err(Errno::INVAL),
     };
     let which = (flags & DATA == DATA_BOOL)

@@ -14,7 +14,9 @@
 //! Controller Fatal Status or in the end of the connection, never in a crash, a wait without end or an access outside
 //! of the guest's memory; and an idle controller costs nothing.
 //!
-//! What it does not do: migration of a running guest's controller, memory that is not in memory files, page sizes other
+//! A [`Server`] can pass a running guest on to another process of the same machine.
+//!
+//! What it does not do: migration to another machine, memory that is not in memory files, page sizes other
 //! than 4 KiB.
 //!
 //! One connection at a time: a monitor that ends may connect again and finds a controller that was just switched on.
@@ -22,24 +24,26 @@
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 
+mod connection;
 mod dispatch;
 mod doorbell_page;
 mod engine;
 mod function;
 mod interrupt;
 pub mod mapping;
-mod memory;
 pub mod message;
 mod pci;
 mod queue;
 mod registers;
-mod replies;
 mod server;
 mod transfer;
 #[doc(hidden)]
 pub mod unconnected;
 
-pub use server::serve;
+pub use server::{Image, Server, serve};
+
+/// Most I/O queues of a guest's controller: with the admin queue, as many vectors as a page of the MSI-X table holds.
+pub const IO_QUEUES_MAX: u16 = 255;
 
 /// Which subsystem a guest finds, and who it is there.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,11 +3,12 @@
 //! A command is taken from a submission queue only when its completion has a place: completions never wait for the
 //! host, and what is in execution is bounded by the completion queue.
 
+use serde::{Deserialize, Serialize};
 use weft_proto::nvme::cqe::Cqe;
 use weft_proto::nvme::status::Status;
 
-use super::memory::{Fault, GuestMemory};
 use crate::controller::IoRequest;
+use crate::guest::memory::{Fault, GuestMemory};
 
 /// Bytes of entries.
 const SQE_BYTES: u64 = 64;
@@ -16,7 +17,7 @@ const CQE_BYTES: u64 = 16;
 /// What a doorbell in memory has said. A host that has rung it there counts by it alone: what it writes to the register
 /// too is of some moment before, and only says that there is something new. A host that never has counts by the
 /// register.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Shadow {
     value: u32,
     rung: bool,
@@ -109,6 +110,7 @@ fn before(entry: u32, entries: u32) -> u32 {
 }
 
 /// A completion queue.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct CompletionQueue {
     pub(super) address: u64,
     pub(super) entries: u32,
@@ -120,6 +122,7 @@ pub(super) struct CompletionQueue {
     tail: u32,
     phase: bool,
     /// Places for commands in execution.
+    #[serde(skip)]
     reserved: u32,
     /// Submission queues that complete here.
     pub(super) submission_queues: u32,
@@ -141,6 +144,17 @@ impl CompletionQueue {
             submission_queues: 0,
             fresh: false,
         }
+    }
+
+    /// Returns it as it is without commands in execution, if it is sound.
+    pub(super) fn idle(&self) -> Option<Self> {
+        let is_sound =
+            (2..=4096).contains(&self.entries) && self.head < self.entries && self.tail < self.entries;
+        is_sound.then(|| Self {
+            reserved: 0,
+            submission_queues: 0,
+            ..self.clone()
+        })
     }
 
     /// Places that are neither full nor spoken for.

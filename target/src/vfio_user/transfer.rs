@@ -7,7 +7,9 @@
 
 use weft_block::DeviceInfo;
 use weft_buffer::{AlignedBuf, Bytes, List};
-use weft_proto::nvme::command::{AdminCommand, BlockRange, DsmRange, NvmCommand, ReservationCommand};
+use weft_proto::nvme::command::{
+    AdminCommand, BlockRange, CopyRange, DsmRange, NvmCommand, ReservationCommand,
+};
 use weft_proto::nvme::feature::{FeatureId, HOST_BEHAVIOR_BYTES};
 use weft_proto::nvme::identify::IDENTIFY_BYTES;
 use weft_proto::nvme::reservation::{AcquireData, RegisterData, ReleaseData};
@@ -16,7 +18,7 @@ use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
 use zerocopy::FromBytes;
 
-use super::memory::{Fault, GuestMemory};
+use crate::guest::memory::{Fault, GuestMemory};
 use crate::request::TRANSFER_BYTES_MAX;
 
 /// Bytes of a memory page, the unit of PRPs.
@@ -263,6 +265,7 @@ pub(super) fn io_bytes(sqe: &Sqe, info: Option<DeviceInfo>) -> Result<u32, Statu
         }
         NvmCommand::Flush | NvmCommand::WriteZeroes { .. } | NvmCommand::Verify { .. } => 0,
         NvmCommand::DatasetManagement { ranges, .. } => u64::from(ranges) * size_of::<DsmRange>() as u64,
+        NvmCommand::Copy { ranges, .. } => u64::from(ranges) * size_of::<CopyRange>() as u64,
         NvmCommand::Reservation(command) => match command {
             ReservationCommand::Register { .. } => size_of::<RegisterData>() as u64,
             ReservationCommand::Acquire { .. } => size_of::<AcquireData>() as u64,

@@ -24,7 +24,7 @@ impl Unconnected {
     /// # Errors
     /// The registry does not present the subsystem to this host.
     pub fn new(registry: &Rc<Registry>, attachment: &Attachment) -> Result<Self, &'static str> {
-        let (_, function) = connect(registry, attachment)?;
+        let (_, function) = connect(registry, attachment, None)?;
         Ok(Self { function })
     }
 

@@ -274,3 +274,42 @@ fn a_fused_pair_of_admin_commands_is_refused_as_two() {
         host.admin.execute(sqe(0x0a, 3, 0, &[0x07]), &[]).await.ok();
     });
 }
+
+#[test]
+fn a_shutdown_may_have_the_identifier_of_a_pending_event_request() {
+    run(async {
+        let (target, _) = memory_target().await;
+        let (mut admin, _) = Identity::default().admin(target.address).await;
+        admin.command(sqe(0x0c, 5, 0, &[]), &[]).await;
+        admin.execute(sqe(0x18, 6, 0, &[]), &[]).await.ok();
+        admin.execute(property_set_cc(5, 0x0046_4001), &[]).await.ok();
+        while admin.execute(property_get(5, 0x1c, false), &[]).await.ok().result & 0b1100 != 0b1000 {}
+    });
+}
+
+#[test]
+fn data_that_does_not_fit_its_sgl_is_refused_and_the_error_is_logged() {
+    run(async {
+        let (target, _) = memory_target().await;
+        let mut host = Identity::default().connect(target.address).await;
+        let log = |lid: u32| transport(sqe(0x02, 9, 0xffff_ffff, &[lid | 127 << 16]), 512);
+        for command in [sqe(0x06, 3, 0, &[1]), sqe(0x06, 3, 1, &[0]), log(2)] {
+            let answer = host.admin.execute(transport(command, 256), &[]).await;
+            assert_eq!((answer.code(), answer.data.len()), (0x0f, 0));
+        }
+        assert_eq!(host.io.execute(read_sqe(77, 1 << 20, 1), &[]).await.code(), 0x80);
+        let newest = host.admin.execute(log(1), &[]).await.ok().data;
+        let field = |at: usize| u16::from_le_bytes([newest[at], newest[at + 1]]);
+        assert_eq!(
+            (field(8), field(10), field(12) >> 1 & 0x7ff),
+            (1, 77, 0x80),
+            "SQID, CID, status"
+        );
+        assert_ne!(newest[0], 0);
+        assert_eq!(
+            host.admin.execute(log(2), &[]).await.ok().data[176],
+            newest[0],
+            "error log entries"
+        );
+    });
+}

@@ -104,7 +104,7 @@ pub(crate) fn run(config: Config, exit_with_stdin: bool) -> anyhow::Result<ExitR
 
 /// Raises the soft limit on open files to the hard limit. A host opens one socket per CPU on each path of each volume,
 /// so the usual default of 1024 is enough for only about sixty volumes.
-fn raise_file_limit() {
+pub(crate) fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {

@@ -2,12 +2,12 @@
 //!
 //! An attachment is persisted in the data directory ([`persisted_guests`]) until it is detached. After an agent
 //! restart, its socket returns as soon as this node presents the volume. A virtual machine monitor cannot reconnect a
-//! running guest's controller, so the guest has to be restarted too.
+//! running guest's controller, so the guest has to be restarted too. [`crate::adapter`] serves guests that outlive the agent.
 //!
-//! A guest's host NQN and host ID derive from the volume and not from the node, so it keeps its reservations when it
-//! migrates. A node therefore has at most one guest per volume.
+//! A guest's host NQN derives from the volume, so a node has at most one guest per volume. Its host ID, by which
+//! reservations know it, also derives from the node.
 
-mod socket;
+pub(crate) mod socket;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,10 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use sha2::{Digest as _, Sha256};
 use tokio::net::UnixListener;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use weft_proto::id::{ClusterId, HostId};
+use weft_proto::id::{ClusterId, HostId, NodeId};
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::security::Phase;
@@ -64,6 +65,7 @@ pub(crate) struct Guests {
 struct Presented {
     registry: Rc<Registry>,
     cluster: ClusterId,
+    node: NodeId,
     map: watch::Receiver<Arc<ClusterMap>>,
 }
 
@@ -71,6 +73,7 @@ impl Guests {
     pub(crate) fn new(
         registry: Rc<Registry>,
         cluster: ClusterId,
+        node: NodeId,
         map: watch::Receiver<Arc<ClusterMap>>,
         state_file: PathBuf,
         config: GuestsConfig,
@@ -79,6 +82,7 @@ impl Guests {
             presented: Presented {
                 registry,
                 cluster,
+                node,
                 map,
             },
             config,
@@ -115,7 +119,7 @@ impl Guests {
                     attachment = presented.wait(|volume| volume.uuid == uuid, map_doorbells) => attachment,
                 };
                 // `None` means that the data plane has stopped.
-                let Some(attachment) = attachment else {
+                let Some((_, attachment)) = attachment else {
                     return Ok(());
                 };
                 let (listener, file) = tokio::select! {
@@ -148,8 +152,7 @@ impl Guests {
         path: PathBuf,
         map_doorbells: bool,
     ) -> anyhow::Result<()> {
-        let attachment = self.presented.attachment(volume, map_doorbells).await?;
-        let uuid = attachment.hostid.0;
+        let (uuid, attachment) = self.presented.attachment(volume, map_doorbells).await?;
         if let Some(guest) = self.guests.borrow().get(&uuid)
             && !guest.serving.is_finished()
         {
@@ -310,7 +313,11 @@ impl Guests {
 
 impl Presented {
     /// Waits up to [`PRESENT_TIMEOUT`] until this node presents the volume to its guest.
-    async fn attachment(&self, volume: &str, map_doorbells: bool) -> anyhow::Result<Attachment> {
+    async fn attachment(
+        &self,
+        volume: &str,
+        map_doorbells: bool,
+    ) -> anyhow::Result<(VolumeUuid, Attachment)> {
         let presented = self.wait(|known| known.name == volume, map_doorbells);
         let found = tokio::time::timeout(PRESENT_TIMEOUT, presented).await;
         found.ok().flatten().with_context(|| {
@@ -321,7 +328,11 @@ impl Presented {
     }
 
     /// Waits until this node presents the wanted volume to its guest. Returns `None` if the map watch closes.
-    async fn wait(&self, is_wanted: impl Fn(&Volume) -> bool, map_doorbells: bool) -> Option<Attachment> {
+    async fn wait(
+        &self,
+        is_wanted: impl Fn(&Volume) -> bool,
+        map_doorbells: bool,
+    ) -> Option<(VolumeUuid, Attachment)> {
         let mut map = self.map.clone();
         loop {
             let known = map
@@ -338,16 +349,21 @@ impl Presented {
                 continue;
             };
             if self.registry.allows(&known.subnqn, &hostnqn) {
-                return Some(Attachment {
+                let digest = Sha256::new()
+                    .chain_update(known.uuid)
+                    .chain_update(self.node.0.to_le_bytes())
+                    .finalize();
+                let attachment = Attachment {
                     subsystem: known.subnqn,
                     hostnqn,
-                    hostid: HostId(known.uuid),
+                    hostid: HostId(*digest.first_chunk().expect("it has 32 bytes")),
                     doorbells: if map_doorbells {
                         Doorbells::Mapped
                     } else {
                         Doorbells::Trapped
                     },
-                });
+                };
+                return Some((known.uuid, attachment));
             }
             // The registry follows the map a moment later.
             tokio::select! {

@@ -2,7 +2,7 @@
 //! cluster map.
 
 pub(crate) mod env;
-mod guests;
+pub(crate) mod guests;
 mod host_authentication;
 mod host_tls;
 mod metadata;
@@ -53,6 +53,7 @@ use guests::Guests;
 use metadata::GrpcMetadata;
 use network::Network;
 use presenter::Presenter;
+pub(crate) use presenter::{MODEL, NSID, serial};
 pub(crate) use report::Sample;
 use report::Sampler;
 
@@ -173,7 +174,8 @@ impl DataPlane {
             cntlid_min: first + 1,
             cntlid_max: first + CNTLIDS_PER_NODE - 1,
             command_quiesce: COMMAND_QUIESCE,
-            // Each path to a volume has its own gate, so hosts on two paths could both win a Compare and Write.
+            io_queues_max: crate::config::LimitsConfig::IO_QUEUES_MAX,
+            // Only a volume's owner can make a Compare and Write atomic over all paths.
             fused_per_association: false,
             ..RegistryConfig::default()
         });
@@ -200,6 +202,7 @@ impl DataPlane {
             cluster.id,
             node,
             env.clone(),
+            Rc::new(GrpcMetadata(client.clone())),
             followed.clone(),
             network.dialer(),
         );
@@ -224,6 +227,7 @@ impl DataPlane {
         let guests = Guests::new(
             registry.clone(),
             cluster.id,
+            node,
             map.clone(),
             data_dir.join(persisted_guests::FILE),
             guests,

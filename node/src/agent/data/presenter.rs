@@ -14,24 +14,26 @@ use std::sync::Arc;
 
 use metrics::gauge;
 use weft_block::{Device, DeviceInfo};
-use weft_incarnation::forwarding;
+use weft_incarnation::metadata::Metadata;
 use weft_incarnation::ownership::Observer;
 use weft_incarnation::published::Published;
+use weft_incarnation::{forwarding, reservations};
 use weft_initiator::HostIdentity;
 use weft_initiator::dial::Dialer;
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, NodeId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
 use weft_proto::units::BLOCK_BYTES;
-use weft_state::ClusterMap;
 use weft_state::map::{Owner, Phase, Volume};
 use weft_state::report::AgentReport;
+use weft_state::{ClusterMap, Level};
 use weft_target::reservation::ReservedNamespace;
 use weft_target::{
-    AllowedHosts, DeviceFactory, DiscoveryRecord, NamespaceConfig, Registry, RegistryError, Source,
+    AllowedHosts, DeviceFactory, DiscoveryRecord, NamespaceConfig, Profile, Registry, RegistryError, Source,
     SubsystemConfig,
 };
 use weft_volume::engine::TRANSFER_BYTES_MAX;
+use weft_volume::gate::Gate;
 use weft_volume::qos::{Limits, Scheduler, Throttle};
 use weft_volume::seams::Env;
 use weft_volume::sub_block::{self, SUB_BLOCK_BYTES, SubBlock};
@@ -41,7 +43,10 @@ use crate::metrics::{OPENING_VOLUMES, SILENCED_VOLUMES};
 use crate::view;
 
 /// NSID of the one namespace of every subsystem we present.
-const NSID: u32 = 1;
+pub(crate) const NSID: u32 = 1;
+
+/// The model number of volumes.
+pub(crate) const MODEL: &str = "Weft volume";
 
 /// The device parameters of a volume. The size follows the cluster map.
 fn volume_info(volume: &Volume) -> DeviceInfo {
@@ -76,6 +81,8 @@ struct Presented {
     size_bytes: u64,
     /// The epoch in which `slot` counts commands.
     epoch: Epoch,
+    /// The last change of its reservations that hosts were told of.
+    notified: u64,
 }
 
 /// A volume engine that runs on this node.
@@ -83,19 +90,22 @@ struct Engine {
     engine: weft_volume::engine::Engine,
     block_bytes: u32,
     throttle: Throttle,
-    /// The throttle, as hosts use it.
-    device: Device,
+    /// In front of the throttle.
+    gate: Gate,
     /// The engine has been without its lease for so long that hosts should use another path.
     lease_lost: bool,
 }
 
 impl Engine {
     /// The route for the volume's commands, and the ANA state of this node's path.
-    fn path(&self) -> (Served, AnaState) {
+    fn path(&self, slot: &Slot) -> (Served, AnaState) {
         if self.lease_lost {
             (Served::Nowhere, AnaState::INACCESSIBLE)
         } else {
-            (Served::Here(self.device.clone()), AnaState::OPTIMIZED)
+            (
+                Served::Here(self.gate.device(slot.caller.clone())),
+                AnaState::OPTIMIZED,
+            )
         }
     }
 }
@@ -106,6 +116,7 @@ pub(crate) struct Presenter {
     cluster: ClusterId,
     node: NodeId,
     env: Rc<dyn Env>,
+    metadata: Rc<dyn Metadata>,
     map: Rc<Published<Arc<ClusterMap>>>,
     /// Reaches the owners of volumes.
     dialer: Arc<dyn Dialer>,
@@ -126,6 +137,7 @@ impl Presenter {
         cluster: ClusterId,
         node: NodeId,
         env: Rc<dyn Env>,
+        metadata: Rc<dyn Metadata>,
         map: Rc<Published<Arc<ClusterMap>>>,
         dialer: Arc<dyn Dialer>,
     ) -> Rc<Self> {
@@ -137,6 +149,7 @@ impl Presenter {
             scheduler: Scheduler::new(Rc::clone(&env)),
             snapshots: RefCell::default(),
             env,
+            metadata,
             map,
             dialer,
             volumes: RefCell::default(),
@@ -267,7 +280,9 @@ impl Presenter {
             .engines
             .borrow()
             .get(&volume)
-            .map_or((Served::Nowhere, AnaState::NON_OPTIMIZED), Engine::path);
+            .map_or((Served::Nowhere, AnaState::NON_OPTIMIZED), |engine| {
+                engine.path(&presented.slot)
+            });
         presented.slot.set_served(served);
         if let Err(error) = self.registry.set_ana_state(&presented.subnqn, NSID, state) {
             tracing::error!(
@@ -371,6 +386,7 @@ impl Presenter {
                 hosts: volume.allowed_hosts.clone(),
                 size_bytes: volume.size_bytes,
                 epoch: volume.epoch,
+                notified: volume.services.reservations.serial,
             };
             self.volumes.borrow_mut().insert(id, presented);
         }
@@ -378,6 +394,18 @@ impl Presenter {
         let presented = volumes.get_mut(&id).expect("presented above");
         if std::mem::replace(&mut presented.epoch, volume.epoch) != volume.epoch {
             presented.slot.reset_host_commands();
+        }
+        let reservations = &volume.services.reservations;
+        for notice in
+            reservations.notices_after(std::mem::replace(&mut presented.notified, reservations.serial))
+        {
+            self.registry.notify(subnqn, NSID, notice);
+        }
+        // Below that level another node may be too old to execute or to forward them.
+        if map.level >= Level::SERVICES {
+            self.registry.set_profile(subnqn, NSID, Profile::SharedVolume)?;
+            self.registry
+                .set_profile(&owner_subnqn, NSID, Profile::SharedVolume)?;
         }
         if presented.hosts != volume.allowed_hosts {
             let connected = self.connected_to(subnqn);
@@ -396,7 +424,7 @@ impl Presenter {
             self.registry.namespace_resized(&owner_subnqn, NSID)?;
         }
         let (served, state) = match self.engines.borrow().get(&id) {
-            Some(engine) => engine.path(),
+            Some(engine) => engine.path(&presented.slot),
             // During a takeover there is no owner to forward to. The path will serve again shortly, so it is not
             // reported as inaccessible.
             None => (self.remote_route(map, volume), AnaState::NON_OPTIMIZED),
@@ -442,12 +470,12 @@ impl Presenter {
             };
             routed.device(host, association.kato, arrival)
         });
-        let for_agents: DeviceFactory = Rc::new(move |_, _| owned.owner_device());
+        let for_agents: DeviceFactory = Rc::new(move |association, _| owned.owner_device(association.hostid));
         for (nqn, factory) in [(subnqn, for_hosts), (&owner_subnqn, for_agents)] {
             self.registry.add_subsystem(SubsystemConfig {
                 nqn: nqn.clone(),
                 serial: serial(uuid),
-                model: "Weft volume".to_owned(),
+                model: MODEL.to_owned(),
                 hosts: AllowedHosts::List(hosts.clone()),
                 namespaces_max: NSID,
                 traffic_keeps_alive: *nqn == owner_subnqn,
@@ -460,6 +488,7 @@ impl Presenter {
                 source: Source::PerAssociation(factory),
             };
             self.registry.add_namespace(nqn, namespace)?;
+            self.registry.set_profile(nqn, NSID, Profile::Volume)?;
         }
         Ok(slot)
     }
@@ -489,7 +518,7 @@ impl Presenter {
 }
 
 impl Observer for Presenter {
-    /// Routes the volume to its new local engine, through its throttle.
+    /// Routes the volume to its new local engine, through its gate and its throttle.
     fn serves(&self, volume: VolumeId, _owner: Owner, engine: &weft_volume::engine::Engine) {
         let map = self.map.borrow();
         let found = map.volumes.get(&volume);
@@ -497,10 +526,11 @@ impl Observer for Presenter {
         let qos = found.map(|found| found.services.qos).unwrap_or_default();
         let device = self.with_block_size(Rc::new(engine.clone()), block_bytes);
         let throttle = self.scheduler.throttle(device, limits(qos));
+        let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
         let engine = Engine {
             engine: engine.clone(),
             block_bytes,
-            device: Rc::new(throttle.clone()),
+            gate: reservations::gate(&map, volume, engine, Rc::new(throttle.clone()), metadata, env),
             throttle,
             lease_lost: false,
         };
@@ -564,6 +594,6 @@ fn discovery_records(map: &ClusterMap, cluster: ClusterId) -> Vec<DiscoveryRecor
 }
 
 /// The first 20 hexadecimal digits of a UUID: as many as a serial number holds.
-fn serial(uuid: [u8; 16]) -> String {
+pub(crate) fn serial(uuid: [u8; 16]) -> String {
     uuid.iter().take(10).map(|byte| format!("{byte:02x}")).collect()
 }

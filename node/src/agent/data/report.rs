@@ -89,6 +89,7 @@ impl DataPlane {
             .filter(|id| self.cluster_keys.get(id).is_none());
         report.missing_keys = missing.map(str::to_owned).collect();
         report.drives.left_out = self.left_out_devices();
+        report.drives.smart_warnings = self.upkeep.smart_warnings.borrow().clone();
         report.unserved = sampler.unserved(now, &map, &report);
         // The volumes may have been assessed just before the latest map arrived.
         let missing = MissingDrives::of(&map).missing;

@@ -8,6 +8,8 @@
 //! outcome, so that hosts fail over without waiting for their own timeout, which is half a minute in Linux.
 //! `docs/design/fencing.md` says why that is safe.
 
+mod usage;
+
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
@@ -16,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout, timeout_at};
-use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
+use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Extended, Io, Response};
 use weft_buffer::{Bytes, List};
 use weft_incarnation::forwarding::{
     self, Action, CONNECT_TIMEOUT, ConnectBackoff, Deadline, OnError, Policy, RECONNECT_PAUSE,
@@ -24,10 +26,12 @@ use weft_incarnation::forwarding::{
 use weft_incarnation::silenced::LeaseLost;
 use weft_initiator::dial::Dialer;
 use weft_initiator::{CloseReason, ConnectOptions, Controller, HostIdentity, Namespace};
+use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::{Lba, LbaRange};
 use weft_target::arrival::Arrival;
 use weft_target::status::of_block_error;
+use weft_volume::gate::Caller;
 
 use crate::metrics::HOST_ERRORS;
 
@@ -58,6 +62,9 @@ pub(crate) struct Slot {
     /// Associations of hosts with this node, and their commands. Those of forwarding nodes do not count.
     hosts: Cell<u32>,
     host_commands: Cell<u64>,
+    /// Tells the local engine's gate whose command it gets.
+    pub(super) caller: Caller,
+    usage: usage::Usage,
 }
 
 impl Slot {
@@ -73,6 +80,8 @@ impl Slot {
             lease_lost: LeaseLost::default(),
             hosts: Cell::new(0),
             host_commands: Cell::new(0),
+            caller: Caller::new(HostId([0; 16])),
+            usage: usage::Usage::default(),
         })
     }
 
@@ -156,9 +165,9 @@ impl Slot {
         })))
     }
 
-    /// Returns the device of the owner's subsystem, which never forwards.
-    pub(crate) fn owner_device(self: &Rc<Self>) -> Device {
-        Rc::new(OwnedDevice(self.clone()))
+    /// Returns the device of the owner's subsystem for commands that were forwarded for `host`. It never forwards.
+    pub(crate) fn owner_device(self: &Rc<Self>, host: HostId) -> Device {
+        Rc::new(OwnedDevice(self.clone(), host))
     }
 }
 
@@ -219,15 +228,19 @@ impl Route {
         self.connection.borrow().is_some()
     }
 
-    /// Opens an association with the owner. The caller holds `connecting`, and stores the result before it lets go.
-    async fn open(self: &Rc<Self>, address: SocketAddr) -> Option<OwnerConnection> {
-        let mut options = ConnectOptions::new(address, self.slot.owner_subnqn.clone(), self.host.clone());
+    fn options(&self, owner: SocketAddr) -> ConnectOptions {
+        let mut options = ConnectOptions::new(owner, self.slot.owner_subnqn.clone(), self.host.clone());
         options.dialer = self.slot.dialer.borrow().clone();
         options.kato = self.policy.forward_kato();
         options.connect_timeout = CONNECT_TIMEOUT;
         options.keyring = self.slot.keyring.borrow().clone();
+        options
+    }
+
+    /// Opens an association with the owner. The caller holds `connecting`, and stores the result before it lets go.
+    async fn open(self: &Rc<Self>, address: SocketAddr) -> Option<OwnerConnection> {
         let connected = tokio::select! {
-            connected = Controller::connect(options) => connected,
+            connected = Controller::connect(self.options(address)) => connected,
             () = self.slot.moved_from(address) => return None,
         };
         let controller = match connected {
@@ -342,7 +355,11 @@ impl Route {
         loop {
             let io = match pending.take() {
                 Some(io) => io,
-                None => command(&self.wait_for_device(deadline).await?),
+                None => {
+                    let device = self.wait_for_device(deadline).await?;
+                    self.slot.caller.set(self.host.hostid);
+                    command(&device)
+                }
             };
             let error = match self.slot.lease_lost.guard(io).await {
                 Ok(output) => return Ok(output),
@@ -389,6 +406,7 @@ impl Route {
             }
         };
         // The fast path: the command starts within this call, as the block contract requires.
+        self.slot.caller.set(self.host.hostid);
         let (first, route) = (command(&device), self.clone());
         Io::running(async move {
             let error = match route.slot.lease_lost.guard(first).await {
@@ -470,10 +488,21 @@ impl BlockDevice for RoutedDevice {
     fn flush(&self) -> Io<()> {
         self.0.submit(|device| device.flush())
     }
+
+    fn extended(&self, command: &Extended) -> Io<Response> {
+        if *command == Extended::Usage {
+            return self.0.usage();
+        }
+        if let Err(error) = command.check(&self.info()) {
+            return Io::ready(Err(error));
+        }
+        let command = command.clone();
+        self.0.submit(move |device| device.extended(&command))
+    }
 }
 
 /// The device of the owner's subsystem, to which other nodes forward.
-struct OwnedDevice(Rc<Slot>);
+struct OwnedDevice(Rc<Slot>, HostId);
 
 impl OwnedDevice {
     fn submit<T: 'static>(&self, command: impl FnOnce(&Device) -> Io<T>) -> Io<T> {
@@ -481,6 +510,7 @@ impl OwnedDevice {
             Ok(engine) => engine,
             Err(error) => return Io::ready(Err(error)),
         };
+        self.0.caller.set(self.1);
         match command(&engine).take_ready() {
             Ok(result) => Io::ready(result),
             Err(io) => {
@@ -515,6 +545,13 @@ impl BlockDevice for OwnedDevice {
     fn flush(&self) -> Io<()> {
         self.submit(|device| device.flush())
     }
+
+    fn extended(&self, command: &Extended) -> Io<Response> {
+        match command {
+            Extended::Usage => self.0.local_usage(),
+            _ => self.submit(|device| device.extended(command)),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -522,7 +559,6 @@ mod tests {
     use weft_block::faulty::{Fault, Faulty, Ops};
     use weft_block::memory::MemoryDrive;
     use weft_incarnation::forwarding::ROUTE_WAIT;
-    use weft_proto::id::HostId;
     use weft_proto::nvme::log::AnaState;
     use weft_target::{
         AllowedHosts, NamespaceConfig, Registry, RegistryConfig, Source, SubsystemConfig, serve,
@@ -604,7 +640,10 @@ mod tests {
             let slot = Slot::new("nqn.owner".parse().unwrap(), drive.info());
             slot.set_served(Served::Here(drive.clone()));
             let arrival = Arrival::new(Instant::now());
-            for device in [slot.device(host(), None, &arrival), slot.owner_device()] {
+            for device in [
+                slot.device(host(), None, &arrival),
+                slot.owner_device(host().hostid),
+            ] {
                 let write =
                     |byte| device.write(Lba(0), &[Bytes::from(vec![byte; 4096])], Durability::Durable);
                 faults.next(Ops::WRITE, 1, Fault::Hold);

@@ -4,6 +4,7 @@
 //! - [`lifecycle`]: the data plane puts them into service, fences dead incarnations and handles failure and removal;
 //! - [`claims`]: tells a drive that was moved here from a copy;
 //! - [`upkeep`]: the periodic work on drives in service; [`growth`]: takes new space into use;
+//! - [`smart`]: the health data of local NVMe drives;
 //! - [`left_out`]: why a device is not used;
 //! - [`local`]: an open drive of this server and its label;
 //! - [`persisted_drives`]: the local drives that were added with `weft drive add`;
@@ -27,5 +28,6 @@ mod locations;
 mod persisted_drives;
 mod provisioning;
 pub(super) mod remote_transport;
+pub(super) mod smart;
 pub(super) mod survey;
 pub(super) mod upkeep;

@@ -36,6 +36,8 @@ pub(crate) struct Upkeep {
     pub(super) left_out: LeftOut,
     /// The end of each drive as this agent first saw it, or as `weft drive add` last stated it.
     pub(super) announced_end_mib: RefCell<BTreeMap<DriveId, u32>>,
+    /// What the SMART data of local drives warns of.
+    pub(crate) smart_warnings: RefCell<BTreeMap<DriveId, String>>,
 }
 
 impl Upkeep {
@@ -45,6 +47,7 @@ impl Upkeep {
             metadata,
             left_out: LeftOut::default(),
             announced_end_mib: RefCell::default(),
+            smart_warnings: RefCell::default(),
         }
     }
 }
@@ -74,6 +77,7 @@ impl DataPlane {
     pub(super) fn keep_local(self: &Rc<Self>, id: DriveId, local: &Rc<LocalDrive>, marks: WriteMarks) {
         tokio::task::spawn_local(self.clone().mark_writes(id, Rc::downgrade(local), marks));
         tokio::task::spawn_local(self.clone().watch_size(id, Rc::downgrade(local)));
+        tokio::task::spawn_local(self.clone().watch_smart(id, Rc::downgrade(local)));
     }
 
     /// Advances the write mark after writes.

@@ -148,6 +148,15 @@ pub fn deallocate(nsid: u32, ranges: u16) -> Sqe {
     }
 }
 
+/// Copy of `ranges` (1 to 256) source ranges; the data is that many [`super::CopyRange`].
+#[must_use]
+pub fn copy(nsid: u32, destination: Lba, ranges: u16) -> Sqe {
+    Sqe {
+        cdw12: U32::new(u32::from(ranges.saturating_sub(1)) & 0xff),
+        ..Sqe::new(NvmOpcode::COPY.0, nsid).with_cdw10_11(destination.0)
+    }
+}
+
 /// Reservation Register; the data is a [`crate::nvme::reservation::RegisterData`].
 #[must_use]
 pub fn reservation_register(

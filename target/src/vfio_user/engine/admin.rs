@@ -12,10 +12,10 @@ use weft_proto::nvme::status::Status;
 
 use super::{Done, Engine, Execution, Shadow, Ticket};
 use crate::controller::{AdminAnswer, IoRequest};
+use crate::guest::memory::GuestMemory;
 use crate::metrics::{self, Op};
 use crate::request::{Completion, Pieces};
 use crate::vfio_user::function::QUEUE_ENTRIES_MAX;
-use crate::vfio_user::memory::GuestMemory;
 use crate::vfio_user::queue::{self, CompletionQueue, SubmissionQueue};
 use crate::vfio_user::registers::Doorbell;
 use crate::vfio_user::transfer::{PAGE_BYTES, Segments};
@@ -153,7 +153,11 @@ impl Engine {
     ) -> Result<usize, Status> {
         let qid = usize::from(queue.qid);
         let granted = usize::from(self.controller.io_queues());
-        if qid == 0 || qid > granted || qid >= self.submission.len() || exists(qid) {
+        if qid == 0
+            || qid > granted
+            || qid > usize::from(self.io_queues)
+            || qid < self.submission.len() && exists(qid)
+        {
             return Err(Status::INVALID_QUEUE_IDENTIFIER.dnr());
         }
         if !(2..=QUEUE_ENTRIES_MAX).contains(&queue.entries) {
@@ -183,9 +187,10 @@ impl Engine {
         let exists = |qid: usize| self.completion[qid].is_some();
         let qid = self.check_new(queue, exists, memory, true)?;
         // As many vectors as queues, the admin queue's included.
-        if vector.is_some_and(|vector| usize::from(vector) >= self.completion.len()) {
+        if vector.is_some_and(|vector| vector > self.io_queues) {
             return Err(Status::INVALID_INTERRUPT_VECTOR.dnr());
         }
+        self.reach(qid);
         self.completion[qid] = Some(CompletionQueue::new(queue.address, queue.entries, vector));
         self.begin_doorbell(Doorbell::Head(queue.qid));
         if let Some(shadow) = self.shadow {
@@ -210,6 +215,7 @@ impl Engine {
             return Err(Status::COMPLETION_QUEUE_INVALID.dnr());
         };
         target.submission_queues += 1;
+        self.reach(qid);
         self.submission[qid] = Some(SubmissionQueue::new(queue.address, queue.entries, cqid));
         self.begin_doorbell(Doorbell::Tail(queue.qid));
         if let Some(shadow) = self.shadow {

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use weft_proto::nvme::sqe::Sqe;
+use weft_proto::nvme::status::Status;
 
 use crate::controller::{Controller, IoRequest};
 use crate::io::{self as nvm, Finished};
@@ -20,6 +21,14 @@ pub(super) fn is_passing(completion: &Completion) -> bool {
     completion.status.is_path_related()
 }
 
+/// Whether a command is tried again. A fused pair is only if it has written nothing: it would fail on its own data.
+pub(super) fn is_repeated(finished: &Finished) -> bool {
+    match &finished.first {
+        None => is_passing(&finished.completion),
+        Some(first) => is_passing(first) && finished.completion.status.code() == Status::ABORTED_FAILED_FUSED,
+    }
+}
+
 /// A command that may have to be tried again.
 pub(super) struct Again {
     sqe: Sqe,
@@ -27,7 +36,8 @@ pub(super) struct Again {
     data: Pieces,
     answer_bytes_max: u32,
     arrived: Instant,
-    fused: bool,
+    /// The first half of a fused pair.
+    first: Option<Box<(Sqe, Pieces)>>,
     controller: Rc<Controller>,
     life: Rc<Cell<u64>>,
     born: u64,
@@ -40,7 +50,10 @@ impl Again {
             data: request.data.clone(),
             answer_bytes_max: request.answer_bytes_max,
             arrived: request.arrived,
-            fused: request.fused_first.is_some(),
+            first: request
+                .fused_first
+                .as_ref()
+                .map(|first| Box::new((first.sqe, first.data.clone()))),
             controller,
             born: life.get(),
             life,
@@ -49,21 +62,30 @@ impl Again {
 
     /// Tries until the command is served or fails for good, or nobody waits for it any more.
     pub(super) async fn until_served(self, mut finished: Finished) -> Finished {
-        // A fused pair is not repeated: whether its first half was executed is not known here.
-        while !self.fused && is_passing(&finished.completion) && !self.is_over() {
-            metrics::command_started();
+        while is_repeated(&finished) && !self.is_over() {
+            let halves = 0..=usize::from(self.first.is_some());
+            halves.clone().for_each(|_| metrics::command_started());
             tokio::time::sleep(RETRY_PAUSE).await;
             if self.is_over() {
-                metrics::command_dropped();
+                halves.for_each(|_| metrics::command_dropped());
                 break;
             }
-            let again = Request::new(
-                &self.sqe,
-                self.data.clone(),
-                self.answer_bytes_max,
-                self.controller.admit(&self.sqe),
-                self.arrived,
-            );
+            let request = |sqe: &Sqe, data: &Pieces| {
+                Request::new(
+                    sqe,
+                    data.clone(),
+                    self.answer_bytes_max,
+                    self.controller.admit(sqe),
+                    self.arrived,
+                )
+            };
+            let again = Request {
+                fused_first: self
+                    .first
+                    .as_deref()
+                    .map(|(sqe, data)| Box::new(request(sqe, data))),
+                ..request(&self.sqe, &self.data)
+            };
             let attempt = nvm::start(again, None);
             finished = match attempt {
                 nvm::Execution::Finished(completion) => completion.into(),

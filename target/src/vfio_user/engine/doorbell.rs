@@ -7,8 +7,8 @@ use rustix::io::Errno;
 use weft_proto::nvme::event::AsyncEvent;
 
 use super::Engine;
+use crate::guest::memory::GuestMemory;
 use crate::vfio_user::doorbell_page::DoorbellPage;
-use crate::vfio_user::memory::GuestMemory;
 use crate::vfio_user::queue::{self, CompletionQueue};
 use crate::vfio_user::registers::Doorbell;
 

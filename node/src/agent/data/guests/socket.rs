@@ -24,8 +24,8 @@ const CONFINED_NAME_BYTES_MAX: usize = 80;
 
 const BACKLOG: i32 = 128;
 
-/// The file of a socket that this agent listens on. Dropping it removes the file.
-pub(super) struct SocketFile {
+/// The file of a socket that this process listens on. Dropping it removes the file.
+pub(crate) struct SocketFile {
     directory: OwnedFd,
     name: OsString,
 }
@@ -39,7 +39,7 @@ impl Drop for SocketFile {
 }
 
 /// Listens at `path`, replacing a stale socket file. If `is_confined`, only under the configured directories.
-pub(super) fn bind(
+pub(crate) fn bind(
     path: &Path,
     config: &GuestsConfig,
     is_confined: bool,
@@ -97,13 +97,22 @@ pub(super) fn bind(
         name: name.to_owned(),
     };
     file.set_access(owner, group, mode).with_context(|| {
-        format!("give {shown} the owner, group and mode of the agent's [guests] configuration")
+        format!("give {shown} the owner, group and mode that are configured for guests' sockets")
     })?;
     net::listen(&socket, BACKLOG).with_context(context)?;
     Ok((socket.into(), file))
 }
 
 impl SocketFile {
+    /// Takes the file of a socket that another process has bound over.
+    pub(crate) fn adopt(path: &Path) -> Option<Self> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        Some(Self {
+            directory: fs::open(path.parent()?, flags, Mode::empty()).ok()?,
+            name: path.file_name()?.to_owned(),
+        })
+    }
+
     fn set_access(&self, owner: Option<u32>, group: Option<u32>, mode: u32) -> anyhow::Result<()> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = fs::openat(&self.directory, &self.name, flags, Mode::empty())?;

@@ -113,7 +113,7 @@ impl Presenter {
     ) -> Result<(), RegistryError> {
         let engines = self.engines.borrow();
         let (served, state) = match engines.get(&volume) {
-            Some(local) => match local.path() {
+            Some(local) => match local.path(&presented.slot) {
                 (Served::Here(_), state) => {
                     let device = local.engine.snapshot_device(id, presented.size_bytes);
                     (

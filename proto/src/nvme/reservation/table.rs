@@ -8,11 +8,14 @@
 
 use std::collections::BTreeMap;
 
-use weft_proto::deliberate::{Bug, planted};
-use weft_proto::id::HostId;
-use weft_proto::nvme::log::ReservationNotificationType;
-use weft_proto::nvme::reservation::{
-    PersistChange, RegisterAction, Registrant, ReservationStatus, ReservationType,
+use serde::{Deserialize, Serialize};
+
+use crate::deliberate::{Bug, planted};
+use crate::id::HostId;
+use crate::nvme::log::ReservationNotificationType;
+use crate::nvme::reservation::{
+    AcquireAction, PersistChange, RegisterAction, Registrant, ReleaseAction, ReservationChange,
+    ReservationStatus, ReservationType,
 };
 
 /// Most registrants of a namespace. Bounds memory, the file and a report (64 KiB); a cluster of hundreds of nodes
@@ -43,7 +46,7 @@ pub enum Refused {
 }
 
 /// Something a host is to be told.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
     /// Whom.
     pub host: HostId,
@@ -61,7 +64,7 @@ pub struct Effects {
 }
 
 /// A reservation that is held.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
     /// Its type.
     pub rtype: ReservationType,
@@ -71,7 +74,7 @@ pub struct Held {
 }
 
 /// Registrations and reservation of one namespace.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationTable {
     generation: u32,
     ptpl: bool,
@@ -89,18 +92,58 @@ impl ReservationTable {
     /// From what was persisted. `None` for a state that no sequence of commands leads to.
     #[must_use]
     pub fn restore(generation: u32, registrants: BTreeMap<HostId, u64>, held: Option<Held>) -> Option<Self> {
-        let consistent = registrants.len() <= REGISTRANTS_MAX
-            && match held {
-                None => true,
-                Some(held) if held.rtype.is_all_registrants() => !registrants.is_empty(),
-                Some(held) => registrants.contains_key(&held.holder),
-            };
-        consistent.then_some(Self {
+        let table = Self {
             generation,
             ptpl: true,
             registrants,
             held,
-        })
+        };
+        table.is_consistent().then_some(table)
+    }
+
+    /// Whether some sequence of commands leads to it.
+    #[must_use]
+    pub fn is_consistent(&self) -> bool {
+        self.registrants.len() <= REGISTRANTS_MAX
+            && match self.held {
+                None => true,
+                Some(held) if held.rtype.is_all_registrants() => !self.registrants.is_empty(),
+                Some(held) => self.registrants.contains_key(&held.holder),
+            }
+    }
+
+    /// Executes a command of `host`.
+    ///
+    /// # Errors
+    /// [`Refused`], and nothing has changed.
+    pub fn apply(&mut self, host: HostId, change: ReservationChange) -> Result<Effects, Refused> {
+        match change {
+            ReservationChange::Register {
+                action,
+                ignore_existing_key,
+                persist,
+                current_key,
+                new_key,
+            } => self.register(host, action, ignore_existing_key, current_key, new_key, persist),
+            ReservationChange::Acquire {
+                action: AcquireAction::Acquire,
+                rtype,
+                current_key,
+                ..
+            } => self.acquire(host, current_key, rtype),
+            ReservationChange::Acquire {
+                rtype,
+                current_key,
+                preempt_key,
+                ..
+            } => self.preempt(host, current_key, preempt_key, rtype),
+            ReservationChange::Release {
+                action: ReleaseAction::Release,
+                rtype,
+                current_key,
+            } => self.release(host, current_key, rtype),
+            ReservationChange::Release { current_key, .. } => self.clear(host, current_key),
+        }
     }
 
     /// Counts registers, clears and preempts; wraps.

@@ -7,6 +7,8 @@
 //! - a memory file sealed against shrinking is mapped; if it can still be sealed, this side does it;
 //! - any other file on tmpfs is read and written by system calls: slower, but a file that is cut short is an error
 //!   then and not a SIGBUS, which would end every volume of this process;
+//! - any other file of huge pages cannot be written by such calls. It is mapped, and the kernel copies to and from the
+//!   mapping, with the same effect. cloud-hypervisor has such files;
 //! - any other file (of a disk, of a network, of FUSE) is refused: an access could wait for ever;
 //! - a range without a file takes part in no transfer. QEMU has such ranges for what is not memory.
 
@@ -17,13 +19,17 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FileType, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, fstatfs};
 use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
 
-use super::mapping::Mapping;
-use super::message::DmaMap;
-use super::transfer::PAGE_BYTES;
+use super::files::Files;
+use crate::vfio_user::mapping::Mapping;
+use crate::vfio_user::message::DmaMap;
+
+/// Ranges begin and end at multiples of this.
+const PAGE_BYTES: u64 = 4096;
 
 /// Most ranges of one guest. Machines have tens; each costs this process a mapping, of which Linux allows 65530.
-pub(super) const RANGES_MAX: usize = 1024;
+pub(crate) const RANGES_MAX: usize = 1024;
 
 /// How long after memory went an address that is not mapped may be about to come back: a map that is rearranged takes
 /// ranges away and gives them back, cut otherwise, while the guest runs. A guess, far above what QEMU needs for it.
@@ -36,15 +42,17 @@ const HUGETLBFS: u64 = 0x9584_58f6;
 /// An access to what is not mapped, or not for this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no access to guest address {address:#x}")]
-pub(super) struct Fault {
-    pub(super) address: u64,
+pub(crate) struct Fault {
+    pub(crate) address: u64,
 }
 
 #[derive(Debug)]
 enum Backing {
     Mapped(Mapping),
-    /// By system calls, at this offset of the file.
-    Copied(OwnedFd, u64),
+    /// By system calls on the file.
+    Copied,
+    /// By system calls on a mapping of the file.
+    Guarded(Mapping),
     Absent,
 }
 
@@ -55,6 +63,16 @@ struct Range {
     readable: bool,
     writable: bool,
     backing: Backing,
+    file: Option<OwnedFd>,
+    /// Where the range begins in the file.
+    offset: u64,
+}
+
+/// A range, for another process.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct RangeImage {
+    map: DmaMap,
+    file: Option<usize>,
 }
 
 impl Range {
@@ -65,7 +83,7 @@ impl Range {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct GuestMemory {
+pub(crate) struct GuestMemory {
     /// By address; they do not overlap.
     ranges: Vec<Range>,
     /// Where the last access was: the next one is likely there too.
@@ -75,7 +93,7 @@ pub(super) struct GuestMemory {
 
 impl GuestMemory {
     /// Takes a range.
-    pub(super) fn map(&mut self, map: &DmaMap, file: Option<OwnedFd>) -> Result<(), Errno> {
+    pub(crate) fn map(&mut self, map: &DmaMap, file: Option<OwnedFd>) -> Result<(), Errno> {
         let end = map.address.checked_add(map.bytes).ok_or(Errno::INVAL)?;
         let aligned = [map.address, map.bytes, map.offset]
             .iter()
@@ -90,7 +108,7 @@ impl GuestMemory {
         if self.ranges.len() == RANGES_MAX {
             return Err(Errno::NOSPC);
         }
-        let backing = match file {
+        let backing = match &file {
             Some(file) => back(map, file)?,
             None => Backing::Absent,
         };
@@ -100,13 +118,15 @@ impl GuestMemory {
             readable: map.readable,
             writable: map.writable,
             backing,
+            file,
+            offset: map.offset,
         };
         self.ranges.insert(at, range);
         Ok(())
     }
 
     /// Gives up whole ranges that lie in `address` to `address + bytes`.
-    pub(super) fn unmap(&mut self, address: u64, bytes: u64, now: Instant) -> Result<(), Errno> {
+    pub(crate) fn unmap(&mut self, address: u64, bytes: u64, now: Instant) -> Result<(), Errno> {
         let end = address.checked_add(bytes).ok_or(Errno::INVAL)?;
         let first = self.ranges.partition_point(|range| range.end() <= address);
         let past = self.ranges.partition_point(|range| range.address < end);
@@ -123,8 +143,44 @@ impl GuestMemory {
         Ok(())
     }
 
+    pub(crate) fn image(&self, files: &mut Files) -> Result<Vec<RangeImage>, Errno> {
+        let image = |range: &Range| {
+            let &Range {
+                address,
+                bytes,
+                readable,
+                writable,
+                offset,
+                ..
+            } = range;
+            Ok(RangeImage {
+                map: DmaMap {
+                    readable,
+                    writable,
+                    offset,
+                    address,
+                    bytes,
+                },
+                file: files.add_some(range.file.as_ref())?,
+            })
+        };
+        self.ranges.iter().map(image).collect()
+    }
+
+    /// Maps the ranges of another process, which may have been in the middle of a rearrangement.
+    pub(crate) fn restore(ranges: &[RangeImage], files: &Files) -> Result<Self, Errno> {
+        let mut memory = Self {
+            unmapped: Some(Instant::now()),
+            ..Self::default()
+        };
+        for range in ranges {
+            memory.map(&range.map, files.make(range.file, Ok)?)?;
+        }
+        Ok(memory)
+    }
+
     /// Until when a fault may be a rearrangement and not the guest's doing.
-    pub(super) fn settled_at(&self) -> Option<Instant> {
+    pub(crate) fn settled_at(&self) -> Option<Instant> {
         self.unmapped.map(|unmapped| unmapped + SETTLE)
     }
 
@@ -164,7 +220,7 @@ impl GuestMemory {
     }
 
     /// Copies bytes out of the guest.
-    pub(super) fn read(&self, address: u64, to: &mut [u8]) -> Result<(), Fault> {
+    pub(crate) fn read(&self, address: u64, to: &mut [u8]) -> Result<(), Fault> {
         self.pieces(address, to.len(), |range, offset, piece| {
             let fault = Fault {
                 address: range.address + offset,
@@ -174,8 +230,12 @@ impl GuestMemory {
             }
             match &range.backing {
                 Backing::Mapped(mapping) => mapping.read(offset as usize, &mut to[piece]),
-                Backing::Copied(file, start) => {
-                    read_exact(file, start + offset, &mut to[piece]).map_err(|_| fault)?;
+                Backing::Copied => {
+                    let file = range.file.as_ref().ok_or(fault)?;
+                    read_exact(file, range.offset + offset, &mut to[piece]).map_err(|_| fault)?;
+                }
+                Backing::Guarded(mapping) => {
+                    mapping.try_read(offset as usize, &mut to[piece]).ok_or(fault)?
                 }
                 Backing::Absent => return Err(fault),
             }
@@ -184,7 +244,7 @@ impl GuestMemory {
     }
 
     /// Copies bytes into the guest.
-    pub(super) fn write(&self, address: u64, from: &[u8]) -> Result<(), Fault> {
+    pub(crate) fn write(&self, address: u64, from: &[u8]) -> Result<(), Fault> {
         self.pieces(address, from.len(), |range, offset, piece| {
             let fault = Fault {
                 address: range.address + offset,
@@ -194,9 +254,11 @@ impl GuestMemory {
             }
             match &range.backing {
                 Backing::Mapped(mapping) => mapping.write(offset as usize, &from[piece]),
-                Backing::Copied(file, start) => {
-                    write_exact(file, start + offset, &from[piece]).map_err(|_| fault)?;
+                Backing::Copied => {
+                    let file = range.file.as_ref().ok_or(fault)?;
+                    write_exact(file, range.offset + offset, &from[piece]).map_err(|_| fault)?;
                 }
+                Backing::Guarded(mapping) => mapping.try_write(offset as usize, &from[piece]).ok_or(fault)?,
                 Backing::Absent => return Err(fault),
             }
             Ok(())
@@ -204,7 +266,7 @@ impl GuestMemory {
     }
 
     /// Whether all of an access would succeed.
-    pub(super) fn check(&self, address: u64, bytes: usize, write: bool) -> Result<(), Fault> {
+    pub(crate) fn check(&self, address: u64, bytes: usize, write: bool) -> Result<(), Fault> {
         self.pieces(address, bytes, |range, offset, _| {
             let allowed = if write { range.writable } else { range.readable };
             if allowed && !matches!(range.backing, Backing::Absent) {
@@ -218,7 +280,7 @@ impl GuestMemory {
     }
 
     /// Reads a word that the guest changes. What is read afterwards is at least as new.
-    pub(super) fn load_u32(&self, address: u64) -> Result<u32, Fault> {
+    pub(crate) fn load_u32(&self, address: u64) -> Result<u32, Fault> {
         let (range, offset) = self.find(address)?;
         match &range.backing {
             Backing::Mapped(mapping) if range.readable && offset.is_multiple_of(4) => {
@@ -233,7 +295,7 @@ impl GuestMemory {
     }
 
     /// Writes a word that the guest reads. What was written before is seen before.
-    pub(super) fn store_u32(&self, address: u64, value: u32) -> Result<(), Fault> {
+    pub(crate) fn store_u32(&self, address: u64, value: u32) -> Result<(), Fault> {
         let (range, offset) = self.find(address)?;
         match &range.backing {
             Backing::Mapped(mapping) if range.writable && offset.is_multiple_of(4) => {
@@ -244,9 +306,36 @@ impl GuestMemory {
         }
     }
 
+    /// As [`Self::load_u32`], for 16 bits.
+    pub(crate) fn load_u16(&self, address: u64) -> Result<u16, Fault> {
+        let (range, offset) = self.find(address)?;
+        match &range.backing {
+            Backing::Mapped(mapping) if range.readable && offset.is_multiple_of(2) => {
+                Ok(mapping.load_u16(offset as usize))
+            }
+            _ => {
+                let mut word = [0; 2];
+                self.read(address, &mut word)?;
+                Ok(u16::from_le_bytes(word))
+            }
+        }
+    }
+
+    /// As [`Self::store_u32`], for 16 bits.
+    pub(crate) fn store_u16(&self, address: u64, value: u16) -> Result<(), Fault> {
+        let (range, offset) = self.find(address)?;
+        match &range.backing {
+            Backing::Mapped(mapping) if range.writable && offset.is_multiple_of(2) => {
+                mapping.store_u16(offset as usize, value);
+                Ok(())
+            }
+            _ => self.write(address, &value.to_le_bytes()),
+        }
+    }
+
     /// Writes two words at a multiple of 16, the second after the first: a completion, whose last word has the phase
     /// tag.
-    pub(super) fn store_pair(&self, address: u64, first: u64, second: u64) -> Result<(), Fault> {
+    pub(crate) fn store_pair(&self, address: u64, first: u64, second: u64) -> Result<(), Fault> {
         let (range, offset) = self.find(address)?;
         match &range.backing {
             Backing::Mapped(mapping) if range.writable && offset.is_multiple_of(16) => {
@@ -262,15 +351,15 @@ impl GuestMemory {
 
     /// Whatever was written before is visible before anything that is read afterwards is looked up: for the moment
     /// between telling the guest that this side sleeps and looking once more.
-    pub(super) fn fence() {
+    pub(crate) fn fence() {
         fence(Ordering::SeqCst);
     }
 }
 
 /// Decides how a file is accessed. See the module.
-fn back(map: &DmaMap, file: OwnedFd) -> Result<Backing, Errno> {
-    let stat = fstat(&file)?;
-    let magic = fstatfs(&file)?.f_type as u64;
+fn back(map: &DmaMap, file: &OwnedFd) -> Result<Backing, Errno> {
+    let stat = fstat(file)?;
+    let magic = fstatfs(file)?.f_type as u64;
     if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile || !matches!(magic, TMPFS | HUGETLBFS) {
         tracing::warn!(
             file_system = format_args!("{magic:#x}"),
@@ -287,26 +376,38 @@ fn back(map: &DmaMap, file: OwnedFd) -> Result<Backing, Errno> {
         );
         return Err(Errno::INVAL);
     }
-    if is_sealed(&file) {
+    if is_sealed(file) {
         // The size cannot get less between the two: it was looked at before, so once more.
-        if u64::try_from(fstat(&file)?.st_size).map_err(|_| Errno::INVAL)? < end {
+        if u64::try_from(fstat(file)?.st_size).map_err(|_| Errno::INVAL)? < end {
             return Err(Errno::INVAL);
         }
         let bytes = usize::try_from(map.bytes).map_err(|_| Errno::INVAL)?;
         let mapping = Mapping::new(file.as_fd(), map.offset, bytes, map.writable)?;
         return Ok(Backing::Mapped(mapping));
     }
-    if magic == HUGETLBFS {
-        // Cannot be written by system calls.
-        tracing::warn!(
-            "DMA mapping refused: the huge-page file is not sealed (use memory-backend-memfd,hugetlb=on)"
-        );
-        return Err(Errno::INVAL);
-    }
     tracing::info!(
         "guest memory is not a sealed memory file: it is accessed by system calls, which is slower"
     );
-    Ok(Backing::Copied(file, map.offset))
+    if magic == HUGETLBFS {
+        let bytes = usize::try_from(map.bytes).map_err(|_| Errno::INVAL)?;
+        return Mapping::new(file.as_fd(), map.offset, bytes, map.writable).map(Backing::Guarded);
+    }
+    Ok(Backing::Copied)
+}
+
+/// Maps a part of a memory file that is not guest memory. The file has to be sealed against shrinking, or to allow that.
+pub(crate) fn map_sealed(file: &OwnedFd, offset: u64, bytes: u64) -> Result<Mapping, Errno> {
+    let map = DmaMap {
+        readable: true,
+        writable: true,
+        offset,
+        address: 0,
+        bytes,
+    };
+    match bytes > 0 && offset.is_multiple_of(PAGE_BYTES) {
+        true if let Backing::Mapped(mapping) = back(&map, file)? => Ok(mapping),
+        _ => Err(Errno::INVAL),
+    }
 }
 
 /// Whether a file cannot shrink any more; seals it if it lets itself be.
@@ -460,6 +561,23 @@ mod tests {
         ftruncate(&other, 4096).unwrap();
         assert!(memory.read(0, &mut [0; 4096]).is_ok());
         assert!(memory.read(8192, &mut [0; 4]).is_err());
+    }
+
+    #[test]
+    #[ignore = "needs huge pages"]
+    fn huge_pages_that_cannot_be_sealed_are_served_and_their_loss_is_a_fault() {
+        let mut memory = GuestMemory::default();
+        let file = memory_file(4 * MIB, MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB);
+        let other = file.try_clone().unwrap();
+        memory.map(&range(0, 4 * MIB), Some(file)).unwrap();
+        memory.store_pair(3 * MIB, 7, 8).unwrap();
+        assert_eq!(memory.load_u32(3 * MIB + 8), Ok(8));
+        let mut word = [0; 4];
+        rustix::io::pread(&other, &mut word, 3 * MIB).unwrap();
+        assert_eq!(word, [7, 0, 0, 0]);
+        ftruncate(&other, 2 * MIB).unwrap();
+        memory.write(0, &[1; 4096]).unwrap();
+        assert!(memory.load_u32(3 * MIB).is_err() && memory.write(2 * MIB - 4, &[1; 8]).is_err());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use tokio::net::UnixStream;
 
 /// Replies in the order of their requests.
 #[derive(Default)]
-pub(super) struct Replies {
+pub(crate) struct Replies {
     bytes: Vec<u8>,
     /// With which of the bytes each goes, counted from the first that is still here.
     files: VecDeque<(usize, OwnedFd)>,
@@ -19,13 +19,13 @@ pub(super) struct Replies {
 
 impl Replies {
     /// Adds a message, and what goes with it.
-    pub(super) fn push(&mut self, reply: &[u8], file: Option<OwnedFd>) {
+    pub(crate) fn push(&mut self, reply: &[u8], file: Option<OwnedFd>) {
         self.files.extend(file.map(|file| (self.bytes.len(), file)));
         self.bytes.extend_from_slice(reply);
     }
 
     /// Bytes that have not been sent.
-    pub(super) fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         self.bytes.len()
     }
 
@@ -33,7 +33,7 @@ impl Replies {
     ///
     /// # Errors
     /// The socket's, of which `WouldBlock` passes.
-    pub(super) fn send(&mut self, stream: &UnixStream) -> io::Result<()> {
+    pub(crate) fn send(&mut self, stream: &UnixStream) -> io::Result<()> {
         let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         let due = self.files.front().filter(|(at, _)| *at == 0);

@@ -1,0 +1,220 @@
+//! Access to volumes for the guests of a `weft adapter`. Each attachment is a host of its own.
+
+use std::net::{SocketAddr, UdpSocket};
+
+use weft_auth::Hash;
+use weft_proto::id::{ClusterId, HostId};
+use weft_proto::nqn::Nqn;
+use weft_state::map::Volume;
+use weft_state::secrets::{Holder, Kind, SecretChange, SecretSet};
+use weft_state::security::Phase;
+use weft_state::{ClusterMap, Level};
+
+use crate::cluster::cluster_id;
+use crate::guest::{check_no_other_guest, node_at};
+use crate::owners::Owners;
+use crate::volume::volume_named;
+use crate::{Client, Error, ErrorKind, Result, validate};
+
+/// One socket of one adapter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AdapterSpec {
+    /// The adapter's name, which is part of its host NQNs.
+    pub name: String,
+    /// Differs for each socket of each adapter, and never changes.
+    pub id: [u8; 16],
+    /// Whether the volume's other guests keep their access.
+    pub shared: bool,
+    /// Control address of the agent on the adapter's server. `None` looks for a node with an address of this machine.
+    pub agent: Option<String>,
+}
+
+impl AdapterSpec {
+    /// The only guest of its volume.
+    #[must_use]
+    pub fn new(name: impl Into<String>, id: [u8; 16]) -> Self {
+        Self {
+            name: name.into(),
+            id,
+            shared: false,
+            agent: None,
+        }
+    }
+
+    fn host(&self, cluster: ClusterId, volume: &Volume) -> Result<(Nqn, HostId)> {
+        validate::name("adapter name", &self.name)?;
+        let id = u128::from_be_bytes(self.id) ^ u128::from_be_bytes(volume.uuid);
+        let nqn = format!("{}{}:{:016x}", prefix(cluster), self.name, id as u64);
+        let nqn = nqn
+            .parse()
+            .map_err(|_| Error::invalid(format!("adapter name {} is too long", self.name)))?;
+        Ok((nqn, HostId(id.to_be_bytes())))
+    }
+}
+
+fn prefix(cluster: ClusterId) -> String {
+    format!("nqn.2026-11.io.weft:{cluster}:adapter:")
+}
+
+/// What an adapter needs to reach a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AdapterAccess {
+    /// The volume.
+    pub volume: Volume,
+    /// The attachment's host NQN.
+    pub host: Nqn,
+    /// Its Host Identifier.
+    pub hostid: HostId,
+    /// Its secrets, in a secure cluster.
+    pub secrets: SecretSet,
+    /// The NVMe/TCP addresses of the nodes that present the volume.
+    pub addresses: Vec<SocketAddr>,
+    /// The one of them on the adapter's server.
+    pub local: Option<SocketAddr>,
+    /// Whether the host had access before.
+    pub was_allowed: bool,
+    /// What the operator should know.
+    pub warnings: Vec<String>,
+}
+
+impl Client {
+    /// Lets an adapter's socket use a volume. Unless it is shared, adapters that are not connected lose their access.
+    ///
+    /// # Errors
+    /// `Refused` if the volume has another guest, or the cluster's upgrade is not finished.
+    pub async fn allow_adapter(&self, volume: &str, spec: &AdapterSpec) -> Result<AdapterAccess> {
+        let map = self.map().await?;
+        let volume = volume_named(&map, volume)?;
+        map.require_level(Level::SERVICES)
+            .map_err(|refusal| crate::refusal::to_error(&refusal, &map))?;
+        let (host, hostid) = spec.host(cluster_id(&map)?, volume)?;
+        let nodes = map
+            .nodes
+            .values()
+            .filter(|node| volume.presentation.includes(node.id));
+        let addresses: Vec<SocketAddr> = nodes.filter_map(|node| node.nvme_address.parse().ok()).collect();
+        let local = match &spec.agent {
+            Some(agent) => {
+                let unknown = || {
+                    Error::invalid(format!("no node of this cluster is at {agent}"))
+                        .with_hint("see `weft node list`")
+                };
+                node_at(self, &map, agent)
+                    .await
+                    .ok_or_else(unknown)?
+                    .nvme_address
+                    .parse()
+                    .ok()
+            }
+            None => only_local(&addresses),
+        };
+        let (was_allowed, mut warnings) = (volume.allowed_hosts.contains(&host), Vec::new());
+        if !was_allowed && !spec.shared {
+            check_no_other_guest(self, &map, volume, None).await?;
+            for former in self.revoke_idle_adapters(&map, volume).await? {
+                warnings.push(format!("{former} was not connected, and has lost its access"));
+            }
+        }
+        let mut secrets = SecretSet::new();
+        if map.security.phase != Phase::Open {
+            match self
+                .generate_secrets(&host, &[Kind::Host, Kind::Controller].into(), Hash::Sha256, None)
+                .await
+            {
+                Ok(revealed) => secrets = revealed.secrets,
+                Err(error)
+                    if error.kind() == ErrorKind::Unreachable
+                        || map.secrets.contains_key(&Holder::Host(host.clone())) =>
+                {
+                    return Err(error);
+                }
+                Err(error) => warnings.push(format!(
+                    "{host} has no secret, so any machine can claim that name: {error}"
+                )),
+            }
+        }
+        self.allow_host(volume, &host).await?;
+        Ok(AdapterAccess {
+            volume: volume.clone(),
+            host,
+            hostid,
+            secrets,
+            addresses,
+            local,
+            was_allowed,
+            warnings,
+        })
+    }
+
+    /// Takes an adapter's access to the volume with this UUID away. Returns its host NQN if it had any.
+    pub async fn disallow_adapter(&self, uuid: [u8; 16], spec: &AdapterSpec) -> Result<Option<Nqn>> {
+        let map = self.map().await?;
+        let Some(volume) = map.volumes.values().find(|volume| volume.uuid == uuid) else {
+            return Ok(None);
+        };
+        let (host, _) = spec.host(cluster_id(&map)?, volume)?;
+        self.revoke_adapter(&map, volume, &host).await?;
+        Ok(volume.allowed_hosts.contains(&host).then_some(host))
+    }
+
+    /// Takes the access of the volume's adapters away, and returns them.
+    ///
+    /// # Errors
+    /// `Refused` if one is connected. Nothing has changed then.
+    pub(crate) async fn revoke_idle_adapters(&self, map: &ClusterMap, volume: &Volume) -> Result<Vec<Nqn>> {
+        let prefix = prefix(cluster_id(map)?);
+        let adapters: Vec<Nqn> = volume
+            .allowed_hosts
+            .iter()
+            .filter(|host| host.as_str().starts_with(&prefix))
+            .cloned()
+            .collect();
+        if adapters.is_empty() {
+            return Ok(adapters);
+        }
+        let connections = Owners::query_all(self, map).await.connections(map, volume);
+        if let Some(host) = adapters
+            .iter()
+            .find(|host| !connections.nodes_of(host).is_empty())
+        {
+            let name = host.as_str()[prefix.len()..]
+                .split(':')
+                .next()
+                .unwrap_or_default();
+            let message = format!(
+                "adapter {name} has a guest of volume {}, and two guests corrupt a file system that is not made for sharing",
+                volume.name
+            );
+            let hint = "detach it there first, or use --incoming for a live migration, or --shared for a cluster file system";
+            return Err(Error::refused(message).with_hint(hint));
+        }
+        for host in &adapters {
+            self.revoke_adapter(map, volume, host).await?;
+        }
+        Ok(adapters)
+    }
+
+    async fn revoke_adapter(&self, map: &ClusterMap, volume: &Volume, host: &Nqn) -> Result<()> {
+        if volume.allowed_hosts.contains(host) {
+            self.disallow_host(volume, host).await?;
+        }
+        let holder = Holder::Host(host.clone());
+        if let Some(status) = map.secrets.get(&holder) {
+            // Not every role may remove them, and without access they open nothing.
+            let _ = self
+                .change_secrets(&holder, SecretChange::Remove(status.required.kinds.clone()))
+                .await;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the address that belongs to this machine, if exactly one does.
+fn only_local(addresses: &[SocketAddr]) -> Option<SocketAddr> {
+    let mut local = addresses
+        .iter()
+        .filter(|address| UdpSocket::bind((address.ip(), 0)).is_ok());
+    local.next().copied().filter(|_| local.next().is_none())
+}

@@ -1,0 +1,338 @@
+//! Passing all guests on to another process, over the control socket.
+//!
+//! ```text
+//!  successor                        predecessor
+//!  TakeOver                    ─►
+//!                              ◄─   its records
+//!  opens its paths; Connected  ─►   takes no more commands, and waits for those that it has
+//!                              ◄─   images, and then descriptors      ┐ nothing else runs
+//!  restores them; Restored     ─►                                     │ in the predecessor
+//!  serves                      ◄─   Serve; exits                      ┘
+//! ```
+//!
+//! Until it has sent Serve, the predecessor can go on as if nothing had happened. Without Serve the successor touches nothing.
+
+use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
+use std::mem::MaybeUninit;
+use std::os::fd::AsFd;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener, UnixStream};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use futures_util::future::join_all;
+use rustix::cmsg_space;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, recvmsg, sendmsg,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use weft_target::Files;
+
+use super::Adapter;
+use super::attachment::{Attachment, Image};
+use super::control::{self, Request};
+use super::record::{Identity, State};
+use crate::agent::data::guests::socket::SocketFile;
+use crate::config::GuestsConfig;
+
+/// The version of the images. A release reads those of all earlier ones.
+const VERSION: u32 = 1;
+
+/// How long the successor waits for its paths before it asks for the guests.
+const PATH_WAIT: Duration = Duration::from_secs(5);
+
+/// How long guests pause at most for their commands to end.
+const DRAIN_WAIT: Duration = Duration::from_secs(5);
+
+/// How long the predecessor stands still for one step of the successor. QEMU gives a device up after five seconds.
+const STEP_WAIT: Duration = Duration::from_millis(1500);
+
+/// How long either side waits while the other one serves.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Descriptors of one message. Linux takes 253.
+const FILES_PER_MESSAGE: usize = 200;
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Step {
+    Connected,
+    Restored,
+    Serve,
+}
+
+/// The descriptors follow it.
+#[derive(Debug, Serialize, Deserialize)]
+struct Images {
+    version: u32,
+    files: usize,
+    /// The control socket's listener.
+    control: usize,
+    /// In the order of the records.
+    attachments: Vec<Image>,
+}
+
+/// Starts the program that is now at this one's path, with the same options.
+pub(super) fn start_successor(adapter: &Rc<Adapter>) -> anyhow::Result<()> {
+    let arguments = std::env::args_os()
+        .skip(1)
+        .filter(|argument| argument != "--take-over");
+    let child = std::process::Command::new(&adapter.program)
+        .args(arguments)
+        .arg("--take-over")
+        .spawn();
+    let mut child = child.with_context(|| format!("cannot start {}", adapter.program.display()))?;
+    adapter.upgrade_error.take();
+    let (adapter, (ended, has_ended)) = (Rc::clone(adapter), tokio::sync::oneshot::channel());
+    std::thread::spawn(move || ended.send(child.wait()));
+    tokio::task::spawn_local(async move {
+        let status = has_ended
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .map_or("unknown status".to_owned(), |status| status.to_string());
+        let reason = format!(
+            "{} has ended with {status}; see the adapter's log",
+            adapter.program.display()
+        );
+        adapter.upgrade_error.borrow_mut().get_or_insert(reason);
+    });
+    Ok(())
+}
+
+/// Passes the guests on and exits. Returns only if that has failed, and the guests go on here.
+pub(super) async fn give(adapter: &Adapter, stream: tokio::net::UnixStream, version: u32) -> anyhow::Error {
+    let attachments = adapter.all();
+    let given = try_to_give(adapter, &attachments, stream, version).await;
+    if let Ok(successor) = given {
+        tracing::info!(successor, "guests passed on; adapter exiting");
+        tell_service_manager(successor);
+        // No destructor may run: the sockets are the successor's.
+        std::process::exit(0);
+    }
+    attachments
+        .iter()
+        .for_each(|attachment| attachment.set_paused(false));
+    given.expect_err("it has not exited")
+}
+
+/// Returns the successor's process ID.
+async fn try_to_give(
+    adapter: &Adapter,
+    attachments: &[Rc<Attachment>],
+    mut stream: tokio::net::UnixStream,
+    version: u32,
+) -> anyhow::Result<i32> {
+    ensure!(
+        version >= VERSION,
+        "the new program is too old to read this one's guests"
+    );
+    let successor = stream.peer_cred()?.pid().unwrap_or(0);
+    let connected = async {
+        control::send(&mut stream, &adapter.state()).await?;
+        control::receive::<Step>(&mut stream).await
+    };
+    tokio::time::timeout(PATIENCE, connected)
+        .await
+        .context("the new program does not respond")?
+        .context("the new program has given up")?;
+    attachments
+        .iter()
+        .for_each(|attachment| attachment.set_paused(true));
+    let began = Instant::now();
+    while let Some(busy) = attachments.iter().find(|attachment| !attachment.is_drained()) {
+        ensure!(
+            began.elapsed() < DRAIN_WAIT,
+            "volume {} does not complete its commands; try again when it does",
+            busy.record().volume
+        );
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let mut files = Files::default();
+    let (control, attachments) = (
+        files.add(&adapter.control)?,
+        attachments.iter().map(|attachment| attachment.image(&mut files)),
+    );
+    let attachments = attachments
+        .collect::<io::Result<_>>()
+        .context("cannot duplicate the guests' descriptors")?;
+    let images = Images {
+        version: VERSION,
+        files: files.0.len(),
+        control,
+        attachments,
+    };
+    let mut stream = blocking(stream, STEP_WAIT)?;
+    let mut steps = || {
+        stream.write_all(&control::encode(&images)?)?;
+        send_files(&stream, &files)?;
+        ensure!(
+            receive::<Step>(&mut stream)? == Step::Restored,
+            "it is out of step"
+        );
+        Ok(stream.write_all(&control::encode(&Step::Serve)?)?)
+    };
+    steps().context("the new program has not taken the guests")?;
+    Ok(successor)
+}
+
+/// Takes the guests of the adapter at the other end of `stream`, and serves them.
+pub(super) async fn take(
+    mut stream: tokio::net::UnixStream,
+    sockets: &GuestsConfig,
+    changed: &Rc<Notify>,
+) -> anyhow::Result<(Identity, Vec<Rc<Attachment>>, UnixListener)> {
+    let kept = |error: io::Error| anyhow!("the running adapter keeps its guests ({error}); its log says why");
+    control::send(&mut stream, &Request::TakeOver { version: VERSION })
+        .await
+        .map_err(kept)?;
+    let state = tokio::time::timeout(PATIENCE, control::receive::<State>(&mut stream)).await;
+    let State {
+        identity,
+        attachments,
+        ..
+    } = state
+        .context("the running adapter does not respond")?
+        .map_err(kept)?;
+    let attachments = attachments
+        .into_iter()
+        .map(|record| Attachment::new(record, changed));
+    let attachments = attachments.collect::<anyhow::Result<Vec<_>>>()?;
+    // One without a path is no worse off here.
+    join_all(attachments.iter().map(|attachment| attachment.connect(PATH_WAIT))).await;
+    control::send(&mut stream, &Step::Connected).await.map_err(kept)?;
+    // The paths are kept alive while the predecessor drains.
+    let images = tokio::time::timeout(PATIENCE, control::receive::<Images>(&mut stream)).await;
+    let images = images
+        .context("the running adapter does not respond")?
+        .map_err(kept)?;
+    ensure!(
+        images.attachments.len() == attachments.len(),
+        "the running adapter has sent too few guests"
+    );
+    let mut stream = blocking(stream, PATIENCE)?;
+    let files = receive_files(&stream, images.files).context("cannot receive the guests' descriptors")?;
+    let restore = |(attachment, image): (&Rc<Attachment>, _)| {
+        attachment
+            .restore(image, &files)
+            .with_context(|| format!("cannot take the guest of volume {}", attachment.record().volume))
+    };
+    let listeners = attachments
+        .iter()
+        .zip(&images.attachments)
+        .map(restore)
+        .collect::<anyhow::Result<Vec<_>>>()?;
+    let control = UnixListener::from(files.get(images.control)?);
+    stream
+        .write_all(&control::encode(&Step::Restored)?)
+        .map_err(kept)?;
+    if receive::<Step>(&mut stream).map_err(kept)? != Step::Serve {
+        bail!("the running adapter is out of step");
+    }
+    for (attachment, listener) in attachments.iter().zip(listeners) {
+        match listener {
+            Some(listener) => attachment.start(listener, SocketFile::adopt(&attachment.record().socket)),
+            None => attachment.start_listening(sockets, Duration::ZERO),
+        }
+    }
+    tracing::info!(attachments = attachments.len(), "guests taken over");
+    Ok((identity, attachments, control))
+}
+
+fn blocking(stream: tokio::net::UnixStream, timeout: Duration) -> io::Result<UnixStream> {
+    let stream = stream.into_std()?;
+    stream.set_nonblocking(false)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
+    Ok(stream)
+}
+
+fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
+    let mut length = [0; 4];
+    stream.read_exact(&mut length)?;
+    let mut json = control::room(u32::from_le_bytes(length))?;
+    stream.read_exact(&mut json)?;
+    Ok(serde_json::from_slice(&json)?)
+}
+
+/// Sends descriptors, some with each byte.
+fn send_files(stream: &UnixStream, files: &Files) -> io::Result<()> {
+    for some in files.0.chunks(FILES_PER_MESSAGE) {
+        let some: Vec<_> = some.iter().map(AsFd::as_fd).collect();
+        let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(FILES_PER_MESSAGE))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        assert!(
+            control.push(SendAncillaryMessage::ScmRights(&some)),
+            "it was made for so many"
+        );
+        sendmsg(stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
+    }
+    Ok(())
+}
+
+fn receive_files(stream: &UnixStream, count: usize) -> anyhow::Result<Files> {
+    let mut files = Files::default();
+    for _ in 0..count.div_ceil(FILES_PER_MESSAGE) {
+        let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(FILES_PER_MESSAGE))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        recvmsg(
+            stream,
+            &mut [IoSliceMut::new(&mut [0])],
+            &mut control,
+            RecvFlags::CMSG_CLOEXEC,
+        )?;
+        for message in control.drain() {
+            if let RecvAncillaryMessage::ScmRights(received) = message {
+                files.0.extend(received);
+            }
+        }
+    }
+    ensure!(
+        files.0.len() == count,
+        "{} of {count} have arrived; raise the limit on open files",
+        files.0.len()
+    );
+    Ok(files)
+}
+
+/// Makes the successor the main process of a systemd service, which would otherwise end with this one.
+fn tell_service_manager(successor: i32) {
+    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
+        return;
+    };
+    let address = match path.as_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name),
+        None => SocketAddr::from_pathname(&path),
+    };
+    let sent = address.and_then(|address| {
+        UnixDatagram::unbound()?.send_to_addr(format!("MAINPID={successor}").as_bytes(), &address)
+    });
+    if let Err(error) = sent {
+        tracing::error!(%error, "cannot tell the service manager of the successor; it may stop it");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_of_version_1_are_read_and_written_as_they_were() {
+        let json: serde_json::Value =
+            serde_json::from_str(include_str!("../../../fixtures/adapter-1/images.json")).unwrap();
+        let images: Images = serde_json::from_value(json.clone()).unwrap();
+        assert_eq!(serde_json::to_value(&images).unwrap(), json);
+        assert!(
+            json["attachments"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .all(|image| image["guest"].is_object())
+        );
+    }
+}

@@ -1,0 +1,62 @@
+//! The adapter's metrics. It also exports those of its target and its initiator.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use axum::Router;
+use metrics::gauge;
+
+use super::Adapter;
+use crate::listener::{BoundedListener, Limits};
+use crate::metrics::{Recorder, describe};
+
+weft_proto::metrics! {
+    ATTACHMENTS = "weft_adapter_attachments", Gauge, "", [],
+        "Volumes that are attached to this adapter. Only adapters export it.";
+    GUESTS = "weft_adapter_guests", Gauge, "", [],
+        "Attachments of this adapter to which a virtual machine is connected.";
+    WITHOUT_PATH = "weft_adapter_guests_without_path", Gauge, "", [],
+        "Attachments of this adapter that have a virtual machine and no usable path to their volume. Those guests wait.";
+}
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Call it before anything is counted.
+pub(super) fn install() {
+    Recorder::install();
+    [METRICS, weft_initiator::METRICS, weft_target::metrics::METRICS]
+        .concat()
+        .iter()
+        .for_each(describe);
+}
+
+/// Serves `/metrics` as soon as the address is free, which a predecessor may still have.
+pub(super) async fn serve(address: SocketAddr, adapter: Rc<Adapter>) {
+    let mut attempts = 0;
+    let listener = loop {
+        match tokio::net::TcpListener::bind(address).await {
+            Ok(listener) => break listener,
+            Err(error) if attempts == 1 => {
+                tracing::error!(%address, %error, "cannot serve metrics; will retry")
+            }
+            Err(_) => {}
+        }
+        attempts += 1;
+        tokio::time::sleep(INTERVAL).await;
+    };
+    let routes = Router::new().fallback(async || Recorder::install().render());
+    tokio::spawn(axum::serve(BoundedListener::new(listener, Limits::METRICS), routes).into_future());
+    loop {
+        let attachments = adapter.status().attachments;
+        let guests = attachments.iter().filter(|attachment| attachment.guest_connected);
+        gauge!(ATTACHMENTS).set(attachments.len() as f64);
+        gauge!(GUESTS).set(guests.clone().count() as f64);
+        gauge!(WITHOUT_PATH).set(
+            guests
+                .filter(|guest| guest.paths.iter().all(|path| !path.usable))
+                .count() as f64,
+        );
+        tokio::time::sleep(INTERVAL).await;
+    }
+}

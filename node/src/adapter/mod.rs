@@ -1,0 +1,276 @@
+//! `weft adapter`: serves the sockets of this server's guests, and reaches their volumes as an NVMe/TCP host with several
+//! paths. So guests outlive agents (`docs/design/adapter.md`).
+//!
+//! - [`control`]: the requests of the command line; [`record`]: what is kept across restarts;
+//! - [`attachment`]: one socket; [`paths`]: which nodes it connects to;
+//! - [`handover`]: passing all guests on to another process; [`metrics`].
+//!
+//! Everything runs on one thread.
+
+mod attachment;
+pub(crate) mod control;
+mod handover;
+pub(crate) mod metrics;
+mod paths;
+pub(crate) mod record;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use tokio::net::UnixStream;
+use tokio::sync::Notify;
+use weft_block::polling::{SPAN_DEFAULT, keep_awake};
+
+use crate::agent::data::guests::socket::{self, SocketFile};
+use crate::args::adapter::AdapterArgs;
+use crate::config::{Account, GuestsConfig};
+use crate::signals::Signals;
+use attachment::Attachment;
+use control::{Request, Status};
+use record::{DataDir, Identity, Record, State};
+
+/// Most attachments of an adapter. Each takes a few dozen file descriptors.
+const ATTACHMENTS_MAX: usize = 1024;
+
+/// How long an attach waits for its first path.
+const CONNECT_WAIT: Duration = Duration::from_secs(15);
+
+/// How long a control client may take to send its request.
+const REQUEST_WAIT: Duration = Duration::from_secs(2);
+
+struct Adapter {
+    identity: Identity,
+    data_dir: DataDir,
+    sockets: GuestsConfig,
+    /// By their sockets.
+    attachments: RefCell<BTreeMap<PathBuf, Rc<Attachment>>>,
+    /// Notified when an attachment has changed its record.
+    changed: Rc<Notify>,
+    control: UnixListener,
+    /// Where this program was when it started.
+    program: PathBuf,
+    /// Why the last successor has failed.
+    upgrade_error: RefCell<Option<String>>,
+}
+
+/// Runs the adapter until it is shut down or has passed its guests on. Returns the exit code.
+pub(crate) async fn main(args: AdapterArgs) -> u8 {
+    tracing::info!(
+        version = crate::VERSION,
+        process = std::process::id(),
+        "adapter starting"
+    );
+    let Err(error) = run(args).await else { return 0 };
+    let _ = writeln!(std::io::stderr(), "weft adapter: {error:#}");
+    1
+}
+
+async fn run(args: AdapterArgs) -> anyhow::Result<()> {
+    crate::agent::raise_file_limit();
+    // The data directory holds secrets.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    let sockets = GuestsConfig {
+        socket_owner: args.socket_owner.clone().map(Account::Name),
+        socket_group: args.socket_group.clone().map(Account::Name),
+        socket_mode: args.socket_mode.clone(),
+        ..GuestsConfig::default()
+    };
+    let mode = &args.socket_mode;
+    sockets
+        .mode()
+        .ok()
+        .with_context(|| format!("--socket-mode is {mode:?}, expected octal permissions such as 0660"))?;
+    let mut signals = Signals::listen()?;
+    metrics::install();
+    let program = std::env::current_exe().context("find the running program")?;
+    let (data_dir, changed) = (DataDir::open(&args.data_dir)?, Rc::default());
+    let control_path = std::path::absolute(&args.control.adapter_socket)?;
+    let running = UnixStream::connect(&control_path).await.ok();
+    let (identity, attachments, control, _control_file) = match running {
+        Some(_) if !args.take_over => {
+            bail!(
+                "an adapter is running at {}; replace it with `weft adapter upgrade`, or with --take-over",
+                control_path.display()
+            )
+        }
+        Some(predecessor) => {
+            let (identity, attachments, control) = handover::take(predecessor, &sockets, &changed).await?;
+            (identity, attachments, control, SocketFile::adopt(&control_path))
+        }
+        None => {
+            let State {
+                identity,
+                attachments,
+                ..
+            } = data_dir.lock_and_read(args.name.as_deref())?;
+            let (control, file) = listen_for_control(&control_path)?;
+            let restart = |record| Attachment::restart(record, &sockets, &changed);
+            (
+                identity,
+                attachments
+                    .into_iter()
+                    .map(restart)
+                    .collect::<anyhow::Result<_>>()?,
+                control,
+                Some(file),
+            )
+        }
+    };
+    let attachments = attachments
+        .into_iter()
+        .map(|attachment: Rc<Attachment>| (attachment.record().socket, attachment));
+    let adapter = Rc::new(Adapter {
+        identity,
+        data_dir,
+        sockets,
+        attachments: RefCell::new(attachments.collect()),
+        changed,
+        control,
+        program,
+        upgrade_error: RefCell::default(),
+    });
+    tokio::task::spawn_local(keep_awake(SPAN_DEFAULT));
+    // An adapter that has taken guests over must not fail any more.
+    if let Err(error) = adapter.data_dir.wait_for_lock().await.and(adapter.save().await) {
+        ensure!(!adapter.attachments.borrow().is_empty(), error);
+        tracing::error!("cannot store the attachments: {error:#}");
+    }
+    if let Some(address) = args.metrics_listen {
+        tokio::task::spawn_local(metrics::serve(address, Rc::clone(&adapter)));
+    }
+    tracing::info!(name = adapter.identity.name, control = %control_path.display(), "adapter ready");
+    tokio::select! {
+        failed = adapter.serve_control() => failed?,
+        () = adapter.save_changes() => {}
+        signal = signals.next() => tracing::info!(by = signal, "shutdown requested; adapter exiting"),
+        () = end_of_input(), if args.exit_with_stdin => {}
+    }
+    Ok(())
+}
+
+fn listen_for_control(path: &Path) -> anyhow::Result<(UnixListener, SocketFile)> {
+    if let Some(directory) = path.parent() {
+        std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+    }
+    socket::bind(path, &GuestsConfig::default(), false)
+}
+
+async fn end_of_input() {
+    let (ended, has_ended) = tokio::sync::oneshot::channel::<()>();
+    std::thread::spawn(move || {
+        let _ended = ended;
+        std::io::copy(&mut std::io::stdin(), &mut std::io::sink())
+    });
+    let _ = has_ended.await;
+}
+
+impl Adapter {
+    fn all(&self) -> Vec<Rc<Attachment>> {
+        self.attachments.borrow().values().cloned().collect()
+    }
+
+    fn state(&self) -> State {
+        State::new(
+            self.identity.clone(),
+            self.all().iter().map(|attachment| attachment.record()).collect(),
+        )
+    }
+
+    async fn save(&self) -> anyhow::Result<()> {
+        self.data_dir.write(|| self.state()).await
+    }
+
+    async fn save_changes(&self) {
+        loop {
+            self.changed.notified().await;
+            if let Err(error) = self.save().await {
+                tracing::warn!("cannot store a volume's new size or paths: {error:#}");
+            }
+        }
+    }
+
+    /// Handles one request at a time.
+    async fn serve_control(self: &Rc<Self>) -> anyhow::Result<()> {
+        let listener = tokio::net::UnixListener::from_std(self.control.try_clone()?)?;
+        loop {
+            let Ok((mut stream, _)) = listener.accept().await else {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                continue;
+            };
+            let Ok(Ok(request)) =
+                tokio::time::timeout(REQUEST_WAIT, control::receive::<serde_json::Value>(&mut stream)).await
+            else {
+                continue;
+            };
+            let done = match serde_json::from_value(request) {
+                Err(error) => Err(anyhow::anyhow!(
+                    "the adapter does not understand the request ({error}); run `weft adapter upgrade`"
+                )),
+                Ok(Request::Status) => Ok(()),
+                Ok(Request::Attach(record)) => self.attach(*record).await,
+                Ok(Request::Detach { socket }) => self.detach(&socket).await,
+                Ok(Request::Upgrade) => handover::start_successor(self),
+                Ok(Request::TakeOver { version }) => {
+                    let error = format!("{:#}", handover::give(self, stream, version).await);
+                    tracing::error!("the guests stay with this adapter: {error}");
+                    self.upgrade_error.replace(Some(error));
+                    continue;
+                }
+            };
+            let reply = done.map(|()| self.status()).map_err(|error| format!("{error:#}"));
+            let _ = tokio::time::timeout(REQUEST_WAIT, control::send(&mut stream, &reply)).await;
+        }
+    }
+
+    fn status(&self) -> Status {
+        Status {
+            name: self.identity.name.clone(),
+            id: self.identity.id,
+            version: crate::VERSION.to_owned(),
+            process: std::process::id(),
+            upgrade_error: self.upgrade_error.borrow().clone(),
+            attachments: self.all().iter().map(|attachment| attachment.status()).collect(),
+        }
+    }
+
+    async fn attach(&self, record: Record) -> anyhow::Result<()> {
+        let path = record.socket.clone();
+        let known = self.attachments.borrow().get(&path).cloned();
+        if let Some(known) = known {
+            known.update(record)?;
+            return self.save().await;
+        }
+        ensure!(
+            self.attachments.borrow().len() < ATTACHMENTS_MAX,
+            "the adapter has {ATTACHMENTS_MAX} attachments, the most it can have; detach one"
+        );
+        let attachment = Attachment::new(record, &self.changed)?;
+        let listening = attachment::listen(&path, &self.sockets).await?;
+        attachment.connect(CONNECT_WAIT).await?;
+        self.attachments
+            .borrow_mut()
+            .insert(path.clone(), Rc::clone(&attachment));
+        if let Err(error) = self.save().await {
+            self.attachments.borrow_mut().remove(&path);
+            return Err(error);
+        }
+        attachment.start(listening.0, Some(listening.1));
+        tracing::info!(volume = attachment.record().volume, socket = %path.display(), "volume attached");
+        Ok(())
+    }
+
+    async fn detach(&self, socket: &Path) -> anyhow::Result<()> {
+        let attachment = self.attachments.borrow_mut().remove(socket);
+        if let Some(attachment) = attachment {
+            attachment.stop().await;
+            tracing::info!(volume = attachment.record().volume, socket = %socket.display(), "volume detached");
+        }
+        self.save().await
+    }
+}

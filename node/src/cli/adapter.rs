@@ -1,0 +1,285 @@
+//! The commands for this server's adapter: `weft adapter status` and `upgrade`, and attaching volumes to it.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+use tokio::net::UnixStream;
+use weft_client::qemu::{self, Drive};
+use weft_client::{AdapterSpec, ErrorKind, validate};
+
+use super::attach::{print_warnings, qemu_text};
+use super::exit::Exit;
+use super::output::table;
+use super::{Failure, Result, Session};
+use crate::adapter::control::{self, AttachmentStatus, Reply, Request, Status};
+use crate::adapter::record::{Protocol, Record};
+use crate::args::adapter::AdapterCommand;
+use crate::args::{AttachArgs, AttachmentArgs};
+
+/// How long an adapter may take for a request, and for an upgrade.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+async fn call(socket: &Path, request: &Request) -> Result<Status> {
+    let exchange = async {
+        let mut stream = UnixStream::connect(socket).await?;
+        control::send(&mut stream, request).await?;
+        control::receive::<Reply>(&mut stream).await
+    };
+    match tokio::time::timeout(TIMEOUT, exchange)
+        .await
+        .map_err(Into::into)
+        .flatten()
+    {
+        Ok(reply) => reply.map_err(|message| Failure::Error(Exit::Refused, message)),
+        Err(error) => Err(Failure::Error(
+            Exit::Unreachable,
+            format!(
+                "no adapter responds at {} ({error}); run this on the virtual machine's server, as the user of its \
+                 `weft adapter`, or give --adapter-socket",
+                socket.display()
+            ),
+        )),
+    }
+}
+
+/// Returns the socket of an attachment that an adapter serves.
+pub(super) fn socket_of(args: &AttachmentArgs) -> Option<(Protocol, PathBuf)> {
+    let vfio_user = args
+        .vfio_user
+        .as_ref()
+        .filter(|_| args.adapter)
+        .map(|path| (Protocol::VfioUser, path));
+    let (protocol, path) = args
+        .vhost_user
+        .as_ref()
+        .map(|path| (Protocol::VhostUser, path))
+        .or(vfio_user)?;
+    // Without `.` and repeated slashes, since the path is part of the attachment's identity.
+    Some((protocol, path.components().collect()))
+}
+
+fn spec(adapter: &Status, socket: &Path) -> Result<AdapterSpec> {
+    let path = validate::path(socket)?;
+    if !socket.is_absolute() {
+        return Err(Failure::Error(
+            Exit::Failed,
+            format!("socket {path} is not an absolute path"),
+        ));
+    }
+    let digest = Sha256::new()
+        .chain_update(adapter.id.0)
+        .chain_update(path)
+        .finalize();
+    Ok(AdapterSpec::new(
+        &adapter.name,
+        *digest.first_chunk().expect("it has 32 bytes"),
+    ))
+}
+
+fn attachment_at<'a>(adapter: &'a Status, socket: &Path) -> Option<&'a AttachmentStatus> {
+    adapter
+        .attachments
+        .iter()
+        .find(|attachment| attachment.socket == socket)
+}
+
+fn other_volume(known: &AttachmentStatus, remedy: &str) -> Failure {
+    Failure::Error(
+        Exit::Refused,
+        format!(
+            "{} serves volume {}; {remedy}",
+            known.socket.display(),
+            known.volume
+        ),
+    )
+}
+
+impl Session {
+    pub(super) async fn adapter(&self, command: AdapterCommand) -> Result<()> {
+        match command {
+            AdapterCommand::Status(control) => self.output.one(
+                &call(&control.adapter_socket, &Request::Status).await?,
+                status_text,
+            ),
+            AdapterCommand::Upgrade(control) => {
+                self.output.one(&upgrade(&control.adapter_socket).await?, |new| {
+                    let guests = new
+                        .attachments
+                        .iter()
+                        .filter(|attachment| attachment.guest_connected)
+                        .count();
+                    format!(
+                        "adapter {} runs {} now, as process {}; guests taken over: {guests}\n",
+                        new.name, new.version, new.process
+                    )
+                })
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn attach_to_adapter(
+        &self,
+        args: &AttachArgs,
+        protocol: Protocol,
+        socket: PathBuf,
+    ) -> Result<()> {
+        let AttachmentArgs {
+            name,
+            adapter_socket,
+            agent,
+            ..
+        } = &args.attachment;
+        let adapter = call(adapter_socket, &Request::Status).await?;
+        let mut spec = spec(&adapter, &socket)?;
+        (spec.shared, spec.agent) = (args.shared || args.incoming, agent.clone());
+        if let Some(known) = attachment_at(&adapter, &socket)
+            && known.uuid != self.client.volume(name).await?.volume.uuid
+        {
+            return Err(other_volume(known, "detach it first, or choose another path"));
+        }
+        let (drive, kind) = match protocol {
+            Protocol::VfioUser => (Drive::VfioUser(socket.clone()), "an NVMe drive"),
+            Protocol::VhostUser => (Drive::VhostUser(socket.clone()), "a virtio disk"),
+        };
+        let options = qemu::options_for(&[drive], qemu::DEFAULT_MEMORY_MIB)?;
+        let access = self.client.allow_adapter(name, &spec).await?;
+        let record = Record {
+            socket: socket.clone(),
+            protocol,
+            map_doorbells: args.map_doorbells,
+            volume: access.volume.name,
+            uuid: access.volume.uuid,
+            subnqn: access.volume.subnqn,
+            size_bytes: access.volume.size_bytes,
+            block_bytes: access.volume.block_bytes,
+            host: access.host.clone(),
+            hostid: access.hostid,
+            secrets: access.secrets,
+            addresses: access.addresses,
+            local: access.local,
+        };
+        let warnings = [access.warnings, options.warnings].concat();
+        if let Err(failure) = call(adapter_socket, &Request::Attach(Box::new(record))).await {
+            if !access.was_allowed {
+                self.client.disallow_adapter(access.volume.uuid, &spec).await?;
+            }
+            return Err(failure);
+        }
+        let mut result = json!({ "volume": name, "host": access.host, "adapter": adapter.name, "qemu": options.arguments, "warnings": warnings });
+        result[protocol.label().replace('-', "_")] = json!(socket);
+        self.output.one(&result, |_| {
+            format!(
+                "volume {name} is {kind} at {}; start QEMU 10.1 or later with:\n{}",
+                socket.display(),
+                qemu_text(&options.arguments)
+            )
+        });
+        print_warnings(self.output, &warnings);
+        Ok(())
+    }
+
+    pub(super) async fn detach_from_adapter(&self, args: &AttachmentArgs, socket: PathBuf) -> Result<()> {
+        let (name, adapter) = (&args.name, call(&args.adapter_socket, &Request::Status).await?);
+        let (spec, known) = (spec(&adapter, &socket)?, attachment_at(&adapter, &socket));
+        // The volume may have been renamed or deleted since it was attached.
+        let uuid = match (
+            self.client.volume(name).await.map(|found| found.volume.uuid),
+            known,
+        ) {
+            (Ok(uuid), Some(known)) if known.uuid == uuid || known.volume == *name => known.uuid,
+            (Err(error), Some(known)) if error.kind() == ErrorKind::NotFound && known.volume == *name => {
+                known.uuid
+            }
+            (Ok(_), Some(known)) => return Err(other_volume(known, "name that volume")),
+            (found, _) => found?,
+        };
+        call(
+            &args.adapter_socket,
+            &Request::Detach {
+                socket: socket.clone(),
+            },
+        )
+        .await?;
+        // Access without an attachment is left by an interrupted detach, which this completes.
+        let revoked = self.client.disallow_adapter(uuid, &spec).await?;
+        let Some(host) = revoked.or(known.map(|known| known.host.clone())) else {
+            let message = format!(
+                "adapter {} has no volume at {}; see `weft adapter status`",
+                adapter.name,
+                socket.display()
+            );
+            return Err(Failure::Error(Exit::Refused, message));
+        };
+        let was_connected = known.is_some_and(|known| known.guest_connected);
+        self.output.one(
+            &json!({ "volume": name, "host": host, "guest_was_connected": was_connected }),
+            |_| {
+                let warning = if was_connected {
+                    "warning: its guest was still connected, and has been cut off\n"
+                } else {
+                    ""
+                };
+                format!("volume {name} detached from {}\n{warning}", socket.display())
+            },
+        );
+        Ok(())
+    }
+}
+
+/// Returns the status of the successor.
+async fn upgrade(socket: &Path) -> Result<Status> {
+    let (old, began) = (call(socket, &Request::Upgrade).await?, Instant::now());
+    loop {
+        let now = call(socket, &Request::Status).await?;
+        let reason = match now.upgrade_error {
+            _ if now.process != old.process => return Ok(now),
+            Some(reason) => reason,
+            None if began.elapsed() > TIMEOUT => "the new program has not asked for them".to_owned(),
+            None => {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                continue;
+            }
+        };
+        return Err(Failure::Error(
+            Exit::Refused,
+            format!("the running adapter keeps its guests: {reason}"),
+        ));
+    }
+}
+
+fn status_text(adapter: &Status) -> String {
+    let row = |attachment: &AttachmentStatus| {
+        let usable = attachment.paths.iter().filter(|path| path.usable).count();
+        let guest = match (attachment.guest_connected, attachment.listening) {
+            (true, _) => "connected",
+            (false, true) => "none",
+            (false, false) => "no socket",
+        };
+        vec![
+            attachment.volume.clone(),
+            attachment.protocol.label().to_owned(),
+            attachment.socket.display().to_string(),
+            guest.to_owned(),
+            format!("{usable} of {}", attachment.paths.len()),
+            attachment.outstanding.to_string(),
+        ]
+    };
+    let rows: Vec<_> = adapter.attachments.iter().map(row).collect();
+    let mut text = format!(
+        "adapter {}, version {}, process {}\n",
+        adapter.name, adapter.version, adapter.process
+    );
+    text += &table(
+        &["VOLUME", "PROTOCOL", "SOCKET", "GUEST", "PATHS", "IN FLIGHT"],
+        &rows,
+    );
+    for attachment in &adapter.attachments {
+        for path in attachment.paths.iter().filter(|path| !path.usable) {
+            text += &format!("{}: path {}: {}\n", attachment.volume, path.address, path.state);
+        }
+    }
+    text
+}

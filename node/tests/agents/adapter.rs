@@ -1,0 +1,262 @@
+//! `weft adapter` with real agents, and a guest that fails at the first error.
+
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use weft_bench::testing::{Guest, GuestLoad};
+use weft_node::local_cluster::{Adapter, Agents};
+
+use crate::common::{cluster, expect_refusal, folder, run, secure_cluster};
+use crate::guests::serves;
+
+const WEFT: &str = env!("CARGO_BIN_EXE_weft");
+
+fn usable_paths(agents: &Agents, adapter: &Adapter) -> usize {
+    let status = adapter.status(agents).unwrap();
+    status["attachments"][0]["paths"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|path| path["usable"] == true)
+        .count()
+}
+
+/// Stops the guest also when the test fails.
+struct Stop<'a>(&'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Relaxed);
+    }
+}
+
+#[test]
+fn a_guest_outlives_its_agent_and_upgrades_of_its_adapter() {
+    let directory = folder();
+    let mut agents = secure_cluster(directory.path(), 4, 512);
+    run(&agents, "volume create v --size 16MiB --ec 2+1");
+    run(
+        &agents,
+        &format!("volume move v --to {}", agents.list[3].config.name),
+    );
+    let program = directory.path().join("weft");
+    std::fs::hard_link(WEFT, &program)
+        .or_else(|_| std::fs::copy(WEFT, &program).map(drop))
+        .unwrap();
+    let mut adapter = Adapter::new(&agents, &program, directory.path(), "a").unwrap();
+    let socket = adapter.attach(&agents, "v", "--vfio-user", 3, &[]).unwrap();
+    let host = adapter.status(&agents).unwrap()["attachments"][0]["host"].clone();
+    assert_eq!(run(&agents, "host secret list")[0]["nqn"], host);
+    let (rounds, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let _stop = Stop(&is_over);
+        let guest = scope.spawn(|| {
+            let mut guest = Guest::connect(Path::new(&socket))
+                .unwrap()
+                .patient(Duration::from_secs(120));
+            while !is_over.load(Relaxed) {
+                let read = rounds.fetch_add(1, Relaxed) % 3 == 0;
+                guest
+                    .run(
+                        GuestLoad {
+                            read,
+                            depth: 16,
+                            blocks: 4096,
+                        },
+                        Duration::from_millis(20),
+                    )
+                    .unwrap();
+            }
+        });
+        let goes_on = |agents: &Agents, what: &str| {
+            let wanted = rounds.load(Relaxed) + 3;
+            agents
+                .wait_until(what, |_| guest.is_finished() || rounds.load(Relaxed) >= wanted)
+                .unwrap();
+            assert!(!guest.is_finished(), "{what}");
+        };
+        goes_on(&agents, "the guest runs");
+        agents.kill(3).unwrap();
+        goes_on(&agents, "after the death of its agent");
+        adapter.upgrade(&agents).unwrap();
+        goes_on(&agents, "after an upgrade without its agent");
+        agents.start(3).unwrap();
+        agents
+            .wait_until("its agent is a path again", |agents| {
+                usable_paths(agents, &adapter) == 4
+            })
+            .unwrap();
+        agents.wait_for_drives(4).unwrap();
+        agents.pause(3).unwrap();
+        goes_on(&agents, "while its agent hangs");
+        agents.resume(3).unwrap();
+
+        std::fs::remove_file(&program).unwrap();
+        symlink("/bin/false", &program).unwrap();
+        let refusal = adapter.upgrade(&agents).unwrap_err().to_string();
+        assert!(refusal.contains("keeps its guests"), "{refusal}");
+        goes_on(&agents, "after an upgrade to a program that fails");
+        std::fs::remove_file(&program).unwrap();
+        symlink(WEFT, &program).unwrap();
+        // An upgrade is refused while the volume fails over.
+        while adapter
+            .upgrade(&agents)
+            .is_err_and(|error| error.to_string().contains("does not complete"))
+        {}
+        goes_on(&agents, "after another upgrade");
+    });
+    assert_eq!(
+        std::fs::read_to_string(adapter.path("log"))
+            .unwrap()
+            .matches("guests taken over")
+            .count(),
+        2
+    );
+    adapter
+        .run(
+            &agents,
+            &["volume", "detach", "v", "--adapter", "--vfio-user", &socket],
+        )
+        .unwrap();
+    assert!(!Path::new(&socket).exists());
+    assert_eq!(
+        [run(&agents, "host list"), run(&agents, "host secret list")],
+        [serde_json::json!([]), serde_json::json!([])]
+    );
+}
+
+#[test]
+fn attachments_survive_a_restart_and_a_volume_has_one_guest() {
+    let directory = folder();
+    let agents = cluster(directory.path(), 3, 256);
+    run(&agents, "volume create v --size 16MiB --ec 2+1");
+    run(&agents, "volume create w --size 16MiB --ec 2+1");
+    let [mut first, second] =
+        ["a", "b"].map(|name| Adapter::new(&agents, Path::new(WEFT), directory.path(), name).unwrap());
+    let socket = first.attach(&agents, "v", "--vfio-user", 0, &[]).unwrap();
+    first.attach(&agents, "v", "--vfio-user", 0, &[]).unwrap();
+    first.kill(&agents).unwrap();
+    let [at_first, at_second] =
+        [&first, &second].map(|adapter| format!("--adapter --adapter-socket {}", adapter.path("control")));
+    expect_refusal(
+        &agents,
+        &format!("volume attach w --vhost-user {socket} {at_first}"),
+        5,
+        "no adapter responds",
+    );
+    first.start(&agents).unwrap();
+    agents
+        .wait_until("the socket is back", |_| serves(Path::new(&socket)))
+        .unwrap();
+    agents
+        .wait_until("the paths are back", |agents| usable_paths(agents, &first) == 3)
+        .unwrap();
+    assert_eq!(
+        std::fs::metadata(first.path("data/adapter.json"))
+            .unwrap()
+            .permissions()
+            .mode()
+            & 0o777,
+        0o600
+    );
+
+    let other = second.path("v.sock");
+    for (line, code, text) in [
+        (
+            format!("volume attach v --vhost-user {other} {at_second}"),
+            4,
+            "adapter a has a guest",
+        ),
+        (
+            format!("volume attach v --vfio-user {other}"),
+            4,
+            "adapter a has a guest",
+        ),
+        (
+            format!("volume attach w --vfio-user {socket} {at_first}"),
+            4,
+            "serves volume v",
+        ),
+        (
+            format!("volume attach v --vhost-user {socket} {at_first}"),
+            4,
+            "detach it first",
+        ),
+        (
+            format!("volume attach w --vhost-user relative {at_first}"),
+            1,
+            "not an absolute path",
+        ),
+        (
+            format!("volume attach w --vhost-user /nowhere/w {at_first}"),
+            4,
+            "/nowhere/w",
+        ),
+        (format!("volume attach x --vhost-user {other} {at_first}"), 3, "x"),
+        (
+            format!("volume detach w --vhost-user {other} {at_second}"),
+            4,
+            "has no volume at",
+        ),
+        (
+            format!(
+                "adapter --data-dir {} --adapter-socket {}",
+                second.path("more"),
+                first.path("control")
+            ),
+            1,
+            "an adapter is running",
+        ),
+        (
+            format!(
+                "adapter --data-dir {} --adapter-socket {}",
+                first.path("data"),
+                second.path("more.sock")
+            ),
+            1,
+            "another adapter uses",
+        ),
+    ] {
+        expect_refusal(&agents, &line, code, text);
+    }
+    assert_eq!(
+        run(&agents, "host list").as_array().unwrap().len(),
+        1,
+        "a refused attach leaves no access"
+    );
+
+    // Its server stands still, and the guest is started elsewhere. It must not come back.
+    first.signal(Signal::STOP).unwrap();
+    agents
+        .wait_until("the other adapter gets the volume", |agents| {
+            second.attach(agents, "v", "--vhost-user", 1, &[]).is_ok()
+        })
+        .unwrap();
+    first.signal(Signal::CONT).unwrap();
+    let is_refused = |agents: &Agents| {
+        first
+            .status(agents)
+            .unwrap()
+            .to_string()
+            .matches("refused the connection")
+            .count()
+            == 3
+    };
+    agents
+        .wait_until("every node refuses the first", is_refused)
+        .unwrap();
+    run(&agents, "volume delete v --force");
+    first
+        .run(
+            &agents,
+            &["volume", "detach", "v", "--adapter", "--vfio-user", &socket],
+        )
+        .unwrap();
+    assert_eq!(
+        first.status(&agents).unwrap()["attachments"],
+        serde_json::json!([])
+    );
+}
