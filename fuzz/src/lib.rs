@@ -31,6 +31,7 @@ pub mod services;
 pub mod stripe;
 pub mod target_queue;
 pub mod text;
+pub mod vhost_user;
 
 /// Writes seeds to the folder that `WEFT_FUZZ_SEEDS` names, if it names one. libFuzzer calls it before it reads its
 /// corpus.
