@@ -1,5 +1,7 @@
 //! A Linux guest under QEMU's software emulation: `chaos/guest/prepare` makes it, `chaos/guest/run` boots it.
 
+mod shell;
+
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
@@ -9,6 +11,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+
+pub use shell::Shell;
 
 /// How long a guest may take to say something. Emulated guests on a slow machine need minutes.
 const PATIENCE: Duration = Duration::from_secs(600);
@@ -86,28 +90,28 @@ pub fn run_with_drives(
     Ok(())
 }
 
-/// Sends one command to a QEMU whose monitor (QMP) listens at `path`.
+/// Sends one command to a QEMU whose monitor (QMP) listens at `path`, and returns its result.
 ///
 /// # Errors
 /// Nobody listens, or it is refused.
-pub fn monitor(path: &Path, command: &serde_json::Value) -> anyhow::Result<()> {
+pub fn monitor(path: &Path, command: &serde_json::Value) -> anyhow::Result<serde_json::Value> {
     let mut stream = UnixStream::connect(path).with_context(|| path.display().to_string())?;
     stream.set_read_timeout(Some(PATIENCE))?;
     let mut lines = BufReader::new(stream.try_clone()?).lines();
-    let negotiate = serde_json::json!({ "execute": "qmp_capabilities" });
-    for command in [&negotiate, command] {
+    let mut execute = |command: &serde_json::Value| {
         writeln!(stream, "{command}")?;
         loop {
             let line = lines.next().context("the monitor hung up")??;
             let answer: serde_json::Value = serde_json::from_str(&line)?;
             ensure!(answer.get("error").is_none(), "{command}: {line}");
             // Greetings and events come in between.
-            if answer.get("return").is_some() {
-                break;
+            if let Some(result) = answer.get("return") {
+                return Ok(result.clone());
             }
         }
-    }
-    Ok(())
+    };
+    execute(&serde_json::json!({ "execute": "qmp_capabilities" }))?;
+    execute(command)
 }
 
 /// The disk with a system that boots from it.

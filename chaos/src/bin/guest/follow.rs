@@ -86,7 +86,7 @@ pub(super) fn test(program: &Path) -> anyhow::Result<()> {
 }
 
 /// Bytes that the agents' engines have written to drives, of a kind.
-fn drive_bytes(agents: &Agents, kind: &str) -> anyhow::Result<f64> {
+pub(super) fn drive_bytes(agents: &Agents, kind: &str) -> anyhow::Result<f64> {
     let label = format!("kind=\"{kind}\"");
     let of_agent = |index| {
         let bytes = agents.metric(index, "weft_volume_drive_bytes_total", &label);

@@ -14,13 +14,19 @@
 //! - `host`: the Linux kernel as a host: discovery, connect, `nvme list`, `nvme id-ctrl`, fio with verify, mkfs.ext4,
 //!   write, disconnect, reconnect, fsck, compare.
 //! - `tls`: the Linux kernel as a host with a right, a wrong and no pre-shared key.
+//! - `adapter`, `migration`: guests of `weft adapter` under fio with verify, through faults, an upgrade and a live migration.
+//! - `ocfs2`: two guests share a file system, and fence each other with reservations.
+//! - `smart`: an agent in a guest reports the SMART data of an NVMe drive.
 //!
 //! `guest PATH-OF-WEFT NAME…` runs those that are named.
 
+mod adapter;
 mod authentication;
 mod beside;
 mod boot;
 mod follow;
+mod ocfs2;
+mod smart;
 mod tls;
 
 use std::net::Ipv4Addr;
@@ -46,7 +52,7 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// What takes longest comes first, so that nothing long is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 10] = [
+const TESTS: [(&str, &str, Test); 14] = [
     (
         "multipath",
         "the Linux kernel with several paths, owners stopped and resumed",
@@ -58,6 +64,13 @@ const TESTS: [(&str, &str, Test); 10] = [
         "a drive whose volume stands still",
         volume_stands_still,
     ),
+    (
+        "adapter",
+        "a guest that outlives its agent",
+        adapter::outlives_its_agent,
+    ),
+    ("migration", "a guest that migrates under load", adapter::migrates),
+    ("ocfs2", "two guests on one volume", ocfs2::test),
     ("drives", "volumes as drives of a guest", volumes_are_drives),
     ("nvmet", "nvmet as a third-party drive", nvmet_is_a_drive),
     (
@@ -73,6 +86,7 @@ const TESTS: [(&str, &str, Test); 10] = [
     ("follow", "a volume that follows its guest", follow::test),
     ("host", "the Linux kernel as a host", linux_is_a_host),
     ("tls", "the Linux kernel as a host with TLS", tls::test),
+    ("smart", "an agent reads a drive's SMART data", smart::test),
 ];
 
 fn main() -> anyhow::Result<()> {
