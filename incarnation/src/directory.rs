@@ -139,6 +139,22 @@ impl Directory for RaftDirectory {
         .boxed_local()
     }
 
+    fn rebuild_waits(
+        &self,
+        volume: VolumeId,
+        band: BandId,
+        unread: Vec<DriveId>,
+    ) -> LocalBoxFuture<'static, bool> {
+        let unread = unread.into_iter().collect();
+        let reply = self.ask(Command::Drive(DriveCommand::CheckRebuild {
+            volume,
+            band,
+            unread,
+        }));
+        // Below level 5 the question is refused, and only the planner of rebuilds waits.
+        async move { matches!(reply.await, Ok(Reply::AwaitedBand(Some(_)))) }.boxed_local()
+    }
+
     fn publish_root(&self, update: RootUpdate) -> LocalBoxFuture<'static, Result<u64, DirectoryError>> {
         let reply = self.propose(Command::PublishRoot { update });
         async move { root_version(reply.await?) }.boxed_local()

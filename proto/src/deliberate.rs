@@ -95,6 +95,8 @@ pub enum Bug {
     CompareAndWriteIsNotAtomic,
     /// A volume's next owner starts without its reservations.
     TakeoverForgetsReservations,
+    /// A rebuild believes outdated drives while the others cannot be read.
+    RebuildFromOutdatedDrive,
 }
 
 impl Bug {
@@ -144,6 +146,7 @@ impl Bug {
         Self::GroupDoesNotHold,
         Self::CompareAndWriteIsNotAtomic,
         Self::TakeoverForgetsReservations,
+        Self::RebuildFromOutdatedDrive,
     ];
 }
 

@@ -481,7 +481,7 @@ pub enum Reply {
     Refused(Refusal),
     /// To [`DriveCommand::RecordWriteMark`]: the highest mark that has been recorded.
     WriteMark(u64),
-    /// To [`DriveCommand::CheckRecovery`]: a band whose drives the takeover has to wait for.
+    /// To [`DriveCommand::CheckRecovery`] and [`DriveCommand::CheckRebuild`]: a band whose drives have to be waited for.
     AwaitedBand(Option<BandId>),
 }
 

@@ -245,7 +245,11 @@ impl Command {
             | Self::RaiseLevel { .. }
             | Self::SetFabricEndpoints { .. }
             | Self::Record(_)
-            | Self::Drive(DriveCommand::RecordWriteMark { .. } | DriveCommand::CheckRecovery { .. })
+            | Self::Drive(
+                DriveCommand::RecordWriteMark { .. }
+                | DriveCommand::CheckRecovery { .. }
+                | DriveCommand::CheckRebuild { .. },
+            )
             | Self::StartScrub {
                 by: Origin::Automatic,
                 ..

@@ -10,6 +10,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{IncarnationId, NodeId};
 
+use crate::command::DriveCommand;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
 /// A set of commands, formats and rules that all agents of a cluster understand. Absent from stored data, it is 0.
@@ -111,6 +112,7 @@ impl Command {
             Self::Recovery(_) => Level::RECOVERY,
             Self::RenameVolume { .. } => Level::RECOVERY,
             Self::Salvage(_) => Level::RECOVERY,
+            Self::Drive(DriveCommand::CheckRebuild { .. }) => Level::SERVICES,
             Self::Drive(_) => Level::RECOVERY,
             Self::Security(_) => Level::SECURITY,
             Self::SetFabricEndpoints { .. } => Level::SECURITY,

@@ -161,6 +161,16 @@ pub trait Directory {
     ) -> LocalBoxFuture<'static, Option<BandId>> {
         Box::pin(std::future::ready(None))
     }
+
+    /// Returns whether a rebuild in `band` must wait for the `unread` drives, for the same reason.
+    fn rebuild_waits(
+        &self,
+        _volume: VolumeId,
+        _band: BandId,
+        _unread: Vec<DriveId>,
+    ) -> LocalBoxFuture<'static, bool> {
+        Box::pin(std::future::ready(false))
+    }
 }
 
 /// Encrypts and decrypts whole blocks. The same sequence never comes with other contents.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weft_proto::band::Band;
 use weft_proto::id::{BandId, DriveId, IncarnationId, NodeId, VolumeId};
 
 use crate::map::{Drive, DriveHome, DriveState, Origin, Phase};
@@ -58,6 +59,15 @@ pub enum DriveCommand {
         /// The drives that the scan could not read.
         unread: BTreeSet<DriveId>,
     },
+    /// Asks the same for a rebuild. Level 5.
+    CheckRebuild {
+        /// The volume of the band.
+        volume: VolumeId,
+        /// The band that was scanned.
+        band: BandId,
+        /// The drives that the scan could not read.
+        unread: BTreeSet<DriveId>,
+    },
 }
 
 impl ClusterMap {
@@ -90,6 +100,9 @@ impl ClusterState {
             DriveCommand::SetOutdated { drive, at } => self.set_outdated(drive, at),
             DriveCommand::CheckRecovery { volume, unread } => {
                 Ok(Reply::AwaitedBand(self.awaited_band(volume, &unread)))
+            }
+            DriveCommand::CheckRebuild { volume, band, unread } => {
+                Ok(Reply::AwaitedBand(self.awaited_rebuild(volume, band, &unread)))
             }
         }
     }
@@ -159,31 +172,38 @@ impl ClusterState {
         self.update_drive(id, |drive| drive.unverified_volumes = volumes)
     }
 
-    /// To a recovery, a write that an outdated drive has lost looks like one that was never acknowledged. So outdated and
-    /// unread drives together must not exceed m, unless an operator has given the unread ones up.
     fn awaited_band(&self, volume: VolumeId, unread: &BTreeSet<DriveId>) -> Option<BandId> {
         let Phase::Recovering { recover, .. } = self.map.volumes.get(&volume)?.phase else {
             return None;
         };
+        let records = self.layouts.get(&volume)?.bands.values();
+        records
+            .map(|record| &record.band)
+            .find(|band| Some(band.epoch) == recover && self.awaits_drives(band, unread, |_| true))
+            .map(|band| band.id)
+    }
+
+    /// A failed drive is not waited for: the band's other stripes need their redundancy back.
+    fn awaited_rebuild(&self, volume: VolumeId, id: BandId, unread: &BTreeSet<DriveId>) -> Option<BandId> {
+        let band = &self.layouts.get(&volume)?.bands.get(&id)?.band;
+        let may_return = |drive: &Drive| !matches!(drive.state, DriveState::Failed | DriveState::Removed);
+        self.awaits_drives(band, unread, may_return).then_some(id)
+    }
+
+    /// To a scan, a write that an outdated drive has lost looks like one that was never acknowledged. So outdated and
+    /// unread drives together must not exceed m, unless an operator has given the unread ones up.
+    fn awaits_drives(&self, band: &Band, unread: &BTreeSet<DriveId>, may_return: fn(&Drive) -> bool) -> bool {
         let is_unread = |drive: &&Drive| unread.contains(&drive.id);
-        let is_doubtful = |drive: &&Drive| is_unread(drive) || drive.unverified_volumes.contains(&volume);
-        let bands = self
-            .layouts
-            .get(&volume)?
-            .bands
-            .values()
-            .map(|record| &record.band);
-        let awaited = bands.filter(|band| Some(band.epoch) == recover).find(|band| {
-            let drives = band
-                .columns
-                .iter()
-                .filter_map(|chunk| self.map.drives.get(&chunk.drive));
-            drives.clone().filter(is_doubtful).count() > usize::from(band.geometry.m)
-                && drives
-                    .filter(is_unread)
-                    .any(|drive| drive.out != Some(Origin::Operator))
-        });
-        awaited.map(|band| band.id)
+        let is_doubtful =
+            |drive: &&Drive| is_unread(drive) || drive.unverified_volumes.contains(&band.volume);
+        let drives = band
+            .columns
+            .iter()
+            .filter_map(|chunk| self.map.drives.get(&chunk.drive));
+        drives.clone().filter(is_doubtful).count() > usize::from(band.geometry.m)
+            && drives
+                .filter(is_unread)
+                .any(|drive| may_return(drive) && drive.out != Some(Origin::Operator))
     }
 
     fn home_of_live(&self, incarnation: IncarnationId) -> Result<DriveHome, Refusal> {
@@ -314,6 +334,27 @@ mod tests {
         let (drives, out, by) = ([DriveId(1)].into(), true, Origin::Operator);
         cluster.accept(Command::Heal(HealCommand::SetOut { drives, out, by }));
         assert!(!waits(&mut cluster, 1));
+    }
+
+    #[test]
+    fn a_rebuild_waits_for_an_unread_drive_while_the_other_copy_is_outdated() {
+        let (mut cluster, volume) = cluster();
+        cluster.state.map.level = Level::SERVICES;
+        let band = *cluster.state.layouts[&volume].bands.keys().next().unwrap();
+        let waits = |cluster: &mut Checked| {
+            let unread = [DriveId(1)].into();
+            cluster.accept(Command::Drive(DriveCommand::CheckRebuild {
+                volume,
+                band,
+                unread,
+            })) == Reply::AwaitedBand(Some(band))
+        };
+        assert!(!waits(&mut cluster));
+        cluster.accept(Command::Drive(DriveCommand::SetOutdated { drive: DRIVE, at: 9 }));
+        assert!(waits(&mut cluster));
+        let (drives, out, by) = ([DriveId(1)].into(), true, Origin::Operator);
+        cluster.accept(Command::Heal(HealCommand::SetOut { drives, out, by }));
+        assert!(!waits(&mut cluster));
     }
 
     #[test]

@@ -53,7 +53,7 @@ impl ClusterMap {
             Command::RecordFenced { .. }
             | Command::Heal(HealCommand::RecordDriveErrors { .. })
             | Command::Recovery(RecoveryCommand::CheckMarks(_))
-            | Command::Drive(DriveCommand::CheckRecovery { .. }) => true,
+            | Command::Drive(DriveCommand::CheckRecovery { .. } | DriveCommand::CheckRebuild { .. }) => true,
             Command::FinishDelete { volume, epoch, .. }
             | Command::GrantBands { volume, epoch, .. }
             | Command::ReturnBands { volume, epoch, .. }

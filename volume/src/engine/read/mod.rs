@@ -29,9 +29,7 @@ use crate::seams::Timestamp;
 pub(super) use column::read_rows;
 pub(super) use coverage::Coverage;
 pub(super) use range::{lookup_view, read_entry, read_mapped, read_range, read_unmapped, read_view};
-pub(super) use scan::{
-    ScanOptions, ScannedStripe, entry_of, parse_header, scan_all_headers, scan_band, scan_log_band,
-};
+pub(super) use scan::{ScanOptions, ScannedStripe, entry_of, parse_header, scan_all_headers, scan_band};
 pub(super) use single_block::BlockRead;
 
 /// State of the read path.

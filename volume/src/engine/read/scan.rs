@@ -186,17 +186,9 @@ struct Scan {
     cursors: Vec<Cursor>,
 }
 
-/// Returns every stripe of `band` that has a readable header, by number. Fails if unreachable columns may hide one.
+/// Returns every stripe of `band` that has a readable header, by number, and the drives that could not be read. Fails
+/// if unreachable columns may hide one.
 pub(crate) async fn scan_band(
-    core: &Rc<Core>,
-    band: &Rc<BandState>,
-    options: ScanOptions,
-) -> Result<BTreeMap<StripeNumber, ScannedStripe>, VolumeError> {
-    Ok(scan_log_band(core, band, options).await?.0)
-}
-
-/// Like [`scan_band`], and also returns the drives that could not be read.
-pub(crate) async fn scan_log_band(
     core: &Rc<Core>,
     band: &Rc<BandState>,
     options: ScanOptions,

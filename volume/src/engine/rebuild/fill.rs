@@ -1,5 +1,6 @@
 //! Fills the chunk of a rebuild attempt: finds the stripes, reconstructs the column's shards and writes them.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
 
@@ -58,12 +59,15 @@ pub(super) async fn fill_chunk(
         return super::copy::copy_column(core, band, attempt).await;
     }
     let column = attempt.replacement.column;
+    let mut unread = BTreeSet::new();
     for from in (0..band.rows).step_by(WINDOW_ROWS as usize) {
         let stripes = {
             let _step = PacedStep::start(attempt).await;
             check_band_unchanged(core, band, Some(&attempt.replacement))?;
             let options = ScanOptions::for_headers(from, from.saturating_add(WINDOW_ROWS));
-            read::scan_band(core, band, options).await?
+            let (stripes, missing) = read::scan_band(core, band, options).await?;
+            unread.extend(missing);
+            stripes
         };
         let mut shards = futures_util::stream::iter(stripes.into_values())
             .filter(|found| {
@@ -82,6 +86,16 @@ pub(super) async fn fill_chunk(
         }
         // Yield to host I/O.
         core.deps.env.give_way().await;
+    }
+    // A stripe that outdated drives have lost was not found, and its last shards may be on the drives that were not read.
+    let directory = &core.deps.directory;
+    if !unread.is_empty()
+        && directory
+            .rebuild_waits(core.volume, band.id, Vec::from_iter(unread))
+            .await
+        && !planted(Bug::RebuildFromOutdatedDrive)
+    {
+        return Err(band.too_many_missing(band.geometry.m + 1));
     }
     Ok(())
 }

@@ -269,7 +269,7 @@ async fn scan_epoch(
             verify: true,
             damaged_is_lost: false,
         };
-        Some(read::scan_log_band(core, band, options))
+        Some(read::scan_band(core, band, options))
     });
     let mut scans = futures_util::stream::iter(scans).buffered(CONCURRENT_SCANS);
     let (mut stripes, mut unread) = (BTreeMap::new(), Vec::new());

@@ -86,7 +86,7 @@ impl Fixture {
                 verify: false,
                 damaged_is_lost: true,
             };
-            let found = read::scan_band(&core, &band, options).await.expect("scanned");
+            let (found, _) = read::scan_band(&core, &band, options).await.expect("scanned");
             found.into_keys().collect()
         }
     }
