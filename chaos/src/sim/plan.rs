@@ -160,6 +160,11 @@ impl Plan {
         }
     }
 
+    /// Each volume takes a few bands and adds to the pool's reserve, so the smallest drives hold three volumes.
+    pub(super) fn clones_max(&self) -> u16 {
+        if self.drive_mib > 24 { 2 } else { 3 - self.volumes }
+    }
+
     /// Of a volume, with the lanes behind the blocks that everybody writes.
     pub(super) fn total_blocks(&self) -> u64 {
         self.lane(u64::from(self.multipath) * self.lanes)

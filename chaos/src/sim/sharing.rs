@@ -248,7 +248,13 @@ pub(super) fn schedule(cluster: &Rc<Cluster>) -> Option<Rc<Sharing>> {
     let all = cluster.plan.shares.then(Rc::<Sharing>::default)?;
     for number in 0..3 {
         let sharer = Sharer::start(cluster, &all, number);
-        Rc::clone(&sharer.host).spawn(sharer.count(number == 0));
+        // The run waits for the last attempts before it reads the counter.
+        let cluster = Rc::clone(cluster);
+        cluster.lanes.update(|lanes| lanes + 1);
+        Rc::clone(&sharer.host).spawn(async move {
+            sharer.count(number == 0).await;
+            cluster.lanes.update(|lanes| lanes - 1);
+        });
     }
     let fencer = Sharer::start(cluster, &all, 3);
     Rc::clone(&fencer.host).spawn(async move { _ = fencer.fence().await });

@@ -218,7 +218,8 @@ impl Operator {
             self.read(taken, is_working).await;
         }
         // A clone that the metadata has forgotten would only be a new volume.
-        let is_cloned = self.number < 2 && !cluster.plan.loses_metadata && self.rng.chance(1, 2);
+        let is_cloned =
+            self.number < cluster.plan.clones_max() && !cluster.plan.loses_metadata && self.rng.chance(1, 2);
         if let Some(source) = group.first().filter(|_| is_cloned) {
             clones::exercise(&mut self, source).await;
         }
