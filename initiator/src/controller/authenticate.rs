@@ -1,6 +1,7 @@
 //! The host's side of in-band authentication (DH-HMAC-CHAP).
 
 use std::cell::Cell;
+use std::io::ErrorKind;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use super::Controller;
 use super::establish::{establish, step};
 use crate::connection::Connection;
 use crate::options::{ConnectError, ConnectOptions};
-use crate::qpair::Payload;
+use crate::qpair::{CloseReason, Payload};
 
 /// What each key exchange adds to the connect timeout. A guess: the four powers of ffdhe8192 on a slow, busy target.
 const KEY_EXCHANGE_TIME: Duration = Duration::from_secs(5);
@@ -112,8 +113,16 @@ impl Credentials {
         let responded = worker::run(group, move || Responder::new(&transaction, &challenge, &keys)).await;
         let (responder, reply) = responded.map_err(ConnectError::ControllerRejected)?;
         channel.send(Message::Reply(reply)).await?;
-        let Message::Success1(success) = channel.receive().await? else {
-            return Err(UNEXPECTED);
+        let success = match channel.receive().await {
+            Ok(Message::Success1(success)) => success,
+            Ok(_) => return Err(UNEXPECTED),
+            // Linux closes the connection of a rejected host, at times before its Failure1 has left.
+            Err(ConnectError::Closed(
+                CloseReason::PeerClosed | CloseReason::Socket(ErrorKind::ConnectionReset),
+            )) => {
+                return Err(ConnectError::HostRejected(Failure::FAILED));
+            }
+            Err(error) => return Err(error),
         };
         responder
             .verify(&success)
