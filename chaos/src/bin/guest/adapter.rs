@@ -85,7 +85,11 @@ pub(super) fn outlives_its_agent(program: &Path) -> anyhow::Result<()> {
 pub(super) fn migrates(program: &Path) -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let agents = cluster(program, folder.path(), 3)?;
-    agents.weft_ok(&["volume", "create", "disk", "--size", "32MiB", "--ec", "2+1"])?;
+    // Beside this much live data, what the load overwrites does not start compaction, whose copies would count.
+    let image = folder.path().join("image");
+    std::fs::write(&image, vec![0x5a; 256 << 20])?;
+    let image = image.to_str().context("the image's path")?;
+    agents.weft_ok(&["volume", "import", image, "disk", "--ec", "2+1"])?;
     let mut from = Adapter::new(&agents, program, folder.path(), "from")?;
     let to = Adapter::new(&agents, program, folder.path(), "to")?;
     agents.wait_until_served("disk")?;
