@@ -1,0 +1,134 @@
+//! Reading a volume or a snapshot as a raw image. An attached volume is read from a temporary snapshot.
+
+use futures_util::stream::{self, StreamExt as _};
+use weft_client::{ByteRange, CHUNK_BYTES, Client, Contents, Error, ErrorKind, Reference, Result};
+
+use crate::{DEPTH, Observer};
+
+/// Ranges that lie closer than this are read together.
+const GAP_BYTES_MAX: u64 = 64 << 10;
+
+/// An image that is written from its start to its end.
+#[expect(async_fn_in_trait, reason = "an export runs on one thread")]
+pub trait Sink {
+    /// Writes parts at their offsets, which lie behind all that was written. What is between them reads as zeroes.
+    async fn write(&mut self, parts: Vec<(u64, Vec<u8>)>) -> Result<()>;
+}
+
+/// An export. Call [`Export::end`] whatever its outcome.
+pub struct Export<'a> {
+    client: &'a Client,
+    source: Reference<'a>,
+    /// The name of the temporary snapshot.
+    temporary: Option<String>,
+}
+
+impl<'a> Export<'a> {
+    /// Prepares the export of `VOLUME` or `VOLUME@SNAPSHOT`, and changes nothing.
+    pub async fn new(client: &'a Client, name: &'a str) -> Result<Self> {
+        let (source, map) = (Reference::parse(name)?, client.map().await?);
+        client.contents(name).await?;
+        let is_attached = map
+            .volume_named(source.volume)
+            .is_some_and(|found| !found.allowed_hosts.is_empty());
+        let temporary = (source.snapshot.is_none() && is_attached)
+            .then(|| format!("export-{:08x}", rand::random::<u32>()));
+        Ok(Self {
+            client,
+            source,
+            temporary,
+        })
+    }
+
+    /// Takes the temporary snapshot if one is needed, and returns what to read.
+    pub async fn open(&self) -> Result<Contents> {
+        let volume = self.source.volume;
+        if let Some(name) = &self.temporary {
+            self.client.create_snapshots(&[volume], name).await?;
+        }
+        let snapshot = self.temporary.as_deref().or(self.source.snapshot);
+        self.client
+            .contents(&snapshot.map_or(volume.to_owned(), |name| format!("{volume}@{name}")))
+            .await
+    }
+
+    /// Deletes the temporary snapshot.
+    pub async fn end(self, observer: &impl Observer) {
+        let volume = self.source.volume;
+        if let Some(name) = &self.temporary
+            && let Err(error) = self.client.delete_snapshot(volume, name, false).await
+            && error.kind() != ErrorKind::NotFound
+            && !error.is_denial()
+        {
+            observer.note(&format!(
+                "a temporary snapshot is left; run `weft snapshot delete {volume} {name}`"
+            ));
+        }
+    }
+}
+
+/// Writes all of `contents`, reading only where there may be data. The last part is empty, and lies at the end.
+pub async fn copy(contents: &Contents, sink: &mut impl Sink, observer: &impl Observer) -> Result<()> {
+    let (size, mut next) = (contents.size_bytes(), Some(0));
+    while let Some(offset) = next.filter(|offset| *offset < size) {
+        let ranges;
+        (ranges, next) = contents.changes(None, offset).await?;
+        let read = async |range: ByteRange| Ok::<_, Error>((range.offset, contents.read(range).await?));
+        let mut reads = stream::iter(plan_reads(&ranges, size))
+            .map(read)
+            .buffered(DEPTH)
+            .ready_chunks(DEPTH);
+        while let Some(parts) = reads.next().await {
+            let parts: Vec<(u64, Vec<u8>)> = parts.into_iter().collect::<Result<_>>()?;
+            observer.progress(parts.last().map_or(0, |(offset, _)| *offset), Some(size));
+            sink.write(parts).await?;
+        }
+    }
+    sink.write(vec![(size, Vec::new())]).await
+}
+
+/// Covers the parts of `ranges` below `size` with few reads of at most [`CHUNK_BYTES`].
+fn plan_reads(ranges: &[ByteRange], size: u64) -> Vec<ByteRange> {
+    let mut reads: Vec<ByteRange> = Vec::new();
+    for range in ranges {
+        let (mut offset, end) = (range.offset, size.min(range.offset + range.length));
+        while offset < end {
+            let is_near = |last: &ByteRange| {
+                offset <= last.offset + last.length + GAP_BYTES_MAX && offset < last.offset + CHUNK_BYTES
+            };
+            let start = reads
+                .pop_if(|last| is_near(last))
+                .map_or(offset, |last| last.offset);
+            offset = end.min(start + CHUNK_BYTES);
+            reads.push(ByteRange {
+                offset: start,
+                length: offset - start,
+            });
+        }
+    }
+    reads
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn near_ranges_are_read_together_and_long_ones_in_parts() {
+        let kib = |ranges: &[(u64, u64)]| -> Vec<ByteRange> {
+            let range = |(offset, length): &(u64, u64)| ByteRange {
+                offset: offset << 10,
+                length: length << 10,
+            };
+            ranges.iter().map(range).collect()
+        };
+        let reads = plan_reads(
+            &kib(&[(0, 4), (8, 4), (500, 4), (512, 2048), (4000, 4000)]),
+            4096 << 10,
+        );
+        assert_eq!(
+            reads,
+            kib(&[(0, 12), (500, 1024), (1524, 1024), (2548, 12), (4000, 96)])
+        );
+    }
+}
