@@ -1,0 +1,288 @@
+//! Who calls: from a request's headers to a client with that caller's credential.
+//!
+//! A token is the private key of a credential. The agent finds its certificate in the trust list on each request, so a
+//! revocation holds at once.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::extract::Request;
+use axum::http::{HeaderMap, StatusCode, header};
+use weft_client::Client;
+use weft_security::{Credential, Denial, Identity, Key, denials, unix_now};
+use weft_state::security::{Phase, Role};
+
+use crate::Failure;
+use crate::authorization::parse_authorization;
+use crate::failure::Result;
+use crate::sessions::{SessionInfo, Sessions};
+
+/// Time between two attempts to renew one credential.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The other end of a request's connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Remote(pub SocketAddr);
+
+/// Who makes a request.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// Calls the cluster with the caller's rights.
+    pub client: Client,
+    /// The name and role of its credential; `None` in an open cluster.
+    pub credential: Option<(String, Role)>,
+    /// The key of that credential.
+    pub(crate) key: Option<Key>,
+}
+
+impl Caller {
+    /// Returns the name of its credential; `None` in an open cluster.
+    #[must_use]
+    pub fn name(&self) -> Option<&str> {
+        self.credential.as_ref().map(|(name, _)| name.as_str())
+    }
+
+    /// Whether it may see and end what the holder of the credential `owner` has begun.
+    pub(crate) fn may_manage(&self, owner: Option<&str>) -> bool {
+        self.credential
+            .as_ref()
+            .is_none_or(|(name, role)| *role == Role::Administrator || Some(name.as_str()) == owner)
+    }
+
+    /// Checks the right to what the agent does with rights of its own, which the cluster therefore does not check.
+    pub(crate) async fn require_administrator(&self, what: &str) -> Result<()> {
+        match &self.credential {
+            Some((_, Role::Administrator)) => Ok(()),
+            // The cluster decides whether it is open: an agent that is starting does not know yet.
+            None => Ok(self.client.map().await.map(drop)?),
+            Some((name, role)) => Err(Failure::new(
+                StatusCode::FORBIDDEN,
+                format!("access denied: {name} ({}) may not {what}", role.label()),
+            )),
+        }
+    }
+}
+
+/// A client that is kept for its connections.
+struct Known {
+    credential: Credential,
+    client: Client,
+    renewed_at: Option<Instant>,
+}
+
+/// Decides who makes a request, and keeps the sessions.
+pub struct Authenticator {
+    /// The agent's, for its trust list only.
+    identity: Identity,
+    /// Has no credential.
+    anonymous: Client,
+    /// By the name of the credential.
+    clients: Mutex<BTreeMap<String, Known>>,
+    pub(crate) sessions: Sessions,
+}
+
+impl Authenticator {
+    /// `identity` is the agent's, and `client` calls it without a credential.
+    #[must_use]
+    pub fn new(identity: Identity, client: Client) -> Self {
+        Self {
+            identity,
+            anonymous: client,
+            clients: Mutex::default(),
+            sessions: Sessions::default(),
+        }
+    }
+
+    /// Returns the caller of a request with a bearer token, Basic authentication or `X-Auth-Token`.
+    ///
+    /// # Errors
+    /// It has no valid credential in a secure cluster, or comes from a page of another site.
+    pub fn authenticate(&self, request: &Request) -> Result<Caller> {
+        let (headers, from) = (request.headers(), request.extensions().get::<Remote>().copied());
+        if !request.method().is_safe() {
+            refuse_other_sites(headers)?;
+        }
+        let text = |name: &str| headers.get(name)?.to_str().ok();
+        let presented = text("x-auth-token").map(|token| (None, token.to_owned()));
+        let presented = presented.or_else(|| parse_authorization(text("authorization")?));
+        let session = presented
+            .as_ref()
+            .and_then(|(_, token)| self.sessions.resume(token));
+        match (session, presented) {
+            (Some(key), _) => self.admit(from, None, key.map(Ok)),
+            (None, Some((user, secret))) => self.admit(from, user.as_deref(), Some(parse_key(&secret))),
+            (None, None) => self.admit(from, None, None),
+        }
+    }
+
+    /// Opens a session for the holder of the token `secret`. `user` must be the name of its credential, if it is given.
+    /// Returns the session and its token.
+    ///
+    /// # Errors
+    /// As [`Self::authenticate`].
+    pub fn sign_in(
+        &self,
+        from: Option<Remote>,
+        user: Option<&str>,
+        secret: &str,
+    ) -> Result<(SessionInfo, String)> {
+        let caller = self.admit(from, user, Some(parse_key(secret)))?;
+        Ok(self.sessions.open(caller.name(), caller.key.clone()))
+    }
+
+    /// Lists the sessions that `caller` may see: its own, or for an administrator all.
+    #[must_use]
+    pub fn sessions(&self, caller: &Caller) -> Vec<SessionInfo> {
+        let mut sessions = self.sessions.list();
+        sessions.retain(|session| caller.may_manage(session.credential.as_deref()));
+        sessions
+    }
+
+    /// Ends one of [`Self::sessions`]. Returns whether there was one with this ID.
+    pub fn sign_out(&self, caller: &Caller, id: &str) -> bool {
+        self.sessions(caller).iter().any(|session| session.id == id) && self.sessions.close(id)
+    }
+
+    fn admit(
+        &self,
+        from: Option<Remote>,
+        user: Option<&str>,
+        key: Option<Result<Key, Denial>>,
+    ) -> Result<Caller> {
+        let phase = self.identity.phase();
+        let address = from.map_or("unknown".to_owned(), |Remote(address)| address.ip().to_string());
+        let admitted = match key {
+            Some(key) if phase > Phase::Open => key.and_then(|key| self.holder_of(&key, user)),
+            // Not counted: every console asks once without a credential.
+            None if phase == Phase::Required => return Err(unauthorized(&Denial::NoCertificate)),
+            _ => Ok(Caller {
+                client: self.anonymous.clone().with_actor(&format!("api@{address}")),
+                credential: None,
+                key: None,
+            }),
+        };
+        admitted.map_err(|denial| {
+            denials::record("api", address, &denial);
+            unauthorized(&denial)
+        })
+    }
+
+    fn holder_of(&self, key: &Key, user: Option<&str>) -> Result<Caller, Denial> {
+        let unknown =
+            || Denial::WrongSecret("the credential is not of this cluster, or has been revoked".to_owned());
+        let (trust, public) = (self.identity.trust_list().ok_or_else(unknown)?, key.public());
+        // Only credentials are searched: the key of a node is no token.
+        let found = trust
+            .credentials
+            .iter()
+            .find(|(_, grant)| grant.holder.key == public);
+        let (name, grant) = found.ok_or_else(unknown)?;
+        if user.is_some_and(|user| user != name) {
+            return Err(Denial::WrongSecret(
+                "the user name is not that of the credential".to_owned(),
+            ));
+        }
+        let credential = Credential::from_trust_list(key, &trust).map_err(|_| unknown())?;
+        if credential.claims().expires_at <= unix_now() {
+            return Err(Denial::Expired);
+        }
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        clients.retain(|other, known| {
+            trust.credentials.contains_key(other)
+                && (other != name || known.credential.chain() == credential.chain())
+        });
+        let known = clients.entry(name.clone()).or_insert_with(|| Known {
+            client: self
+                .anonymous
+                .clone()
+                .with_identity(Identity::of_credential(credential.clone())),
+            credential,
+            renewed_at: None,
+        });
+        if grant.renews || known.client.identity().has_met_newer_authority() {
+            known.renew_if_due();
+        }
+        Ok(Caller {
+            client: known.client.clone(),
+            credential: Some((name.clone(), grant.role.clone())),
+            key: Some(key.clone()),
+        })
+    }
+}
+
+impl Known {
+    /// The new certificate reaches the trust list, where a later request finds it.
+    fn renew_if_due(&mut self) {
+        if self.client.is_renewal_due(&self.credential)
+            && self.renewed_at.is_none_or(|at| at.elapsed() >= RENEWAL_INTERVAL)
+        {
+            self.renewed_at = Some(Instant::now());
+            let (client, credential) = (self.client.clone(), self.credential.clone());
+            tokio::spawn(async move {
+                if let Err(error) = client.renew_credential(&credential).await {
+                    tracing::warn!(%error, "cannot renew {}; will retry", credential.claims().subject);
+                }
+            });
+        }
+    }
+}
+
+fn unauthorized(denial: &Denial) -> Failure {
+    Failure {
+        hint: Some(
+            "send `Authorization: Bearer TOKEN`, with the output of `weft credential token`".to_owned(),
+        ),
+        ..Failure::new(StatusCode::UNAUTHORIZED, format!("access denied: {denial}"))
+    }
+}
+
+/// A page of another site could otherwise make a browser change an open cluster, or use a password that it remembers.
+fn refuse_other_sites(headers: &HeaderMap) -> Result<()> {
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let is_own = match (text("sec-fetch-site"), text("origin")) {
+        (Some(site), _) => matches!(site, "same-origin" | "none"),
+        (None, Some(origin)) => origin
+            .split_once("://")
+            .is_some_and(|(_, host)| Some(host) == text(header::HOST.as_str())),
+        (None, None) => true,
+    };
+    match is_own {
+        true => Ok(()),
+        false => Err(Failure::new(
+            StatusCode::FORBIDDEN,
+            "access denied: the request comes from a page of another site",
+        )),
+    }
+}
+
+fn parse_key(secret: &str) -> Result<Key, Denial> {
+    Key::from_token(secret)
+        .map_err(|_| Denial::WrongSecret("the token is malformed, or its session has ended".to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pages_of_the_agent_itself_may_change_anything() {
+        let is_allowed = |pairs: &[(&'static str, &str)]| {
+            let headers = pairs
+                .iter()
+                .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+            refuse_other_sites(&headers.collect()).is_ok()
+        };
+        assert!(is_allowed(&[("host", "a:1")]));
+        assert!(is_allowed(&[("host", "a:1"), ("origin", "http://a:1")]));
+        assert!(is_allowed(&[
+            ("host", "a:1"),
+            ("origin", "https://proxy"),
+            ("sec-fetch-site", "same-origin")
+        ]));
+        assert!(!is_allowed(&[("host", "a:1"), ("origin", "http://a:2")]));
+        assert!(!is_allowed(&[("host", "a:1"), ("origin", "null")]));
+        assert!(!is_allowed(&[("host", "a:1"), ("sec-fetch-site", "same-site")]));
+    }
+}

@@ -1,0 +1,316 @@
+//! Long operations.
+//!
+//! Most run in the cluster. Their task is a view of its state, so any agent can report it, also after a restart. The
+//! others are *jobs*: this agent runs them, and only it knows them.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use axum::http::StatusCode;
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
+use tokio::task::AbortHandle;
+use weft_client::{Client, Target};
+use weft_transfer::Observer;
+
+use crate::failure::Result;
+use crate::{Caller, Failure};
+
+/// Jobs that run at once.
+const RUNNING_MAX: usize = 8;
+
+/// Jobs that are remembered. The oldest that has ended is forgotten first.
+const JOBS_MAX: usize = 256;
+
+/// Whether a task has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum TaskState {
+    Running,
+    Done,
+    Failed,
+}
+
+/// Work that goes on after the request that has started it.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub(crate) struct Task {
+    /// Names it under `/tasks`.
+    pub(crate) id: String,
+    /// `drain-node`, `drain-drive`, `flatten`, `reencode`, `scrub` or `rotate-key`, which any agent reports; or `erase`,
+    /// `salvage`, `backup`, `restore`, `verify` or `prune`, which only the agent that runs it knows.
+    kind: String,
+    /// The name of what it works on.
+    subject: String,
+    state: TaskState,
+    /// What is left to do, if that is known.
+    remaining_bytes: Option<u64>,
+    /// Why it does not advance, or what else the user should know.
+    message: Option<String>,
+    /// What the corresponding command prints with `--json`, for the kinds that have a result.
+    result: Option<Value>,
+    /// Why it has failed.
+    failure: Option<Failure>,
+}
+
+/// Work that the cluster does by itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Work {
+    DrainNode,
+    DrainDrive,
+    Flatten,
+    Reencode,
+    Scrub,
+    RotateKey,
+}
+
+impl Work {
+    const ALL: [Self; 6] = [
+        Self::DrainNode,
+        Self::DrainDrive,
+        Self::Flatten,
+        Self::Reencode,
+        Self::Scrub,
+        Self::RotateKey,
+    ];
+
+    fn kind(self) -> &'static str {
+        match self {
+            Self::DrainNode => "drain-node",
+            Self::DrainDrive => "drain-drive",
+            Self::Flatten => "flatten",
+            Self::Reencode => "reencode",
+            Self::Scrub => "scrub",
+            Self::RotateKey => "rotate-key",
+        }
+    }
+
+    /// Returns the work and the subject that the ID of a task names.
+    pub(crate) fn parse(id: &str) -> Option<(Self, &str)> {
+        let (kind, subject) = id.split_once(':')?;
+        Some((Self::ALL.into_iter().find(|work| work.kind() == kind)?, subject))
+    }
+
+    pub(crate) fn id(self, subject: &str) -> String {
+        format!("{}:{subject}", self.kind())
+    }
+
+    /// Returns what is drained, if this is a drain.
+    pub(crate) fn drained(self, subject: &str) -> Option<Target<'_>> {
+        match self {
+            Self::DrainNode => Some(Target::Node(subject)),
+            Self::DrainDrive => Some(Target::Drive(subject)),
+            _ => None,
+        }
+    }
+
+    /// Reads how far the work is.
+    pub(crate) async fn task(self, client: &Client, subject: &str) -> Result<Task> {
+        let mut task = Task::new(self.id(subject), self.kind(), subject);
+        let is_done;
+        (is_done, task.remaining_bytes, task.message) = match self {
+            Self::DrainNode | Self::DrainDrive => {
+                let progress = client
+                    .drain_progress(self.drained(subject).expect("a drain"))
+                    .await;
+                let progress = progress.map_err(|error| match Failure::from(error) {
+                    // A drain that was cancelled has no task.
+                    failure if failure.status == StatusCode::CONFLICT => Failure::not_found(failure.error),
+                    failure => failure,
+                })?;
+                (progress.done, Some(progress.remaining_bytes), progress.blocked)
+            }
+            Self::Flatten => {
+                let progress = client.flatten_progress(subject).await?;
+                (progress.done, Some(progress.remaining_bytes), None)
+            }
+            Self::Reencode => {
+                let progress = client.reencode_progress(subject).await?;
+                (progress.done, Some(progress.remaining_bytes), progress.blocked)
+            }
+            Self::Scrub => {
+                let status = client.scrub_status(&[subject.to_owned()]).await?.pop();
+                let running = status.as_ref().and_then(|status| status.scrub.running);
+                task.result = status
+                    .filter(|_| running.is_none())
+                    .map(|status| serde_json::json!(status));
+                (
+                    running.is_none(),
+                    running.map(|pass| pass.progress.remaining_bytes),
+                    None,
+                )
+            }
+            Self::RotateKey => (client.key_rotation().await?.rotation_done, None, None),
+        };
+        task.state = if is_done {
+            TaskState::Done
+        } else {
+            TaskState::Running
+        };
+        Ok(task)
+    }
+
+    /// Lists the work that the cluster's state shows, without its progress.
+    pub(crate) async fn current(client: &Client) -> Result<Vec<(Self, String)>> {
+        let map = client.map().await?;
+        let nodes = map.nodes.values().filter(|node| node.draining);
+        let mut all: Vec<_> = nodes.map(|node| (Self::DrainNode, node.name.clone())).collect();
+        let drives = weft_client::view::drives(&map).filter(|drive| drive.draining.is_some());
+        all.extend(drives.map(|drive| (Self::DrainDrive, drive.name.clone())));
+        for volume in map.existing_volumes() {
+            let kinds = [
+                (
+                    Self::Flatten,
+                    volume.services.base.is_some_and(|base| base.is_flattening),
+                ),
+                (Self::Reencode, volume.next_geometry.is_some()),
+                (Self::Scrub, volume.scrub.running.is_some()),
+            ];
+            all.extend(
+                kinds
+                    .into_iter()
+                    .filter(|(_, applies)| *applies)
+                    .map(|(work, _)| (work, volume.name.clone())),
+            );
+        }
+        if !client.key_rotation().await?.rotation_done {
+            all.push((Self::RotateKey, "cluster".to_owned()));
+        }
+        Ok(all)
+    }
+}
+
+impl Task {
+    fn new(id: String, kind: &str, subject: &str) -> Self {
+        Self {
+            id,
+            kind: kind.to_owned(),
+            subject: subject.to_owned(),
+            state: TaskState::Running,
+            remaining_bytes: None,
+            message: None,
+            result: None,
+            failure: None,
+        }
+    }
+}
+
+/// Where a job reports its progress.
+#[derive(Clone)]
+pub(crate) struct Progress(Arc<Mutex<Task>>);
+
+impl Progress {
+    fn task(&self) -> MutexGuard<'_, Task> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_running(&self) -> bool {
+        self.task().state == TaskState::Running
+    }
+
+    fn end(&self, outcome: Result<Value>) {
+        let mut task = self.task();
+        task.remaining_bytes = None;
+        (task.state, task.result, task.failure) = match outcome {
+            Ok(result) => (TaskState::Done, Some(result), None),
+            Err(failure) => {
+                tracing::warn!(task = task.id, subject = ?task.subject, "task failed: {}", failure.error);
+                (TaskState::Failed, None, Some(failure))
+            }
+        };
+    }
+}
+
+impl Observer for Progress {
+    fn progress(&self, position: u64, total: Option<u64>) {
+        self.task().remaining_bytes = total.map(|total| total.saturating_sub(position));
+    }
+
+    fn note(&self, message: &str) {
+        self.task().message = Some(message.to_owned());
+    }
+}
+
+struct Job {
+    /// The name of the credential that has started it.
+    owner: Option<String>,
+    /// Equal for a repeated request.
+    request: String,
+    progress: Progress,
+    abort: AbortHandle,
+}
+
+/// The jobs of this agent, oldest first.
+#[derive(Default)]
+pub(crate) struct Jobs(Mutex<Vec<Job>>);
+
+impl Jobs {
+    fn all(&self) -> MutexGuard<'_, Vec<Job>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts a job, unless the same `request` of this caller is running. Then it returns that one's task.
+    pub(crate) fn start<T: Serialize>(
+        &self,
+        caller: &Caller,
+        (kind, subject): (&str, &str),
+        request: &impl std::fmt::Debug,
+        work: impl AsyncFnOnce(&Client, &Progress) -> Result<T> + 'static,
+    ) -> Result<Task> {
+        let (mut all, request) = (self.all(), format!("{kind} {subject:?} {request:?}"));
+        let running = || all.iter().filter(|job| job.progress.is_running());
+        if let Some(same) =
+            running().find(|job| job.request == request && job.owner.as_deref() == caller.name())
+        {
+            return Ok(same.progress.task().clone());
+        }
+        if running().count() >= RUNNING_MAX {
+            return Err(Failure::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                format!("this agent runs {RUNNING_MAX} tasks; wait for one, or use another agent"),
+            ));
+        }
+        if let Some(ended) = all
+            .iter()
+            .position(|job| !job.progress.is_running())
+            .filter(|_| all.len() >= JOBS_MAX)
+        {
+            all.remove(ended);
+        }
+        let task = Task::new(format!("{kind}:{:016x}", rand::random::<u64>()), kind, subject);
+        let progress = Progress(Arc::new(Mutex::new(task.clone())));
+        let (client, reported, ended) = (caller.client.clone(), progress.clone(), progress.clone());
+        let job =
+            tokio::task::spawn_local(async move { Ok(serde_json::json!(work(&client, &reported).await?)) });
+        all.push(Job {
+            owner: caller.name().map(str::to_owned),
+            request,
+            progress,
+            abort: job.abort_handle(),
+        });
+        tokio::task::spawn_local(async move {
+            ended.end(
+                job.await
+                    .unwrap_or_else(|error| Err(Failure::conflict(error.to_string()))),
+            );
+        });
+        Ok(task)
+    }
+
+    /// Returns the tasks of the jobs that `caller` may see.
+    pub(crate) fn tasks(&self, caller: &Caller) -> Vec<Task> {
+        let all = self.all();
+        let own = all.iter().filter(|job| caller.may_manage(job.owner.as_deref()));
+        own.map(|job| job.progress.task().clone()).collect()
+    }
+
+    /// Stops a job and forgets it. Returns whether `caller` may see one with this ID.
+    pub(crate) fn remove(&self, caller: &Caller, id: &str) -> bool {
+        let is_named =
+            |job: &mut Job| caller.may_manage(job.owner.as_deref()) && job.progress.task().id == id;
+        self.all()
+            .extract_if(.., is_named)
+            .map(|job| job.abort.abort())
+            .count()
+            > 0
+    }
+}

@@ -1,0 +1,197 @@
+//! Backups, in the repositories of this agent's configuration. A request names one, and never gives a path or a URL.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_client::{Reference, VolumeOptions};
+use weft_transfer::backup::{Backups, Selection};
+
+use super::volumes::with_volume_options;
+use crate::Failure;
+use crate::failure::Result;
+use crate::operation::{Call, Operation};
+use crate::paging::Paging;
+use crate::tasks::Task;
+use crate::values::{Bounded, Name};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        Operation::new(
+            "GET /repositories",
+            "listRepositories",
+            &[],
+            "List the backup repositories of this agent",
+            async |call, paging: Paging| {
+                let names = call
+                    .service
+                    .repositories
+                    .keys()
+                    .map(|name| Repository { name: name.clone() });
+                Ok(paging.of(names, |repository| repository.name.clone()))
+            },
+        ),
+        Operation::new(
+            "GET /repositories/{repository}/backups",
+            "listBackups",
+            &["backup list"],
+            "List backups",
+            async |call, paging: Paging| {
+                let backups = open(&call).await?.list(None).await?;
+                Ok(paging.of(backups, |backup| {
+                    format!("{}@{} {}", backup.volume, backup.name, backup.state)
+                }))
+            },
+        ),
+        Operation::new(
+            "POST /repositories/{repository}/backups",
+            "createBackup",
+            &["backup create"],
+            "Back a volume or a snapshot up, or resume that",
+            create,
+        ),
+        Operation::new(
+            "POST /repositories/{repository}/restore",
+            "restoreBackup",
+            &["backup restore"],
+            "Create a volume from a backup, or resume that",
+            restore,
+        ),
+        Operation::new(
+            "POST /repositories/{repository}/verify",
+            "verifyBackups",
+            &["backup verify"],
+            "Read backups to find damage",
+            verify,
+        ),
+        Operation::new(
+            "POST /repositories/{repository}/prune",
+            "pruneBackups",
+            &["backup prune"],
+            "Delete backups, and the data that no other one needs",
+            prune,
+        ),
+    ]
+}
+
+#[derive(Serialize, JsonSchema)]
+struct Repository {
+    name: String,
+}
+
+async fn open(call: &Call) -> Result<Backups> {
+    // A repository holds the data of all pools, and the cluster does not guard it.
+    call.caller.require_administrator("use backups").await?;
+    let name = &call["repository"];
+    let missing = || {
+        Failure::not_found(format!(
+            "repository `{name}` not found; add it under [[api.repository]] of this agent"
+        ))
+    };
+    Ok(call.service.repositories.get(name).ok_or_else(missing)?()?)
+}
+
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NewBackup {
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    source: String,
+    /// Default: the snapshot's name, or the time.
+    name: Option<Name>,
+    /// Read and store all data again.
+    #[serde(default)]
+    full: bool,
+}
+
+async fn create(call: Call, new: NewBackup) -> Result<Task> {
+    let (backups, NewBackup { source, name, full }) = (open(&call).await?, new.clone());
+    call.client().contents(&source).await?;
+    call.service.jobs.start(
+        &call.caller,
+        ("backup", &new.source),
+        &(&call["repository"], &new),
+        async move |client, progress| {
+            Ok(backups
+                .create(client, &source, name.map(|name| name.0), full, progress)
+                .await?)
+        },
+    )
+}
+
+with_volume_options!(
+    struct Restore {
+        /// `VOLUME@BACKUP`, or `VOLUME` for its newest backup.
+        backup: String,
+        /// The name of the new volume.
+        name: Name,
+        /// Do not encrypt it, even if the original was encrypted.
+        #[serde(default)]
+        no_encrypt: bool,
+    }
+);
+
+async fn restore(call: Call, given: Restore) -> Result<Task> {
+    let (backups, options) = (open(&call).await?, given.options());
+    let (backup, name, no_encrypt) = (given.backup.clone(), given.name.0.clone(), given.no_encrypt);
+    call.service.jobs.start(
+        &call.caller,
+        ("restore", &given.name.0),
+        &(&call["repository"], &given),
+        async move |client, progress| {
+            Ok(backups
+                .restore(client, &backup, &name, &options, no_encrypt, progress)
+                .await?)
+        },
+    )
+}
+
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Verify {
+    /// `VOLUME` or `VOLUME@BACKUP`. Default: all backups.
+    backup: Option<String>,
+}
+
+async fn verify(call: Call, given: Verify) -> Result<Task> {
+    let (backups, backup) = (open(&call).await?, given.backup.clone());
+    call.service.jobs.start(
+        &call.caller,
+        ("verify", &call["repository"]),
+        &given,
+        async move |_, progress| {
+            Ok(backups
+                .verify(backup.as_deref().map(Reference::parse).transpose()?, progress)
+                .await?)
+        },
+    )
+}
+
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Prune {
+    /// `VOLUME@BACKUP` to delete, or the `VOLUME` that `keep` applies to.
+    backup: Option<String>,
+    /// The number of each volume's newest backups that stay.
+    keep: Option<Bounded<0, 1_000_000>>,
+    /// Only report what would be deleted.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+impl Prune {
+    fn selection(&self) -> weft_client::Result<Selection<'_>> {
+        Selection::new(
+            self.backup.as_deref().map(Reference::parse).transpose()?,
+            self.keep.map(|keep| keep.0 as usize),
+        )
+    }
+}
+
+async fn prune(call: Call, given: Prune) -> Result<Task> {
+    let backups = open(&call).await?;
+    given.selection()?;
+    call.service.jobs.start(
+        &call.caller,
+        ("prune", &call["repository"]),
+        &given.clone(),
+        async move |_, _| Ok(backups.prune(given.selection()?, given.dry_run).await?),
+    )
+}

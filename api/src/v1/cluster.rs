@@ -1,0 +1,227 @@
+//! The cluster as a whole: its creation, state, history, settings and upgrades.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_client::{
+    Client, ClusterSettings, EventQuery, FIRST_ADMINISTRATOR, InitSpec, Membership, SettingsChange,
+};
+use weft_security::BootstrapSecret;
+use weft_state::events::{EVENTS_MAX, Event};
+
+use super::of_given_address;
+use super::security::Secrets;
+use crate::Failure;
+use crate::failure::Result;
+use crate::operation::{Call, Created, Json, Nothing, Operation};
+use crate::values::{Bounded, INTEGER_MAX, Name, Voters};
+
+const DAY: u64 = 86_400;
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        Operation::new(
+            "POST /cluster",
+            "createCluster",
+            &["init"],
+            "Create a cluster from one running agent",
+            init,
+        ),
+        Operation::new(
+            "GET /status",
+            "getStatus",
+            &["status", "top"],
+            "Health, capacity, I/O and recovery",
+            async |call, _: Nothing| {
+                Ok(Json(
+                    call.client()
+                        .overview()
+                        .await
+                        .map_err(|no_leader| no_leader.error)?,
+                ))
+            },
+        ),
+        Operation::new(
+            "GET /health",
+            "getHealth",
+            &["health"],
+            "Whether the data is safe; works without a leader",
+            async |call, _: Nothing| Ok(Json(call.client().health().await)),
+        ),
+        Operation::new(
+            "GET /rebuild",
+            "getRebuild",
+            &["rebuild status", "rebuild watch"],
+            "The data that is left to move",
+            async |call, _: Nothing| Ok(Json(call.client().rebuild_status().await?)),
+        ),
+        Operation::new(
+            "GET /events",
+            "listEvents",
+            &["events"],
+            "The cluster's recent history",
+            events,
+        ),
+        Operation::new(
+            "GET /settings",
+            "getSettings",
+            &["cluster show"],
+            "The cluster's settings",
+            async |call, _: Nothing| Ok(Json(call.client().settings().await?)),
+        ),
+        Operation::new(
+            "PATCH /settings",
+            "changeSettings",
+            &["cluster set"],
+            "Change some settings",
+            change_settings,
+        ),
+        Operation::new(
+            "GET /upgrade",
+            "getUpgrade",
+            &["upgrade status"],
+            "The cluster level and each node's version",
+            async |call, _: Nothing| Ok(Json(call.client().upgrade_status().await?)),
+        ),
+        Operation::new(
+            "POST /upgrade/finish",
+            "finishUpgrade",
+            &["upgrade finish"],
+            "Raise the cluster level, for good",
+            async |call, _: Nothing| Ok(Json(call.client().finish_upgrade().await?)),
+        ),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NewCluster {
+    /// The control address of the agent, as `HOST:PORT`.
+    agent: String,
+    /// The cluster's name, of up to 64 characters.
+    name: Name,
+    /// The number of Raft voters. Default: 3.
+    voters: Option<Voters>,
+    /// Require certificates from all nodes and operators.
+    #[serde(default)]
+    secure: bool,
+    /// The name of a secure cluster's first credential. Default: `admin`.
+    administrator: Option<Name>,
+    /// The agent's bootstrap secret, if it has one.
+    bootstrap_secret: Option<String>,
+    /// Overwrite drives that are not empty. Destroys their data.
+    #[serde(default)]
+    force: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct CreatedCluster {
+    #[serde(flatten)]
+    membership: Membership,
+    /// The first administrator's credential, if the cluster is secure and new. It is not shown again.
+    credential: Option<Secrets>,
+}
+
+/// Returns the caller's client for an agent that is in no cluster.
+pub(super) fn bootstrap_client(call: &Call, secret: Option<String>) -> Result<Client> {
+    let secret = secret.map(|text| BootstrapSecret::from_bytes(text.as_bytes(), "of the request"));
+    let secret = secret
+        .transpose()
+        .map_err(|error| Failure::conflict(error.to_string()))?;
+    Ok(secret
+        .into_iter()
+        .fold(call.client().clone(), Client::with_bootstrap_secret))
+}
+
+async fn init(call: Call, new: NewCluster) -> Result<Created<CreatedCluster>> {
+    // The other agent does not know this cluster's roles, and would obey any caller.
+    if call.caller.credential.is_some() {
+        call.caller.require_administrator("create a cluster").await?;
+    }
+    let (client, agent) = (bootstrap_client(&call, new.bootstrap_secret)?, &new.agent);
+    let (name, voters, force) = (&new.name.0, new.voters.map_or(3, |voters| voters.0), new.force);
+    let created = match new.secure {
+        true => {
+            let spec = InitSpec {
+                name,
+                voters,
+                force,
+                if_not_exists: true,
+            };
+            let administrator = new
+                .administrator
+                .as_ref()
+                .map_or(FIRST_ADMINISTRATOR, |name| &name.0);
+            client.init_secure(agent, spec, administrator).await
+        }
+        false => client
+            .init_if_not_exists(agent, name, voters, force)
+            .await
+            .map(|membership| (membership, None)),
+    };
+    let (membership, credential) = created.map_err(of_given_address)?;
+    let credential = credential.as_ref().map(Secrets::of);
+    Ok(Created {
+        existed: membership.already_member,
+        object: CreatedCluster {
+            membership,
+            credential,
+        },
+    })
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct EventSelection {
+    /// Only events about the volume, pool, node or drive of this name.
+    subject: Option<String>,
+    /// The events after this sequence number. Default: the latest.
+    after: Option<Bounded<0, INTEGER_MAX>>,
+    /// The most events to return. Default: 100.
+    limit: Option<Bounded<1, { EVENTS_MAX as u64 }>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct EventPage {
+    /// Oldest first.
+    items: Vec<Event>,
+    /// The value of `after` for the events that follow.
+    next: Option<u64>,
+}
+
+async fn events(call: Call, selection: EventSelection) -> Result<Json<EventPage>> {
+    let mut query = EventQuery::latest(selection.limit.map_or(100, |limit| limit.0 as usize));
+    (query.subject, query.after) = (selection.subject, selection.after.map(|after| after.0));
+    let page = call.client().events(&query).await?;
+    Ok(Json(EventPage {
+        items: page.events,
+        next: page.next.after,
+    }))
+}
+
+/// The fields are those of the settings. One that is absent keeps its value.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Change {
+    voters: Option<Voters>,
+    rebuild_delay_seconds: Option<Bounded<1, { 30 * DAY }>>,
+    critical_rebuild_delay_seconds: Option<Bounded<1, { 30 * DAY }>>,
+    rebuild_min_mib_per_second: Option<Bounded<1, { 1 << 20 }>>,
+    rebuild_max_mib_per_second: Option<Bounded<0, { 1 << 20 }>>,
+    scrub_period_seconds: Option<Bounded<0, { 366 * DAY }>>,
+    drive_error_budget: Option<Bounded<0, 1_000_000>>,
+    rebalance_data: Option<bool>,
+    rebalance_owners: Option<bool>,
+}
+
+async fn change_settings(call: Call, given: Change) -> Result<Json<ClusterSettings>> {
+    let mut change = SettingsChange::default();
+    change.voters = given.voters.map(|voters| voters.0);
+    change.rebuild_delay = given.rebuild_delay_seconds.map(Bounded::seconds);
+    change.critical_rebuild_delay = given.critical_rebuild_delay_seconds.map(Bounded::seconds);
+    change.rebuild_min_mib_per_second = given.rebuild_min_mib_per_second.map(|rate| rate.0);
+    change.rebuild_max_mib_per_second = given.rebuild_max_mib_per_second.map(|rate| rate.0);
+    change.scrub_period = given.scrub_period_seconds.map(Bounded::seconds);
+    change.drive_error_budget = given.drive_error_budget.map(|budget| budget.0);
+    (change.rebalance_data, change.rebalance_owners) = (given.rebalance_data, given.rebalance_owners);
+    Ok(Json(call.client().change_settings(&change).await?))
+}

@@ -1,0 +1,135 @@
+//! Who may use a volume: NVMe/TCP hosts, and guests of agents.
+
+use std::path::PathBuf;
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weft_client::{GuestAttachment, GuestSpec};
+
+use crate::failure::Result;
+use crate::operation::{Call, Json, Nothing, Operation};
+use crate::paging::Paging;
+use crate::values::{HostNqn, Name};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        Operation::new(
+            "GET /hosts",
+            "listHosts",
+            &["host list"],
+            "List hosts and the volumes that each may use",
+            async |call, paging: Paging| {
+                Ok(paging.of(call.client().hosts().await?, |access| {
+                    access.host.as_str().to_owned()
+                }))
+            },
+        ),
+        Operation::new(
+            "POST /volumes/{volume}/hosts",
+            "attachHost",
+            &["volume attach"],
+            "Let a host use a volume, and say how it connects",
+            async |call, new: NewHost| {
+                Ok(Json(
+                    call.client().attach_host(&call["volume"], &new.host.0).await?,
+                ))
+            },
+        ),
+        Operation::new(
+            "DELETE /volumes/{volume}/hosts/{host}",
+            "detachHost",
+            &["volume detach"],
+            "Take a volume from a host, and close its connections",
+            async |call, _: Nothing| {
+                Ok(Json(
+                    call.client()
+                        .detach_host_named(&call["volume"], &call["host"])
+                        .await?,
+                ))
+            },
+        ),
+        Operation::new(
+            "POST /volumes/{volume}/snapshots/{snapshot}/hosts",
+            "attachSnapshot",
+            &["volume attach"],
+            "Let a host read a snapshot",
+            async |call, new: NewHost| {
+                Ok(Json(
+                    call.client()
+                        .attach_snapshot(&call["volume"], &call["snapshot"], &new.host.0)
+                        .await?,
+                ))
+            },
+        ),
+        Operation::new(
+            "DELETE /volumes/{volume}/snapshots/{snapshot}/hosts/{host}",
+            "detachSnapshot",
+            &["volume detach"],
+            "Take a snapshot from a host",
+            async |call, _: Nothing| {
+                Ok(Json(
+                    call.client()
+                        .detach_snapshot(&call["volume"], &call["snapshot"], &call["host"])
+                        .await?,
+                ))
+            },
+        ),
+        Operation::new(
+            "POST /volumes/{volume}/guests",
+            "attachGuest",
+            &["volume attach"],
+            "Have a node's agent present a volume on a vfio-user socket",
+            attach_guest,
+        ),
+        Operation::new(
+            "DELETE /volumes/{volume}/guests/{node}",
+            "detachGuest",
+            &["volume detach"],
+            "Remove that socket",
+            async |call, given: Socket| {
+                let agent = call.client().node(&call["node"]).await?.info.control_address;
+                Ok(Json(
+                    call.client()
+                        .detach_guest(&call["volume"], &given.socket, Some(&agent))
+                        .await?,
+                ))
+            },
+        ),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NewHost {
+    /// The host's NQN.
+    host: HostNqn,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Socket {
+    /// The absolute path of the socket.
+    socket: PathBuf,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NewGuest {
+    /// The node of the virtual machine.
+    node: Name,
+    /// The absolute path of the socket to create there.
+    socket: PathBuf,
+    /// Map the doorbells into the guest. The agent then polls them, which occupies a CPU core.
+    #[serde(default)]
+    map_doorbells: bool,
+    /// Attach even if another node has a guest of the volume. Only for cluster file systems.
+    #[serde(default)]
+    shared: bool,
+}
+
+async fn attach_guest(call: Call, new: NewGuest) -> Result<Json<GuestAttachment>> {
+    let mut spec = GuestSpec::new(new.socket);
+    spec.agent = Some(call.client().node(&new.node.0).await?.info.control_address);
+    (spec.map_doorbells, spec.shared) = (new.map_doorbells, new.shared);
+    Ok(Json(call.client().attach_guest(&call["volume"], &spec).await?))
+}

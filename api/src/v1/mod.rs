@@ -1,0 +1,65 @@
+//! The operations of version 1, one module for each noun. Their paths, names and fields are a released interface.
+
+mod backups;
+mod cluster;
+mod drives;
+mod hosts;
+mod images;
+mod nodes;
+mod pools;
+mod secrets;
+mod security;
+mod snapshots;
+mod tasks;
+mod volumes;
+
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weft_client::ErrorKind;
+
+use crate::Failure;
+use crate::operation::Operation;
+
+/// Interval at which a job asks how far the cluster is.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(crate) fn operations() -> Vec<Operation> {
+    let nouns = [
+        cluster::operations,
+        nodes::operations,
+        drives::operations,
+        pools::operations,
+        volumes::operations,
+        images::operations,
+        snapshots::operations,
+        hosts::operations,
+        secrets::operations,
+        security::operations,
+        backups::operations,
+        tasks::operations,
+    ];
+    nouns
+        .into_iter()
+        .flat_map(|operations: fn() -> Vec<Operation>| operations())
+        .collect()
+}
+
+/// Overrides a safety check.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Force {
+    /// Do it in spite of the check that the operation's summary names.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Converts the error of a call to an address that the request has given. If nothing replies there, the fault lies with
+/// the request and not with the cluster.
+fn of_given_address(error: weft_client::Error) -> Failure {
+    match error.kind() {
+        ErrorKind::Unreachable => Failure::conflict(error.to_string()),
+        _ => error.into(),
+    }
+}

@@ -1,0 +1,155 @@
+//! Nodes.
+
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weft_client::{MAINTENANCE_MAX, Membership, Target};
+
+use super::cluster::bootstrap_client;
+use super::of_given_address;
+use crate::failure::Result;
+use crate::operation::{Call, Created, Json, Nothing, Operation};
+use crate::paging::Paging;
+use crate::tasks::Work;
+use crate::values::{Bounded, Name};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        Operation::new(
+            "GET /nodes",
+            "listNodes",
+            &["node list"],
+            "List nodes",
+            async |call, paging: Paging| {
+                let nodes = call.client().nodes().await?;
+                Ok(paging.of(nodes.into_iter().map(|node| node.info), |node| node.name.clone()))
+            },
+        ),
+        Operation::new(
+            "POST /nodes",
+            "joinNode",
+            &["join"],
+            "Add a running agent and the drives in its configuration",
+            join,
+        ),
+        Operation::new(
+            "GET /nodes/{node}",
+            "getNode",
+            &["node show"],
+            "One node",
+            async |call, _: Nothing| Ok(Json(call.client().node(&call["node"]).await?.info)),
+        ),
+        Operation::new(
+            "GET /nodes/{node}/agent",
+            "getAgent",
+            &["node show"],
+            "The live state of a node's agent, for diagnosis; null if it does not reply",
+            async |call, _: Nothing| {
+                Ok(Json(serde_json::json!(
+                    call.client().node(&call["node"]).await?.live
+                )))
+            },
+        ),
+        Operation::new(
+            "DELETE /nodes/{node}",
+            "removeNode",
+            &["node remove"],
+            "Remove a node that is drained or out",
+            async |call, _: Nothing| Ok(Json(call.client().remove_node(&call["node"]).await?)),
+        ),
+        Operation::new(
+            "POST /nodes/{node}/out",
+            "markNodeOut",
+            &["node out"],
+            "Rebuild the data of a node's drives now",
+            async |call, _: Nothing| Ok(Json(call.client().mark_out(Target::Node(&call["node"])).await?)),
+        ),
+        Operation::new(
+            "POST /nodes/{node}/in",
+            "markNodeIn",
+            &["node in"],
+            "Use a node again after it was out or drained",
+            async |call, _: Nothing| Ok(Json(call.client().mark_in(Target::Node(&call["node"])).await?)),
+        ),
+        Operation::new(
+            "POST /nodes/{node}/drain",
+            "drainNode",
+            &["node drain"],
+            "Move all data and volumes off a node",
+            async |call, _: Nothing| {
+                call.client().drain(Target::Node(&call["node"])).await?;
+                Work::DrainNode.task(call.client(), &call["node"]).await
+            },
+        ),
+        Operation::new(
+            "POST /nodes/{node}/maintenance/start",
+            "startMaintenance",
+            &["node maintenance start"],
+            "Hold rebuilds back while a node is down",
+            async |call, given: Maintenance| {
+                let duration = given.seconds.map_or(Duration::from_secs(3600), Bounded::seconds);
+                Ok(Json(
+                    call.client().start_maintenance(&call["node"], duration).await?,
+                ))
+            },
+        ),
+        Operation::new(
+            "POST /nodes/{node}/maintenance/stop",
+            "stopMaintenance",
+            &["node maintenance stop"],
+            "End a node's maintenance",
+            async |call, _: Nothing| Ok(Json(call.client().stop_maintenance(&call["node"]).await?)),
+        ),
+        Operation::new(
+            "POST /stop-checks",
+            "checkStop",
+            &["node ok-to-stop"],
+            "Check whether nodes can be stopped together now",
+            async |call, given: Nodes| {
+                let names: Vec<String> = given.nodes.into_iter().map(|name| name.0).collect();
+                Ok(Json(call.client().ok_to_stop(&names).await?))
+            },
+        ),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Maintenance {
+    /// The time after which it ends by itself. Default: an hour.
+    seconds: Option<Bounded<1, { MAINTENANCE_MAX.as_secs() }>>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Nodes {
+    /// Their names.
+    nodes: Vec<Name>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NewNode {
+    /// The control address of the agent, as `HOST:PORT`.
+    agent: String,
+    /// The agent's bootstrap secret, if it has one.
+    bootstrap_secret: Option<String>,
+    /// Overwrite drives that are not empty. Destroys their data.
+    #[serde(default)]
+    force: bool,
+}
+
+async fn join(call: Call, new: NewNode) -> Result<Created<Membership>> {
+    // Otherwise any role could have this agent connect to addresses of its choice.
+    call.caller.require_administrator("add a node").await?;
+    let client = bootstrap_client(&call, new.bootstrap_secret)?;
+    let object = client
+        .join(&new.agent, new.force)
+        .await
+        .map_err(of_given_address)?;
+    Ok(Created {
+        existed: object.already_member,
+        object,
+    })
+}

@@ -1,0 +1,105 @@
+//! Pools.
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weft_client::PoolInfo;
+use weft_proto::band::Geometry;
+use weft_state::map::DomainLevel;
+
+use crate::failure::Result;
+use crate::operation::{Call, Created, Json, Nothing, Operation};
+use crate::paging::Paging;
+use crate::values::{Bounded, Codec, Domain, ErasureCode, INTEGER_MAX, Name};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        Operation::new(
+            "GET /pools",
+            "listPools",
+            &["pool list"],
+            "List pools; their capacity is in the status",
+            async |call, paging: Paging| {
+                let pools = call.client().pools().await?;
+                Ok(paging.of(pools.into_iter().map(|pool| pool.info), |pool| pool.name.clone()))
+            },
+        ),
+        Operation::new(
+            "POST /pools",
+            "createPool",
+            &["pool create"],
+            "Create a pool",
+            create,
+        ),
+        Operation::new(
+            "GET /pools/{pool}",
+            "getPool",
+            &["pool show"],
+            "One pool",
+            async |call, _: Nothing| Ok(Json(call.client().pool(&call["pool"]).await?.info)),
+        ),
+        Operation::new(
+            "PATCH /pools/{pool}",
+            "changePool",
+            &["pool set"],
+            "Change a pool's defaults, or its trash",
+            change,
+        ),
+        Operation::new(
+            "DELETE /pools/{pool}",
+            "deletePool",
+            &["pool delete"],
+            "Delete a pool that has no volumes",
+            async |call, _: Nothing| Ok(Json(call.client().delete_pool(&call["pool"]).await?)),
+        ),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NewPool {
+    name: Name,
+    /// The default erasure code of its volumes. Default: `4+2`.
+    ec: Option<ErasureCode>,
+    /// The level of its failure domains. Default: `node`.
+    domain: Option<Domain>,
+}
+
+async fn create(call: Call, new: NewPool) -> Result<Created<PoolInfo>> {
+    let geometry = new.ec.map_or(Geometry { k: 4, m: 2 }, |ec| ec.0);
+    let domain = new.domain.map_or(DomainLevel::Node, |domain| domain.0);
+    let existed = call
+        .client()
+        .create_pool(&new.name.0, geometry, domain)
+        .await?
+        .existed;
+    Ok(Created {
+        existed,
+        object: call.client().pool(&new.name.0).await?.info,
+    })
+}
+
+/// A field that is absent keeps its value.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Change {
+    /// The erasure code of new volumes.
+    ec: Option<ErasureCode>,
+    /// The compression of new volumes.
+    compression: Option<Codec>,
+    /// For how long volumes that are deleted from now on can be brought back; 0 for not at all.
+    trash_seconds: Option<Bounded<0, INTEGER_MAX>>,
+}
+
+async fn change(call: Call, change: Change) -> Result<Json<PoolInfo>> {
+    let (client, pool) = (call.client(), &call["pool"]);
+    if let Some(period) = change.trash_seconds {
+        client.set_trash_period(pool, period.seconds()).await?;
+    }
+    if let Some(ErasureCode(geometry)) = change.ec {
+        client.set_pool_geometry(pool, geometry).await?;
+    }
+    if let Some(Codec(compression)) = change.compression {
+        client.set_pool_compression(pool, compression).await?;
+    }
+    Ok(Json(client.pool(pool).await?.info))
+}

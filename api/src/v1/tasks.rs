@@ -1,0 +1,91 @@
+//! Following and cancelling long operations.
+
+use axum::http::StatusCode;
+
+use crate::Failure;
+use crate::failure::Result;
+use crate::operation::{Call, Json, Nothing, Operation};
+use crate::paging::{Page, Paging};
+use crate::tasks::{Task, Work};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        Operation::new(
+            "GET /tasks",
+            "listTasks",
+            &[],
+            "List the cluster's work in progress, and this agent's own tasks",
+            list,
+        ),
+        Operation::new("GET /tasks/{task}", "getTask", &[], "How far a task is", get),
+        Operation::new(
+            "DELETE /tasks/{task}",
+            "cancelTask",
+            &["node drain", "drive drain"],
+            "Cancel a drain, or stop and forget one of this agent's own tasks",
+            cancel,
+        ),
+    ]
+}
+
+fn unknown(id: &str) -> Failure {
+    Failure::not_found(format!(
+        "this agent has no task `{id}`; if it was restarted, repeat the request that began it"
+    ))
+}
+
+async fn find(call: &Call, id: &str) -> Result<Task> {
+    match Work::parse(id) {
+        Some((work, subject)) => work.task(call.client(), subject).await,
+        None => {
+            let found = call
+                .service
+                .jobs
+                .tasks(&call.caller)
+                .into_iter()
+                .find(|task| task.id == id);
+            found.ok_or_else(|| unknown(id))
+        }
+    }
+}
+
+async fn list(call: Call, paging: Paging) -> Result<Json<Page<Task>>> {
+    let of_cluster = Work::current(call.client())
+        .await?
+        .into_iter()
+        .map(|(work, subject)| work.id(&subject));
+    let of_agent = call
+        .service
+        .jobs
+        .tasks(&call.caller)
+        .into_iter()
+        .map(|task| task.id);
+    // Progress is read for this page only.
+    let (Json(Page { items: ids, next }), mut items) =
+        (paging.of(of_cluster.chain(of_agent), String::clone), Vec::new());
+    for id in ids {
+        match find(&call, &id).await {
+            Err(gone) if gone.status == StatusCode::NOT_FOUND => {}
+            task => items.push(task?),
+        }
+    }
+    Ok(Json(Page { items, next }))
+}
+
+async fn get(call: Call, _: Nothing) -> Result<Json<Task>> {
+    find(&call, &call["task"]).await.map(Json)
+}
+
+async fn cancel(call: Call, _: Nothing) -> Result<()> {
+    let id = &call["task"];
+    match Work::parse(id).map(|(work, subject)| work.drained(subject)) {
+        Some(Some(target)) => Ok(call.client().cancel_drain(target).await.map(drop)?),
+        Some(None) => Err(Failure::conflict("work of this kind cannot be cancelled")),
+        None => call
+            .service
+            .jobs
+            .remove(&call.caller, id)
+            .then_some(())
+            .ok_or_else(|| unknown(id)),
+    }
+}

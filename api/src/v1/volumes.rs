@@ -1,0 +1,371 @@
+//! Volumes, and the trash.
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weft_client::{Client, PendingSalvage, Reference, SalvageReport, VolumeInfo, VolumeOptions, VolumeSpec};
+
+use super::{Force, POLL_INTERVAL};
+use crate::Failure;
+use crate::failure::Result;
+use crate::operation::{Call, Created, Json, Nothing, Operation};
+use crate::paging::Paging;
+use crate::tasks::{Task, Work};
+use crate::values::{BlockSize, Bounded, Codec, ErasureCode, Name, Size};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        Operation::new(
+            "GET /volumes",
+            "listVolumes",
+            &["volume list"],
+            "List volumes",
+            async |call, paging: Paging| {
+                let volumes = call.client().volumes().await?;
+                Ok(
+                    paging.of(volumes.into_iter().map(|volume| volume.info), |volume| {
+                        volume.name.clone()
+                    }),
+                )
+            },
+        ),
+        Operation::new(
+            "POST /volumes",
+            "createVolume",
+            &["volume create", "volume clone"],
+            "Create a thin volume, or a clone of a snapshot",
+            create,
+        ),
+        Operation::new(
+            "GET /volumes/{volume}",
+            "getVolume",
+            &["volume show"],
+            "One volume",
+            async |call, _: Nothing| info(&call, &call["volume"]).await,
+        ),
+        Operation::new(
+            "PATCH /volumes/{volume}",
+            "changeVolume",
+            &["volume set", "volume resize", "volume rename"],
+            "Change a volume that hosts keep using",
+            change,
+        ),
+        Operation::new(
+            "DELETE /volumes/{volume}",
+            "deleteVolume",
+            &["volume delete"],
+            "Delete a volume; with force even if it has hosts or snapshots",
+            async |call, given: Force| {
+                Ok(Json(
+                    call.client().delete_volume(&call["volume"], given.force).await?,
+                ))
+            },
+        ),
+        Operation::new(
+            "POST /volumes/{volume}/move",
+            "moveVolume",
+            &["volume move"],
+            "Give a volume another owner, and pin it there",
+            async |call, given: Move| {
+                Ok(Json(
+                    call.client().move_volume(&call["volume"], &given.node.0).await?,
+                ))
+            },
+        ),
+        Operation::new(
+            "POST /volumes/{volume}/unpin",
+            "unpinVolume",
+            &["volume set"],
+            "Let the cluster choose a volume's owner again",
+            async |call, _: Nothing| {
+                call.client().unpin_volume(&call["volume"]).await?;
+                info(&call, &call["volume"]).await
+            },
+        ),
+        Operation::new(
+            "POST /volumes/{volume}/flatten",
+            "flattenVolume",
+            &["volume flatten"],
+            "Make a clone independent of its snapshot",
+            async |call, _: Nothing| {
+                call.client().flatten_volume(&call["volume"]).await?;
+                Work::Flatten.task(call.client(), &call["volume"]).await
+            },
+        ),
+        Operation::new(
+            "POST /volumes/{volume}/reencode",
+            "reencodeVolume",
+            &["volume set"],
+            "Change a volume's erasure code",
+            async |call, given: Reencode| {
+                call.client()
+                    .set_volume_geometry(&call["volume"], given.ec.0, given.no_redundancy)
+                    .await?;
+                Work::Reencode.task(call.client(), &call["volume"]).await
+            },
+        ),
+        Operation::new(
+            "POST /volumes/{volume}/scrub",
+            "scrubVolume",
+            &["scrub start"],
+            "Verify a volume's data, and repair what is damaged",
+            async |call, _: Nothing| {
+                call.client().start_scrub(&[call["volume"].to_owned()]).await?;
+                Work::Scrub.task(call.client(), &call["volume"]).await
+            },
+        ),
+        Operation::new(
+            "GET /scrubs",
+            "listScrubs",
+            &["scrub status"],
+            "The scrub passes of all volumes",
+            async |call, paging: Paging| {
+                Ok(paging.of(call.client().scrub_status(&[]).await?, |status| {
+                    status.volume.clone()
+                }))
+            },
+        ),
+        Operation::new(
+            "POST /volumes/{volume}/salvage",
+            "salvageVolume",
+            &["volume salvage"],
+            "Open a volume that has lost more drives than it has parity shards",
+            salvage,
+        ),
+        Operation::new(
+            "GET /trash",
+            "listTrash",
+            &["trash list"],
+            "List the deleted volumes that can be brought back",
+            async |call, paging: Paging| {
+                Ok(paging.of(call.client().trash().await?, |trashed| trashed.entry.clone()))
+            },
+        ),
+        Operation::new(
+            "POST /trash/{entry}/restore",
+            "restoreVolume",
+            &["trash restore"],
+            "Bring a deleted volume back",
+            async |call, given: Restore| {
+                let name = given.name.map(|name| name.0);
+                info(
+                    &call,
+                    &call
+                        .client()
+                        .restore_volume(&call["entry"], name.as_deref())
+                        .await?,
+                )
+                .await
+            },
+        ),
+        Operation::new(
+            "DELETE /trash/{entry}",
+            "purgeVolume",
+            &["trash purge"],
+            "Delete a volume in the trash for good",
+            async |call, _: Nothing| Ok(Json(call.client().purge_volume(&call["entry"]).await?)),
+        ),
+    ]
+}
+
+async fn info(call: &Call, name: &str) -> Result<Json<VolumeInfo>> {
+    Ok(Json(call.client().volume(name).await?.info))
+}
+
+/// Declares an input with the given fields and those of [`VolumeOptions`]. serde cannot flatten a struct into one that
+/// refuses unknown fields.
+macro_rules! with_volume_options {
+    (struct $name:ident { $($fields:tt)* }) => {
+        #[derive(Debug, Deserialize, JsonSchema)]
+        #[serde(deny_unknown_fields)]
+        struct $name {
+            $($fields)*
+            /// The volume's size. Default: that of its source.
+            size_bytes: Option<$crate::values::Size>,
+            /// Its pool. Default: that of a clone's source, otherwise `default`.
+            pool: Option<$crate::values::Name>,
+            /// Its erasure code. Default: that of a clone's source in its pool, otherwise the pool's.
+            ec: Option<$crate::values::ErasureCode>,
+            /// Allow an erasure code without parity. The loss of any one of its drives then destroys the volume.
+            #[serde(default)]
+            no_redundancy: bool,
+            /// Encrypt its data on the drives, even if its source is not encrypted.
+            #[serde(default)]
+            encrypt: bool,
+            /// Its compression. Default: that of its source, otherwise the pool's.
+            compression: Option<$crate::values::Codec>,
+        }
+
+        impl $name {
+            fn options(&self) -> VolumeOptions {
+                let mut options = VolumeOptions::default();
+                options.size_bytes = self.size_bytes.map(|size| size.0);
+                options.pool = self.pool.clone().map(|pool| pool.0);
+                (options.geometry, options.no_redundancy) = (self.ec.as_ref().map(|ec| ec.0), self.no_redundancy);
+                (options.encrypt, options.compression) = (self.encrypt, self.compression.as_ref().map(|codec| codec.0));
+                options
+            }
+        }
+    };
+}
+
+pub(super) use with_volume_options;
+
+with_volume_options!(
+    struct NewVolume {
+        name: Name,
+        /// `VOLUME@SNAPSHOT` that it starts as. Without it the volume is empty, and needs `size_bytes`.
+        clone_of: Option<String>,
+        /// The logical block size that hosts see. Default: that of a clone's source, otherwise 4096.
+        block_bytes: Option<BlockSize>,
+    }
+);
+
+async fn create(call: Call, new: NewVolume) -> Result<Created<VolumeInfo>> {
+    let (client, name) = (call.client(), &new.name.0);
+    let source = new.clone_of.as_deref().map(Reference::parse).transpose()?;
+    let source = source.map(|source| {
+        Ok((
+            source.volume,
+            source
+                .snapshot
+                .ok_or("`clone_of` needs the form VOLUME@SNAPSHOT")?,
+        ))
+    });
+    let source = source
+        .transpose()
+        .map_err(|message: &str| Failure::conflict(message))?;
+    let mut spec = match (source, new.size_bytes) {
+        (Some((volume, snapshot)), _) => client.clone_spec(volume, snapshot, name).await?,
+        (None, Some(size)) => VolumeSpec::new(name, size.0),
+        (None, None) => return Err(Failure::conflict("give `size_bytes`, or `clone_of` for a clone")),
+    };
+    spec.apply(&new.options());
+    spec.block_bytes = new.block_bytes.as_ref().map_or(spec.block_bytes, |bytes| bytes.0);
+    let ensured = match source {
+        Some((volume, snapshot)) => client.clone_volume_if_not_exists(volume, snapshot, &spec).await?,
+        None => client.create_volume_if_not_exists(&spec).await?,
+    };
+    Ok(Created {
+        existed: ensured.existed,
+        object: info(&call, name).await?.0,
+    })
+}
+
+/// A field that is absent keeps its value. They are changed one after the other, and the name last.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Change {
+    /// Its NQN stays.
+    name: Option<Name>,
+    /// Volumes cannot shrink.
+    size_bytes: Option<Size>,
+    /// The codec of later writes.
+    compression: Option<Codec>,
+    /// Commands per second over all paths: at least 10, or 0 for any number.
+    max_iops: Option<Bounded<0, 100_000_000>>,
+    /// Bytes read and written per second: at least 1 MiB, or 0 for any number.
+    max_bytes_per_second: Option<Bounded<0, { 1 << 40 }>>,
+    /// For how long unused allowance is saved, in milliseconds.
+    burst_ms: Option<Bounded<10, 3_600_000>>,
+    /// Its share beside other busy volumes of the same owner.
+    weight: Option<Bounded<1, 10_000>>,
+}
+
+async fn change(call: Call, change: Change) -> Result<Json<VolumeInfo>> {
+    let (client, volume) = (call.client(), &call["volume"]);
+    let limits = [
+        change.max_iops.map(|n| n.0),
+        change.max_bytes_per_second.map(|n| n.0),
+        change.burst_ms.map(|n| n.0),
+        change.weight.map(|n| n.0),
+    ];
+    if let [iops, bytes, burst, weight] = limits
+        && limits.iter().any(Option::is_some)
+    {
+        let set = client.set_volume_qos(volume, |qos| {
+            qos.max_iops = iops.unwrap_or(qos.max_iops);
+            qos.max_bytes_per_second = bytes.unwrap_or(qos.max_bytes_per_second);
+            qos.burst_ms = burst.unwrap_or(qos.burst_ms);
+            qos.weight = weight.map_or(qos.weight, |weight| weight as u32);
+        });
+        set.await?;
+    }
+    if let Some(size) = change.size_bytes {
+        client.resize_volume(volume, size.0).await?;
+    }
+    if let Some(Codec(compression)) = change.compression {
+        client.set_volume_compression(volume, compression).await?;
+    }
+    match change.name {
+        Some(Name(name)) => info(&call, &client.rename_volume(volume, &name).await?.volume).await,
+        None => info(&call, volume).await,
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Move {
+    /// The new owner.
+    node: Name,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Reencode {
+    ec: ErasureCode,
+    /// Allow an erasure code without parity.
+    #[serde(default)]
+    no_redundancy: bool,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Restore {
+    /// Default: the name that it had.
+    name: Option<Name>,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Salvage {
+    /// Only report what would be lost. A salvage cannot be undone, so this has no default.
+    dry_run: bool,
+    /// States that this node, the volume's former owner, is powered off. Needed only if a dry run asks for it.
+    powered_off: Option<Name>,
+}
+
+async fn salvage(call: Call, given: Salvage) -> Result<Task> {
+    let pending = call.client().preview_salvage(&call["volume"]).await?;
+    let (dry_run, powered_off) = (given.dry_run, given.powered_off.clone().map(|node| node.0));
+    // The preview is part of the request: it has replaced that of any earlier job.
+    call.service.jobs.start(
+        &call.caller,
+        ("salvage", &call["volume"]),
+        &pending.clone(),
+        async move |client, _| {
+            let preview = salvage_report(client, &pending).await?;
+            let obstacles = preview.obstacles(powered_off.as_deref());
+            match (dry_run, obstacles.is_empty()) {
+                (true, _) => Ok(preview),
+                (false, true) => {
+                    salvage_report(
+                        client,
+                        &client.start_salvage(&preview, powered_off.as_deref()).await?,
+                    )
+                    .await
+                }
+                (false, false) => Err(Failure::conflict(obstacles.join("; also, "))),
+            }
+        },
+    )
+}
+
+async fn salvage_report(client: &Client, pending: &PendingSalvage) -> Result<SalvageReport> {
+    loop {
+        match client.salvage_result(pending).await {
+            Ok(Some(report)) => return Ok(report),
+            Err(error) if error.kind() != weft_client::ErrorKind::Unreachable => return Err(error.into()),
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}

@@ -1,0 +1,94 @@
+// Calls to the REST API of the agent that serves this page, and the shapes of their results.
+
+/**
+ * @typedef {{reads_per_second: number, writes_per_second: number, read_bytes_per_second: number,
+ *   write_bytes_per_second: number, read_latency_micros: number, write_latency_micros: number}} Io
+ * @typedef {{severity: string, message: string, action: string}} Check
+ * @typedef {{status: string, checks: Check[]}} Health
+ * @typedef {{name: string | null, ec: string, usable_bytes: number, stored_bytes: number | null,
+ *   free_for_hosts_bytes: number}} Capacity
+ * @typedef {{done: boolean, remaining_bytes: number, done_bytes: number, bytes_per_second: number,
+ *   seconds_left: number | null, waiting: string | null, blocked: string | null}} Recovery
+ * @typedef {Health & {name: string | null, leader: string, nodes: number, nodes_up: number, drives: number,
+ *   drives_online: number, volumes: number, volumes_waiting: string[], pools: Capacity[], recovery: Recovery,
+ *   io: Io | null}} Status
+ * @typedef {{name: string, state: string, rack: string | null, out: boolean, draining: boolean,
+ *   maintenance_until: number | null, volumes: number, control_address: string, nvme_address: string}} Server
+ * @typedef {{name: string, state: string, flags: string[], node: string | null, external: {domain: string} | null,
+ *   size_bytes: number, allocated_bytes: number, errors: number}} Drive
+ * @typedef {{name: string, state: string, health: string | null, failures_to_spare: number | null, pool: string,
+ *   ec: string, size_bytes: number, stored_bytes: number | null, owner: string | null, subnqn: string,
+ *   allowed_hosts: string[], connected_hosts: {host: string, nodes: string[]}[], snapshots: number,
+ *   clone_of: string | null, encrypted: boolean, compression: string, io: Io | null}} Volume
+ * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[]}} Snapshot
+ * @typedef {{time: number, subject: string, message: string, actor: string | null}} ClusterEvent
+ * @typedef {{credential: string | null, role: string | null}} Caller
+ */
+
+const SESSION = "weft-session";
+
+export class ApiError extends Error {
+  /** @param {string} message @param {number} status 0 if the agent did not reply */
+  constructor(message, status) {
+    super(message);
+    this.status = status;
+  }
+}
+
+/** @returns {{id: string, token: string} | null} */
+function session() {
+  return JSON.parse(sessionStorage.getItem(SESSION) ?? "null");
+}
+
+/**
+ * Builds a path whose inserted values are one segment each.
+ * @param {TemplateStringsArray} parts @param {string[]} values @returns {string}
+ */
+export function path(parts, ...values) {
+  return String.raw(parts, ...values.map(encodeURIComponent));
+}
+
+/**
+ * @template T
+ * @param {string} method @param {string} target @param {object} [body] @param {string} [token]
+ * @returns {Promise<T>}
+ */
+export async function call(method, target, body, token = session()?.token) {
+  const headers = new Headers(token ? { Authorization: `Bearer ${token}` } : {});
+  if (body) headers.set("Content-Type", "application/json");
+  const request = { method, headers, body: body && JSON.stringify(body), signal: AbortSignal.timeout(60_000) };
+  const response = await fetch(`/api/v1${target}`, request).catch(() => {
+    throw new ApiError("This agent does not reply. The console of any other node shows the same cluster.", 0);
+  });
+  const result = await response.json().catch(() => null);
+  if (response.ok) return result;
+  const message = [result?.error ?? `HTTP status ${response.status}`, result?.hint].filter(Boolean).join(": ");
+  throw new ApiError(message, response.status);
+}
+
+/** Returns all pages of a list. @template T @param {string} target @returns {Promise<T[]>} */
+export async function list(target) {
+  const all = [];
+  for (let after = ""; ;) {
+    /** @type {{items: T[], next: string | null}} */
+    const page = await call("GET", `${target}?limit=1000${after}`);
+    all.push(...page.items);
+    if (page.next === null) return all;
+    after = path`&after=${page.next}`;
+  }
+}
+
+/** Exchanges a token, or the text of a credential's file, for a session. The browser keeps only that. @param {string} secret */
+export async function signIn(secret) {
+  const key = /BEGIN PRIVATE KEY-+([^-]+)-/.exec(secret)?.[1];
+  const encoded = key?.replace(/[\s=]/g, "").replaceAll("+", "-").replaceAll("/", "_");
+  const token = encoded ? `weft_key_${encoded}` : secret.trim();
+  if (!/^[\w-]+$/.test(token)) throw new Error("This is neither a token nor a credential's file.");
+  sessionStorage.setItem(SESSION, JSON.stringify(await call("POST", "/sessions", undefined, token)));
+}
+
+export async function signOut() {
+  // The session may have ended already.
+  await call("DELETE", path`/sessions/${session()?.id ?? ""}`).catch(() => {});
+  sessionStorage.removeItem(SESSION);
+}
