@@ -1,0 +1,249 @@
+//! Volumes and snapshots. A snapshot is a read-only volume with the ID `VOLUME~SNAPSHOT`.
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use weft_api::Failure;
+use weft_api::request::decode_json;
+use weft_client::{Client, VolumeSpec, VolumeState, parse, validate};
+use weft_proto::compression::Compression;
+use weft_proto::id::{DriveUuid, PoolId};
+use weft_proto::units::MIB;
+use weft_state::ClusterMap;
+use weft_state::redundancy::VolumeHealth;
+
+use crate::Call;
+use crate::resource::{
+    Link, Reply, Result, collection, identifier, link, links, member_id, not_found, resource, status,
+};
+use crate::storage::POOLS;
+
+pub(crate) const VOLUMES: &str = "/redfish/v1/Storage/Weft/Volumes";
+const SNAPSHOT_ACTION: &str = "Volume.CreateReplicaTarget";
+
+/// Returns the names of the volume and the snapshot. No name has a `~`, and URLs need not escape it.
+pub(crate) fn split(id: &str) -> (&str, Option<&str>) {
+    id.split_once('~')
+        .map_or((id, None), |(volume, snapshot)| (volume, Some(snapshot)))
+}
+
+/// Returns the paths of the volumes and snapshots of a pool, or for `None` of all.
+pub(crate) fn paths(map: &ClusterMap, pool: Option<PoolId>) -> Vec<String> {
+    let mut paths = Vec::new();
+    for volume in map
+        .volumes
+        .values()
+        .filter(|volume| volume.services.trashed.is_none() && pool.is_none_or(|pool| pool == volume.pool))
+    {
+        paths.push(format!("{VOLUMES}/{}", volume.name));
+        paths.extend(
+            volume
+                .services
+                .snapshots
+                .values()
+                .map(|snapshot| format!("{VOLUMES}/{}~{}", volume.name, snapshot.name)),
+        );
+    }
+    paths
+}
+
+pub(crate) async fn serve(call: &Call, method: &str, path: &[&str]) -> Result<Reply> {
+    let client = &call.caller.client;
+    match (method, path) {
+        ("POST", []) => create(call, None).await,
+        (_, []) => Ok(collection("Volume", VOLUMES, paths(&client.map().await?, None))),
+        ("PATCH", [id]) => change(call, id).await,
+        ("DELETE", [id]) => {
+            match split(id) {
+                (volume, Some(snapshot)) => drop(client.delete_snapshot(volume, snapshot, false).await?),
+                (volume, None) => drop(client.delete_volume(volume, false).await?),
+            }
+            Ok(Reply::Deleted)
+        }
+        (_, [id]) => describe(client, id).await.map(Reply::Resource),
+        (_, [id, "Actions", SNAPSHOT_ACTION]) => take_snapshot(call, id).await,
+        _ => Err(not_found()),
+    }
+}
+
+async fn describe(client: &Client, id: &str) -> Result<Value> {
+    let (name, snapshot) = split(id);
+    let (details, path) = (client.volume(name).await?, format!("{VOLUMES}/{id}"));
+    let (info, snapshots) = (&details.info, &details.volume.services.snapshots);
+    let state = match info.state {
+        VolumeState::Serving => "Enabled",
+        VolumeState::Unowned | VolumeState::Recovering => "Starting",
+        _ => "UnavailableOffline",
+    };
+    let health = match info.health {
+        Some(VolumeHealth::Healthy) => "OK",
+        Some(VolumeHealth::Degraded) => "Warning",
+        _ => "Critical",
+    };
+    let mut fields = json!({
+        "Status": status(state, health),
+        "BlockSizeBytes": info.block_bytes,
+        "ProvisioningPolicy": "Thin",
+        "Encrypted": info.encrypted,
+        "Compressed": !info.compression.is_off(),
+        "NVMeNamespaceProperties": { "NamespaceId": "0x1", "IsShareable": true },
+        "Links": { "ProvidingStoragePool": link(format!("{POOLS}/{}", info.pool)) },
+    });
+    if let Some(snapshot) = snapshot {
+        let (_, found) = details
+            .volume
+            .services
+            .snapshot_named(snapshot)
+            .ok_or_else(not_found)?;
+        let cluster = client.map().await?.cluster.ok_or_else(not_found)?.id;
+        let taken =
+            std::time::UNIX_EPOCH + std::time::Duration::from_secs(found.created_at.min(u32::MAX.into()));
+        fields["CapacityBytes"] = found.size_bytes.into();
+        fields["AccessCapabilities"] = json!(["Read"]);
+        fields["Identifiers"] = json!([
+            identifier("UUID", DriveUuid(found.uuid)),
+            identifier("NQN", found.subnqn(cluster))
+        ]);
+        fields["ReplicaInfo"] = json!({
+            "ReplicaType": "Snapshot",
+            "ReplicaRole": "Target",
+            "SourceReplica": link(format!("{VOLUMES}/{name}")),
+            "WhenActivated": humantime::format_rfc3339_seconds(taken).to_string(),
+        });
+        return Ok(resource("Volume", &path, snapshot, fields));
+    }
+    fields["Description"] = format!("Erasure code {}", info.ec).into();
+    fields["CapacityBytes"] = info.size_bytes.into();
+    fields["Capacity"] = json!({ "IsThinProvisioned": true, "Data": { "ProvisionedBytes": info.size_bytes, "ConsumedBytes": info.stored_bytes } });
+    fields["AccessCapabilities"] = json!(["Read", "Write"]);
+    fields["Identifiers"] = json!([identifier("UUID", &info.uuid), identifier("NQN", &info.subnqn)]);
+    fields["ReplicaTargets"] = links(
+        snapshots
+            .values()
+            .map(|snapshot| format!("{path}~{}", snapshot.name)),
+    )
+    .into();
+    fields["Actions"] = json!({ format!("#{SNAPSHOT_ACTION}"): {
+        "target": format!("{path}/Actions/{SNAPSHOT_ACTION}"),
+        "ReplicaType@Redfish.AllowableValues": ["Snapshot"],
+    } });
+    Ok(resource("Volume", &path, name, fields))
+}
+
+/// Redfish lets a service give more capacity than was asked for.
+fn whole_mib(bytes: u64) -> Result<u64> {
+    let rounded = bytes.checked_next_multiple_of(MIB).filter(|bytes| *bytes > 0);
+    rounded.ok_or_else(|| Failure::bad_request(format!("CapacityBytes: {bytes} is out of range")))
+}
+
+fn checked_name(field: &str, name: &str) -> Result<()> {
+    validate::name(field, name).map_err(|error| Failure::bad_request(error.message()))
+}
+
+/// Other properties are ignored, as Redfish allows.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NewVolume {
+    name: String,
+    capacity_bytes: u64,
+    block_size_bytes: Option<u32>,
+    #[serde(default)]
+    encrypted: bool,
+    compressed: Option<bool>,
+    #[serde(default)]
+    links: NewLinks,
+    #[serde(default)]
+    oem: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NewLinks {
+    providing_storage_pool: Option<Link>,
+}
+
+fn codec(is_compressed: bool) -> Compression {
+    if is_compressed {
+        Compression::Lz4
+    } else {
+        Compression::Off
+    }
+}
+
+pub(crate) async fn create(call: &Call, pool: Option<&str>) -> Result<Reply> {
+    let new: NewVolume = decode_json(&call.body)?;
+    checked_name("Name", &new.name)?;
+    let mut spec = VolumeSpec::new(&new.name, whole_mib(new.capacity_bytes)?);
+    let linked = new
+        .links
+        .providing_storage_pool
+        .as_ref()
+        .map(|pool| member_id(POOLS, &pool.path))
+        .transpose()?;
+    spec.pool = pool.or(linked).map_or(spec.pool, str::to_owned);
+    spec.block_bytes = new.block_size_bytes.unwrap_or(spec.block_bytes);
+    validate::block_size(spec.block_bytes).map_err(|error| Failure::bad_request(error.message()))?;
+    let geometry = new.oem["Weft"]["ErasureCode"]
+        .as_str()
+        .map(parse::volume_geometry);
+    spec.geometry = geometry.transpose().map_err(Failure::bad_request)?;
+    (spec.encrypt, spec.compression) = (new.encrypted, new.compressed.map(codec));
+    let existed = call
+        .caller
+        .client
+        .create_volume_if_not_exists(&spec)
+        .await?
+        .existed;
+    Ok(Reply::ensured(
+        describe(&call.caller.client, &new.name).await?,
+        existed,
+    ))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+struct Change {
+    capacity_bytes: Option<u64>,
+    compressed: Option<bool>,
+}
+
+async fn change(call: &Call, id: &str) -> Result<Reply> {
+    let (client, change): (_, Change) = (&call.caller.client, decode_json(&call.body)?);
+    if split(id).1.is_some() {
+        return Err(Failure::conflict("a snapshot never changes"));
+    }
+    if let Some(bytes) = change.capacity_bytes {
+        client.resize_volume(id, whole_mib(bytes)?).await?;
+    }
+    // A volume that is compressed already keeps its codec.
+    if let Some(wanted) = change.compressed
+        && wanted == client.volume(id).await?.info.compression.is_off()
+    {
+        client.set_volume_compression(id, codec(wanted)).await?;
+    }
+    describe(client, id).await.map(Reply::Resource)
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NewReplica {
+    replica_type: String,
+    volume_name: String,
+}
+
+async fn take_snapshot(call: &Call, id: &str) -> Result<Reply> {
+    let (client, new): (_, NewReplica) = (&call.caller.client, decode_json(&call.body)?);
+    if new.replica_type != "Snapshot" {
+        return Err(Failure::bad_request(format!(
+            "ReplicaType `{}` is not supported; use Snapshot",
+            new.replica_type
+        )));
+    }
+    checked_name("VolumeName", &new.volume_name)?;
+    let (_, existed) = client
+        .create_snapshots_if_not_exist(&[id], &new.volume_name)
+        .await?;
+    Ok(Reply::ensured(
+        describe(client, &format!("{id}~{}", new.volume_name)).await?,
+        existed,
+    ))
+}
