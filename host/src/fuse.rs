@@ -1,0 +1,100 @@
+//! A loop device over a FUSE file, for kernels without NVMe/TCP.
+//!
+//! A process of its own serves each file, so that the device outlives the process that has connected it.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::Read as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, ensure};
+use weft_proto::nqn::Nqn;
+
+use crate::{Connector, Target, export, file_name, loop_device, mounts};
+
+pub(crate) struct Fuse {
+    pub(crate) directory: PathBuf,
+    pub(crate) exporter: Vec<OsString>,
+}
+
+impl Fuse {
+    fn file(&self, subnqn: &Nqn) -> PathBuf {
+        self.directory
+            .join(format!("{}.disk", file_name(subnqn.as_str())))
+    }
+
+    fn start_exporter(&self, target: &Target) -> anyhow::Result<()> {
+        let file = self.file(&target.subnqn);
+        let log = File::create(&file).and_then(|_| File::create(file.with_extension("log")));
+        let mut command = Command::new(&self.exporter[0]);
+        command
+            .args(&self.exporter[1..])
+            .arg(&file)
+            .current_dir("/")
+            .process_group(0);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command
+            .stderr(log.context("cannot create the FUSE file")?)
+            .spawn()
+            .context("cannot start the exporter")?;
+        // If it has ended at once, its reply says why.
+        let _ = serde_json::to_writer(child.stdin.take().expect("a pipe"), target);
+        let (mut output, mut reply) = (child.stdout.take().expect("a pipe"), String::new());
+        std::thread::spawn(move || child.wait());
+        output
+            .read_to_string(&mut reply)
+            .context("cannot read the exporter's reply")?;
+        ensure!(reply == export::READY, "cannot connect by FUSE: {reply}");
+        Ok(())
+    }
+}
+
+impl Connector for Fuse {
+    fn connect(&self, target: &Target) -> anyhow::Result<()> {
+        let file = self.file(&target.subnqn);
+        if !mounts::is_mount_point(&file)? || self.problem(&target.subnqn).is_some() {
+            if let Some(device) = self.device(&target.subnqn) {
+                ensure!(
+                    !mounts::is_claimed(&device),
+                    "the exporter of {} has ended; unmount the volume first",
+                    device.display()
+                );
+            }
+            self.disconnect(&target.subnqn)?;
+            self.start_exporter(target)?;
+        }
+        if self.device(&target.subnqn).is_none() {
+            loop_device::create(&file, file.metadata()?.blksize(), false)?;
+        }
+        Ok(())
+    }
+
+    fn device(&self, subnqn: &Nqn) -> Option<PathBuf> {
+        loop_device::over(&self.file(subnqn)).pop()
+    }
+
+    fn rescan(&self, subnqn: &Nqn) -> anyhow::Result<()> {
+        // The kernel learns the file's new size from this.
+        self.file(subnqn).metadata()?;
+        loop_device::resize_all(&self.file(subnqn))
+    }
+
+    fn problem(&self, subnqn: &Nqn) -> Option<String> {
+        let error = self.file(subnqn).metadata().err()?;
+        Some(format!(
+            "the process that served the volume has ended ({error}); unmount the volume, and mount it again"
+        ))
+    }
+
+    fn disconnect(&self, subnqn: &Nqn) -> anyhow::Result<()> {
+        let file = self.file(subnqn);
+        loop_device::remove_all(&file)?;
+        // The exporter ends when its file is unmounted.
+        crate::wait_for("the FUSE file to be closed", || Ok(mounts::unmount(&file).ok()))?;
+        mounts::remove(&file)?;
+        mounts::remove(&file.with_extension("log"))
+    }
+}

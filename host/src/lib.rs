@@ -1,0 +1,265 @@
+//! Volumes as block devices and file systems of a Linux host, for the CSI driver and `weft volume mount`.
+//!
+//! A [`Host`] connects a volume by one of two methods: the kernel's NVMe/TCP host with multipath (`kernel`), or a loop
+//! device over a FUSE file that Weft's own initiator serves (`fuse`, [`export`]). Each step can be repeated, and finds what
+//! an interrupted one has left from the kernel's own tables. All of it blocks, and needs root.
+//!
+//! This crate never calls the cluster's control plane.
+
+pub mod export;
+pub mod filesystem;
+mod fuse;
+mod kernel;
+pub mod loop_device;
+pub mod mounts;
+mod tools;
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use weft_proto::id::HostId;
+use weft_proto::nqn::Nqn;
+
+/// Time for a device to appear, or to show a new size. It outlasts a failover.
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Paths of a volume: more than it can lose nodes, and few enough for a large cluster.
+pub const PATHS_MAX: usize = 8;
+
+/// How a host reaches a volume.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Target {
+    /// The volume's subsystem.
+    pub subnqn: Nqn,
+    /// The host's own name.
+    pub host: Nqn,
+    /// One for each path. The first [`PATHS_MAX`] are used.
+    pub addresses: Vec<SocketAddr>,
+    /// The DH-HMAC-CHAP host secret, which the caller has checked.
+    pub dhchap_secret: Option<String>,
+    /// The controller secret, likewise.
+    pub dhchap_ctrl_secret: Option<String>,
+}
+
+impl Target {
+    /// Linux refuses two identifiers for one host NQN, so the identifier follows from the NQN.
+    fn hostid(&self) -> HostId {
+        HostId(
+            Sha256::digest(self.host.as_str())[..16]
+                .try_into()
+                .expect("16 bytes"),
+        )
+    }
+
+    fn paths(&self) -> &[SocketAddr] {
+        &self.addresses[..self.addresses.len().min(PATHS_MAX)]
+    }
+}
+
+/// How volumes are connected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Method {
+    /// The kernel if it has NVMe/TCP, and otherwise FUSE.
+    Auto,
+    /// The kernel's NVMe/TCP host.
+    Kernel,
+    /// A loop device over a FUSE file.
+    Fuse,
+}
+
+/// One way to get a block device for a subsystem.
+trait Connector {
+    /// Opens the paths that are missing. The device may appear later.
+    fn connect(&self, target: &Target) -> anyhow::Result<()>;
+
+    /// Returns the subsystem's block device, if this connector has one.
+    fn device(&self, subnqn: &Nqn) -> Option<PathBuf>;
+
+    /// Has the device take on the volume's present size.
+    fn rescan(&self, subnqn: &Nqn) -> anyhow::Result<()>;
+
+    /// Says what is wrong with a device that this connector has.
+    fn problem(&self, subnqn: &Nqn) -> Option<String>;
+
+    /// Removes whatever this connector has of the subsystem.
+    fn disconnect(&self, subnqn: &Nqn) -> anyhow::Result<()>;
+}
+
+/// This machine. Callers do not work on one volume from two threads at once.
+pub struct Host {
+    /// Has a file for each connected volume, with its subsystem NQN.
+    directory: PathBuf,
+    method: Method,
+    fuse: fuse::Fuse,
+}
+
+impl Host {
+    /// `directory` holds what belongs to the connections, and need not outlast a reboot. `exporter` is a program and its
+    /// arguments, which with a path as a further one runs [`export::run`].
+    ///
+    /// # Errors
+    /// The directory cannot be created.
+    pub fn new(directory: &Path, method: Method, exporter: Vec<std::ffi::OsString>) -> anyhow::Result<Self> {
+        let made = std::os::unix::fs::DirBuilderExt::mode(fs::DirBuilder::new().recursive(true), 0o700)
+            .create(directory);
+        let directory = made
+            .and_then(|()| directory.canonicalize())
+            .with_context(|| format!("cannot create {}", directory.display()))?;
+        Ok(Self {
+            fuse: fuse::Fuse {
+                directory: directory.clone(),
+                exporter,
+            },
+            directory,
+            method,
+        })
+    }
+
+    fn record(&self, volume: &str) -> PathBuf {
+        self.directory.join(format!("{}.nqn", file_name(volume)))
+    }
+
+    fn subnqn(&self, volume: &str) -> Option<Nqn> {
+        fs::read_to_string(self.record(volume)).ok()?.parse().ok()
+    }
+
+    /// Both are asked, because the method may have changed since a volume was connected.
+    fn connectors(&self) -> [&dyn Connector; 2] {
+        [&kernel::Kernel, &self.fuse]
+    }
+
+    fn find(&self, volume: &str) -> Option<(&dyn Connector, Nqn, PathBuf)> {
+        let subnqn = self.subnqn(volume)?;
+        self.connectors()
+            .into_iter()
+            .find_map(|connector| Some((connector, subnqn.clone(), connector.device(&subnqn)?)))
+    }
+
+    /// Connects the volume that the caller knows as `volume`, and returns its block device.
+    ///
+    /// # Errors
+    /// No path can be opened, or another volume of that name is connected.
+    pub fn connect(&self, volume: &str, target: &Target) -> anyhow::Result<PathBuf> {
+        let connector: &dyn Connector = match (self.find(volume), self.method) {
+            (Some((_, other, device)), _) if other != target.subnqn => {
+                bail!(
+                    "another volume of the name {volume} is still connected, as {}",
+                    device.display()
+                )
+            }
+            (Some((connector, ..)), _) => connector,
+            (None, Method::Kernel) => &kernel::Kernel,
+            (None, Method::Auto) if kernel::is_available() => &kernel::Kernel,
+            (None, Method::Auto | Method::Fuse) => &self.fuse,
+        };
+        // First, so that a disconnect finds the paths of an interrupted connect.
+        if self.subnqn(volume).as_ref() != Some(&target.subnqn) {
+            fs::write(self.record(volume), target.subnqn.as_str()).context("cannot record the connection")?;
+        }
+        connector.connect(target)?;
+        wait_for("the device to appear", || {
+            Ok(connector.device(&target.subnqn).filter(|device| device.exists()))
+        })
+    }
+
+    /// Returns the block device of a connected volume.
+    #[must_use]
+    pub fn device(&self, volume: &str) -> Option<PathBuf> {
+        self.find(volume).map(|(_, _, device)| device)
+    }
+
+    /// Whether the block device of a connected volume has this device number.
+    #[must_use]
+    pub fn has_device(&self, volume: &str, number: u64) -> bool {
+        self.device(volume)
+            .is_some_and(|device| mounts::device_number(&device).is_ok_and(|own| own == number))
+    }
+
+    /// Waits until a volume's device has at least `bytes`, and returns its size.
+    ///
+    /// # Errors
+    /// It is not connected, or stays smaller.
+    pub fn grow(&self, volume: &str, bytes: u64) -> anyhow::Result<u64> {
+        let (connector, subnqn, device) = self.find(volume).context("the volume is not connected")?;
+        wait_for(&format!("the device to have {bytes} bytes"), || {
+            connector.rescan(&subnqn)?;
+            Ok(Some(mounts::device_bytes(&device)?).filter(|size| *size >= bytes))
+        })
+    }
+
+    /// Says what is wrong with a volume's connection. It sends no I/O, so it returns even if the volume hangs.
+    #[must_use]
+    pub fn problem(&self, volume: &str) -> Option<String> {
+        match self.find(volume) {
+            Some((connector, subnqn, _)) => connector.problem(&subnqn),
+            None => Some("the volume is not connected".to_owned()),
+        }
+    }
+
+    /// Disconnects a volume, if it is connected.
+    ///
+    /// # Errors
+    /// Its device is still mounted.
+    pub fn disconnect(&self, volume: &str) -> anyhow::Result<()> {
+        if let Some(device) = self.device(volume) {
+            ensure!(
+                !mounts::is_claimed(&device),
+                "{} is still mounted or in use; unmount it first",
+                device.display()
+            );
+        }
+        if let Some(subnqn) = self.subnqn(volume) {
+            self.connectors()
+                .into_iter()
+                .try_for_each(|connector| connector.disconnect(&subnqn))?;
+        }
+        mounts::remove(&self.user_file(volume))?;
+        mounts::remove(&self.record(volume))
+    }
+
+    fn user_file(&self, volume: &str) -> PathBuf {
+        self.record(volume).with_extension("user")
+    }
+
+    /// Notes where a volume is about to be mounted. The note lasts until the volume is disconnected.
+    ///
+    /// # Errors
+    /// The note cannot be written.
+    pub fn set_last_user(&self, volume: &str, path: &Path) -> anyhow::Result<()> {
+        fs::write(self.user_file(volume), path.as_os_str().as_encoded_bytes())
+            .context("cannot record the mount")
+    }
+
+    /// Returns the last path that [`Self::set_last_user`] has noted.
+    #[must_use]
+    pub fn last_user(&self, volume: &str) -> Option<PathBuf> {
+        fs::read_to_string(self.user_file(volume)).ok().map(PathBuf::from)
+    }
+}
+
+/// Returns a name for a file that belongs to `text`, which may have any characters and any length.
+fn file_name(text: &str) -> String {
+    hex::encode(&Sha256::digest(text)[..12])
+}
+
+fn wait_for<T>(what: &str, mut look: impl FnMut() -> anyhow::Result<Option<T>>) -> anyhow::Result<T> {
+    let started = Instant::now();
+    loop {
+        if let Some(found) = look()? {
+            return Ok(found);
+        }
+        ensure!(
+            started.elapsed() < DEVICE_TIMEOUT,
+            "waited {} s for {what}",
+            DEVICE_TIMEOUT.as_secs()
+        );
+        std::thread::sleep(
+            (started.elapsed() / 4).clamp(Duration::from_millis(10), Duration::from_millis(500)),
+        );
+    }
+}

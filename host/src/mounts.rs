@@ -1,0 +1,129 @@
+//! Mount points and device nodes.
+
+use std::fs::{self, File};
+use std::io::{self, Seek as _};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::Path;
+
+use anyhow::Context as _;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxAttributes, StatxFlags};
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, UnmountFlags};
+
+/// Whether something is mounted at `path`, which need not exist. It does not wait for a file system that hangs.
+///
+/// # Errors
+/// The path cannot be examined.
+pub fn is_mount_point(path: &Path) -> anyhow::Result<bool> {
+    match rustix::fs::statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()) {
+        Ok(found) => Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)),
+        Err(Errno::NOENT | Errno::NOTDIR) => Ok(false),
+        // A FUSE file without its process, or a file system that has shut down.
+        Err(Errno::NOTCONN | Errno::IO) => Ok(true),
+        Err(error) => Err(error).with_context(|| format!("cannot examine {}", path.display())),
+    }
+}
+
+/// Returns the number of the block device that `path` is, or else of the one that holds it.
+///
+/// # Errors
+/// The path cannot be examined.
+pub fn device_number(path: &Path) -> io::Result<u64> {
+    let found = path.metadata()?;
+    Ok(if found.file_type().is_block_device() {
+        found.rdev()
+    } else {
+        found.dev()
+    })
+}
+
+/// Returns the size of a block device.
+///
+/// # Errors
+/// It cannot be opened.
+pub fn device_bytes(device: &Path) -> anyhow::Result<u64> {
+    let size = File::open(device).and_then(|mut file| file.seek(io::SeekFrom::End(0)));
+    size.with_context(|| format!("cannot open {}", device.display()))
+}
+
+/// Whether a file system in any mount namespace, or another exclusive user, holds a block device.
+pub(crate) fn is_claimed(device: &Path) -> bool {
+    matches!(
+        rustix::fs::open(
+            device,
+            OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC,
+            Mode::empty()
+        ),
+        Err(Errno::BUSY)
+    )
+}
+
+/// Whether the mount that holds `path` is read-only.
+///
+/// # Errors
+/// The path cannot be examined.
+pub fn is_read_only(path: &Path) -> anyhow::Result<bool> {
+    Ok(rustix::fs::statvfs(path)?
+        .f_flag
+        .contains(StatVfsMountFlags::RDONLY))
+}
+
+/// Makes a directory or a device node appear at `target`, which is created.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn bind(source: &Path, target: &Path, is_read_only: bool) -> anyhow::Result<()> {
+    let bind = || {
+        fs::create_dir_all(if source.is_dir() {
+            target
+        } else {
+            target.parent().unwrap_or(target)
+        })?;
+        if !source.is_dir() && !target.exists() {
+            File::create(target)?;
+        }
+        rustix::mount::mount_bind(source, target)?;
+        if is_read_only {
+            // A remount sets all flags of the mount, so those that it has are repeated.
+            let (had, mut flags) = (
+                rustix::fs::statvfs(target)?.f_flag,
+                MountFlags::BIND | MountFlags::RDONLY,
+            );
+            flags.set(MountFlags::NOSUID, had.contains(StatVfsMountFlags::NOSUID));
+            flags.set(MountFlags::NODEV, had.contains(StatVfsMountFlags::NODEV));
+            flags.set(MountFlags::NOEXEC, had.contains(StatVfsMountFlags::NOEXEC));
+            rustix::mount::mount_remount(target, flags, "").inspect_err(|_| drop(unmount(target)))?;
+        }
+        io::Result::Ok(())
+    };
+    bind().with_context(|| format!("cannot mount {} at {}", source.display(), target.display()))
+}
+
+/// Unmounts all that is mounted at `path`.
+///
+/// # Errors
+/// It is in use.
+pub fn unmount(path: &Path) -> anyhow::Result<()> {
+    while is_mount_point(path)? {
+        let unmounted = rustix::mount::unmount(path, UnmountFlags::empty());
+        unmounted.with_context(|| format!("cannot unmount {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// Removes a file or an empty directory, if it exists.
+///
+/// # Errors
+/// It stays.
+pub fn remove(path: &Path) -> anyhow::Result<()> {
+    match if path.is_dir() {
+        fs::remove_dir(path)
+    } else {
+        fs::remove_file(path)
+    } {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("cannot remove {}", path.display()))
+        }
+        _ => Ok(()),
+    }
+}
