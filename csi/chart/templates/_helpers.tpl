@@ -1,0 +1,30 @@
+{{- define "weft.labels" -}}
+app.kubernetes.io/name: weft
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{- define "weft.image" -}}
+{{ required "set image to where you have pushed the image of packaging/build-image" .Values.image | quote }}
+{{- end }}
+
+{{- define "weft.sidecar" -}}
+{{- $sidecars := (first .).Values.sidecars -}}
+{{ printf "%s/%s" (required "set sidecars.repository to where the CSI sidecar images are" $sidecars.repository) (get $sidecars (last .)) | quote }}
+{{- end }}
+
+{{- define "weft.cluster" -}}
+{{- if .Values.cluster -}}
+{{ join "," .Values.cluster }}
+{{- else if .Values.agent.enabled -}}
+{{ .Release.Name }}-agents.{{ .Release.Namespace }}.svc:7420
+{{- else -}}
+{{ fail "set cluster to the control addresses of some agents, or enable agent" }}
+{{- end -}}
+{{- end }}
+
+{{- define "weft.unprivileged" -}}
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities: {drop: [ALL]}
+{{- end }}

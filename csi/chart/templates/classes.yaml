@@ -1,0 +1,36 @@
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: {{ .Values.driver.name | quote }}
+spec:
+  attachRequired: true
+  podInfoOnMount: false
+  fsGroupPolicy: File
+  volumeLifecycleModes: [Persistent]
+{{- range $name, $class := .Values.storageClasses }}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: {{ quote $name }}
+  annotations:
+    storageclass.kubernetes.io/is-default-class: {{ $class.default | default false | quote }}
+provisioner: {{ $.Values.driver.name | quote }}
+reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" | quote }}
+allowVolumeExpansion: true
+# The volume is thin, so the file system should return what it frees.
+mountOptions: {{ $class.mountOptions | default (list "discard") | toJson }}
+parameters:
+  {{- range $key, $value := $class.parameters }}
+  {{ quote $key }}: {{ kindIs "float64" $value | ternary (int64 $value) $value | quote }}
+  {{- end }}
+{{- end }}
+{{- if .Values.driver.snapshots }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: {{ .Release.Name | quote }}
+driver: {{ .Values.driver.name | quote }}
+deletionPolicy: Delete
+{{- end }}

@@ -1,0 +1,56 @@
+# The image from packaging/build-image, in a registry that the nodes reach. Required.
+image: ""
+imagePullSecrets: []
+
+# Control addresses of some agents, such as 10.0.0.1:7420. Empty for the agents of this chart.
+cluster: []
+# A secret with the key credential.pem, for a secure cluster. The controller starts when it exists. Empty for an open cluster.
+credentialSecret: weft-credential
+
+agent:
+  # Off for a Weft cluster that runs outside Kubernetes.
+  enabled: true
+  # Agents run on the nodes with these labels.
+  nodeSelector:
+    weft.io/storage: "true"
+  tolerations: []
+  # The drives that each of them has. Add others with `weft drive add`.
+  drives: []
+  # A directory of the node, for the agent's identity and Raft log.
+  dataDirectory: /var/lib/weft
+  # Serve the console and the REST API on port 8420 of each node.
+  api: false
+  # A secret with the key secret. Without one, an agent obeys whoever reaches it first until it is in a cluster.
+  bootstrapSecret: ""
+  # A secret with the key keys, for encrypted volumes.
+  clusterKeySecret: ""
+  resources:
+    requests: {cpu: "1", memory: 2Gi}
+
+driver:
+  name: csi.weft.io
+  kubeletDirectory: /var/lib/kubelet
+  # kernel, or fuse for nodes without NVMe/TCP. With fuse, volumes fail when the node's driver pod ends.
+  attach: kernel
+  controllerReplicas: 2
+  nodeSelector: {}
+  tolerations:
+    - operator: Exists
+  # Needs the VolumeSnapshot definitions and their controller in the cluster.
+  snapshots: false
+
+sidecars:
+  # Where the Kubernetes project's CSI sidecar images are, or your mirror of them. Required.
+  repository: ""
+  provisioner: csi-provisioner:v5.3.0
+  attacher: csi-attacher:v4.10.0
+  resizer: csi-resizer:v1.14.0
+  snapshotter: csi-snapshotter:v8.3.0
+  registrar: csi-node-driver-registrar:v2.15.0
+
+# By name. The manual lists the parameters.
+storageClasses:
+  weft:
+    default: false
+    reclaimPolicy: Delete
+    parameters: {}

@@ -1,0 +1,319 @@
+//! The controller service.
+
+use tonic::{Code, Request, Response, Status};
+use weft_client::Client;
+use weft_proto::nqn::Nqn;
+use weft_proto::units::MIB;
+use weft_state::secrets::{Holder, SecretChange, SecretSet};
+
+use crate::parameters::Parameters;
+use crate::proto::controller_server::Controller;
+use crate::proto::*;
+use crate::request::{
+    self, ADDRESSES, Busy, Reply, Result, SUBNQN, Sizes, Usage, invalid, page, required, status, status_with,
+    unless_gone,
+};
+use crate::{names, snapshots, volumes};
+
+const CAPABILITIES: [i32; 13] = [
+    1,  // CREATE_DELETE_VOLUME
+    2,  // PUBLISH_UNPUBLISH_VOLUME
+    3,  // LIST_VOLUMES
+    4,  // GET_CAPACITY
+    5,  // CREATE_DELETE_SNAPSHOT
+    6,  // LIST_SNAPSHOTS
+    7,  // CLONE_VOLUME
+    9,  // EXPAND_VOLUME
+    10, // LIST_VOLUMES_PUBLISHED_NODES
+    11, // VOLUME_CONDITION
+    12, // GET_VOLUME
+    13, // SINGLE_NODE_MULTI_WRITER
+    14, // MODIFY_VOLUME
+];
+
+pub(crate) struct ControllerService {
+    client: Client,
+    busy: Busy,
+}
+
+impl ControllerService {
+    pub(crate) fn new(client: Client) -> Self {
+        Self {
+            client,
+            busy: Busy::default(),
+        }
+    }
+
+    async fn volume(&self, id: &str) -> Result<weft_state::map::Volume> {
+        volumes::find(&self.client.map().await.map_err(status)?, id).cloned()
+    }
+
+    /// Stores the secrets that a host lacks. Those that it has stay, because an administrator may be rotating them.
+    async fn store_secrets(&self, host: &Nqn, mut secrets: SecretSet) -> weft_client::Result<()> {
+        let holder = Holder::Host(host.clone());
+        let had = self.client.secret_summary(&holder).await?;
+        secrets.retain(|kind, _| !had.kinds.contains(kind) || had.lost.contains(kind));
+        if !secrets.is_empty() {
+            self.client
+                .change_secrets(
+                    &holder,
+                    SecretChange::Set {
+                        secrets,
+                        replace: false,
+                        dh_group: None,
+                    },
+                )
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl Controller for ControllerService {
+    async fn controller_get_capabilities(&self, _: Request<Empty>) -> Reply<Capabilities> {
+        request::capabilities(&CAPABILITIES)
+    }
+
+    async fn create_volume(&self, request: Request<CreateVolumeRequest>) -> Reply<CreateVolumeResponse> {
+        let request = request.into_inner();
+        let name = names::of_request(required("name", &request.name)?);
+        let _claim = self.busy.claim(&name)?;
+        let volume = Some(volumes::create(&self.client, &name, request).await?);
+        Ok(Response::new(CreateVolumeResponse { volume }))
+    }
+
+    async fn delete_volume(&self, request: Request<VolumeRequest>) -> Reply<Empty> {
+        let id = required("volume_id", &request.get_ref().volume_id)?;
+        let _claim = self.busy.claim(id)?;
+        volumes::delete(&self.client, id)
+            .await
+            .map(|()| Response::new(Empty {}))
+    }
+
+    async fn controller_publish_volume(
+        &self,
+        request: Request<ControllerPublishRequest>,
+    ) -> Reply<ControllerPublishResponse> {
+        let request = request.get_ref();
+        let (id, node) = (
+            required("volume_id", &request.volume_id)?,
+            required("node_id", &request.node_id)?,
+        );
+        let (usage, secrets) = (
+            Usage::of(request.volume_capability.as_ref())?,
+            request::host_secrets(&request.secrets)?,
+        );
+        let _claim = self.busy.claim(id)?;
+        self.volume(id).await?;
+        let host =
+            names::host_of_id(node).ok_or_else(|| Status::not_found(format!("node {node:?} not found")))?;
+        self.store_secrets(&host, secrets).await.map_err(status)?;
+        let attached = match usage.is_multi_node {
+            true => self.client.attach_host(id, &host).await,
+            false => self.client.attach_sole_host(id, &host).await,
+        };
+        let attached = attached.map_err(status)?;
+        // The same for each call, whichever node owns the volume.
+        let mut addresses = attached.addresses;
+        addresses.sort_by_cached_key(|address| names::base(&format!("{id} {address}")));
+        let addresses: Vec<String> = addresses
+            .iter()
+            .take(weft_host::PATHS_MAX)
+            .map(ToString::to_string)
+            .collect();
+        let publish_context = [
+            (SUBNQN.to_owned(), attached.subnqn.into()),
+            (ADDRESSES.to_owned(), addresses.join(",")),
+        ];
+        Ok(Response::new(ControllerPublishResponse {
+            publish_context: publish_context.into(),
+        }))
+    }
+
+    async fn controller_unpublish_volume(
+        &self,
+        request: Request<ControllerUnpublishRequest>,
+    ) -> Reply<Empty> {
+        let ControllerUnpublishRequest { volume_id, node_id } = request.get_ref();
+        let _claim = self.busy.claim(required("volume_id", volume_id)?)?;
+        let map = self.client.map().await.map_err(status)?;
+        let hosts = map
+            .volume_named(volume_id)
+            .into_iter()
+            .flat_map(|volume| &volume.allowed_hosts);
+        // Without a node it means all of them, but not the hosts that others have attached.
+        let is_meant = |host: &&Nqn| {
+            names::host_of_id(host.as_str()).is_some() && (node_id.is_empty() || host.as_str() == node_id)
+        };
+        for host in hosts.filter(is_meant).collect::<Vec<_>>() {
+            unless_gone(self.client.detach_host(volume_id, host).await)?;
+        }
+        Ok(Response::new(Empty {}))
+    }
+
+    async fn validate_volume_capabilities(
+        &self,
+        request: Request<ValidateRequest>,
+    ) -> Reply<ValidateResponse> {
+        let ValidateRequest {
+            volume_id,
+            volume_capabilities,
+        } = request.into_inner();
+        required("volume_id", &volume_id)?;
+        if volume_capabilities.is_empty() {
+            return Err(invalid("the volume capabilities are missing"));
+        }
+        self.volume(&volume_id).await?;
+        Ok(Response::new(match Usage::check_all(&volume_capabilities) {
+            Ok(()) => ValidateResponse {
+                confirmed: Some(Confirmed { volume_capabilities }),
+                message: String::new(),
+            },
+            Err(refusal) => ValidateResponse {
+                confirmed: None,
+                message: refusal.message().to_owned(),
+            },
+        }))
+    }
+
+    async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> Reply<ListVolumesResponse> {
+        let (request, mut all) = (request.get_ref(), self.client.volumes().await.map_err(status)?);
+        all.retain(|details| volumes::is_visible(&details.volume));
+        let (found, next_token) = page(
+            all,
+            |details| details.info.name.clone(),
+            request.max_entries,
+            &request.starting_token,
+        )?;
+        Ok(Response::new(ListVolumesResponse {
+            entries: found.iter().map(volumes::entry).collect(),
+            next_token,
+        }))
+    }
+
+    async fn controller_get_volume(&self, request: Request<VolumeRequest>) -> Reply<VolumeEntry> {
+        let volume = self
+            .volume(required("volume_id", &request.get_ref().volume_id)?)
+            .await?;
+        Ok(Response::new(volumes::entry(
+            &self.client.volume(&volume.name).await.map_err(status)?,
+        )))
+    }
+
+    async fn get_capacity(&self, request: Request<GetCapacityRequest>) -> Reply<GetCapacityResponse> {
+        let request = request.get_ref();
+        let options = Parameters::parse(&request.parameters, &Default::default())?.options;
+        let (name, pools) = (
+            options.pool.as_deref().unwrap_or("default"),
+            self.client.status().await.map_err(status)?.pools,
+        );
+        let is_usable = Usage::check_all(&request.volume_capabilities).is_ok();
+        let pool = pools
+            .iter()
+            .find(|pool| is_usable && pool.name.as_deref() == Some(name));
+        let available = pool.map_or(0, |pool| {
+            let (assumed, wanted) = (pool.capacity_ec, options.geometry.unwrap_or(pool.ec));
+            // The pool's figure assumes the least efficient code of its volumes, which this one may become.
+            let share = (
+                u64::from(wanted.k) * u64::from(assumed.n()),
+                u64::from(wanted.n()) * u64::from(assumed.k),
+            );
+            let fits = pool.domains >= u32::from(wanted.n());
+            if fits {
+                pool.free_for_hosts_bytes / share.1 * share.0.min(share.1)
+            } else {
+                0
+            }
+        });
+        Ok(Response::new(GetCapacityResponse {
+            available_capacity: available as i64,
+            minimum_volume_size: Some(Int64Value { value: MIB as i64 }),
+        }))
+    }
+
+    async fn controller_expand_volume(
+        &self,
+        request: Request<ControllerExpandRequest>,
+    ) -> Reply<ControllerExpandResponse> {
+        let request = request.get_ref();
+        let id = required("volume_id", &request.volume_id)?;
+        let sizes = Sizes::of(Some(
+            request
+                .capacity_range
+                .ok_or_else(|| invalid("the capacity range is missing"))?,
+        ))?;
+        let _claim = self.busy.claim(id)?;
+        let before = self.volume(id).await?.size_bytes;
+        let size = if before >= *sizes.0.start() {
+            before
+        } else {
+            sizes.smallest(before)?
+        };
+        if size > before {
+            self.client
+                .resize_volume(id, size)
+                .await
+                .map_err(status_with(Code::OutOfRange))?;
+        }
+        // A raw device needs the node too, because a loop device does not follow by itself.
+        Ok(Response::new(ControllerExpandResponse {
+            capacity_bytes: size as i64,
+            node_expansion_required: true,
+        }))
+    }
+
+    async fn controller_modify_volume(&self, request: Request<ModifyRequest>) -> Reply<Empty> {
+        let request = request.get_ref();
+        let id = required("volume_id", &request.volume_id)?;
+        let _claim = self.busy.claim(id)?;
+        self.volume(id).await?;
+        let parameters = Parameters::parse(&Default::default(), &request.mutable_parameters)?;
+        volumes::change(&self.client, id, &parameters)
+            .await
+            .map(|()| Response::new(Empty {}))
+    }
+
+    async fn create_snapshot(&self, request: Request<CreateSnapshotRequest>) -> Reply<SnapshotEntry> {
+        let request = request.get_ref();
+        let (name, volume) = (
+            names::of_request(required("name", &request.name)?),
+            required("source_volume_id", &request.source_volume_id)?,
+        );
+        let _claims = (self.busy.claim(volume)?, self.busy.claim(&format!("@{name}"))?);
+        snapshots::create(&self.client, volume, &name)
+            .await
+            .map(Response::new)
+    }
+
+    async fn delete_snapshot(&self, request: Request<SnapshotSource>) -> Reply<Empty> {
+        let id = required("snapshot_id", &request.get_ref().snapshot_id)?;
+        let _claim = self.busy.claim(id)?;
+        snapshots::delete(&self.client, id)
+            .await
+            .map(|()| Response::new(Empty {}))
+    }
+
+    async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> Reply<ListSnapshotsResponse> {
+        let (request, map) = (request.get_ref(), self.client.map().await.map_err(status)?);
+        let matches = |wanted: &String, own: &String| wanted.is_empty() || wanted == own;
+        let mut all: Vec<Snapshot> = snapshots::all(&map).map(snapshots::describe).collect();
+        all.retain(|own| {
+            matches(&request.snapshot_id, &own.snapshot_id)
+                && matches(&request.source_volume_id, &own.source_volume_id)
+        });
+        let (found, next_token) = page(
+            all,
+            |snapshot| snapshot.snapshot_id.clone(),
+            request.max_entries,
+            &request.starting_token,
+        )?;
+        let entries = found
+            .into_iter()
+            .map(|snapshot| SnapshotEntry {
+                snapshot: Some(snapshot),
+            })
+            .collect();
+        Ok(Response::new(ListSnapshotsResponse { entries, next_token }))
+    }
+}

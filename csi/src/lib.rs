@@ -1,0 +1,89 @@
+//! The Container Storage Interface driver (`docs/operating/kubernetes.md`, `docs/design/management.md`).
+//!
+//! The `controller` service calls the cluster through [`weft_client`], and keeps no state of its own. The `node` service
+//! needs no credential: it gets a volume's addresses from the controller, and connects with [`weft_host`].
+
+mod controller;
+mod identity;
+mod names;
+mod node;
+mod parameters;
+mod request;
+mod snapshots;
+mod volumes;
+
+/// The messages, servers and clients of `proto/csi.proto`.
+#[expect(missing_docs, unused_qualifications, reason = "generated")]
+pub mod proto {
+    include!(concat!(env!("OUT_DIR"), "/csi.v1.rs"));
+}
+
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use tokio::net::{UnixListener, UnixStream};
+use tokio_stream::wrappers::UnixListenerStream;
+use weft_client::Client;
+use weft_host::Host;
+
+use proto::controller_server::ControllerServer;
+use proto::identity_server::IdentityServer;
+use proto::node_server::NodeServer;
+
+/// The services of one process. The identity service is always there.
+pub struct Driver {
+    /// The name by which Kubernetes knows the driver.
+    pub name: String,
+    /// What `weft --version` prints.
+    pub version: String,
+    /// For the controller service: the cluster.
+    pub controller: Option<Client>,
+    /// For the node service: the node's name, and the machine.
+    pub node: Option<(String, Host)>,
+}
+
+impl Driver {
+    /// Serves at a Unix socket until `stop` completes and the calls in progress have ended.
+    ///
+    /// # Errors
+    /// The socket is in use or cannot be created, or the node's name is invalid.
+    pub async fn serve(self, socket: &Path, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+        let node = self
+            .node
+            .map(|(name, host)| node::NodeService::new(&name, host))
+            .transpose()?;
+        ensure!(
+            UnixStream::connect(socket).await.is_err(),
+            "another process serves {}",
+            socket.display()
+        );
+        // A killed driver has left it.
+        if socket
+            .symlink_metadata()
+            .is_ok_and(|found| found.file_type().is_socket())
+        {
+            std::fs::remove_file(socket)?;
+        }
+        let listener =
+            UnixListener::bind(socket).with_context(|| format!("cannot listen at {}", socket.display()))?;
+        // Whoever connects can mount and delete volumes.
+        std::fs::set_permissions(socket, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
+        tracing::info!(socket = %socket.display(), "CSI driver is listening");
+        let identity = identity::IdentityService {
+            name: self.name,
+            version: self.version,
+        };
+        tonic::transport::Server::builder()
+            .add_service(IdentityServer::new(identity))
+            .add_optional_service(
+                self.controller
+                    .map(controller::ControllerService::new)
+                    .map(ControllerServer::new),
+            )
+            .add_optional_service(node.map(NodeServer::new))
+            .serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop)
+            .await?;
+        Ok(())
+    }
+}

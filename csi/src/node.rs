@@ -1,0 +1,352 @@
+//! The node service. Staging connects a volume and mounts its file system; publishing shows that, or the device, to a pod.
+
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+use weft_host::{Host, Target, filesystem, loop_device, mounts};
+use weft_proto::nqn::{Nqn, escape};
+use weft_state::secrets::Kind;
+
+use crate::names;
+use crate::proto::node_server::Node;
+use crate::proto::*;
+use crate::request::{self, ADDRESSES, Busy, Reply, Result, SUBNQN, Sizes, Usage, invalid, required};
+
+const CAPABILITIES: [i32; 5] = [
+    1, // STAGE_UNSTAGE_VOLUME
+    2, // GET_VOLUME_STATS
+    3, // EXPAND_VOLUME
+    4, // VOLUME_CONDITION
+    5, // SINGLE_NODE_MULTI_WRITER
+];
+
+pub(crate) struct NodeService {
+    nqn: Nqn,
+    host: Arc<Host>,
+    busy: Busy,
+}
+
+fn failed(error: impl Into<anyhow::Error>) -> Status {
+    Status::internal(escape(&format!("{:#}", error.into())))
+}
+
+fn absolute(field: &str, path: &str) -> Result<PathBuf> {
+    let path = Path::new(required(field, path)?);
+    path.is_absolute()
+        .then(|| path.to_owned())
+        .ok_or_else(|| invalid(format!("{field} is not absolute")))
+}
+
+fn is_device(path: &Path) -> bool {
+    path.metadata()
+        .is_ok_and(|found| found.file_type().is_block_device())
+}
+
+/// Whether `path` is mounted, and shows `device`, a read-only view of it, or its file system.
+fn shows(path: &Path, device: &Path) -> Result<bool> {
+    let mut own = loop_device::over(device).into_iter().chain([device.to_owned()]);
+    let shown = mounts::device_number(path).ok();
+    Ok(mounts::is_mount_point(path).map_err(failed)?
+        && own.any(|own| shown.is_some() && mounts::device_number(&own).ok() == shown))
+}
+
+/// Returns the device of the volume that is staged or published at `path`.
+fn device_at(host: &Host, id: &str, path: &Path) -> Result<PathBuf> {
+    match host.device(id) {
+        Some(device) if shows(path, &device)? => Ok(device),
+        _ => Err(Status::not_found(format!(
+            "volume {id:?} is not mounted at {path:?}"
+        ))),
+    }
+}
+
+impl NodeService {
+    pub(crate) fn new(name: &str, host: Host) -> anyhow::Result<Self> {
+        anyhow::ensure!(!name.is_empty(), "the node's name is empty");
+        Ok(Self {
+            nqn: names::host(name),
+            host: Arc::new(host),
+            busy: Busy::default(),
+        })
+    }
+
+    /// Runs blocking `work` on a volume. The claim lasts as long as the work, even if the caller gives up.
+    async fn work_on<T: Send + 'static>(
+        &self,
+        claim: &str,
+        id: &str,
+        work: impl FnOnce(&Host, &str) -> Result<T> + Send + 'static,
+    ) -> Reply<T> {
+        let (claim, host, id) = (self.busy.claim(claim)?, Arc::clone(&self.host), id.to_owned());
+        let done = tokio::task::spawn_blocking(move || (work(&host, &id), claim).0).await;
+        done.map_err(failed)?.map(Response::new)
+    }
+
+    fn target(&self, request: &NodeStageRequest) -> Result<Target> {
+        let malformed = || invalid("the publish context is not that of ControllerPublishVolume");
+        let value = |key| request.publish_context.get(key).ok_or_else(malformed);
+        let addresses: std::result::Result<_, _> = value(ADDRESSES)?.split(',').map(str::parse).collect();
+        let secrets = request::host_secrets(&request.secrets)?;
+        let secret = |kind| secrets.get(&kind).map(|secret| secret.expose().to_owned());
+        Ok(Target {
+            subnqn: value(SUBNQN)?.parse().map_err(|_| malformed())?,
+            host: self.nqn.clone(),
+            addresses: addresses.map_err(|_| malformed())?,
+            dhchap_secret: secret(Kind::Host),
+            dhchap_ctrl_secret: secret(Kind::Controller),
+        })
+    }
+}
+
+fn stage(host: &Host, id: &str, target: &Target, path: &Path, usage: Usage) -> Result<()> {
+    let device = host.connect(id, target).map_err(failed)?;
+    let Some((wanted, mut options)) = usage.filesystem else {
+        return Ok(());
+    };
+    let is_mounted = mounts::is_mount_point(path).map_err(failed)?;
+    if is_mounted
+        && (!shows(path, &device)?
+            || mounts::is_read_only(path).map_err(failed)? != is_read_only(usage.is_read_only, &options))
+    {
+        return Err(Status::already_exists(format!("{path:?} has another mount")));
+    }
+    let kind = match filesystem::probe(&device).map_err(failed)? {
+        Some(found) if wanted.is_empty() || found == wanted => found,
+        Some(found) if is_mounted => {
+            return Err(Status::already_exists(format!(
+                "volume {id} is staged as {found}"
+            )));
+        }
+        Some(found) => {
+            return Err(Status::failed_precondition(format!(
+                "volume {id} holds {found}, not {wanted}"
+            )));
+        }
+        None if usage.is_read_only => {
+            return Err(Status::failed_precondition(format!(
+                "volume {id} is read-only, and has no file system"
+            )));
+        }
+        None => {
+            let kind = if wanted.is_empty() {
+                filesystem::TYPES[0].to_owned()
+            } else {
+                wanted
+            };
+            filesystem::create(&device, &kind).map_err(failed)?;
+            kind
+        }
+    };
+    let read_only = is_read_only(usage.is_read_only, &options);
+    if !is_mounted {
+        // Even a read-only mount replays the journal, which two nodes must not do at once.
+        options.extend(usage.is_multi_node.then(|| "norecovery".to_owned()));
+        filesystem::mount(&device, path, &kind, &options, read_only).map_err(failed)?;
+    }
+    // A clone may be larger than its source.
+    if !read_only && filesystem::TYPES.contains(&&*kind) {
+        filesystem::grow(&device, path).map_err(failed)?;
+    }
+    Ok(())
+}
+
+fn is_read_only(by_mode: bool, options: &[String]) -> bool {
+    by_mode
+        || options
+            .iter()
+            .flat_map(|option| option.split(','))
+            .any(|option| option == "ro")
+}
+
+fn publish(host: &Host, id: &str, staging: &Path, target: &Path, usage: &Usage) -> Result<()> {
+    let unstaged = || Status::failed_precondition(format!("volume {id:?} is not staged at {staging:?}"));
+    let device = host.device(id).ok_or_else(unstaged)?;
+    if usage.is_exclusive {
+        if let Some(other) = host.last_user(id).filter(|other| other != target)
+            && shows(&other, &device)?
+        {
+            return Err(Status::failed_precondition(format!(
+                "volume {id:?} is for one pod, and is published at {other:?}"
+            )));
+        }
+        host.set_last_user(id, target).map_err(failed)?;
+    }
+    let source = match usage.filesystem {
+        // Otherwise the pod would write to the node's own disk.
+        Some(_) if !shows(staging, &device)? => return Err(unstaged()),
+        Some(_) => staging.to_owned(),
+        None if usage.is_read_only => loop_device::read_only_view(&device).map_err(failed)?,
+        None => device,
+    };
+    let read_only = usage.filesystem.is_some()
+        && (usage.is_read_only || mounts::is_read_only(staging).map_err(failed)?);
+    if !mounts::is_mount_point(target).map_err(failed)? {
+        return mounts::bind(&source, target, read_only).map_err(failed);
+    }
+    let is_same = mounts::device_number(target).ok() == mounts::device_number(&source).ok()
+        && is_device(target) == is_device(&source);
+    match is_same
+        && (usage.filesystem.is_none() || mounts::is_read_only(target).map_err(failed)? == read_only)
+    {
+        true => Ok(()),
+        false => Err(Status::already_exists(format!("{target:?} has another mount"))),
+    }
+}
+
+fn statistics(host: &Host, id: &str, path: &Path) -> Result<VolumeStats> {
+    let (device, problem) = (device_at(host, id, path)?, host.problem(id));
+    let usage = |unit: Unit, [total, free, available]: [u64; 3]| VolumeUsage {
+        total: total as i64,
+        used: total.saturating_sub(free) as i64,
+        available: available as i64,
+        unit: unit.into(),
+    };
+    let usage = if is_device(path) {
+        let total = mounts::device_bytes(&device).map_err(failed)? as i64;
+        vec![VolumeUsage {
+            total,
+            unit: Unit::Bytes.into(),
+            ..VolumeUsage::default()
+        }]
+    } else {
+        let found = rustix::fs::statvfs(path).map_err(failed)?;
+        let bytes = [found.f_blocks, found.f_bfree, found.f_bavail].map(|blocks| blocks * found.f_frsize);
+        vec![
+            usage(Unit::Bytes, bytes),
+            usage(Unit::Inodes, [found.f_files, found.f_ffree, found.f_favail]),
+        ]
+    };
+    let condition = VolumeCondition {
+        abnormal: problem.is_some(),
+        message: problem.unwrap_or_else(|| "the volume is connected".to_owned()),
+    };
+    Ok(VolumeStats {
+        usage,
+        volume_condition: Some(condition),
+    })
+}
+
+#[tonic::async_trait]
+impl Node for NodeService {
+    async fn node_get_capabilities(&self, _: Request<Empty>) -> Reply<Capabilities> {
+        request::capabilities(&CAPABILITIES)
+    }
+
+    async fn node_get_info(&self, _: Request<Empty>) -> Reply<NodeInfo> {
+        Ok(Response::new(NodeInfo {
+            node_id: self.nqn.as_str().to_owned(),
+        }))
+    }
+
+    async fn node_stage_volume(&self, request: Request<NodeStageRequest>) -> Reply<Empty> {
+        let request = request.get_ref();
+        let (id, path) = (
+            required("volume_id", &request.volume_id)?,
+            absolute("staging_target_path", &request.staging_target_path)?,
+        );
+        let (usage, target) = (
+            Usage::of(request.volume_capability.as_ref())?,
+            self.target(request)?,
+        );
+        self.work_on(id, id, move |host, id| {
+            stage(host, id, &target, &path, usage).map(|()| Empty {})
+        })
+        .await
+    }
+
+    async fn node_unstage_volume(&self, request: Request<PathRequest>) -> Reply<Empty> {
+        let request = request.get_ref();
+        let (id, path) = (
+            required("volume_id", &request.volume_id)?,
+            absolute("staging_target_path", &request.path)?,
+        );
+        let unstage = move |host: &Host, id: &str| {
+            mounts::unmount(&path)?;
+            host.device(id)
+                .iter()
+                .try_for_each(|device| loop_device::remove_all(device))?;
+            host.disconnect(id).map(|()| Empty {})
+        };
+        self.work_on(id, id, move |host, id| unstage(host, id).map_err(failed))
+            .await
+    }
+
+    async fn node_publish_volume(&self, request: Request<NodePublishRequest>) -> Reply<Empty> {
+        let request = request.get_ref();
+        let (id, target) = (
+            required("volume_id", &request.volume_id)?,
+            absolute("target_path", &request.target_path)?,
+        );
+        let mut usage = Usage::of(request.volume_capability.as_ref())?;
+        usage.is_read_only |= request.readonly;
+        let staging = absolute("staging_target_path", &request.staging_target_path);
+        let staging = staging.map_err(|missing| Status::failed_precondition(missing.message()))?;
+        self.work_on(id, id, move |host, id| {
+            publish(host, id, &staging, &target, &usage).map(|()| Empty {})
+        })
+        .await
+    }
+
+    async fn node_unpublish_volume(&self, request: Request<PathRequest>) -> Reply<Empty> {
+        let request = request.get_ref();
+        let (id, target) = (
+            required("volume_id", &request.volume_id)?,
+            absolute("target_path", &request.path)?,
+        );
+        let unpublish = move |_: &Host, _: &str| {
+            mounts::unmount(&target)
+                .and_then(|()| mounts::remove(&target))
+                .map_err(failed)
+        };
+        self.work_on(id, id, move |host, id| unpublish(host, id).map(|()| Empty {}))
+            .await
+    }
+
+    async fn node_get_volume_stats(&self, request: Request<PathRequest>) -> Reply<VolumeStats> {
+        let request = request.get_ref();
+        let (id, path) = (
+            required("volume_id", &request.volume_id)?,
+            PathBuf::from(required("volume_path", &request.path)?),
+        );
+        // It changes nothing, so it keeps only its like away, which would pile up behind a volume that hangs.
+        self.work_on(&format!("{id} at {}", request.path), id, move |host, id| {
+            statistics(host, id, &path)
+        })
+        .await
+    }
+
+    async fn node_expand_volume(&self, request: Request<NodeExpandRequest>) -> Reply<NodeExpandResponse> {
+        let request = request.get_ref();
+        let (id, path) = (
+            required("volume_id", &request.volume_id)?,
+            PathBuf::from(required("volume_path", &request.volume_path)?),
+        );
+        let (least, staging) = (
+            *Sizes::of(request.capacity_range)?.0.start(),
+            PathBuf::from(&request.staging_target_path),
+        );
+        let expand = move |host: &Host, id: &str| {
+            let device = device_at(host, id, &path)?;
+            let size = host.grow(id, least).map_err(failed)?;
+            loop_device::resize_all(&device).map_err(failed)?;
+            if !is_device(&path) {
+                // The pod's own mount may be read-only.
+                filesystem::grow(
+                    &device,
+                    if shows(&staging, &device)? {
+                        &staging
+                    } else {
+                        &path
+                    },
+                )
+                .map_err(failed)?;
+            }
+            Ok(NodeExpandResponse {
+                capacity_bytes: size as i64,
+            })
+        };
+        self.work_on(id, id, expand).await
+    }
+}

@@ -1,0 +1,111 @@
+//! The parameters of a StorageClass, and those of a VolumeAttributesClass.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+use weft_client::{VolumeOptions, parse, validate};
+use weft_proto::compression::Compression;
+use weft_state::services::Qos;
+
+use crate::request::{Result, invalid};
+
+/// Those that can be changed later.
+const MUTABLE: [&str; 5] = ["compression", "maxIops", "maxBandwidth", "burstMs", "weight"];
+const FIXED: [&str; 5] = ["pool", "ec", "noRedundancy", "blockSize", "encrypt"];
+
+#[derive(Default)]
+pub(crate) struct Parameters {
+    pub(crate) options: VolumeOptions,
+    pub(crate) block_bytes: Option<u32>,
+    max_iops: Option<u64>,
+    max_bytes_per_second: Option<u64>,
+    burst_ms: Option<u64>,
+    weight: Option<u32>,
+}
+
+fn plain<T: FromStr>(value: &str, expected: &str) -> std::result::Result<T, String> {
+    value.parse().map_err(|_| format!("`{value}` is not {expected}"))
+}
+
+impl Parameters {
+    /// `mutable` takes precedence over `class`.
+    pub(crate) fn parse(
+        class: &BTreeMap<String, String>,
+        mutable: &BTreeMap<String, String>,
+    ) -> Result<Self> {
+        if let Some(key) = mutable.keys().find(|key| !MUTABLE.contains(&key.as_str())) {
+            return Err(invalid(format!(
+                "parameter `{key}` cannot be changed; these can: {}",
+                MUTABLE.join(", ")
+            )));
+        }
+        let mut parameters = Self::default();
+        // Kubernetes passes some of its own on.
+        for (key, value) in class
+            .iter()
+            .chain(mutable)
+            .filter(|(key, _)| !key.starts_with("csi.storage.k8s.io/"))
+        {
+            parameters
+                .set(key, value.trim())
+                .map_err(|problem| invalid(format!("parameter `{key}`: {problem}")))?;
+        }
+        let mut qos = Qos::default();
+        parameters.change(&mut qos);
+        qos.check().map_err(|refusal| invalid(refusal.to_string()))?;
+        if let Some(geometry) = parameters.options.geometry {
+            let checked = validate::volume_geometry(geometry, parameters.options.no_redundancy);
+            checked.map_err(|error| {
+                invalid(format!("parameters `ec` and `noRedundancy`: {}", error.message()))
+            })?;
+        }
+        Ok(parameters)
+    }
+
+    fn set(&mut self, key: &str, value: &str) -> std::result::Result<(), String> {
+        let (options, word) = (&mut self.options, value.to_ascii_lowercase());
+        let is_off = matches!(&*word, "off" | "0");
+        match key {
+            "pool" => options.pool = Some(value.to_owned()),
+            "ec" => options.geometry = Some(parse::volume_geometry(value)?),
+            "noRedundancy" => options.no_redundancy = plain(&word, "true or false")?,
+            "encrypt" => options.encrypt = plain(&word, "true or false")?,
+            "blockSize" if matches!(value, "512" | "4096") => self.block_bytes = value.parse().ok(),
+            "blockSize" => return Err(format!("`{value}` is not 512 or 4096")),
+            "compression" => {
+                let codecs = [Compression::Lz4, Compression::Zstd, Compression::Off];
+                let found = codecs.into_iter().find(|codec| codec.to_string() == word);
+                options.compression =
+                    Some(found.ok_or_else(|| format!("`{value}` is not lz4, zstd or off"))?);
+            }
+            "maxIops" => {
+                self.max_iops = Some(if is_off {
+                    0
+                } else {
+                    plain(value, "a number, or off")?
+                })
+            }
+            "maxBandwidth" => {
+                self.max_bytes_per_second = Some(if is_off { 0 } else { parse::rate(value)? << 20 })
+            }
+            "burstMs" => self.burst_ms = Some(plain(value, "a number")?),
+            "weight" => self.weight = Some(plain(value, "a number")?),
+            _ => {
+                return Err(format!(
+                    "it is unknown; use {}, {}",
+                    FIXED.join(", "),
+                    MUTABLE.join(", ")
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets the limits that were given.
+    pub(crate) fn change(&self, qos: &mut Qos) {
+        qos.max_iops = self.max_iops.unwrap_or(qos.max_iops);
+        qos.max_bytes_per_second = self.max_bytes_per_second.unwrap_or(qos.max_bytes_per_second);
+        qos.burst_ms = self.burst_ms.unwrap_or(qos.burst_ms);
+        qos.weight = self.weight.unwrap_or(qos.weight);
+    }
+}

@@ -1,0 +1,227 @@
+//! Creating, changing and deleting volumes.
+//!
+//! For Kubernetes a snapshot outlives its volume, and in Weft it belongs to it. So a deleted volume with snapshots is
+//! renamed, and goes with its last snapshot.
+
+use tonic::{Code, Status};
+use weft_client::{Client, VolumeDetails, VolumeSpec, VolumeState};
+use weft_state::ClusterMap;
+use weft_state::map::{Phase, Volume};
+use weft_state::redundancy::VolumeHealth;
+
+use crate::parameters::Parameters;
+use crate::proto::{self, ContentSource, CreateVolumeRequest, VolumeCondition, VolumeEntry, VolumeStatus};
+use crate::request::{Result, Sizes, Usage, invalid, status, status_with, unless_gone};
+use crate::{names, snapshots};
+
+/// The size of a volume whose request names none.
+const DEFAULT_BYTES: u64 = 1 << 30;
+
+pub(crate) fn is_visible(volume: &Volume) -> bool {
+    volume.services.trashed.is_none()
+        && names::before_deletion(&volume.name).is_none()
+        && !matches!(volume.phase, Phase::Deleting { .. })
+}
+
+pub(crate) fn find<'a>(map: &'a ClusterMap, id: &str) -> Result<&'a Volume> {
+    let found = map.volume_named(id).filter(|volume| is_visible(volume));
+    found.ok_or_else(|| Status::not_found(format!("volume {id:?} not found")))
+}
+
+/// Returns the volume and the snapshot that a new volume `name` starts as. The snapshot of a volume may not exist yet.
+fn source(map: &ClusterMap, name: &str, source: &ContentSource) -> Result<(String, String)> {
+    match (&source.snapshot, &source.volume) {
+        (Some(source), None) => {
+            let found = snapshots::find(map, &source.snapshot_id);
+            let (volume, _, snapshot) = found
+                .ok_or_else(|| Status::not_found(format!("snapshot {:?} not found", source.snapshot_id)))?;
+            Ok((volume.name.clone(), snapshot.name.clone()))
+        }
+        (None, Some(source)) => Ok((find(map, &source.volume_id)?.name.clone(), names::base(name))),
+        _ => Err(invalid("the content source is neither a snapshot nor a volume")),
+    }
+}
+
+pub(crate) async fn create(
+    client: &Client,
+    name: &str,
+    request: CreateVolumeRequest,
+) -> Result<proto::Volume> {
+    if request.volume_capabilities.is_empty() {
+        return Err(invalid("the volume capabilities are missing"));
+    }
+    Usage::check_all(&request.volume_capabilities)?;
+    let parameters = Parameters::parse(&request.parameters, &request.mutable_parameters)?;
+    let (sizes, map) = (
+        Sizes::of(request.capacity_range)?,
+        client.map().await.map_err(status)?,
+    );
+    let source = request
+        .volume_content_source
+        .as_ref()
+        .map(|given| source(&map, name, given))
+        .transpose()?;
+    if map.volume_named(&names::kept(name)).is_some() {
+        return Err(Status::already_exists(format!(
+            "a deleted volume {name} still has snapshots; delete them, or use another name"
+        )));
+    }
+    let existing = map.volume_named(name);
+    let mut spec = match &source {
+        Some((volume, snapshot)) => {
+            if existing.is_none() && *snapshot == names::base(name) {
+                sizes.smallest(find(&map, volume)?.size_bytes)?;
+                client
+                    .create_snapshots_if_not_exist(&[volume], snapshot)
+                    .await
+                    .map_err(status)?;
+            }
+            client
+                .clone_spec(volume, snapshot, name)
+                .await
+                .map_err(status_with(Code::AlreadyExists))?
+        }
+        None if *sizes.0.start() == 0 => VolumeSpec::new(name, DEFAULT_BYTES.min(*sizes.0.end() >> 20 << 20)),
+        None => VolumeSpec::new(name, 0),
+    };
+    spec.apply(&parameters.options);
+    // A file system or a partition table on the source depends on its block size.
+    spec.block_bytes = parameters
+        .block_bytes
+        .filter(|_| source.is_none())
+        .unwrap_or(spec.block_bytes);
+    spec.size_bytes = match existing
+        .map(|volume| volume.size_bytes)
+        .filter(|size| sizes.0.contains(size))
+    {
+        Some(size) => size,
+        None => sizes.smallest(spec.size_bytes)?,
+    };
+    let ensured = match &source {
+        Some((volume, snapshot)) => client.clone_volume_if_not_exists(volume, snapshot, &spec).await,
+        None => client.create_volume_if_not_exists(&spec).await,
+    };
+    ensured.map_err(|error| match (existing, status(error)) {
+        (Some(_), refused) if refused.code() == Code::FailedPrecondition => {
+            Status::already_exists(refused.message())
+        }
+        // The pool is missing, or does not fit the erasure code.
+        (_, refused) if matches!(refused.code(), Code::FailedPrecondition | Code::NotFound) => {
+            invalid(refused.message())
+        }
+        (_, other) => other,
+    })?;
+    change(client, name, &parameters).await?;
+    Ok(proto::Volume {
+        capacity_bytes: spec.size_bytes as i64,
+        volume_id: name.to_owned(),
+        content_source: request.volume_content_source,
+    })
+}
+
+/// Gives a volume the limits and the compression of `parameters`.
+pub(crate) async fn change(client: &Client, id: &str, parameters: &Parameters) -> Result<()> {
+    let map = client.map().await.map_err(status)?;
+    let services = &find(&map, id)?.services;
+    let mut qos = services.qos;
+    parameters.change(&mut qos);
+    if qos != services.qos {
+        client
+            .set_volume_qos(id, |qos| parameters.change(qos))
+            .await
+            .map_err(status)?;
+    }
+    if let Some(compression) = parameters
+        .options
+        .compression
+        .filter(|wanted| *wanted != services.compression)
+    {
+        client
+            .set_volume_compression(id, compression)
+            .await
+            .map_err(status)?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn delete(client: &Client, id: &str) -> Result<()> {
+    let map = client.map().await.map_err(status)?;
+    if let Some(volume) = map
+        .volume_named(id)
+        .filter(|volume| names::before_deletion(&volume.name).is_none())
+    {
+        if let Some(host) = volume.allowed_hosts.first() {
+            return Err(Status::failed_precondition(format!(
+                "volume {id} is in use by {host}"
+            )));
+        }
+        if volume.services.snapshots.is_empty() {
+            unless_gone(client.delete_volume(id, false).await)?;
+        } else {
+            // They would take snapshots for ever, and so keep the volume.
+            for every in volume.services.schedules.keys() {
+                unless_gone(
+                    client
+                        .set_schedule(id, std::time::Duration::from_secs(*every), 0)
+                        .await,
+                )?;
+            }
+            unless_gone(client.rename_volume(id, &names::kept(id)).await)?;
+        }
+    }
+    collect_garbage(client, Some(id)).await
+}
+
+/// Deletes the snapshots that were taken for clones which are gone, and then the deleted volumes without snapshots.
+pub(crate) async fn collect_garbage(client: &Client, deleted: Option<&str>) -> Result<()> {
+    /// The clone of a younger snapshot may be about to be created.
+    const CREATION_SECONDS: u64 = 3600;
+    let (map, own) = (client.map().await.map_err(status)?, deleted.map(names::base));
+    for (volume, id, snapshot) in map
+        .snapshots()
+        .filter(|(_, _, snapshot)| snapshot.name.starts_with(names::BASE_PREFIX))
+    {
+        let is_due = own.as_ref() == Some(&snapshot.name)
+            || snapshot.created_at.saturating_add(CREATION_SECONDS) < weft_client::unix_now();
+        if is_due && map.clones_of(volume.id, Some(id)).next().is_none() {
+            unless_gone(client.delete_snapshot(&volume.name, &snapshot.name, false).await)?;
+        }
+    }
+    let map = client.map().await.map_err(status)?;
+    let is_unused = |volume: &&Volume| {
+        volume.services.trashed.is_none()
+            && volume.services.snapshots.is_empty()
+            && volume.allowed_hosts.is_empty()
+    };
+    for volume in map.existing_volumes().filter(is_unused) {
+        if let Some(former) = names::before_deletion(&volume.name) {
+            unless_gone(client.delete_volume(&volume.name, false).await)?;
+            // It may have been a clone itself.
+            return Box::pin(collect_garbage(client, Some(former))).await;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn entry(details: &VolumeDetails) -> VolumeEntry {
+    let info = &details.info;
+    let health = info.health.unwrap_or(VolumeHealth::Unavailable);
+    let hosts = info
+        .allowed_hosts
+        .iter()
+        .filter_map(|host| names::host_of_id(host.as_str()));
+    VolumeEntry {
+        volume: Some(proto::Volume {
+            capacity_bytes: info.size_bytes as i64,
+            volume_id: info.name.clone(),
+            content_source: None,
+        }),
+        status: Some(VolumeStatus {
+            published_node_ids: hosts.map(String::from).collect(),
+            volume_condition: Some(VolumeCondition {
+                abnormal: info.state != VolumeState::Serving || health != VolumeHealth::Healthy,
+                message: format!("the volume is {} and {}", info.state, health.label()),
+            }),
+        }),
+    }
+}
