@@ -1,0 +1,1 @@
+"""The OpenStack Cinder driver for Weft; see docs/operating/openstack.md."""

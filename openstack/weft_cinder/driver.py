@@ -1,0 +1,230 @@
+"""The volume driver. Volumes and snapshots have Cinder's names in Weft, so it keeps no records."""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from cinder import exception
+from cinder.common import constants
+from cinder.objects import Snapshot, Volume
+from cinder.volume import configuration, driver, volume_types
+from oslo_config import cfg
+
+from weft_cinder.client import ApiError, Client, Json, path
+
+GIB = 1 << 30
+
+#: What the name of a snapshot begins with that only exists for the clone of a volume.
+BASE_PREFIX = "base-of-"
+
+OPTIONS = [
+    cfg.ListOpt("weft_api_urls", default=[], help="URLs of the management listeners of some agents."),
+    cfg.StrOpt("weft_token", secret=True, help="The output of `weft credential token`, for a secure cluster."),
+    cfg.StrOpt("weft_ca_file", help="The authority of the listeners' certificates. Default: the system's."),
+    cfg.StrOpt("weft_tls_server_name", help="The name in those certificates: `weft` for the nodes' own."),
+    cfg.StrOpt("weft_pool", default="default", help="The pool of new volumes."),
+]
+cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
+
+
+def _boolean(text: str) -> bool:
+    word = text.removeprefix("<is>").strip().lower()
+    if word not in ("true", "false"):
+        raise ValueError("use true or false")
+    return word == "true"
+
+
+#: The extra specs `weft:NAME` of a volume type, which are fields of the REST API.
+AT_CREATION: dict[str, Callable[[str], object]] = {
+    "ec": str,
+    "compression": str.lower,
+    "encrypt": _boolean,
+    "block_bytes": int,
+}
+LIMITS: dict[str, Callable[[str], object]] = {"max_iops": int, "max_bytes_per_second": int, "weight": int}
+
+
+def _specs(volume: Volume) -> Json:
+    specs = volume_types.get_volume_type_extra_specs(volume.volume_type_id) if volume.volume_type_id else {}
+    readers, values = AT_CREATION | LIMITS, {}
+    for key, text in specs.items():
+        scope, _, name = key.partition(":")
+        if scope != "weft":
+            continue
+        try:
+            if name not in readers:
+                raise ValueError(f"it is unknown; use {', '.join(readers)}")
+            values[name] = readers[name](text.strip())
+        except ValueError as error:
+            raise exception.InvalidVolumeType(reason=f"extra spec {key}={text}: {error}") from error
+    return values
+
+
+@contextlib.contextmanager
+def _translated() -> Iterator[None]:
+    try:
+        yield
+    except ApiError as error:
+        raise exception.VolumeBackendAPIException(data=str(error)) from error
+
+
+class WeftDriver(driver.VolumeDriver):
+    """Weft volumes, attached over NVMe/TCP."""
+
+    VERSION = "0.1.0"
+    CI_WIKI_NAME = "Weft"
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.configuration.append_config_values(OPTIONS)
+
+    @staticmethod
+    def get_driver_options() -> list[Any]:
+        return OPTIONS
+
+    def do_setup(self, context: object) -> None:
+        given = self.configuration
+        if not given.weft_api_urls:
+            raise exception.InvalidConfigurationValue(option="weft_api_urls", value=given.weft_api_urls)
+        self._api = Client(given.weft_api_urls, given.weft_token, given.weft_ca_file, given.weft_tls_server_name)
+
+    @_translated()
+    def check_for_setup_error(self) -> None:
+        self._api.call("GET", path("pools", self.configuration.weft_pool))
+
+    @_translated()
+    def _update_volume_stats(self) -> None:
+        name = self.configuration.weft_pool
+        pool = next((pool for pool in self._api.call("GET", "/status")["pools"] if pool["name"] == name), None)
+        if pool is None:
+            raise exception.VolumeBackendAPIException(data=f"pool {name} not found")
+        sizes = [volume["size_bytes"] for volume in self._api.items("/volumes") if volume["pool"] == name]
+        self._stats = {
+            "volume_backend_name": self.configuration.safe_get("volume_backend_name") or "weft",
+            "vendor_name": "Weft",
+            "driver_version": self.VERSION,
+            "storage_protocol": constants.NVMEOF_TCP,
+            "total_capacity_gb": round(pool["usable_bytes"] / GIB, 2),
+            "free_capacity_gb": round(pool["free_for_hosts_bytes"] / GIB, 2),
+            "provisioned_capacity_gb": round(sum(sizes) / GIB, 2),
+            "total_volumes": len(sizes),
+            "reserved_percentage": self.configuration.reserved_percentage,
+            "max_over_subscription_ratio": self.configuration.max_over_subscription_ratio,
+            "thin_provisioning_support": True,
+            "thick_provisioning_support": False,
+            "online_extend_support": True,
+            "multiattach": True,
+        }
+
+    def _create(self, volume: Volume, clone_of: str | None = None) -> None:
+        specs = _specs(volume)
+        new = {key: value for key, value in specs.items() if key in AT_CREATION}
+        # Most images of operating systems need 512-byte blocks. A clone keeps those of its source.
+        block_bytes = new.pop("block_bytes", 512)
+        new |= {"clone_of": clone_of} if clone_of else {"block_bytes": block_bytes}
+        new |= {"name": volume.name, "size_bytes": volume.size * GIB, "pool": self.configuration.weft_pool}
+        self._api.call("POST", "/volumes", new)
+        if limits := {key: value for key, value in specs.items() if key in LIMITS}:
+            self._api.call("PATCH", path("volumes", volume.name), limits)
+
+    @_translated()
+    def create_volume(self, volume: Volume) -> None:
+        self._create(volume)
+
+    @_translated()
+    def create_volume_from_snapshot(self, volume: Volume, snapshot: Snapshot) -> None:
+        self._create(volume, f"{snapshot.volume_name}@{snapshot.name}")
+
+    @_translated()
+    def create_cloned_volume(self, volume: Volume, src_vref: Volume) -> None:
+        base = BASE_PREFIX + volume.name
+        self._api.call("POST", path("volumes", src_vref.name, "snapshots"), {"name": base})
+        self._create(volume, f"{src_vref.name}@{base}")
+
+    @_translated()
+    def delete_volume(self, volume: Volume) -> None:
+        target = path("volumes", volume.name)
+        if (found := self._api.find("GET", target)) is not None:
+            snapshots = [snapshot["name"] for snapshot in self._api.items(f"{target}/snapshots")]
+            if found["allowed_hosts"] or not all(name.startswith(BASE_PREFIX) for name in snapshots):
+                raise exception.VolumeIsBusy(volume_name=volume.name)
+            # Weft keeps it out of sight for as long as it has clones.
+            self._api.find("DELETE", target, {"force": "true"})
+        for snapshot in list(self._api.items("/snapshots")):
+            if snapshot["name"] == BASE_PREFIX + volume.name and not snapshot["clones"]:
+                self._api.find("DELETE", path("volumes", snapshot["volume"], "snapshots", snapshot["name"]))
+
+    @_translated()
+    def extend_volume(self, volume: Volume, new_size: int) -> None:
+        self._api.call("PATCH", path("volumes", volume.name), {"size_bytes": new_size * GIB})
+
+    @_translated()
+    def create_snapshot(self, snapshot: Snapshot) -> None:
+        self._api.call("POST", path("volumes", snapshot.volume_name, "snapshots"), {"name": snapshot.name})
+
+    @_translated()
+    def delete_snapshot(self, snapshot: Snapshot) -> None:
+        """Make the volumes that read from the snapshot independent first."""
+        target = path("volumes", snapshot.volume_name, "snapshots", snapshot.name)
+        if (found := self._api.find("GET", target)) is None:
+            return
+        try:
+            tasks = [self._api.find("POST", path("volumes", clone, "flatten")) for clone in found["clones"]]
+            for task in filter(None, tasks):
+                self._api.wait(task)
+            self._api.find("DELETE", target)
+        except ApiError as error:
+            if error.status == 409:
+                raise exception.SnapshotIsBusy(snapshot_name=snapshot.name) from error
+            raise
+
+    def snapshot_revert_use_temp_snapshot(self) -> bool:
+        return False
+
+    @_translated()
+    def revert_to_snapshot(self, context: object, volume: Volume, snapshot: Snapshot) -> None:
+        self._api.call("POST", path("volumes", volume.name, "snapshots", snapshot.name, "revert"))
+
+    def create_export(self, context: object, volume: Volume, connector: Json) -> None:
+        """Do nothing: every node presents every volume."""
+
+    def ensure_export(self, context: object, volume: Volume) -> None:
+        """Do nothing, as create_export."""
+
+    def remove_export(self, context: object, volume: Volume) -> None:
+        """Do nothing, as create_export."""
+
+    def validate_connector(self, connector: Json) -> None:
+        if not connector.get("nqn"):
+            raise exception.InvalidConnectorException(missing="nqn")
+
+    @_translated()
+    def initialize_connection(self, volume: Volume, connector: Json) -> Json:
+        self.validate_connector(connector)
+        target, host = path("volumes", volume.name), connector["nqn"].strip()
+        attached = self._api.call("POST", f"{target}/hosts", {"host": host})
+        addresses = (address.rpartition(":") for address in attached["addresses"])
+        data = {
+            "target_nqn": attached["subnqn"],
+            "host_nqn": host,
+            "portals": [(address.strip("[]"), port, "tcp") for address, _, port in addresses],
+            "vol_uuid": self._api.call("GET", target)["uuid"],
+            "ns_id": 1,
+            "discard": True,
+        }
+        return {"driver_volume_type": "nvmeof", "data": data}
+
+    @_translated()
+    def terminate_connection(self, volume: Volume, connector: Json | None, **options: Any) -> None:
+        """Without a connector, detach every host."""
+        target = path("volumes", volume.name)
+        if connector is None:
+            hosts = (self._api.find("GET", target) or {}).get("allowed_hosts", [])
+        else:
+            self.validate_connector(connector)
+            connectors = [attachment.connector or {} for attachment in volume.volume_attachment or []]
+            # Another instance on the same host may still use the volume.
+            is_shared = sum(other.get("nqn") == connector["nqn"] for other in connectors) > 1
+            hosts = [] if is_shared else [connector["nqn"].strip()]
+        for host in hosts:
+            self._api.find("DELETE", target + path("hosts", host))
