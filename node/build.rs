@@ -4,32 +4,30 @@
 use std::path::Path;
 use std::process::Command;
 
-/// Whatever the program is made of, seen from this crate's folder.
-const SOURCES: [&str; 16] = [
-    "../Cargo.lock",
-    "../buffer/src",
-    "../proto/proto",
-    "../proto/src",
-    "../block/src",
-    "../erasure/src",
-    "../placement/src",
-    "../state/src",
-    "../metadata/src",
-    "../target/src",
-    "../initiator/src",
-    "../volume/src",
-    "../incarnation/src",
-    "../client/src",
-    "../bench/src",
-    "src",
-];
+/// The crates that the program is made of, besides this one.
+const CRATES: &str = "api auth backup bench block buffer client csi encryption erasure host incarnation initiator metadata \
+    placement proto redfish security state target transfer transport volume";
+
+/// Returns what the program is made of, seen from this crate's directory.
+fn sources() -> Vec<String> {
+    let others = [
+        "../Cargo.lock",
+        "../console",
+        "../csi/proto",
+        "../proto/proto",
+        "../packaging/agent.toml",
+        "src",
+    ];
+    let crates = CRATES.split_whitespace().map(|name| format!("../{name}/src"));
+    crates.chain(others.map(str::to_owned)).collect()
+}
 
 fn main() {
     println!(
         "cargo::rustc-env=WEFT_COMMIT={}",
         commit().unwrap_or_else(|| "unknown".to_owned())
     );
-    SOURCES.iter().for_each(|path| watch(path));
+    sources().iter().for_each(|path| watch(path));
     // A commit or a checkout changes these.
     for name in ["HEAD", "logs/HEAD"] {
         if let Some(path) = git(&["rev-parse", "--git-path", name]) {
@@ -48,7 +46,11 @@ fn watch(path: &str) {
 fn commit() -> Option<String> {
     let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
     let status = ["--no-optional-locks", "status", "--porcelain", "--"];
-    let clean = git(&[&status, &SOURCES[..]].concat())?.is_empty();
+    let sources = sources();
+    let clean = git(&Vec::from_iter(
+        status.into_iter().chain(sources.iter().map(String::as_str)),
+    ))?
+    .is_empty();
     Some(if clean { commit } else { format!("{commit}-dirty") })
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::{ErrorKind, IN_NO_CLUSTER};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
 use tonic::transport::Channel;
@@ -27,22 +28,24 @@ use crate::text::as_display;
 use crate::{Client, Error, HealthReport, RebuildStatus, Result, agent, refusal, validate, view};
 
 /// The identity of an agent that has created or joined a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Membership {
     /// The cluster's ID.
     pub cluster: String,
     /// The ID of the agent's node.
+    #[schemars(with = "u32")]
     pub node: NodeId,
     /// Whether the agent was in this cluster before the request.
     pub already_member: bool,
 }
 
 /// Health and capacity of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ClusterStatus {
     /// The cluster's ID; `None` until it is initialised.
+    #[schemars(with = "Option<String>")]
     pub cluster: Option<ClusterId>,
     /// The cluster's name; `None` until it is initialised.
     pub name: Option<String>,
@@ -81,13 +84,14 @@ pub struct ClusterStatus {
 
 /// Capacity of a pool, over its drives in service. Sizes are raw, that is with parity, unless they are
 /// described as host data.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct PoolStatus {
     /// The pool's name; `None` if it was created while the status was being read.
     pub name: Option<String>,
     /// The default erasure code.
     #[serde(serialize_with = "as_display")]
+    #[schemars(with = "String")]
     pub ec: Geometry,
     /// Number of failure domains with drives.
     pub domains: u32,
@@ -112,6 +116,7 @@ pub struct PoolStatus {
     pub stored_bytes: Option<u64>,
     /// The erasure code that the figures of host data assume: the least efficient one of the pool's volumes.
     #[serde(serialize_with = "as_display")]
+    #[schemars(with = "String")]
     pub capacity_ec: Geometry,
     /// If the default erasure code does not fit the pool: an explanation, with a code that does.
     #[serde(skip_serializing_if = "Option::is_none")]

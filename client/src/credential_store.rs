@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use weft_security::{Credential, Identity, files};
+use weft_state::security::Subject;
 
 use crate::{Client, Error, ErrorKind, Result, unix_now};
 
@@ -115,6 +116,22 @@ impl CredentialStore {
         self.files.iter().find(|(_, own)| own.claims().key == presented)
     }
 
+    /// Returns the name and the bearer token of the credential that was named, or else of the one for `client`'s cluster.
+    ///
+    /// # Errors
+    /// `Refused` if the cluster is open. `Invalid` if there is no credential for it.
+    pub async fn token(&self, client: &Client) -> Result<(String, String)> {
+        let mut found = self.files.first();
+        if !self.is_explicit {
+            client.secure_map().await?;
+            found = self.used_by(client);
+        }
+        match found.map(|(_, own)| (&own.claims().subject, own.key())) {
+            Some((Subject::Credential(name), key)) => Ok((name.clone(), key.to_token())),
+            _ => Err(Error::invalid("there is no credential for this cluster")),
+        }
+    }
+
     /// Renews the credential that `client` presents, and replaces its file.
     ///
     /// # Errors
@@ -127,8 +144,7 @@ impl CredentialStore {
         // Through a symbolic link. The cluster must not take a credential for renewed whose file stays as it is.
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.clone());
         Self::check_writable(&target)?;
-        let trust = client.explain(client.metadata.renew_credential().await).await?;
-        let renewed = Credential::from_trust_list(own.key(), &trust)?;
+        let renewed = client.renew_credential(own).await?;
         renewed.save(&target)?;
         client.identity().renew(&renewed);
         Ok((path.clone(), renewed))
@@ -137,10 +153,23 @@ impl CredentialStore {
     /// Whether `client` has used a credential that is past half its lifetime, or of a former authority.
     #[must_use]
     pub fn is_renewal_due(&self, client: &Client) -> bool {
-        self.used_by(client).is_some_and(|(_, own)| {
-            let (issued_at, expires_at) = (own.claims().issued_at, own.claims().expires_at);
-            let is_old = (issued_at.midpoint(expires_at)..expires_at).contains(&unix_now());
-            is_old || client.identity().has_met_newer_authority()
-        })
+        self.used_by(client)
+            .is_some_and(|(_, own)| client.is_renewal_due(own))
+    }
+}
+
+impl Client {
+    /// Whether `own`, which this client presents, is past half its lifetime or of a former authority.
+    #[must_use]
+    pub fn is_renewal_due(&self, own: &Credential) -> bool {
+        let (issued_at, expires_at) = (own.claims().issued_at, own.claims().expires_at);
+        let is_old = (issued_at.midpoint(expires_at)..expires_at).contains(&unix_now());
+        is_old || self.identity().has_met_newer_authority()
+    }
+
+    /// Has the cluster sign `own`, which this client presents, again. The caller stores the result.
+    pub async fn renew_credential(&self, own: &Credential) -> Result<Credential> {
+        let trust = self.explain(self.metadata.renew_credential().await).await?;
+        Ok(Credential::from_trust_list(own.key(), &trust)?)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_security::{Credential, JoinToken, Key, fingerprint};
 use weft_state::security::{Grant, Holder, Role, SecurityCommand, TrustList};
@@ -21,7 +22,7 @@ pub enum RoleSpec {
 }
 
 /// A registered credential.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CredentialInfo {
     /// Its name, under which the history records its changes.
     pub name: String,
@@ -40,7 +41,7 @@ pub struct CredentialInfo {
 }
 
 /// A join token, without its secret.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct TokenInfo {
     /// Its name.
     pub id: String,

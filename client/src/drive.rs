@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_metadata::Status;
 use weft_proto::band::DriveClass;
@@ -84,6 +85,35 @@ pub enum DriveSource {
     },
 }
 
+impl DriveSource {
+    /// Returns the variant for an external target at `address`, which is `IP:PORT` or `NAME:PORT`.
+    #[must_use]
+    pub fn external(
+        agent: Option<String>,
+        address: String,
+        subnqn: Nqn,
+        nsid: u32,
+        domain: Option<String>,
+    ) -> Self {
+        match address.parse() {
+            Ok(address) => Self::External {
+                agent,
+                address,
+                subnqn,
+                nsid,
+                domain,
+            },
+            Err(_) => Self::ExternalByName {
+                agent,
+                address,
+                subnqn,
+                nsid,
+                domain,
+            },
+        }
+    }
+}
+
 /// A drive that was added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
@@ -124,7 +154,7 @@ impl fmt::Display for DriveStatus {
 }
 
 /// A fact about a drive that is independent of its [`DriveStatus`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum DriveFlag {

@@ -29,6 +29,7 @@ pub struct Error {
     kind: ErrorKind,
     message: String,
     hint: Option<String>,
+    is_denial: bool,
 }
 
 impl Error {
@@ -50,20 +51,30 @@ impl Error {
         self.hint.as_deref()
     }
 
-    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+    /// Whether the request was refused because of the caller's credential or role.
+    #[must_use]
+    pub fn is_denial(&self) -> bool {
+        self.is_denial
+    }
+
+    /// Creates an error. Control characters in `message` are escaped.
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
             // Messages quote what users have typed and what agents have sent.
             message: escape(&message.into()),
             hint: None,
+            is_denial: false,
         }
     }
 
-    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+    /// Creates an error of the kind [`ErrorKind::Invalid`].
+    pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Invalid, message)
     }
 
-    pub(crate) fn refused(message: impl Into<String>) -> Self {
+    /// Creates an error of the kind [`ErrorKind::Refused`].
+    pub fn refused(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Refused, message)
     }
 
@@ -73,7 +84,10 @@ impl Error {
 
     /// `reason` is a [`Denial::reason`](weft_security::Denial::reason).
     pub(crate) fn denied(reason: &str, message: &str) -> Self {
-        let error = Self::refused(format!("access denied: {message}"));
+        let error = Self {
+            is_denial: true,
+            ..Self::refused(format!("access denied: {message}"))
+        };
         match reason {
             "no_certificate" => error.with_hint(
                 "pass one with --credential FILE or WEFT_CREDENTIAL, or put it into ~/.config/weft/credentials",
@@ -116,7 +130,9 @@ impl Error {
         )
     }
 
-    pub(crate) fn with_hint(mut self, hint: impl Into<String>) -> Self {
+    /// Adds the way out.
+    #[must_use]
+    pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(escape(&hint.into()));
         self
     }

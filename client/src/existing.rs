@@ -7,7 +7,7 @@ use weft_state::ClusterMap;
 use weft_state::command::NewPool;
 use weft_state::map::{Phase, Pool, Volume};
 
-use crate::{Client, Error, ErrorKind, Result, VolumeSpec, format_bytes, view};
+use crate::{Client, Error, ErrorKind, Result, SnapshotInfo, VolumeSpec, format_bytes, view};
 
 /// A volume that exists as it was asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -31,7 +31,7 @@ impl Client {
         // Creating first leaves no gap in which another client could take the name.
         let existed = match self.create_volume(spec).await {
             Ok(_) => false,
-            Err(error) if error.kind() == ErrorKind::Refused => {
+            Err(error) if error.kind() == ErrorKind::Refused && !error.is_denial() => {
                 let map = self.map().await?;
                 compare_volume(&map, map.volume_named(&spec.name).ok_or(error)?, spec)?;
                 true
@@ -43,6 +43,67 @@ impl Client {
             volume: spec.name.clone(),
             existed,
         })
+    }
+}
+
+impl Client {
+    /// Like [`Client::create_volume_if_not_exists`], for a clone. A volume that exists must be a clone of this snapshot.
+    ///
+    /// # Errors
+    /// As [`Client::clone_volume`]. `Refused`, with each difference, if the existing volume differs.
+    pub async fn clone_volume_if_not_exists(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        spec: &VolumeSpec,
+    ) -> Result<EnsuredVolume> {
+        let existed = match self.clone_volume(volume, snapshot, spec).await {
+            Ok(_) => false,
+            Err(error) if error.kind() == ErrorKind::Refused && !error.is_denial() => {
+                let map = self.map().await?;
+                let found = map.volume_named(&spec.name).ok_or(error)?;
+                let base = found.services.base.and_then(|base| map.base(&base));
+                let base = base.map_or("none".to_owned(), |(source, own)| {
+                    format!("{}@{}", source.name, own.name)
+                });
+                let source = difference("source", base, format!("{volume}@{snapshot}"));
+                refuse_differences("volume", &spec.name, vec![source])?;
+                compare_volume(&map, found, spec)?;
+                true
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(EnsuredVolume {
+            bytes: spec.size_bytes,
+            volume: spec.name.clone(),
+            existed,
+        })
+    }
+
+    /// Like [`Client::create_snapshots`], unless these volumes have snapshots of this name that were taken at one point.
+    /// Also returns whether they had.
+    ///
+    /// # Errors
+    /// As [`Client::create_snapshots`].
+    pub async fn create_snapshots_if_not_exist(
+        &self,
+        volumes: &[impl AsRef<str> + Sync],
+        name: &str,
+    ) -> Result<(Vec<SnapshotInfo>, bool)> {
+        let error = match self.create_snapshots(volumes, name).await {
+            Err(error) if error.kind() == ErrorKind::Refused && !error.is_denial() => error,
+            result => return Ok((result?, false)),
+        };
+        let is_wanted = |found: &SnapshotInfo| {
+            found.name == name && volumes.iter().any(|volume| volume.as_ref() == found.volume)
+        };
+        let mut found = self.snapshots(None).await?;
+        found.retain(is_wanted);
+        let is_one_point = |pair: &[SnapshotInfo]| pair[0].group.is_some() && pair[0].group == pair[1].group;
+        match !found.is_empty() && found.len() == volumes.len() && found.windows(2).all(is_one_point) {
+            true => Ok((found, true)),
+            false => Err(error),
+        }
     }
 }
 

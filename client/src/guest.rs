@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::grpc::admin::{AttachGuestRequest, DetachGuestRequest};
 use weft_proto::nqn::Nqn;
@@ -44,10 +45,11 @@ impl GuestSpec {
 }
 
 /// A volume that a guest may now connect to.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct GuestAttachment {
     /// The guest's host NQN.
+    #[schemars(with = "String")]
     pub host: Nqn,
     /// QEMU options for a guest with this drive and [`qemu::DEFAULT_MEMORY_MIB`], quoted for a shell.
     pub qemu: Vec<String>,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_metadata::ClientError;
 use weft_state::health::{Check, ClusterHealth, Code, HealthStatus, Severity};
@@ -22,7 +23,7 @@ const SECOND_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 pub const NO_AGENT: &str = "no_agent";
 
 /// The verdict on a cluster, and the findings that lead to it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct HealthReport {
     /// The verdict.
@@ -35,7 +36,7 @@ pub struct HealthReport {
 }
 
 /// What one agent knows without a leader.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct AgentHealth {
     /// Its node's name, or its address if no agent knows the name.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::nqn::{self, Nqn};
 use weft_state::map::Volume;
@@ -17,27 +18,29 @@ use crate::{Client, Error, Result, parse};
 const NVME_TCP_PORT: u16 = 4420;
 
 /// A host and the volumes that it may use.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct HostAccess {
     /// The host NQN.
+    #[schemars(with = "String")]
     pub host: Nqn,
     /// The names of the volumes.
     pub volumes: Vec<String>,
 }
 
 /// A host or guest that is connected to a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ConnectedHost {
     /// The host NQN.
+    #[schemars(with = "String")]
     pub host: Nqn,
     /// The names of the nodes that it is connected to.
     pub nodes: Vec<String>,
 }
 
 /// A volume that a host may now connect to.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct HostAttachment {
     /// The volume's [`connect_lines`], with the options for the host's secrets. They refer to each secret by its
@@ -50,11 +53,15 @@ pub struct HostAttachment {
     #[serde(skip_serializing_if = "Kinds::is_empty")]
     pub secrets: Kinds,
     /// The host NQN.
+    #[schemars(with = "String")]
     pub host: Nqn,
     /// The volume's subsystem NQN.
+    #[schemars(with = "String")]
     pub subnqn: Nqn,
     /// The volume's name.
     pub volume: String,
+    /// The NVMe/TCP address of each path, the owner's first.
+    pub addresses: Vec<SocketAddr>,
 }
 
 impl HostAttachment {
@@ -76,6 +83,9 @@ impl HostAttachment {
             host,
             subnqn,
             volume: name,
+            addresses: addresses(map, volume)
+                .filter_map(|address| address.parse().ok())
+                .collect(),
         }
     }
 
@@ -125,10 +135,11 @@ fn insert_key_line(host: &Nqn, subnqn: &Nqn) -> String {
 }
 
 /// A host or guest that was detached from a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Detachment {
     /// The host NQN of the host or guest.
+    #[schemars(with = "String")]
     pub host: Nqn,
     /// Set if a guest's NQN keeps its access because another node may have a guest of the volume. Names that node.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -165,6 +176,28 @@ impl Client {
             volume.subnqn.clone(),
             host.clone(),
         ))
+    }
+
+    /// Like [`Client::attach_host`], for a host that must be the volume's only one.
+    ///
+    /// # Errors
+    /// `Refused` if another host is attached. Of two hosts that ask at once, both may be refused.
+    pub async fn attach_sole_host(&self, volume: &str, host: &Nqn) -> Result<HostAttachment> {
+        let check = |found: &Volume| match found.allowed_hosts.iter().find(|other| *other != host) {
+            Some(other) => Err(Error::refused(format!("volume {volume} is in use by {other}"))
+                .with_hint("detach it there first")),
+            None => Ok(()),
+        };
+        let map = self.map().await?;
+        let before = volume_named(&map, volume)?;
+        check(before)?;
+        let attached = self.attach_host(volume, host).await?;
+        // Of two that have passed the first check, the later one sees the other here.
+        let result = check(volume_named(&self.map().await?, volume)?);
+        if result.is_err() && !before.allowed_hosts.contains(host) {
+            self.disallow_host(before, host).await?;
+        }
+        result.map(|()| attached)
     }
 
     /// Revokes a host's access to a volume, which closes its connections.
@@ -250,7 +283,8 @@ pub fn connect_lines(map: &ClusterMap, volume: &Volume) -> Vec<String> {
     connect_lines_to(map, volume, &volume.subnqn)
 }
 
-fn connect_lines_to(map: &ClusterMap, volume: &Volume, subnqn: &Nqn) -> Vec<String> {
+/// Returns the NVMe/TCP addresses of the nodes that present a volume, the owner's first.
+fn addresses<'a>(map: &'a ClusterMap, volume: &Volume) -> impl Iterator<Item = &'a str> + use<'a> {
     let owner = volume.phase.owner().map(|owner| owner.node);
     let mut nodes: Vec<_> = map
         .nodes
@@ -258,6 +292,10 @@ fn connect_lines_to(map: &ClusterMap, volume: &Volume, subnqn: &Nqn) -> Vec<Stri
         .filter(|node| volume.presentation.includes(node.id))
         .collect();
     nodes.sort_by_key(|node| (Some(node.id) != owner, node.id));
+    nodes.into_iter().map(|node| node.nvme_address.as_str())
+}
+
+fn connect_lines_to(map: &ClusterMap, volume: &Volume, subnqn: &Nqn) -> Vec<String> {
     let line = |address: &str| {
         // `nvme connect` takes an IPv6 address without brackets.
         let (host, port) = match address.parse::<SocketAddr>() {
@@ -266,5 +304,5 @@ fn connect_lines_to(map: &ClusterMap, volume: &Volume, subnqn: &Nqn) -> Vec<Stri
         };
         format!("nvme connect -t tcp -a {host} -s {port} -n {subnqn} -k 5 -c 2 -l -1")
     };
-    nodes.into_iter().map(|node| line(&node.nvme_address)).collect()
+    addresses(map, volume).map(line).collect()
 }

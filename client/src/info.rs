@@ -3,6 +3,7 @@
 //! The fields beside it were released with different types and spellings, and cannot change. `docs/operating/json.md`
 //! documents this shape, and a test compares the two.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_metadata::Status;
 use weft_proto::band::{DriveClass, Geometry};
@@ -18,16 +19,18 @@ use crate::text::as_display;
 use crate::{ConnectedHost, DriveFlag, DriveStatus, VolumeState, view};
 
 /// A node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct NodeInfo {
     /// Its ID.
     #[serde(serialize_with = "as_display")]
+    #[schemars(with = "String")]
     pub id: NodeId,
     /// Its name.
     pub name: String,
     /// Whether its agent is up.
     #[serde(serialize_with = "as_display")]
+    #[schemars(with = "String")]
     pub state: NodeState,
     /// Its rack.
     pub rack: Option<String>,
@@ -68,22 +71,26 @@ impl NodeInfo {
 }
 
 /// A drive.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct DriveInfo {
     /// Its ID.
     #[serde(serialize_with = "as_display")]
+    #[schemars(with = "String")]
     pub id: DriveId,
     /// Its name.
     pub name: String,
     /// The UUID in its label.
+    #[schemars(with = "String")]
     pub uuid: DriveUuid,
     /// Its state.
     #[serde(serialize_with = "as_display")]
+    #[schemars(with = "String")]
     pub state: DriveStatus,
     /// What applies to it besides its state.
     pub flags: Vec<DriveFlag>,
     /// Its media class.
+    #[schemars(with = "String")]
     pub class: DriveClass,
     /// The name of its node; `None` for an external drive.
     pub node: Option<String>,
@@ -98,12 +105,13 @@ pub struct DriveInfo {
 }
 
 /// The location of an external drive.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ExternalInfo {
     /// The target's `HOST:PORT`.
     pub address: String,
     /// The subsystem NQN.
+    #[schemars(with = "String")]
     pub subnqn: Nqn,
     /// The namespace ID.
     pub nsid: u32,
@@ -150,25 +158,34 @@ impl DriveInfo {
 }
 
 /// A pool.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct PoolInfo {
     /// Its ID.
     #[serde(serialize_with = "as_display")]
+    #[schemars(with = "String")]
     pub id: PoolId,
     /// Its name.
     pub name: String,
     /// The default erasure code of its volumes.
     #[serde(serialize_with = "as_display")]
+    #[schemars(with = "String")]
     pub ec: Geometry,
     /// The level of its failure domains.
+    #[schemars(with = "String")]
     pub domain: DomainLevel,
     /// The drive classes that it uses.
+    #[schemars(with = "Vec<String>")]
     pub classes: Vec<DriveClass>,
     /// Whether little space is left for host writes.
     pub low_space: bool,
     /// Number of its volumes.
     pub volumes: usize,
+    /// The default compression of its volumes.
+    #[schemars(with = "String")]
+    pub compression: weft_proto::compression::Compression,
+    /// For how long it keeps deleted volumes; 0 if it has no trash.
+    pub trash_seconds: u64,
 }
 
 impl PoolInfo {
@@ -180,6 +197,8 @@ impl PoolInfo {
             domain: pool.domain,
             classes: pool.classes.iter().copied().collect(),
             low_space: pool.tight,
+            compression: pool.compression,
+            trash_seconds: pool.trash_seconds,
             volumes: map
                 .volumes
                 .values()
@@ -190,17 +209,19 @@ impl PoolInfo {
 }
 
 /// A volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct VolumeInfo {
     /// Its ID.
     #[serde(serialize_with = "as_display")]
+    #[schemars(with = "String")]
     pub id: VolumeId,
     /// Its name.
     pub name: String,
     /// The UUID of its namespace, as hosts see it.
     pub uuid: String,
     /// Its subsystem NQN.
+    #[schemars(with = "String")]
     pub subnqn: Nqn,
     /// Its state.
     pub state: VolumeState,
@@ -212,6 +233,7 @@ pub struct VolumeInfo {
     pub pool: String,
     /// Its erasure code.
     #[serde(serialize_with = "as_display")]
+    #[schemars(with = "String")]
     pub ec: Geometry,
     /// Its size.
     pub size_bytes: u64,
@@ -228,6 +250,7 @@ pub struct VolumeInfo {
     /// The name of the node that it is pinned to.
     pub pinned_to: Option<String>,
     /// The hosts and guests that may connect.
+    #[schemars(with = "Vec<String>")]
     pub allowed_hosts: Vec<Nqn>,
     /// The hosts and guests that are connected.
     pub connected_hosts: Vec<ConnectedHost>,
@@ -240,6 +263,7 @@ pub struct VolumeInfo {
     /// Whether its data is encrypted on the drives.
     pub encrypted: bool,
     /// The codec of new writes.
+    #[schemars(with = "String")]
     pub compression: weft_proto::compression::Compression,
     /// Its limits and its weight.
     pub qos: weft_state::services::Qos,
@@ -247,13 +271,16 @@ pub struct VolumeInfo {
     pub reservation: Option<&'static str>,
     /// The hosts that have registered for reservations.
     pub registrants: Vec<RegistrantInfo>,
+    /// Host I/O over the last few seconds; `None` if the owner did not report it.
+    pub io: Option<weft_state::report::IoRates>,
 }
 
 /// A host that has registered for the reservations of a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct RegistrantInfo {
     /// Its Host Identifier.
+    #[schemars(with = "String")]
     pub hostid: HostId,
     /// Its reservation key, in hexadecimal.
     pub key: String,
@@ -295,6 +322,7 @@ impl VolumeInfo {
             qos: volume.services.qos,
             reservation: table.held().map(|held| held.rtype.name()),
             registrants: table.registrants().iter().map(registrant).collect(),
+            io: status.and_then(|status| status.stored_bytes.map(|_| status.io)),
             logical_bytes: status.and_then(|status| status.logical_bytes),
             stored_bytes: status.and_then(|status| status.stored_bytes),
             allocated_bytes: owners.report(volume).allocated_bytes,

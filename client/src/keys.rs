@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::grpc::admin::{ListKeysRequest, NewVolumeKeyRequest};
 use weft_state::ClusterMap;
@@ -16,7 +17,7 @@ use crate::{Client, Error, ErrorKind, Result, agent, format_names, view};
 const LIST_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The cluster keys, by their IDs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct KeyStatus {
     /// The key that wraps the keys of new volumes, once there is one.
@@ -30,7 +31,7 @@ pub struct KeyStatus {
 }
 
 /// The keys in one node's source.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct NodeKeys {
     /// Its name.

@@ -107,8 +107,8 @@ pub use text::{format_bytes, format_count, format_duration, format_names, unix_n
 pub use trash::TrashedVolume;
 pub use upgrade::{FinishedUpgrade, NodeVersion, UpgradeStatus};
 pub use volume::{
-    DeletedVolume, MovedVolume, RenamedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeSpec,
-    VolumeState,
+    DeletedVolume, MovedVolume, RenamedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeOptions,
+    VolumeSpec, VolumeState,
 };
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::band::Band;
 use weft_proto::id::{DriveId, NodeId};
@@ -20,7 +21,7 @@ use crate::{Client, Error, ErrorKind, Result, format_count, format_duration, quo
 pub const MAINTENANCE_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// A node whose maintenance was started or stopped.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Maintenance {
     /// Its name.
@@ -32,7 +33,7 @@ pub struct Maintenance {
 }
 
 /// Whether some nodes can be stopped together now.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct StopVerdict {
     /// Whether every volume stays readable and writable, and the Raft group keeps its majority.

@@ -1,5 +1,6 @@
 //! Nodes: the servers that run an agent.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_state::map::Node;
 use weft_state::{ClusterMap, Command};
@@ -47,7 +48,7 @@ pub struct NodeDetails {
 }
 
 /// A node or drive that was removed from the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Removed {
     /// Its name.

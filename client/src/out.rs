@@ -1,5 +1,6 @@
 //! Marking drives out, which starts their rebuild without the usual delay, and in again.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_state::healing::HealCommand;
 use weft_state::map::{Drive, DriveHome, DriveState, Origin};
@@ -9,7 +10,7 @@ use crate::drain::Resolved;
 use crate::{Client, Result, Target, view};
 
 /// A drive or node that was marked out or in, or whose drain was started or cancelled.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Marked {
     /// The node's name, if the target was a node.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use weft_proto::band::Geometry;
 use weft_proto::nqn::{Nqn, escape, is_unprintable, trim};
 use weft_proto::units::MIB;
 use weft_state::names::is_name_character;
@@ -100,6 +101,19 @@ pub fn nqn(text: &str) -> Result<Nqn, String> {
         return Err(invalid("it has a control or invisible character; remove it"));
     }
     name.parse::<Nqn>().map_err(|error| invalid(&error.to_string()))
+}
+
+/// Parses a volume's erasure code, which may have no parity.
+pub fn volume_geometry(text: &str) -> Result<Geometry, String> {
+    let usage = || {
+        format!(
+            "`{}` is not an erasure code: use K+M with 1 to 16 data and 1 to 4 parity shards, such as 4+2",
+            escape(text)
+        )
+    };
+    let (k, m) = text.split_once('+').ok_or_else(usage)?;
+    let (k, m) = (k.parse().map_err(|_| usage())?, m.parse().map_err(|_| usage())?);
+    Geometry::with_optional_parity(k, m).ok_or_else(usage)
 }
 
 /// Parses a positive duration in whole seconds, such as `90s` or `1h 30m`.

@@ -1,5 +1,6 @@
 //! Pools: a default erasure code and a failure domain level.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::band::Geometry;
 use weft_state::command::NewPool;
@@ -50,7 +51,7 @@ pub struct ChangedPool {
 }
 
 /// A pool that was deleted.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct DeletedPool {
     /// Its name.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_metadata::Status;
 use weft_state::health::{ClusterHealth, Code, VolumeStatus};
@@ -16,7 +17,7 @@ use crate::{Client, Result, format_duration, format_names, view};
 ///
 /// Chunks that have to leave a drive are counted from the cluster's state, and not from the owners' reports. So the
 /// figures are right immediately after a drive is marked out, and after an election.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct RebuildStatus {
     /// Whether nothing is left to move or to wait for.

@@ -1,5 +1,6 @@
 //! Scrubs: passes that verify every shard of a volume, and repair damaged ones.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::id::VolumeId;
 use weft_state::map::{Origin, Phase, Volume};
@@ -13,7 +14,7 @@ use crate::{Client, Error, Result, unix_now};
 const START_ATTEMPTS: usize = 3;
 
 /// The scrub passes of one volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ScrubStatus {
     /// The volume's name.

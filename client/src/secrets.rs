@@ -1,5 +1,6 @@
 //! The secrets with which hosts authenticate to the cluster, and agents to external targets.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_auth::{ChapSecret, Group, Hash, TlsPsk};
 use weft_proto::nqn::Nqn;
@@ -12,10 +13,11 @@ use crate::drive::drive_named;
 use crate::{Client, Error, ErrorKind, Result, refusal, view};
 
 /// Which secrets a host or an external target has. It contains none of them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct SecretSummary {
     /// The NQN of the host, or of the target's subsystem.
+    #[schemars(with = "String")]
     pub nqn: Nqn,
     /// The address of a target.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -34,7 +36,7 @@ pub struct SecretSummary {
 }
 
 /// The secrets of a host or an external target. Serializing this reveals them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct RevealedSecrets {
     /// What is known without them.
@@ -47,12 +49,13 @@ pub struct RevealedSecrets {
 }
 
 /// The host NQN with which a node's agent connects to external targets.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct AgentHost {
     /// The node's name.
     pub node: String,
     /// Its host NQN.
+    #[schemars(with = "String")]
     pub host: Nqn,
 }
 

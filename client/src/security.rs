@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_security::files::certificate_pem;
 use weft_security::{Credential, Key, fingerprint};
@@ -15,7 +16,7 @@ use crate::{Client, Error, Result, refusal, validate, view};
 pub const FIRST_ADMINISTRATOR: &str = "admin";
 
 /// How secure a cluster is.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct SecurityStatus {
     /// Whether certificates are required, or how far `weft security enable` is.
     pub phase: Phase,
@@ -30,7 +31,7 @@ pub struct SecurityStatus {
 }
 
 /// The certificate of one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct NodeSecurity {
     /// The node's name.
     pub name: String,

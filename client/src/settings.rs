@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_state::healing::{HealCommand, Policy, PolicySetting};
 use weft_state::{Command, Level};
@@ -9,7 +10,7 @@ use weft_state::{Command, Level};
 use crate::{Client, Error, Result, format_bytes, format_duration, validate, view};
 
 /// The settings of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ClusterSettings {
     /// The cluster's name.

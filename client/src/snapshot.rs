@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::Instant;
 use weft_proto::grpc::admin::CountSnapshotsRequest;
@@ -47,7 +48,7 @@ impl<'a> Reference<'a> {
 }
 
 /// A snapshot in its documented JSON shape.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct SnapshotInfo {
     /// The name of its volume.
@@ -69,6 +70,7 @@ pub struct SnapshotInfo {
     /// The volumes that read from it.
     pub clones: Vec<String>,
     /// The hosts that may read it.
+    #[schemars(with = "Vec<String>")]
     pub allowed_hosts: Vec<Nqn>,
 }
 
@@ -93,7 +95,7 @@ impl SnapshotInfo {
 }
 
 /// A schedule of snapshots.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ScheduleInfo {
     /// The name of its volume.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
@@ -11,7 +12,7 @@ use crate::pool::pool_named;
 use crate::{Client, Error, Result, format_names, validate, view};
 
 /// A volume in the trash.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct TrashedVolume {
     /// The name that it had.

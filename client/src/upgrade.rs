@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::Instant;
 use weft_metadata::ClientError;
@@ -19,7 +20,7 @@ const FIRST_RELEASE: &str = "0.1.0 (first release)";
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The progress of an upgrade.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct UpgradeStatus {
     /// The cluster's level.
@@ -33,7 +34,7 @@ pub struct UpgradeStatus {
 }
 
 /// The release that one node runs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct NodeVersion {
     /// The node's name.
@@ -47,7 +48,7 @@ pub struct NodeVersion {
 }
 
 /// The outcome of finishing an upgrade.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct FinishedUpgrade {
     /// The cluster's level now.

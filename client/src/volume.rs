@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use weft_metadata::client::ClientError;
 use weft_proto::band::Geometry;
@@ -48,6 +49,25 @@ pub struct VolumeSpec {
     pub compression: Option<Compression>,
 }
 
+/// What a user may choose for a volume that has a source: a snapshot, an image or a backup. The fields are described at
+/// [`VolumeSpec`]; those that are not set come from the source.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VolumeOptions {
+    /// Its size.
+    pub size_bytes: Option<u64>,
+    /// Its pool.
+    pub pool: Option<String>,
+    /// Its erasure code.
+    pub geometry: Option<Geometry>,
+    /// Whether `geometry` may be `K+0`.
+    pub no_redundancy: bool,
+    /// Whether it is encrypted even if its source is not.
+    pub encrypt: bool,
+    /// Its compression.
+    pub compression: Option<Compression>,
+}
+
 impl VolumeSpec {
     /// A volume in the pool `default`, with the pool's erasure code, 4096-byte blocks and no hosts.
     #[must_use]
@@ -63,6 +83,19 @@ impl VolumeSpec {
             encrypt: false,
             compression: None,
         }
+    }
+
+    /// Changes the fields that `options` has.
+    pub fn apply(&mut self, options: &VolumeOptions) {
+        if let Some(pool) = options.pool.clone().filter(|pool| *pool != self.pool) {
+            (self.pool, self.geometry, self.no_redundancy) = (pool, None, false);
+        }
+        if options.geometry.is_some() {
+            (self.geometry, self.no_redundancy) = (options.geometry, options.no_redundancy);
+        }
+        self.size_bytes = options.size_bytes.unwrap_or(self.size_bytes);
+        self.encrypt |= options.encrypt;
+        self.compression = options.compression.or(self.compression);
     }
 
     /// Builds the argument of [`Command::CreateVolume`], with a random UUID, for callers that propose it themselves.
@@ -100,7 +133,7 @@ impl VolumeSpec {
 }
 
 /// Whether a volume serves I/O, and if not, why.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum VolumeState {
@@ -179,7 +212,7 @@ pub struct SizedVolume {
 }
 
 /// A volume that was moved.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct MovedVolume {
     /// The name of the node that serves it now.
@@ -213,7 +246,7 @@ pub struct RenamedVolume {
 }
 
 /// A volume that was deleted.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct DeletedVolume {
     /// Its name.

@@ -1,11 +1,16 @@
-//! What a caller without an identity, or a file, can choose: certificates, credentials and join tokens.
+//! What a caller without an identity, or a file, can choose: certificates, credentials, join tokens and the
+//! tokens of the management API.
 
 use std::sync::LazyLock;
 
 use weft_proto::id::{ClusterId, NodeId};
 use weft_security::testing::TestCluster;
-use weft_security::{Access, Claims, Credential, Identity, JoinToken};
+use weft_security::{Access, Claims, Credential, Identity, JoinToken, Key};
 use weft_state::security::Role;
+
+// The API's own source file. Its crate needs the metadata service, which the fuzzer's builds leave out.
+#[path = "../../api/src/authorization.rs"]
+mod authorization;
 
 /// A node, and the credential of an operator of its cluster.
 static CLUSTER: LazyLock<(Identity, Credential)> = LazyLock::new(|| {
@@ -35,6 +40,13 @@ pub fn run(data: &[u8]) {
     if let Ok(token) = String::from_utf8_lossy(data).parse::<JoinToken>() {
         assert_eq!(token.reveal().parse(), Ok(token));
     }
+    let presented = authorization::parse_authorization(&String::from_utf8_lossy(data));
+    if let Some(key) = presented.and_then(|(_, secret)| Key::from_token(&secret).ok()) {
+        assert_eq!(
+            Key::from_token(&key.to_token()).map(|again| again.public()),
+            Ok(key.public())
+        );
+    }
 }
 
 /// One valid input of each kind.
@@ -44,6 +56,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     vec![
         operator.chain()[0].to_vec(),
         operator.to_pem().into(),
+        format!("Bearer {}", operator.key().to_token()).into(),
+        b"Basic YTpi".into(),
         JoinToken::generate(operator.authority()).reveal().into(),
     ]
 }

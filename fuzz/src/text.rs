@@ -23,6 +23,8 @@ pub fn run(data: &[u8]) {
         parse::rate(&text).map(|mib| assert_eq!(parse::rate(&format!("{mib}MiB/s")), Ok(mib))),
         parse::duration(&text)
             .map(|time| assert_eq!(parse::duration(&format!("{}s", time.as_secs())), Ok(time))),
+        parse::volume_geometry(&text)
+            .map(|code| assert_eq!(parse::volume_geometry(&code.to_string()), Ok(code))),
         parse::nqn(&text).map(|nqn| assert_eq!(parse::nqn(&nqn.to_string()), Ok(nqn))),
         parse::name("name", &text, NAME_BYTES_MAX).map(|()| derive_nqns(&text)),
     ];

@@ -6,6 +6,7 @@ mod cluster;
 mod config;
 mod drive;
 mod healing;
+pub(crate) mod host;
 mod node;
 mod pool;
 mod recover;
@@ -13,6 +14,7 @@ mod salvage;
 pub(crate) mod secret;
 mod security;
 pub(crate) mod services;
+pub(crate) mod setup;
 mod values;
 mod volume;
 
@@ -99,6 +101,10 @@ pub(crate) enum Command {
     /// Serve volumes to this server's virtual machines, in the foreground. They keep their drives when agents restart or
     /// fail.
     Adapter(adapter::AdapterArgs),
+    /// Run the driver for Kubernetes (CSI) in the foreground.
+    Csi(host::CsiArgs),
+    /// Write this server's configuration, and start its agent as a service of systemd.
+    Setup(setup::SetupArgs),
     /// Check an agent's configuration file.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -126,6 +132,9 @@ pub(crate) enum Command {
         /// The name of that credential.
         #[arg(long, value_name = "NAME", default_value = weft_client::FIRST_ADMINISTRATOR, requires = "secure")]
         administrator: String,
+        /// Control addresses of further agents to add at once, separated by commas.
+        #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse_address)]
+        join: Vec<String>,
     },
     /// Add a running agent and the drives in its configuration to the cluster given by --cluster. An agent that is
     /// already in that cluster only learns these addresses.
@@ -142,6 +151,8 @@ pub(crate) enum Command {
     },
     /// Show the cluster's health, capacity, I/O and recovery progress.
     Status,
+    /// Show health, capacity, nodes and the busiest volumes, and keep that up to date. Ctrl-C ends it.
+    Top(setup::TopArgs),
     /// Check whether the data is safe, and say what to do if not. Exits with 0 for ok, 1 for a warning, and 2 for an
     /// error, which includes a cluster that cannot be reached.
     Health,
@@ -204,6 +215,26 @@ pub(crate) enum Command {
     /// Describe the Prometheus metrics.
     #[command(subcommand)]
     Metrics(MetricsCommand),
+    /// Print the OpenAPI document of the REST API.
+    Openapi,
+    /// Print the script that completes commands in a shell.
+    Completions {
+        /// The shell.
+        #[arg(ignore_case = true)]
+        shell: clap_complete::Shell,
+    },
+    /// Write a manual page for each command, for packages.
+    #[command(hide = true)]
+    ManPages {
+        /// A directory that exists.
+        directory: PathBuf,
+    },
+    /// Serve one volume as a FUSE file, for `csi` and `volume mount`.
+    #[command(hide = true)]
+    FuseExport {
+        /// An empty file to mount it on.
+        file: PathBuf,
+    },
     /// Run a cluster on this machine: kill nodes, move a volume and add a node under I/O, lose a node for good,
     /// rebuild, lose two more, and verify the data.
     Demo(DemoArgs),

@@ -4,6 +4,7 @@
 //! `docs/operating/configuration.md` shows a complete file.
 
 pub(crate) mod addresses;
+mod api;
 mod encryption;
 pub mod fabric;
 mod guests;
@@ -23,6 +24,7 @@ use weft_incarnation::bounds::Bounds;
 use weft_proto::band::DriveClass;
 use weft_volume::settings::Settings;
 
+pub use api::{ApiConfig, RepositoryConfig};
 pub use encryption::EncryptionConfig;
 pub use guests::{Account, GuestsConfig};
 pub use limits::LimitsConfig;
@@ -61,6 +63,13 @@ pub struct Config {
     /// What the metrics port requires of its clients.
     #[serde(default, skip_serializing_if = "is_default")]
     pub metrics_security: MetricsSecurity,
+    /// The REST API, the web console and Redfish. Off unless it is set.
+    #[serde(
+        default,
+        deserialize_with = "addresses::optional_listen_address",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub api_listen: Option<SocketAddr>,
     /// The directories under which a secure cluster accepts files as drives, other than those of `drives`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub drive_directories: Vec<PathBuf>,
@@ -85,6 +94,9 @@ pub struct Config {
     /// The cluster keys of encrypted volumes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub encryption: EncryptionConfig,
+    /// The certificate and the backup repositories of `api_listen`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub api: ApiConfig,
 }
 
 /// How an agent that is in no cluster gets into one. A member ignores it.
@@ -262,6 +274,9 @@ fn default_metrics() -> SocketAddr {
 /// The default port of `control_listen` and of `--cluster`.
 pub const DEFAULT_CONTROL_PORT: u16 = 7420;
 
+/// The port of `api_listen` that `weft setup` and the demo use.
+pub const DEFAULT_API_PORT: u16 = 8420;
+
 /// Maximum length of a node, pool or volume name in bytes. Every NQN built from such a name fits its limit.
 pub const NAME_BYTES_MAX: usize = weft_client::validate::NAME_BYTES_MAX;
 
@@ -280,6 +295,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "discovery_listen",
             "metrics_listen",
             "metrics_security",
+            "api_listen",
             "drive_directories",
             "drive",
             "engine",
@@ -288,6 +304,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "limits",
             "guests",
             "encryption",
+            "api",
         ],
     ),
     ("drive", &["path", "class"]),
@@ -316,6 +333,8 @@ const KEYS: &[(&str, &[&str])] = &[
     ("limits", LimitsConfig::KEYS),
     ("guests", GuestsConfig::KEYS),
     ("encryption", EncryptionConfig::KEYS),
+    ("api", ApiConfig::KEYS),
+    ("repository", RepositoryConfig::KEYS),
 ];
 
 impl Config {
@@ -383,6 +402,20 @@ impl Config {
             .unwrap_or_else(|| self.nvme_listen.to_string())
     }
 
+    /// Returns the listeners with a key of their own.
+    pub(crate) fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
+        let always = [
+            ("control_listen", self.control_listen),
+            ("nvme_listen", self.nvme_listen),
+            ("discovery_listen", self.discovery_listen),
+            ("metrics_listen", self.metrics_listen),
+        ];
+        always
+            .into_iter()
+            .chain(self.api_listen.map(|address| ("api_listen", address)))
+            .collect()
+    }
+
     fn check(&self) -> anyhow::Result<()> {
         check_name("name", &self.name)?;
         check_name("rack", &self.rack)?;
@@ -440,6 +473,7 @@ impl Config {
             self.fabric.polling_us
         );
         self.encryption.check(&self.data_dir)?;
+        self.api.check()?;
         fabric::check(self)
     }
 }
@@ -538,7 +572,7 @@ mod tests {
         for (table, known) in KEYS {
             let known: BTreeSet<&str> = known.iter().copied().collect();
             for whole in [&documented, &fields] {
-                let within = match whole.get(*table) {
+                let within = match whole.get(*table).or(whole["api"].get(*table)) {
                     None => whole,
                     Some(toml::Value::Array(list)) => list[0].as_table().unwrap(),
                     Some(value) => value.as_table().unwrap(),

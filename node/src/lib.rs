@@ -7,7 +7,7 @@
 //! - `demo`: a cluster with failures and data verification, on one machine;
 //! - `bench`: each stage of the data path against its baseline;
 //! - [`local_cluster`]: agents as processes, for the demo and for tests;
-//! - `signals`: termination signals; `affinity`: pinning threads to CPUs.
+//! - `signals`: termination signals; `systemd`: readiness and the watchdog; `affinity`: pinning threads to CPUs.
 //!
 //! Architecture invariant: nothing depends on this crate but tests.
 
@@ -24,6 +24,7 @@ pub mod local_cluster;
 pub mod metrics;
 mod recover;
 mod signals;
+mod systemd;
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
@@ -51,6 +52,7 @@ pub fn main() -> ExitCode {
     let default_filter = match cli.command {
         Command::Agent { .. } => AGENT_LOG,
         Command::Adapter(ref args) if args.command.is_none() => "info",
+        Command::Csi(_) => "info",
         // The demo's host would warn about every path that the demo cuts on purpose.
         Command::Demo(_) => "error",
         _ => "warn",

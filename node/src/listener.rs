@@ -1,10 +1,12 @@
-//! Bounds the connections to the control and metrics ports, so that they cannot use up the descriptors that hosts need.
+//! Bounds the connections to the control, metrics and management ports, so that they cannot use up the descriptors that hosts need.
 //!
 //! A connection is *idle* while it has no request in progress, and is closed after a while. At the limit, a new connection
 //! replaces an idle one, so that a flood of those keeps neither Raft members nor operators out.
 
+mod call;
 mod caller;
 mod grpc;
+pub(crate) mod http;
 #[cfg(test)]
 mod tests;
 
@@ -64,6 +66,14 @@ impl Limits {
         descriptor_share: 32,
         connections_max: 64,
         replies_are_requests: true,
+        ..Self::CONTROL
+    };
+
+    /// A browser opens up to six connections.
+    pub(crate) const API: Self = Self {
+        name: "api",
+        descriptor_share: 64,
+        connections_max: 256,
         ..Self::CONTROL
     };
 

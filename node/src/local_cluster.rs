@@ -20,7 +20,7 @@ use weft_metadata::service::voters_among;
 use weft_proto::band::DriveClass;
 use weft_security::Identity;
 
-use crate::config::{Config, DriveConfig, EncryptionConfig, EngineConfig, FabricConfig};
+use crate::config::{ApiConfig, Config, DriveConfig, EncryptionConfig, EngineConfig, FabricConfig};
 pub use adapter::Adapter;
 
 /// Where an agent listens: control, NVMe/TCP, discovery, metrics.
@@ -50,6 +50,7 @@ pub struct Agents {
     released: bool,
     is_secure: bool,
     encryption: EncryptionConfig,
+    api: Option<ApiConfig>,
 }
 
 /// What the agents are made of.
@@ -112,6 +113,7 @@ impl Agents {
             released: false,
             is_secure: false,
             encryption: EncryptionConfig::default(),
+            api: None,
         }
     }
 
@@ -166,6 +168,11 @@ impl Agents {
             limits: Default::default(),
             guests: Default::default(),
             encryption: self.encryption.clone(),
+            api_listen: self
+                .api
+                .as_ref()
+                .map(|_| SocketAddr::from((own, crate::config::DEFAULT_API_PORT))),
+            api: self.api.clone().unwrap_or_default(),
         };
         let config_path = folder.join("agent.toml");
         fs::write(
@@ -313,6 +320,11 @@ impl Agents {
     /// Sets where the agents that are added from now on get their cluster keys.
     pub fn set_key_file(&mut self, path: &Path) {
         self.encryption.key_file = Some(path.to_owned());
+    }
+
+    /// Gives the agents that are added from now on a management listener.
+    pub fn set_api(&mut self, api: ApiConfig) {
+        self.api = Some(api);
     }
 
     /// Sets the transport of the agents that are added from now on.

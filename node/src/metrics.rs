@@ -1,10 +1,10 @@
 //! All metrics of an agent: the tables of the crates in one list, and the endpoint that serves them.
 
+mod access;
 mod health;
 mod latency;
 mod recorder;
 mod sum;
-mod tls;
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::OnceLock;
@@ -31,7 +31,7 @@ weft_proto::metrics! {
         "Highest cluster level that this agent's release supports.";
     pub(crate) CONNECTIONS_CLOSED = "weft_agent_connections_closed_total", Counter, "connections",
         ["listener", "reason"],
-        "Connections to the control or metrics port that this agent closed, by reason: idle (no request for too \
+        "Connections to the control, metrics or management (api) port that this agent closed, by reason: idle (no request for too \
          long), evicted (to make room for a new one), refused (at the limit, with all others in use).";
     pub(crate) HOST_ERRORS = "weft_agent_host_errors_total", Counter, "commands", [],
         "Host commands to volumes that failed with an error that a retry on another path cannot avoid. \
@@ -71,6 +71,7 @@ fn render(recorder: &Recorder) -> String {
 #[must_use]
 pub fn list() -> Vec<Metric> {
     let tables = [
+        weft_api::METRICS,
         weft_block::metrics::METRICS,
         weft_initiator::METRICS,
         weft_metadata::metrics::METRICS,
@@ -130,14 +131,18 @@ pub(crate) fn serve(
     };
     let mut routes = Router::new().fallback(scrape);
     if security == MetricsSecurity::Credential {
-        routes = tls::require_credential(routes, identity.clone());
+        routes = access::require_credential(routes, identity.clone());
     }
     let routes = routes.route("/health", get("OK"));
     let listener = BoundedListener::new(listener, Limits::METRICS);
     if security == MetricsSecurity::None {
         tokio::spawn(axum::serve(listener, routes).into_future());
     } else {
-        tokio::spawn(tls::serve(listener, identity.clone(), routes));
+        tokio::spawn(crate::listener::http::serve(
+            listener,
+            access::Port(identity.clone()),
+            routes,
+        ));
     }
     Ok(())
 }

@@ -100,6 +100,8 @@ pub fn sign(
     let mut parameters = parameters(cluster, &format!("{role} {name}"));
     parameters.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(expires_at);
     parameters.is_ca = IsCa::ExplicitNoCa;
+    // Strict clients of the REST API, such as Python 3.13, refuse a certificate without it.
+    parameters.use_authority_key_identifier_extension = true;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let uri = format!("weft://{cluster}/{role}/{name}/{}/{issued_at}", trust.version);

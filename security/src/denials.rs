@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 weft_proto::metrics! {
     ACCESS_DENIED = "weft_access_denied_total", Counter, "", ["port", "reason"],
-        "Connections and calls that were refused, by port (control, fabric, nvme, metrics) and reason: \
+        "Connections and calls that were refused, by port (control, fabric, nvme, metrics, api) and reason: \
          no_certificate, unknown_authority, expired, revoked, not_known_yet, wrong_name, forbidden, wrong_secret, \
          handshake.";
 }
@@ -16,7 +16,7 @@ weft_proto::metrics! {
 const LOG_BURST: u32 = 10;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-const PORTS: [&str; 4] = ["control", "fabric", "nvme", "metrics"];
+const PORTS: [&str; 5] = ["control", "fabric", "nvme", "metrics", "api"];
 
 /// Why a peer is refused. The message goes to the peer and the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rcgen::KeyPair;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -11,6 +13,8 @@ use weft_state::security::PublicKey;
 
 use crate::Error;
 use crate::files::pem_block;
+
+const TOKEN_PREFIX: &str = "weft_key_";
 
 /// A private key. Cheap to clone.
 #[derive(Clone)]
@@ -54,6 +58,27 @@ impl Key {
     #[must_use]
     pub fn to_pem(&self) -> String {
         pem_block("PRIVATE KEY", self.0.serialized_der())
+    }
+
+    /// Returns the key as one word, which the management API takes as a bearer token.
+    #[must_use]
+    pub fn to_token(&self) -> String {
+        format!(
+            "{TOKEN_PREFIX}{}",
+            URL_SAFE_NO_PAD.encode(self.0.serialized_der())
+        )
+    }
+
+    /// Reads the result of [`Self::to_token`].
+    ///
+    /// # Errors
+    /// It is something else, or damaged.
+    pub fn from_token(text: &str) -> Result<Self, Error> {
+        let der = text
+            .trim()
+            .strip_prefix(TOKEN_PREFIX)
+            .and_then(|rest| URL_SAFE_NO_PAD.decode(rest).ok());
+        Self::from_der(&der.ok_or_else(|| Error("it is not the output of `weft credential token`".into()))?)
     }
 
     /// Returns the public key.

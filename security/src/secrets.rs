@@ -147,13 +147,19 @@ impl BootstrapSecret {
     /// # Errors
     /// The file cannot be read, or the secret is short.
     pub fn load(path: &Path) -> Result<Self, Error> {
-        let bytes = files::read(path)?;
+        Self::from_bytes(&files::read(path)?, &format!("in {}", path.display()))
+    }
+
+    /// Takes a secret without the white space around it. `origin` says in an error where it comes from.
+    ///
+    /// # Errors
+    /// The secret is short.
+    pub fn from_bytes(bytes: &[u8], origin: &str) -> Result<Self, Error> {
         let secret = bytes.trim_ascii();
         if secret.len() < SECRET_BYTES_MIN {
             return Err(Error(format!(
-                "the bootstrap secret in {} has {} bytes, expected at least {SECRET_BYTES_MIN}; make one with \
+                "the bootstrap secret {origin} has {} bytes, expected at least {SECRET_BYTES_MIN}; make one with \
                  `head -c 24 /dev/urandom | base64`",
-                path.display(),
                 secret.len()
             )));
         }

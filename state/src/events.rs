@@ -17,6 +17,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
 
@@ -42,7 +43,7 @@ pub const MESSAGE_BYTES_MAX: usize = 512;
 pub const ACTOR_BYTES_MAX: usize = 64;
 
 /// One entry of the history. Its texts have no control characters.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Event {
     /// Counts the cluster's events, from 1. It gives their order, which the time does not if a clock is wrong.
     pub sequence: u64,

@@ -15,6 +15,7 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, NodeId, PoolId, VolumeId};
 
@@ -30,7 +31,7 @@ use volumes::Volumes;
 pub(crate) use volumes::owner_report;
 
 /// The verdict on a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum HealthStatus {
     /// Nothing needs attention.

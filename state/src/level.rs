@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{IncarnationId, NodeId};
 
@@ -14,7 +15,9 @@ use crate::command::DriveCommand;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
 /// A set of commands, formats and rules that all agents of a cluster understand. Absent from stored data, it is 0.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(transparent)]
 pub struct Level(pub u32);
 

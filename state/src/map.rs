@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{Geometry, WINDOW_ROWS_DEFAULT};
 use weft_proto::compression::Compression;
@@ -309,7 +310,7 @@ pub enum DriveCondition {
 }
 
 /// Who made a decision. The leader never undoes an operator's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Origin {
     /// The leader, by the cluster's [`Policy`].

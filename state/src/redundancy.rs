@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::DriveId;
@@ -10,7 +11,7 @@ use crate::ClusterMap;
 use crate::map::{Domain, DriveState, Origin, Pool};
 
 /// The health of a band or a volume, from best to worst.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum VolumeHealth {
     /// No column is missing.

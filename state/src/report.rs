@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
 
@@ -174,7 +175,7 @@ pub struct VolumeReport {
 }
 
 /// Host I/O, measured at the volumes' owners.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct IoRates {
     /// Read commands.

@@ -1,5 +1,6 @@
 //! The scrub state of a volume. The leader or an operator starts a pass, and the owner records its progress.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{BandId, Epoch, VolumeId};
 
@@ -7,7 +8,7 @@ use crate::map::Origin;
 use crate::{ClusterState, Refusal, Reply};
 
 /// The scrub passes of one volume.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ScrubState {
     /// Passes started so far, which is the number of the latest.
@@ -23,7 +24,7 @@ pub struct ScrubState {
 }
 
 /// One pass over all bands of a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ScrubPass {
     /// Counts the volume's passes, from 1.
     pub number: u64,
@@ -32,16 +33,18 @@ pub struct ScrubPass {
     /// Who started it.
     pub by: Origin,
     /// It covers the bands below this one. Later ones did not exist at its start.
+    #[schemars(with = "u64")]
     pub end: BandId,
     /// How far it is, and what it has found.
     pub progress: ScrubProgress,
 }
 
 /// The totals of a pass.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ScrubProgress {
     /// All bands up to this one have been verified.
+    #[schemars(with = "Option<u64>")]
     pub cursor: Option<BandId>,
     /// Drive space of the bands that have been verified.
     pub verified_bytes: u64,

@@ -12,6 +12,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::MapVersion;
 use weft_proto::nqn::{Nqn, escape};
@@ -26,7 +27,7 @@ pub const HOLDERS_MAX: usize = 1000;
 pub const DH_GROUP_DEFAULT: u8 = 1;
 
 /// A secret in its interchange format. It is compared in constant time, and never printed.
-#[derive(Clone, Eq, Serialize, Deserialize)]
+#[derive(Clone, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
 pub struct Secret(String);
 
@@ -59,7 +60,7 @@ impl fmt::Debug for Secret {
 }
 
 /// What a secret is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
     /// The DH-HMAC-CHAP secret that proves the host.

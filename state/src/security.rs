@@ -12,6 +12,7 @@ pub(crate) mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{ClusterId, NodeId, PoolId};
 
@@ -33,7 +34,7 @@ pub const CREDENTIAL_LIFETIME_SECONDS: u64 = 365 * DAY;
 const DAY: u64 = 86_400;
 
 /// How far a cluster is on its way from open to secure. It advances when every node has confirmed it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
     /// Nobody has a certificate.

@@ -15,9 +15,7 @@
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener, UnixStream};
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -111,7 +109,8 @@ pub(super) async fn give(adapter: &Adapter, stream: tokio::net::UnixStream, vers
     let given = try_to_give(adapter, &attachments, stream, version).await;
     if let Ok(successor) = given {
         tracing::info!(successor, "guests passed on; adapter exiting");
-        tell_service_manager(successor);
+        // The service would otherwise end with this process.
+        crate::systemd::notify(&format!("MAINPID={successor}"));
         // No destructor may run: the sockets are the successor's.
         std::process::exit(0);
     }
@@ -298,23 +297,6 @@ fn receive_files(stream: &UnixStream, count: usize) -> anyhow::Result<Files> {
         files.0.len()
     );
     Ok(files)
-}
-
-/// Makes the successor the main process of a systemd service, which would otherwise end with this one.
-fn tell_service_manager(successor: i32) {
-    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
-        return;
-    };
-    let address = match path.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name),
-        None => SocketAddr::from_pathname(&path),
-    };
-    let sent = address.and_then(|address| {
-        UnixDatagram::unbound()?.send_to_addr(format!("MAINPID={successor}").as_bytes(), &address)
-    });
-    if let Err(error) = sent {
-        tracing::error!(%error, "cannot tell the service manager of the successor; it may stop it");
-    }
 }
 
 #[cfg(test)]

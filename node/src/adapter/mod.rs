@@ -145,6 +145,8 @@ async fn run(args: AdapterArgs) -> anyhow::Result<()> {
         tokio::task::spawn_local(metrics::serve(address, Rc::clone(&adapter)));
     }
     tracing::info!(name = adapter.identity.name, control = %control_path.display(), "adapter ready");
+    crate::systemd::notify("READY=1");
+    tokio::spawn(crate::systemd::feed_watchdog(|| async { true }));
     tokio::select! {
         failed = adapter.serve_control() => failed?,
         () = adapter.save_changes() => {}

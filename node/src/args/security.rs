@@ -78,6 +78,9 @@ pub(crate) enum CredentialCommand {
     },
     /// Renew the credential in use now. Every command does that once half its lifetime has passed.
     Renew,
+    /// Print the credential in use as a token for the REST API, the console and Redfish. It is as secret as the
+    /// credential's file, and valid until that expires or is revoked.
+    Token,
     /// Get an administrator's credential when all are lost or expired. Run it on the leader's server, as root or as the
     /// agent's user.
     Rescue {

@@ -62,17 +62,7 @@ pub(super) fn parse_geometry(text: &str) -> Result<Geometry, String> {
     }
 }
 
-/// Parses `K+M`, including `K+0`. The operation checks that the user has accepted its risk.
-pub(super) fn parse_volume_geometry(text: &str) -> Result<Geometry, String> {
-    let usage = || {
-        format!(
-            "`{text}` is not an erasure code: use K+M with 1 to 16 data and 1 to 4 parity shards, such as 4+2"
-        )
-    };
-    let (k, m) = text.split_once('+').ok_or_else(usage)?;
-    let (k, m) = (k.parse().map_err(|_| usage())?, m.parse().map_err(|_| usage())?);
-    Geometry::with_optional_parity(k, m).ok_or_else(usage)
-}
+pub(super) use weft_client::parse::volume_geometry as parse_volume_geometry;
 
 /// Parses a duration, or `off` as zero.
 pub(super) fn parse_period(text: &str) -> Result<Duration, String> {

@@ -68,6 +68,11 @@ pub(crate) enum VolumeCommand {
     Attach(AttachArgs),
     /// Detach a volume from a host or a virtual machine, and close its connections.
     Detach(AttachmentArgs),
+    /// Attach a volume to this machine, connect it, and mount its file system. Needs root.
+    Mount(super::host::MountArgs),
+    /// Undo `weft volume mount`.
+    #[command(visible_alias = "umount")]
+    Unmount(super::host::UnmountArgs),
     /// Transfer ownership of a volume to another node, and pin it there until `weft volume set --unpin`. No data is
     /// copied.
     Move {

@@ -4,7 +4,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
-use weft_client::{CredentialStore, InitSpec, Membership};
+use weft_client::{Client, CredentialStore, InitSpec, Membership};
 use weft_security::{JoinToken, files};
 
 use super::exit::Exit;
@@ -17,15 +17,19 @@ struct Created {
     /// The file with the administrator's credential.
     #[serde(skip_serializing_if = "Option::is_none")]
     credential: Option<PathBuf>,
+    /// The agents of `--join`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    joined: Vec<Membership>,
 }
 
 impl Session {
-    /// With an `administrator` the cluster is secure.
+    /// With an `administrator` the cluster is secure. `others` are the agents that then join it.
     pub(super) async fn init(
         &self,
         agent: &str,
         spec: InitSpec<'_>,
         administrator: Option<&str>,
+        others: &[String],
     ) -> Result<()> {
         let InitSpec {
             name, voters, force, ..
@@ -43,11 +47,25 @@ impl Session {
             ),
             None => (self.client.init(agent, name, voters, force).await?, None),
         };
+        let (mut client, mut joined) = (self.client.at([agent])?, Vec::new());
+        if credential.is_some() {
+            client = client.with_identity(CredentialStore::open(credential.as_deref())?.identity());
+        }
+        for other in others {
+            let failed = |error: weft_client::Error| {
+                let message = format!(
+                    "the cluster exists, but {other} has not joined it ({error}); repeat this command with --if-not-exists"
+                );
+                Failure::Error(error.kind().into(), message)
+            };
+            joined.push(join_at_own_address(&client, other, force).await.map_err(failed)?);
+        }
         let is_new_and_open = administrator.is_none() && !membership.already_member;
         self.output.one(
             &Created {
                 membership,
                 credential,
+                joined,
             },
             |created| {
                 let (cluster, node) = (&created.membership.cluster, created.membership.node);
@@ -55,7 +73,12 @@ impl Session {
                     true => format!("cluster {cluster} exists; this agent is its node {node}\n"),
                     false => format!("cluster {cluster} created; its first node is {node}\n"),
                 };
-                text + &super::credential::stored_text(created.credential.as_deref())
+                let joined = others
+                    .iter()
+                    .zip(&created.joined)
+                    .map(|(other, joined)| format!("{other} is its node {}\n", joined.node));
+                text + &joined.collect::<String>()
+                    + &super::credential::stored_text(created.credential.as_deref())
             },
         );
         if is_new_and_open {
@@ -86,6 +109,15 @@ impl Session {
         });
         Ok(())
     }
+}
+
+/// Has `other` join the client's cluster. It is told the nodes' own addresses, since the client's may be a loopback one.
+async fn join_at_own_address(client: &Client, other: &str, force: bool) -> weft_client::Result<Membership> {
+    let nodes = client.map().await?.nodes;
+    client
+        .at(nodes.values().map(|node| &node.control_address))?
+        .join(other, force)
+        .await
 }
 
 fn read_token(path: &Path) -> Result<JoinToken> {

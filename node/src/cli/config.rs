@@ -40,6 +40,11 @@ fn checked_text(checked: &Checked) -> String {
         vec!["discovery".into(), config.discovery_listen.to_string()],
         vec!["metrics".into(), config.metrics_listen.to_string()],
     ];
+    rows.extend(
+        config
+            .api_listen
+            .map(|address| vec!["api".into(), address.to_string()]),
+    );
     for drive in &config.drives {
         rows.push(vec![
             "drive".into(),

@@ -104,6 +104,12 @@ impl Session {
                         )
                     });
             }
+            CredentialCommand::Token => {
+                let (name, token) = self.credentials.token(&self.client).await?;
+                // Nothing else, so that it can go to a file.
+                self.output
+                    .one(&json!({ "name": name, "token": token }), |_| format!("{token}\n"));
+            }
             CredentialCommand::Rescue { config, name } => {
                 let failed = |exit, error: anyhow::Error| Failure::Error(exit, format!("{error:#}"));
                 let config = Config::load(&config).map_err(|error| failed(Exit::Failed, error))?;

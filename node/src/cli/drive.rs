@@ -93,23 +93,7 @@ fn spec(args: DriveAddArgs) -> Result<DriveSpec> {
     let source = match (args.agent, args.path, args.nvme_tcp, args.subnqn, args.nsid) {
         (Some(agent), Some(path), ..) => DriveSource::Local { agent, path },
         (agent, None, Some(address), Some(subnqn), Some(nsid)) => {
-            let domain = args.box_name;
-            match address.parse() {
-                Ok(address) => DriveSource::External {
-                    agent,
-                    address,
-                    subnqn,
-                    nsid,
-                    domain,
-                },
-                Err(_) => DriveSource::ExternalByName {
-                    agent,
-                    address,
-                    subnqn,
-                    nsid,
-                    domain,
-                },
-            }
+            DriveSource::external(agent, address, subnqn, nsid, args.box_name)
         }
         _ => unreachable!("clap requires --path and --agent, or all of --nvme-tcp, --subnqn and --nsid"),
     };

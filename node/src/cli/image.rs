@@ -12,28 +12,12 @@ use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
 use weft_client::CHUNK_BYTES;
 use weft_proto::units::BLOCK_BYTES;
+use weft_transfer::is_zero;
 
 static ZEROES: [u8; CHUNK_BYTES as usize] = [0; CHUNK_BYTES as usize];
 
-/// The first bytes of the formats that are mistaken for raw images.
-const CONTAINERS: [(&[u8], &str); 3] = [(b"QFI\xfb", "qcow2"), (b"KDMV", "VMDK"), (b"vhdxfile", "VHDX")];
-
 pub(super) fn is_standard_stream(path: &Path) -> bool {
     path == Path::new("-")
-}
-
-pub(super) fn is_zero(bytes: &[u8]) -> bool {
-    bytes
-        .chunks(ZEROES.len())
-        .all(|part| *part == ZEROES[..part.len()])
-}
-
-/// Returns the name of the container format that an image with these first bytes has, if any.
-pub(super) fn container_format(head: &[u8]) -> Option<&'static str> {
-    CONTAINERS
-        .iter()
-        .find(|(magic, _)| head.starts_with(magic))
-        .map(|(_, name)| *name)
 }
 
 fn hex(hash: Sha256) -> String {

@@ -9,6 +9,7 @@ mod backup;
 mod cluster;
 mod config;
 mod credential;
+mod csi;
 mod drain;
 mod drive;
 mod events;
@@ -16,6 +17,8 @@ pub(crate) mod exit;
 mod health;
 mod image;
 mod key;
+mod manuals;
+mod mount;
 mod node;
 pub(crate) mod output;
 mod pool;
@@ -28,8 +31,10 @@ mod scrub;
 mod secret;
 mod security;
 mod settings;
+mod setup;
 mod snapshot;
 mod status;
+mod top;
 mod transfer;
 mod trash;
 mod upgrade;
@@ -90,6 +95,12 @@ impl From<weft_client::Error> for Failure {
     }
 }
 
+impl From<anyhow::Error> for Failure {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Error(Exit::Failed, weft_proto::nqn::escape(&format!("{error:#}")))
+    }
+}
+
 impl From<weft_security::Error> for Failure {
     fn from(error: weft_security::Error) -> Self {
         weft_client::Error::from(error).into()
@@ -100,6 +111,7 @@ impl From<weft_security::Error> for Failure {
 struct Session {
     client: Client,
     credentials: CredentialStore,
+    bootstrap_secret_file: Option<std::path::PathBuf>,
     output: Output,
 }
 
@@ -113,6 +125,7 @@ impl Session {
         Ok(Self {
             client,
             credentials,
+            bootstrap_secret_file: cli.bootstrap_secret_file.clone(),
             output,
         })
     }
@@ -127,6 +140,7 @@ impl Session {
                 if_not_exists,
                 secure,
                 administrator,
+                join,
             } => {
                 let spec = InitSpec {
                     name: &name,
@@ -134,7 +148,8 @@ impl Session {
                     force,
                     if_not_exists,
                 };
-                self.init(&agent, spec, secure.then_some(&administrator)).await
+                self.init(&agent, spec, secure.then_some(&administrator), &join)
+                    .await
             }
             Command::Join {
                 agent,
@@ -149,6 +164,19 @@ impl Session {
                     .await
             }
             Command::Config(command) => self.config(command),
+            Command::Csi(args) => self.csi(args).await,
+            Command::FuseExport { file } => Ok(weft_host::export::run(&file).await?),
+            Command::Setup(args) => self.setup(args),
+            Command::Openapi => {
+                output::print_all(&format!("{:#}\n", weft_api::openapi_document()));
+                Ok(())
+            }
+            Command::Completions { shell } => {
+                manuals::print_completions(shell);
+                Ok(())
+            }
+            Command::ManPages { directory } => Ok(manuals::write_pages(&directory)?),
+            Command::Top(args) => self.top(args).await,
             Command::Status => self.status().await,
             Command::Health => self.health().await,
             Command::Events(args) => self.events(args).await,

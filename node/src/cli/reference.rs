@@ -48,6 +48,46 @@ fn the_command_reference_has_visible_commands_only_and_no_commit() {
     assert_eq!(page.matches("| `--json` |").count(), 1);
 }
 
+#[test]
+fn the_rest_api_has_every_command_but_those_about_this_machine() {
+    fn leaves(command: &Command, name: &str) -> Vec<String> {
+        let below = subcommands(command)
+            .flat_map(|sub| leaves(sub, format!("{name} {}", sub.get_name()).trim_start()));
+        Some(Vec::from_iter(below))
+            .filter(|below| !below.is_empty())
+            .unwrap_or_else(|| vec![name.to_owned()])
+    }
+    let document = weft_api::openapi_document();
+    let operations = document["paths"]
+        .as_object()
+        .unwrap()
+        .values()
+        .flat_map(|path| path.as_object().unwrap().values());
+    let covered: Vec<&str> = operations
+        .flat_map(|operation| operation["x-weft-commands"].as_array().unwrap())
+        .map(|name| name.as_str().unwrap())
+        .collect();
+    let all = leaves(&Cli::command(), "");
+    assert_eq!(
+        Vec::from_iter(covered.iter().filter(|name| !all.iter().any(|own| own == *name))),
+        [&""; 0]
+    );
+    let manual = include_str!("../../../docs/operating/api.md");
+    let (_, exceptions) = manual.split_once("## What only the command line does").unwrap();
+    let is_excepted = |name: &str| {
+        [name, name.split(' ').next().unwrap()]
+            .iter()
+            .any(|name| exceptions.contains(&format!("`weft {name}`")))
+    };
+    assert_eq!(
+        Vec::from_iter(
+            all.iter()
+                .filter(|name| !covered.contains(&name.as_str()) && !is_excepted(name))
+        ),
+        Vec::<&String>::new()
+    );
+}
+
 fn check(name: &str, generated: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../docs/operating")

@@ -1,7 +1,9 @@
 //! `weft snapshot`, and the clones under `weft volume`.
 
 use serde_json::json;
-use weft_client::{ByteRange, Reference, ScheduleInfo, SnapshotInfo, VolumeSpec, format_bytes, format_count};
+use weft_client::{
+    ByteRange, Reference, ScheduleInfo, SnapshotInfo, VolumeOptions, format_bytes, format_count,
+};
 use weft_state::services::format_interval;
 
 use super::exit::Exit;
@@ -26,17 +28,12 @@ impl SnapshotName {
 }
 
 impl NewVolumeArgs {
-    /// Changes what was given on the command line.
-    pub(super) fn apply(self, spec: &mut VolumeSpec) {
-        if let Some(pool) = self.pool.filter(|pool| *pool != spec.pool) {
-            (spec.pool, spec.geometry, spec.no_redundancy) = (pool, None, false);
-        }
-        if self.ec.is_some() {
-            (spec.geometry, spec.no_redundancy) = (self.ec, self.no_redundancy);
-        }
-        spec.size_bytes = self.size.unwrap_or(spec.size_bytes);
-        spec.encrypt |= self.encrypt;
-        spec.compression = self.compression.or(spec.compression);
+    pub(super) fn options(self) -> VolumeOptions {
+        let mut options = VolumeOptions::default();
+        (options.size_bytes, options.pool, options.encrypt) = (self.size, self.pool, self.encrypt);
+        (options.geometry, options.no_redundancy) = (self.ec, self.no_redundancy);
+        options.compression = self.compression;
+        options
     }
 }
 
@@ -141,7 +138,7 @@ impl Session {
             return Err(Failure::Error(Exit::Usage, message));
         };
         let mut spec = client.clone_spec(volume, snapshot, &name).await?;
-        new.apply(&mut spec);
+        spec.apply(&new.options());
         self.output
             .one(&client.clone_volume(volume, snapshot, &spec).await?, |cloned| {
                 format!(

@@ -39,7 +39,7 @@ impl Session {
     }
 }
 
-fn status_text(status: &ClusterStatus) -> String {
+pub(super) fn status_text(status: &ClusterStatus) -> String {
     let mut text = summary_text(&status.health);
     text += &format!(
         "cluster  {} ({})\n",

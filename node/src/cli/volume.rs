@@ -61,6 +61,8 @@ impl Session {
             VolumeCommand::Export(args) => self.export(args).await?,
             VolumeCommand::Show { name } => output.one(&client.volume(&name).await?, details_text),
             VolumeCommand::Attach(args) => self.attach(args).await?,
+            VolumeCommand::Mount(args) => self.mount(args).await?,
+            VolumeCommand::Unmount(args) => self.unmount(args).await?,
             VolumeCommand::Detach(args) => self.detach(args).await?,
             VolumeCommand::Move { name, to } => output.one(&client.move_volume(&name, &to).await?, |moved| match moved.pinned {
                 true => format!("volume {name} is owned by {to}, and pinned there until `weft volume set {name} --unpin`\n"),

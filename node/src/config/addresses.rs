@@ -38,6 +38,13 @@ pub(super) fn listen_address<'de, D: Deserializer<'de>>(deserializer: D) -> Resu
     Ok(found.map_err(|error| D::Error::custom(format!("{error:#}")))?[0])
 }
 
+/// Deserializes the address of a listener that may be off.
+pub(super) fn optional_listen_address<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<SocketAddr>, D::Error> {
+    listen_address(deserializer).map(Some)
+}
+
 /// Checks the advertised addresses, and gives them their final form. `written` is the file's content.
 pub(super) fn complete(
     config: &mut Config,

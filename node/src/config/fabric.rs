@@ -89,12 +89,7 @@ pub(super) fn check(config: &Config) -> anyhow::Result<()> {
         advertise.len(),
         listen.len()
     );
-    let mut taken = vec![
-        ("control_listen", config.control_listen),
-        ("nvme_listen", config.nvme_listen),
-        ("discovery_listen", config.discovery_listen),
-        ("metrics_listen", config.metrics_listen),
-    ];
+    let mut taken = config.listeners();
     for address in listen {
         ensure!(address.port() != 0, "fabric.listen has {address}; choose a port");
         for (key, other) in &taken {

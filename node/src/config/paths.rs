@@ -59,8 +59,20 @@ impl Bases {
             &mut join.bootstrap_secret_file,
             &mut join.token_file,
             &mut config.encryption.key_file,
+            &mut config.api.certificate_file,
+            &mut config.api.key_file,
         ];
-        for path in files.into_iter().flatten() {
+        for repository in &mut config.api.repositories {
+            if !repository.location.contains("://") {
+                repository.location = self.expand(repository.location.as_ref())?.display().to_string();
+            }
+        }
+        let repository_keys = config
+            .api
+            .repositories
+            .iter_mut()
+            .map(|repository| &mut repository.key_file);
+        for path in files.into_iter().chain(repository_keys).flatten() {
             *path = self.expand(path)?;
         }
         for (key, directories) in [

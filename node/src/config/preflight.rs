@@ -30,12 +30,7 @@ pub(crate) struct Checked {
 /// As [`Config::load`], or two listeners have the same address.
 pub(crate) fn check(file: &Path) -> anyhow::Result<Checked> {
     let (config, mut warnings) = Config::load_with_warnings(file)?;
-    let listeners = [
-        ("control_listen", config.control_listen),
-        ("nvme_listen", config.nvme_listen),
-        ("discovery_listen", config.discovery_listen),
-        ("metrics_listen", config.metrics_listen),
-    ];
+    let listeners = config.listeners();
     for (index, (key, address)) in listeners.iter().enumerate() {
         for (earlier, taken) in &listeners[..index] {
             ensure!(
@@ -78,6 +73,9 @@ pub(crate) fn check(file: &Path) -> anyhow::Result<Checked> {
             "drive_directories: {} is not a directory",
             directory.display()
         ));
+    }
+    if let Err(error) = config.api.load_certificate() {
+        warnings.push(format!("{error:#}"));
     }
     if let Err(error) = config.guests.ids() {
         warnings.push(format!("{error:#}"));

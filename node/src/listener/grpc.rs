@@ -1,18 +1,13 @@
 //! Serves gRPC on a [`BoundedListener`]. A call is in progress until its reply has ended, so streams stay open.
 
 use std::convert::Infallible;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
-use http_body::{Frame, SizeHint};
 use tokio::net::TcpListener;
-use tokio::time::Instant;
 use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -20,8 +15,9 @@ use tonic::transport::server::TcpConnectInfo;
 use weft_metadata::access::refuse;
 use weft_security::{Access, Identity};
 
+use super::call::{Call, hold};
 use super::caller::{Negotiated, authorise, close_revoked};
-use super::{BoundedListener, Limits, SharedUsage, Table, lock};
+use super::{BoundedListener, Limits, Table, lock};
 
 /// Silence after which the server sends an HTTP/2 ping, and the time for its reply. It ends the streams of a peer that
 /// has vanished.
@@ -81,51 +77,5 @@ async fn handle(table: Table, identity: Identity, mut request: Request, next: Ne
     };
     let call = (!matches!(access, Access::Stranger(..))).then(|| Call::start(usage));
     request.extensions_mut().insert(access);
-    next.run(request)
-        .await
-        .map(|body| Body::new(Reply { body, _call: call }))
-}
-
-/// Keeps a connection from being idle until it is dropped.
-struct Call(SharedUsage);
-
-impl Call {
-    fn start(usage: SharedUsage) -> Self {
-        lock(&usage).requests += 1;
-        Self(usage)
-    }
-}
-
-impl Drop for Call {
-    fn drop(&mut self) {
-        let mut usage = lock(&self.0);
-        usage.requests -= 1;
-        usage.used_at = Some(Instant::now());
-    }
-}
-
-/// The body of a reply, which keeps its call in progress.
-struct Reply {
-    body: Body,
-    _call: Option<Call>,
-}
-
-impl http_body::Body for Reply {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    hold(call, next.run(request).await)
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod adapter;
+mod api;
 mod backup;
 mod bad_days;
 mod bad_input;
@@ -11,6 +12,7 @@ mod common;
 mod compression;
 mod confinement;
 mod control_plane;
+mod csi;
 mod drive_faults;
 mod drive_transport;
 mod encryption;
@@ -24,6 +26,7 @@ mod healing;
 mod health;
 mod host_secrets;
 mod host_tls;
+mod http;
 mod identify;
 mod interrupted;
 mod listeners;
@@ -33,10 +36,12 @@ mod operations;
 mod ordinary_input;
 mod qos;
 mod recovery;
+mod redfish;
 mod replaced;
 mod resize;
 mod salvage;
 mod security;
+mod service;
 mod shared_volumes;
 mod sigterm;
 mod snapshots;

@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{Refusal, invalid};
@@ -9,7 +10,7 @@ use crate::{Refusal, invalid};
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 
 /// When and how fast a cluster heals.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Policy {
     /// A drive that has been absent for this long is marked out. Large servers take five minutes and more to restart.

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Most names in [`Check::subjects`].
@@ -11,7 +12,7 @@ pub const SUBJECTS_MAX: usize = 100;
 const NAMED_MAX: usize = 5;
 
 /// How much a check matters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Worth knowing. The cluster is still ok.
@@ -35,7 +36,7 @@ impl Severity {
 }
 
 /// One finding, about one or more volumes, drives, nodes or pools.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Check {
     /// A [`Code::label`], or a code of a later release.
     pub code: String,

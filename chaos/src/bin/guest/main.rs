@@ -16,6 +16,7 @@
 //! - `tls`: the Linux kernel as a host with a right, a wrong and no pre-shared key.
 //! - `adapter`, `migration`: guests of `weft adapter` under fio with verify, through faults, an upgrade and a live migration.
 //! - `ocfs2`: two guests share a file system, and fence each other with reservations.
+//! - `csi`: the node service of the CSI driver connects a volume with the kernel's NVMe/TCP host.
 //! - `smart`: an agent in a guest reports the SMART data of an NVMe drive.
 //!
 //! `guest PATH-OF-WEFT NAME…` runs those that are named.
@@ -24,6 +25,7 @@ mod adapter;
 mod authentication;
 mod beside;
 mod boot;
+mod csi;
 mod follow;
 mod ocfs2;
 mod smart;
@@ -52,7 +54,7 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// What takes longest comes first, so that nothing long is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 14] = [
+const TESTS: [(&str, &str, Test); 15] = [
     (
         "multipath",
         "the Linux kernel with several paths, owners stopped and resumed",
@@ -71,6 +73,7 @@ const TESTS: [(&str, &str, Test); 14] = [
     ),
     ("migration", "a guest that migrates under load", adapter::migrates),
     ("ocfs2", "two guests on one volume", ocfs2::test),
+    ("csi", "the CSI driver with the kernel's multipath", csi::test),
     ("drives", "volumes as drives of a guest", volumes_are_drives),
     ("nvmet", "nvmet as a third-party drive", nvmet_is_a_drive),
     (

@@ -9,6 +9,7 @@ mod identity;
 mod incarnation;
 mod inspector;
 mod key_store;
+mod management;
 mod membership;
 mod recovery;
 pub(crate) mod rescue;
@@ -43,6 +44,7 @@ use super::data::{DataPlane, DataThreadState, persisted_guests};
 use super::drives::erasing::Erasures;
 use crate::config::Config;
 use crate::signals::{SIGTERM, Signals};
+use crate::systemd;
 use admin::{AdminError, AdminRequest, AdminService};
 use identity::{DataDir, NodeIdentity};
 use incarnation::IncarnationStart;
@@ -172,6 +174,7 @@ impl ControlPlane {
         let discovery_listener = listen("discovery_listen", config.discovery_listen)?;
         let security = Identity::default();
         crate::metrics::serve(config.metrics_listen, config.metrics_security, &security)?;
+        management::serve(&config, &security)?;
         let inspector = Inspector::new(data.clone(), data_dir.join(persisted_guests::FILE));
         let (admin, requests) = AdminService::new(inspector.clone());
         let (ended, has_ended) = mpsc::channel(1);
@@ -210,6 +213,12 @@ impl ControlPlane {
                 );
             }
         }
+        let data = control_plane.data.clone();
+        // The watchdog is fed only while both the control runtime and the data thread run.
+        tokio::spawn(systemd::feed_watchdog(move || {
+            let data = data.clone();
+            async move { data.call(async |_| ()).await.is_ok() }
+        }));
         control_plane
             .event_loop(requests, has_ended, exit_with_stdin)
             .await
@@ -224,6 +233,8 @@ impl ControlPlane {
         exit_with_stdin: bool,
     ) -> anyhow::Result<ExitReason> {
         let mut signals = Signals::listen()?;
+        // Without waiting for a cluster: its other nodes may be started only after this one.
+        systemd::notify("READY=1");
         let stdin = async {
             if exit_with_stdin {
                 let mut sink = Vec::new();
@@ -276,6 +287,7 @@ impl ControlPlane {
         tracing::info!(
             "SIGTERM received; handing volumes and Raft leadership over (a second signal exits at once)"
         );
+        systemd::notify("STOPPING=1");
         self.inspector.set_stopping();
         Ok(shutdown_by(tokio::select! {
             () = handover::hand_over(membership) => SIGTERM,

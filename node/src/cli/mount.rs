@@ -1,0 +1,143 @@
+//! `weft volume mount` and `weft volume unmount`.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+use weft_client::{ErrorKind, HostAttachment, parse};
+use weft_host::{Host, Target, filesystem, mounts};
+use weft_proto::nqn::Nqn;
+use weft_state::secrets::{Holder, Kind, SecretSet};
+
+use super::{Result, Session};
+use crate::args::host::{ConnectionArgs, MountArgs, UnmountArgs};
+
+impl ConnectionArgs {
+    pub(super) fn host(&self) -> anyhow::Result<Host> {
+        // The running program, even if its file has been replaced.
+        let exporter = ["/proc/self/exe", "fuse-export"].map(Into::into);
+        Host::new(&self.state_dir, self.attach, exporter.into()).context("--state-dir")
+    }
+
+    /// Also waits for other commands on this machine, until the file is dropped.
+    fn locked_host(&self) -> anyhow::Result<(Host, std::fs::File)> {
+        ensure!(
+            rustix::process::geteuid().is_root(),
+            "mounts need root; run this with sudo"
+        );
+        let (host, lock) = (self.host()?, std::fs::File::open(&self.state_dir)?);
+        lock.lock()?;
+        Ok((host, lock))
+    }
+}
+
+pub(super) fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .unwrap_or_default()
+        .trim()
+        .to_owned()
+}
+
+/// Returns this machine's host NQN for mounts. Its machine ID keeps two machines of one name apart.
+fn own_nqn() -> anyhow::Result<Nqn> {
+    let id = Sha256::digest([b"weft", &*std::fs::read("/etc/machine-id").unwrap_or_default()].concat());
+    let id = u32::from_be_bytes([id[0], id[1], id[2], id[3]]);
+    parse::nqn(&format!("nqn.2026-11.io.weft:host:{}:{id:08x}", host_name())).map_err(anyhow::Error::msg)
+}
+
+fn is_mounted_at(host: &Host, volume: &str, directory: &Path) -> bool {
+    mounts::device_number(directory).is_ok_and(|number| host.has_device(volume, number))
+}
+
+/// Returns the device and the type of its file system.
+fn connect_and_mount(host: &Host, target: &Target, args: &MountArgs) -> anyhow::Result<(PathBuf, String)> {
+    let MountArgs { name, directory, .. } = args;
+    let device = host.connect(name, target)?;
+    let kind = match (filesystem::probe(&device)?, args.mkfs) {
+        (Some(found), _) => found,
+        (None, Some(kind)) => filesystem::create(&device, kind).map(|()| kind.to_owned())?,
+        (None, None) => bail!("volume {name} has no file system; create one with --mkfs ext4"),
+    };
+    if !is_mounted_at(host, name, directory) {
+        ensure!(
+            !mounts::is_mount_point(directory)?,
+            "{} has another mount; choose another directory",
+            directory.display()
+        );
+        filesystem::mount(&device, directory, &kind, &args.options, false)?;
+    }
+    Ok((device, kind))
+}
+
+impl Session {
+    pub(super) async fn mount(&self, args: MountArgs) -> Result<()> {
+        let (name, nqn, (host, _lock)) = (&args.name, own_nqn()?, args.connection.locked_host()?);
+        let (size, attached) = (
+            self.client.volume(name).await?.info.size_bytes,
+            self.client.attach_sole_host(name, &nqn).await?,
+        );
+        let mounted = async { Ok(connect_and_mount(&host, &self.target(attached).await?, &args)?) };
+        let mounted: Result<_> = mounted.await;
+        // The disconnect fails if an earlier mount is still there, which then keeps its access.
+        if mounted.is_err() && host.disconnect(name).is_ok() {
+            let _ = self.client.detach_host(name, &nqn).await;
+        }
+        let ((device, kind), directory) = (mounted?, &args.directory);
+        if filesystem::TYPES.contains(&&*kind)
+            && !mounts::is_read_only(directory)?
+            && let Err(error) = host
+                .grow(name, size)
+                .and_then(|_| filesystem::grow(&device, directory))
+        {
+            eprintln!("weft: warning: the file system may be smaller than its volume: {error:#}");
+        }
+        let result = json!({ "volume": name, "host": nqn, "device": device, "filesystem": kind, "directory": directory.to_string_lossy() });
+        self.output.one(&result, |_| {
+            format!(
+                "volume {name} is mounted at {} ({kind} on {})\n",
+                directory.display(),
+                device.display()
+            )
+        });
+        Ok(())
+    }
+
+    async fn target(&self, attached: HostAttachment) -> Result<Target> {
+        let secrets = match attached.secrets.is_empty() {
+            true => SecretSet::new(),
+            false => {
+                self.client
+                    .reveal_secrets(&Holder::Host(attached.host.clone()))
+                    .await?
+                    .secrets
+            }
+        };
+        let secret = |kind| secrets.get(&kind).map(|secret| secret.expose().to_owned());
+        Ok(Target {
+            subnqn: attached.subnqn,
+            host: attached.host,
+            addresses: attached.addresses,
+            dhchap_secret: secret(Kind::Host),
+            dhchap_ctrl_secret: secret(Kind::Controller),
+        })
+    }
+
+    pub(super) async fn unmount(&self, args: UnmountArgs) -> Result<()> {
+        let (name, directory, (host, _lock)) = (&args.name, &args.directory, args.connection.locked_host()?);
+        // A file system that has shut down does not say which device it is on.
+        let has_failed = mounts::device_number(directory).is_err() && host.device(name).is_some();
+        if is_mounted_at(&host, name, directory) || has_failed {
+            mounts::unmount(directory)?;
+        }
+        host.disconnect(name)?;
+        self.client.volume(name).await?;
+        match self.client.detach_host(name, &own_nqn()?).await {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
+            _ => self.output.one(&json!({ "volume": name }), |_| {
+                format!("volume {name} is not mounted here any more\n")
+            }),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,205 @@
+//! `weft setup`.
+
+use std::fs;
+use std::io::Write as _;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, bail, ensure};
+use serde_json::json;
+
+use super::{Result, Session};
+use crate::args::setup::SetupArgs;
+use crate::config::{DEFAULT_API_PORT, DEFAULT_CONTROL_PORT, preflight};
+
+/// The commented configuration, which the package also installs as an example.
+const TEMPLATE: &str = include_str!("../../../packaging/agent.toml");
+
+/// The file that the package's service reads.
+const SERVICE_CONFIG: &str = "/etc/weft/agent.toml";
+
+/// Returns [`TEMPLATE`] with the values of `args` in place of its examples.
+fn configuration(args: &SetupArgs, secret_file: Option<&Path>) -> anyhow::Result<String> {
+    let quoted = |value: &dyn ToString| toml::Value::from(value.to_string()).to_string();
+    let path = |path: &Path| anyhow::Ok(quoted(&weft_client::validate::path(&std::path::absolute(path)?)?));
+    let at = |ip: IpAddr, port| quoted(&SocketAddr::new(ip, port));
+    let anywhere = if args.address.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let mut values = [
+        (
+            "name",
+            Some(quoted(&args.name.clone().unwrap_or_else(super::mount::host_name))),
+        ),
+        ("rack", Some(quoted(&args.rack))),
+        ("data_dir", Some(path(&args.data_dir)?)),
+        (
+            "control_listen",
+            Some(at(
+                if args.address.is_loopback() {
+                    args.address
+                } else {
+                    anywhere
+                },
+                DEFAULT_CONTROL_PORT,
+            )),
+        ),
+        ("control_advertise", Some(at(args.address, DEFAULT_CONTROL_PORT))),
+        ("nvme_listen", Some(at(args.address, 4420))),
+        ("discovery_listen", Some(at(args.address, 8009))),
+        ("metrics_listen", Some(at(args.address, 9420))),
+        (
+            "#api_listen",
+            args.api
+                .map(|ip| at(ip.unwrap_or(args.address), DEFAULT_API_PORT)),
+        ),
+        ("#key_file", args.key_file.as_deref().map(path).transpose()?),
+        ("#bootstrap_secret_file", secret_file.map(path).transpose()?),
+    ];
+    let (settings, _example_drive) = TEMPLATE
+        .split_once("\n[[drive]]")
+        .expect("the template ends with a drive");
+    let mut text = String::new();
+    for line in settings.lines() {
+        // A value is used once, because a later table has a `key_file` too.
+        let found = values
+            .iter_mut()
+            .find(|(key, _)| line.split_once(" = ").is_some_and(|(own, _)| own == *key));
+        text += &match found.and_then(|(key, value)| Some((key, value.take()?))) {
+            Some((key, value)) => format!("{} = {value}\n", key.trim_start_matches('#')),
+            None => format!("{line}\n"),
+        };
+    }
+    for drive in &args.drive {
+        text += &format!("[[drive]]\npath = {}\n", path(drive)?);
+    }
+    Ok(text)
+}
+
+/// Writes the file only if it is valid and fits this machine.
+fn write(args: &SetupArgs, text: &str) -> anyhow::Result<()> {
+    let file = &std::path::absolute(&args.config)?;
+    if fs::read(file).is_ok_and(|known| known != text.as_bytes()) && !args.force {
+        bail!(
+            "{} exists and differs; edit it, or replace it with --force",
+            file.display()
+        );
+    }
+    let directory = file.parent().context("--config is not a file")?;
+    let new = fs::create_dir_all(directory).and_then(|()| tempfile::NamedTempFile::new_in(directory));
+    let mut new = new
+        .map_err(|error| error.kind())
+        .map_err(std::io::Error::from)
+        .with_context(|| format!("cannot write {}; run this with sudo", file.display()))?;
+    new.write_all(text.as_bytes())?;
+    // The error would name the temporary file first.
+    crate::config::Config::parse(text)?;
+    let problems = preflight::check(new.path())?.warnings;
+    ensure!(
+        problems.is_empty() || args.allow_missing,
+        "{}; nothing was changed",
+        problems.join("; ")
+    );
+    new.as_file().set_permissions(fs::Permissions::from_mode(0o644))?;
+    new.as_file().sync_all()?;
+    new.persist(file)?;
+    Ok(())
+}
+
+fn start() -> anyhow::Result<()> {
+    // A restart, so that an agent which runs already reads the new file.
+    for verb in ["enable", "restart"] {
+        let output = Command::new("systemctl").args([verb, "weft.service"]).output();
+        let output = output.with_context(|| {
+            format!("cannot run systemctl; run `weft agent --config {SERVICE_CONFIG}` instead")
+        })?;
+        let said = String::from_utf8_lossy(&output.stderr).replace('\n', " ");
+        ensure!(
+            output.status.success(),
+            "the configuration is written, but `systemctl {verb} weft` has failed: {said}"
+        );
+    }
+    Ok(())
+}
+
+impl Session {
+    pub(super) fn setup(&self, args: SetupArgs) -> Result<()> {
+        if !args.no_start && args.config != Path::new(SERVICE_CONFIG) {
+            return Err(anyhow::anyhow!(
+                "the service reads {SERVICE_CONFIG}; add --no-start to write another file"
+            )
+            .into());
+        }
+        write(
+            &args,
+            &configuration(&args, self.bootstrap_secret_file.as_deref())?,
+        )?;
+        if !args.no_start {
+            start()?;
+        }
+        let (agent, file) = (
+            SocketAddr::new(args.address, DEFAULT_CONTROL_PORT),
+            args.config.to_string_lossy(),
+        );
+        self.output.one(&json!({ "config": file, "agent": agent, "started": !args.no_start }), |_| match args.no_start {
+            true => format!("{file} written\n"),
+            false => format!("{file} written, and the agent runs at {agent}; add it to a cluster with `weft init` or `weft join`\n"),
+        });
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::args::{Cli, Command};
+    use crate::config::Config;
+
+    #[test]
+    fn the_template_is_valid_as_it_is_and_with_each_example_in_use() {
+        Config::parse(TEMPLATE).unwrap();
+        let is_example = |line: &&str| !line.starts_with("# ") && *line != "#";
+        let all: Vec<&str> = TEMPLATE
+            .lines()
+            .filter(is_example)
+            .map(|line| line.trim_start_matches('#'))
+            .collect();
+        assert_eq!(Config::parse(&all.join("\n")).unwrap().api.repositories.len(), 1);
+    }
+
+    #[test]
+    fn arguments_become_values_and_never_keys() {
+        let drive = "/a\"\n[[drive]]\npath = \"/b";
+        let line = [
+            "weft",
+            "setup",
+            "--address",
+            "fd00::1",
+            "--name",
+            "n",
+            "--api",
+            "--drive",
+            drive,
+        ];
+        let Command::Setup(args) = Cli::parse_from(line).command else {
+            unreachable!()
+        };
+        let config = Config::parse(&configuration(&args, Some(Path::new("/s"))).unwrap()).unwrap();
+        assert_eq!(
+            Vec::from_iter(config.drives.iter().map(|own| own.path.to_str().unwrap())),
+            [drive]
+        );
+        assert_eq!(
+            (config.control_listen.to_string(), config.control_address()),
+            ("[::]:7420".into(), "[fd00::1]:7420".into())
+        );
+        assert_eq!(config.api_listen, "[fd00::1]:8420".parse().ok());
+        assert_eq!(config.join.bootstrap_secret_file, Some("/s".into()));
+    }
+}

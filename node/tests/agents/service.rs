@@ -1,0 +1,125 @@
+//! The agent as a service: `weft setup`, what it tells systemd, its allocator, and `weft top`.
+
+use std::fs;
+use std::os::unix::net::UnixDatagram;
+use std::process::Stdio;
+
+use crate::common::{self, IO_TIMEOUT, expect_refusal, folder, run};
+
+#[test]
+fn a_server_that_was_set_up_notifies_systemd_and_has_a_heap_without_huge_pages() {
+    let folder = folder();
+    let mut agents = common::agents(folder.path(), 1, 512);
+    // Its address is free for the agent of this test.
+    agents.kill(0).unwrap();
+    let (own, file) = (
+        agents.list[0].config.clone(),
+        folder.path().join("etc/agent.toml"),
+    );
+    let setup = format!(
+        "setup --no-start --name s1 --address {} --config {} --data-dir {} --drive ",
+        own.control_listen.ip(),
+        file.display(),
+        folder.path().join("data").display()
+    );
+    expect_refusal(
+        &agents,
+        &format!("{setup}/no/such/drive"),
+        1,
+        "drive /no/such/drive: No such file",
+    );
+    assert!(!file.exists());
+    let setup = format!("{setup}{}", own.drives[0].path.display());
+    (0..2).for_each(|_| drop(run(&agents, &setup)));
+    expect_refusal(&agents, &format!("{setup} --rack other"), 1, "exists and differs");
+
+    let socket = UnixDatagram::bind(folder.path().join("notify")).unwrap();
+    socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
+    let mut command = agents.command(&["agent", "--exit-with-stdin", "--config", file.to_str().unwrap()]);
+    command
+        .env("NOTIFY_SOCKET", folder.path().join("notify"))
+        .env("WATCHDOG_USEC", "2000000");
+    let mut agent = command
+        .stdin(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    let receive = || {
+        let mut message = [0; 64];
+        let length = socket.recv(&mut message).unwrap();
+        String::from_utf8_lossy(&message[..length]).into_owned()
+    };
+    assert_eq!(
+        [receive(), receive(), receive()],
+        ["READY=1", "WATCHDOG=1", "WATCHDOG=1"]
+    );
+
+    let process = |name: &str| fs::read_to_string(format!("/proc/{}/{name}", agent.id())).unwrap();
+    let huge_pages = |status: String| {
+        status
+            .lines()
+            .find(|line| line.starts_with("THP_enabled"))
+            .map(str::to_owned)
+    };
+    assert_eq!(
+        huge_pages(process("status")),
+        huge_pages(fs::read_to_string("/proc/self/status").unwrap())
+    );
+    assert!(
+        !process("smaps")
+            .lines()
+            .any(|line| line.starts_with("VmFlags") && line.contains(" hg"))
+    );
+
+    run(
+        &agents,
+        &format!("init --name t --voters 1 --agent {}", own.control_listen),
+    );
+    let top = agents
+        .weft_ok(&["top", "--count", "2", "--interval", "1s"])
+        .unwrap();
+    assert_eq!(
+        top.lines().filter(|line| line.starts_with("s1 ")).count(),
+        2,
+        "{top}"
+    );
+    assert_eq!(run(&agents, "top --count 1")["nodes"][0]["name"], "s1");
+    drop(agent.stdin.take());
+    assert!(agent.wait().unwrap().success());
+}
+
+#[test]
+#[ignore = "needs root, FUSE and loop devices"]
+fn a_mounted_volume_keeps_its_files_through_the_death_of_its_owner() {
+    let folder = folder();
+    let mut agents = common::cluster(folder.path(), 3, 512);
+    run(&agents, "volume create v --size 64MiB --ec 2+1");
+    let (directory, state) = (folder.path().join("mnt"), folder.path().join("state"));
+    let line = |verb: &str| {
+        format!(
+            "volume {verb} v {} --attach fuse --state-dir {}",
+            directory.display(),
+            state.display()
+        )
+    };
+    expect_refusal(&agents, &line("mount"), 1, "create one with --mkfs");
+    assert_eq!(run(&agents, "host list"), serde_json::json!([]));
+    (0..2).for_each(|_| drop(run(&agents, &(line("mount") + " --mkfs ext4"))));
+    fs::write(directory.join("before"), &common::pattern(1, 1)[..]).unwrap();
+    agents.kill(agents.owner("v").unwrap()).unwrap();
+    fs::write(directory.join("after"), &common::pattern(2, 1)[..]).unwrap();
+    let open = fs::File::open(directory.join("after")).unwrap();
+    open.sync_all().unwrap();
+    expect_refusal(&agents, &line("unmount"), 1, "busy");
+    drop(open);
+    run(&agents, &line("unmount"));
+    assert!(!directory.join("before").exists());
+
+    run(&agents, &(line("mount") + " --mkfs xfs"));
+    let files = ["before", "after"].map(|name| fs::read(directory.join(name)).unwrap());
+    run(&agents, &line("unmount"));
+    assert!(common::pattern(1, 1) == files[0] && common::pattern(2, 1) == files[1]);
+    assert_eq!(fs::read_dir(&state).unwrap().count(), 0);
+    common::attach(&agents, "v");
+    expect_refusal(&agents, &line("mount"), 4, "is in use by");
+}
