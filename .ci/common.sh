@@ -20,3 +20,21 @@ need() {
 # Builds weft, sim, chaos and guest into build/debug, with the features of the test build. `cargo build` would choose
 # others, and build every dependency again.
 build_tools() { cargo test --workspace --locked --no-run --quiet; }
+
+# python_tools NAME REQUIREMENT...: installs them into a virtual environment of that name, and puts that on the path.
+python_tools() {
+  local environment=$PWD/build/python/$1
+  shift
+  python3 -c 'import ensurepip' 2> /dev/null || need ensurepip python3-venv
+  [ -x "$environment/bin/pip" ] || python3 -m venv "$environment"
+  "$environment/bin/pip" install --quiet --disable-pip-version-check "$@"
+  PATH=$environment/bin:$PATH
+}
+
+# conda_tools NAME PACKAGE...: the same for programs from conda-forge.
+conda_tools() {
+  local prefix=$PWD/build/conda/$1
+  shift
+  [ -d "$prefix/bin" ] || micromamba create -y -q -p "$prefix" -c conda-forge --override-channels "$@"
+  PATH=$prefix/bin:$PATH
+}

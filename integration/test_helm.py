@@ -1,0 +1,120 @@
+"""The Helm chart in a real API server. No kubelet runs, so its commands are tried by themselves."""
+
+import json
+import os
+import subprocess
+
+import pytest
+from conftest import PROGRAM, TOP, run, wait_until
+
+CHART = TOP / "csi/chart"
+IMAGES = ["--set", "image=weft:test,sidecars.repository=sidecars"]
+CONTROLLER = "system:serviceaccount:weft:weft-controller"
+
+
+@pytest.fixture
+def kubernetes(tmp_path):
+    """Return the environment for kubectl and helm."""
+    run("openssl", "genrsa", "-out", tmp_path / "key", "2048")
+    (tmp_path / "tokens").write_text("token,admin,admin,system:masters\n")
+    options = {
+        "etcd-servers": "http://127.0.0.1:2379",
+        "bind-address": "127.0.0.1",
+        "advertise-address": "127.0.0.1",
+        "endpoint-reconciler-type": "none",
+        "cert-dir": tmp_path,
+        "token-auth-file": tmp_path / "tokens",
+        "authorization-mode": "RBAC",
+        "allow-privileged": "true",
+        "service-account-issuer": "test",
+        "service-account-key-file": tmp_path / "key",
+        "service-account-signing-key-file": tmp_path / "key",
+        "service-cluster-ip-range": "10.96.0.0/24",
+    }
+    commands = [
+        ["etcd", "--data-dir", tmp_path / "etcd"],
+        ["kube-apiserver", *(f"--{k}={v}" for k, v in options.items())],
+    ]
+    with open(tmp_path / "log", "w") as log:
+        servers = [subprocess.Popen(command, stderr=log) for command in commands]
+    server = {"server": "https://127.0.0.1:6443", "certificate-authority": str(tmp_path / "apiserver.crt")}
+    settings = {
+        "clusters": [{"name": "test", "cluster": server}],
+        "users": [{"name": "admin", "user": {"token": "token"}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin", "namespace": "weft"}}],
+        "current-context": "test",
+    }
+    (tmp_path / "config").write_text(json.dumps(settings))
+    environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "KUBECONFIG": str(tmp_path / "config")}
+    try:
+        wait_until(lambda: run("kubectl", "get", "--raw", "/readyz", env=environment, check=False).returncode == 0)
+        yield environment
+    finally:
+        for server in servers:
+            server.kill()
+            server.wait()
+
+
+def test_the_chart_is_installed_upgraded_and_removed(kubernetes, tmp_path):
+    def kubectl(*arguments, **options):
+        return run("kubectl", *arguments, env=kubernetes, **options).stdout
+
+    def containers(kind, name):
+        pod = json.loads(kubectl("get", kind, name, "-o", "json"))["spec"]["template"]["spec"]
+        return {container["name"]: container for container in pod.get("initContainers", []) + pod["containers"]}
+
+    assert "set image" in run("helm", "template", CHART, "--set", "sidecars.repository=s", check=False).stderr
+    run("helm", "lint", "--strict", CHART, *IMAGES)
+    values = tmp_path / "values.json"
+    agent = {"drives": ["/dev/absent"], "api": True, "bootstrapSecret": "bootstrap", "clusterKeySecret": "keys"}
+    fast = {"parameters": {"ec": "2+1", "encrypt": True, "maxIops": 2000000}}
+    values.write_text(json.dumps({"agent": agent, "storageClasses": {"fast": fast}}))
+    run("helm", "install", "weft", CHART, "--create-namespace", "-f", values, *IMAGES, env=kubernetes)
+    rendered = run("helm", "template", "weft", CHART, "-f", values, *IMAGES, env=kubernetes).stdout
+    kubectl("apply", "--dry-run=server", "--validate=strict", "-f", "-", input=rendered)
+    parameters = json.loads(kubectl("get", "storageclass", "fast", "-o", "json"))["parameters"]
+    assert parameters == {"ec": "2+1", "encrypt": "true", "maxIops": "2000000"}
+    for question, answer in [
+        ("create persistentvolumes", "yes"),
+        ("patch volumeattachments --subresource=status", "yes"),
+        ("update leases", "yes"),
+        ("get secrets", "yes"),
+        ("get secrets --namespace=default", "no"),
+        ("create pods", "no"),
+    ]:
+        assert kubectl("auth", "can-i", "--as", CONTROLLER, *question.split(), check=False).strip() == answer, question
+
+    def command(container):
+        """Return its command, with its paths moved and its variables filled in as a kubelet does."""
+        words = [
+            word.replace("$(NODE_NAME)", "a.example").replace("$(NODE_IP)", "127.0.0.1") for word in container["args"]
+        ]
+        return [PROGRAM, *(word.replace("=/", f"={tmp_path}/") for word in words)]
+
+    setup = containers("daemonset", "weft-agent")["setup"]
+    mounts = {mount["name"]: tmp_path / mount["mountPath"].lstrip("/") for mount in setup["volumeMounts"]}
+    mounts["bootstrap"].mkdir(parents=True)
+    (mounts["bootstrap"] / "secret").write_text("0123456789abcdef" * 2)
+    (mounts["bootstrap"] / "secret").chmod(0o400)
+    run(*command(setup))
+    config = json.loads(run(PROGRAM, "--json", "config", "check", tmp_path / "etc/weft/agent.toml").stdout)["config"]
+    assert (config["name"], config["api_listen"], len(config["drive"])) == ("a.example", "127.0.0.1:8420", 1)
+    assert config["encryption"]["key_file"].endswith("/etc/weft-keys/keys")
+
+    outside = ["--set", "agent.enabled=false,cluster={127.0.0.1:7420},credentialSecret="]
+    run("helm", "upgrade", "weft", CHART, *IMAGES, *outside, env=kubernetes)
+    assert kubectl("get", "daemonsets", "-o", "name").split() == ["daemonset.apps/weft-node"]
+    (tmp_path / "csi").mkdir()
+    for kind, name, socket in [
+        ("daemonset", "weft-node", "var/lib/kubelet/plugins/csi.weft.io/csi.sock"),
+        ("deployment", "weft-controller", "csi/csi.sock"),
+    ]:
+        driver = subprocess.Popen(command(containers(kind, name)["driver"]))
+        wait_until(lambda socket=socket, driver=driver: (tmp_path / socket).exists() or driver.poll() is not None)
+        driver.terminate()
+        assert driver.wait() == 0
+
+    snapshots = run("helm", "template", CHART, *IMAGES, "--set", "driver.snapshots=true").stdout
+    assert "kind: VolumeSnapshotClass" in snapshots and "csi-snapshotter" in snapshots
+    run("helm", "uninstall", "weft", env=kubernetes)
+    assert kubectl("get", "csidrivers,storageclasses,deployments,daemonsets", "-o", "name") == ""
