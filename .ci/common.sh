@@ -2,8 +2,9 @@
 # What .ci/run and .ci/full share. Sourced from the repository's root.
 export CARGO_TERM_COLOR=never
 if [ -n "${CI:-}" ]; then
-  # A clean clone is built once. One codegen unit is less work in all, and there are more crates than cores.
-  export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
+  # A clean clone is built once. One codegen unit is less work in all, and there are more crates than cores. Backtraces
+  # keep their function names without debug information.
+  export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 CARGO_PROFILE_DEV_DEBUG=false
 fi
 # Binaries are expected where the repository's own settings put them.
 unset CARGO_TARGET_DIR RUSTFLAGS
