@@ -96,7 +96,7 @@ fn volumes_are_created_once_listed_in_pages_and_changed() {
     for (body, named) in [
         (
             json!({ "name": "x y", "size_bytes": 1 << 20 }),
-            "name: name `x y` is invalid",
+            "name `x y` is invalid",
         ),
         (
             json!({ "name": "x", "size_bytes": 1000 }),

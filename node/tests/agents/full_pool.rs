@@ -98,6 +98,7 @@ fn a_full_pool_refuses_what_needs_space_and_takes_it_again_after_trim() {
 const WRITERS: u64 = 8;
 
 #[test]
+#[ignore = "takes minutes; `.ci/full soak` runs it"]
 fn a_small_pool_survives_five_times_its_capacity_and_kills_at_80_percent_full() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 7, 72);
