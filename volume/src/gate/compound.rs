@@ -75,8 +75,9 @@ impl Inner {
         for part in self.parts(range) {
             let piece = data.split_to(part.count as usize * block_bytes);
             match self.device.write(part.start, &[piece], Durability::Durable).await {
-                // Not Ready would say that nothing was written.
-                Err(BlockError::NotReady) if part.start != range.start => return Err(BlockError::Unknown),
+                // The next owner may find the stripe of an engine that has stopped. Not Ready would let the forwarder
+                // repeat the command, which would then read its own write.
+                Err(BlockError::NotReady) => return Err(BlockError::Unknown),
                 written => written?,
             }
         }

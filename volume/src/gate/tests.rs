@@ -147,6 +147,17 @@ fn one_of_two_hosts_wins_and_later_writes_keep_their_order() {
 }
 
 #[test]
+fn a_pair_may_be_repeated_only_if_its_write_has_not_started() {
+    let scene = Scene::new();
+    scene.faults.next(Ops::READ, 1, Fault::Fail(BlockError::NotReady));
+    assert_eq!(scene.done(scene.swap(1, 0, 1)), Err(BlockError::NotReady));
+    scene
+        .faults
+        .next(Ops::WRITE, 1, Fault::Fail(BlockError::NotReady));
+    assert_eq!(scene.done(scene.swap(1, 0, 1)), Err(BlockError::Unknown));
+}
+
+#[test]
 fn a_pair_waits_for_a_write_whose_caller_has_gone() {
     let scene = Scene::new();
     scene.faults.next(Ops::WRITE, 1, Fault::Hold);
