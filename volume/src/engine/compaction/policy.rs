@@ -122,7 +122,6 @@ struct Search {
 
 impl Search {
     fn start(core: &Core) -> Self {
-        let bands = core.bands.borrow().len();
         Self {
             held: core.held_bytes(),
             granted: core.write.host_bands_granted(),
@@ -133,7 +132,7 @@ impl Search {
             is_exact: false,
             emptied: 0,
             gained: 0.0,
-            emptied_max: (bands / BANDS_PER_EMPTIED).clamp(EMPTIED_MIN, EMPTIED_MAX),
+            emptied_max: emptied_max(core),
         }
     }
 
@@ -165,6 +164,8 @@ impl Search {
 pub(crate) async fn compaction_loop(core: &Rc<Core>) {
     // Value of `bands_opened` at the last check that found nothing to reclaim.
     let mut checked = 0;
+    // The last step was one of background compaction.
+    let mut has_compacted = false;
     loop {
         // Not `core.changed`: checking all bands after every stripe would cost too much.
         let changed = core.compaction.wakeup.changed();
@@ -183,9 +184,14 @@ pub(crate) async fn compaction_loop(core: &Rc<Core>) {
             .retain(|id, _| core.band(*id).is_some());
         let result = if core.space.is_wanted() {
             find_space(core).await
+        } else if std::mem::take(&mut has_compacted) && must_free_emptied_bands(core) {
+            checkpoint::run(core, Purpose::Ordinary).await.map(drop)
         } else {
             match find_garbage(core) {
-                Some(Garbage::In(bands)) => compact_in_background(core, &bands).await,
+                Some(Garbage::In(bands)) => {
+                    has_compacted = true;
+                    compact_in_background(core, &bands).await
+                }
                 Some(Garbage::Hidden) => {
                     let again = core.deps.env.now().after(WHOLE_MERGE_INTERVAL);
                     core.compaction.next_whole_merge.set(again);
@@ -214,6 +220,19 @@ pub(crate) async fn compaction_loop(core: &Rc<Core>) {
             core.sleep(core.settings.retry * 10).await;
         }
     }
+}
+
+/// Returns how many bands may be emptied before a root frees them.
+fn emptied_max(core: &Core) -> usize {
+    (core.bands.borrow().len() / BANDS_PER_EMPTIED).clamp(EMPTIED_MIN, EMPTIED_MAX)
+}
+
+/// Whether background compaction must publish a root before it goes on. Relocated blocks may take the pool's reserve, and
+/// without the reserve there is no band for the root that would free the emptied ones.
+fn must_free_emptied_bands(core: &Core) -> bool {
+    let bands = core.compaction.bands.borrow();
+    let emptied = bands.values().filter(|progress| progress.is_emptied);
+    (core.space.is_low() || is_idle(core)) && emptied.count() >= emptied_max(core)
 }
 
 /// Whether it is time to check all bands for garbage. `checked` is the value of `bands_opened` at the last check.

@@ -61,6 +61,32 @@ fn a_pool_at_eighty_percent_takes_five_times_its_size_in_overwrites() {
     );
 }
 
+#[test]
+fn an_idle_volume_does_not_compact_the_reserve_away() {
+    // The log budget is never used up, so only compaction publishes roots.
+    let settings = Settings {
+        log_budget_bytes: 1024 * MIB,
+        ..tight()
+    };
+    let mut fixture = Fixture::with(6, 48, GEOMETRY, 256 * MIB, settings);
+    fixture.set_reserve(4);
+    fixture.engine.set_tight(true);
+    let live = 44 * 1024 * 3 / 4;
+    let scattered = Vec::from_iter((0..live / 2).map(|_| fixture.rng.below(live)));
+    for (round, lbas) in (1..).zip(Vec::from_iter((0..live).chain(scattered)).chunks(128)) {
+        let writes = BTreeMap::from_iter(lbas.iter().map(|lba| (*lba, round)));
+        fixture.write_all(&Vec::from_iter(writes));
+    }
+    let held = fixture.engine.stats().allocated_bytes;
+    fixture.world.run_for(std::time::Duration::from_secs(60)).unwrap();
+    assert!(fixture.engine.stats().allocated_bytes < held);
+    for start in (0..2048).step_by(64) {
+        fixture.write(start, &[7; 64]).unwrap();
+    }
+    fixture.fail_over();
+    fixture.check_all();
+}
+
 /// A volume that has filled its pool, and how many blocks were taken before one write was refused.
 fn full_pool() -> (Fixture, u64) {
     let mut fixture = Fixture::with(6, 16, GEOMETRY, 256 * MIB, tight());
