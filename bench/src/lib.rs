@@ -22,12 +22,14 @@ mod node;
 mod report;
 mod runner;
 mod stages;
+mod volume;
 
 pub use fixture::page_map::{MapOptions, fill_map};
 pub use fixture::peer::peer;
 pub use node::{Agents, Node};
 pub use runner::{Options, run};
 pub use stages::Stage;
+pub use volume::{VolumeBench, VolumeRow};
 
 /// Load generators and fixtures for the tests of `weft-node`. Not a stable interface.
 pub mod testing {

@@ -133,6 +133,36 @@ pub(crate) fn schedule_as_batch(process: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the CPU time of another process, or zero if it has ended.
+#[expect(unsafe_code, reason = "rustix does not have these calls")]
+pub(crate) fn process_time(process: u32) -> Duration {
+    let (mut clock, mut time) = (
+        0,
+        libc::timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        },
+    );
+    // SAFETY: each call writes only to its last argument, which outlives it.
+    unsafe {
+        if libc::clock_getcpuclockid(process.cast_signed(), &raw mut clock) == 0 {
+            libc::clock_gettime(clock, &raw mut time);
+        }
+    }
+    Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
+}
+
+/// Returns the CPU time of the first thread of another process, or zero if it has ended.
+pub(crate) fn first_thread_time(process: u32) -> Duration {
+    let text = std::fs::read_to_string(format!("/proc/{process}/schedstat")).unwrap_or_default();
+    Duration::from_nanos(
+        text.split(' ')
+            .next()
+            .and_then(|field| field.parse().ok())
+            .unwrap_or(0),
+    )
+}
+
 /// CPU time of this thread and of this whole process.
 #[derive(Clone, Copy)]
 pub(crate) struct CpuClock {

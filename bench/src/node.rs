@@ -21,6 +21,8 @@ pub struct Node {
     pub print: fn(&str),
     /// Installs the agent's metrics recorder in this process.
     pub install_recorder: fn(),
+    /// Has the calling thread record its metrics as the agent's data thread of this index does.
+    pub enter_data_thread: fn(usize),
     /// Creates the clock, timers and tasks that an agent gives its engines.
     pub env: fn() -> Rc<dyn Env>,
     /// Returns the CPUs that the calling thread may use, in ascending order.
@@ -54,6 +56,11 @@ pub trait Agents {
     fn name(&self, index: usize) -> &str;
     /// Returns the NVMe/TCP address of an agent.
     fn nvme_address(&self, index: usize) -> SocketAddr;
+    /// Returns the drive files of an agent.
+    fn drive_files(&self, _index: usize) -> Vec<std::path::PathBuf> {
+        Vec::new()
+    }
+
     /// Returns the process ID of an agent, if it is running.
     fn process_id(&self, index: usize) -> Option<u32>;
     /// Adds to `error` that an agent has exited, if one has.

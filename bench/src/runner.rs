@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::Node;
 use crate::machine::{self, Cores};
 use crate::report::{Report, Row};
-use crate::stages::{Stage, against};
+use crate::stages::{Stage, against, agents};
 
 /// Arguments of `weft bench`.
 #[derive(Clone, Debug)]
@@ -99,8 +99,9 @@ pub fn run(node: &Node, args: &Options) -> u8 {
         (node.print)(&Report::header());
     }
     if let Some(binary) = &args.against {
-        run_on_new_thread("against", &mut errors, || {
-            against::run(node, binary, &plan, &mut output)
+        run_on_new_thread("against", &mut errors, || match args.stage {
+            Some(Stage::Agents) => agents::run(node, Some(binary), &plan, &mut output),
+            _ => against::run(node, binary, &plan, &mut output),
         });
     } else {
         let stages = args

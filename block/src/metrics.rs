@@ -52,8 +52,6 @@ impl Op {
 
 /// The handles of one drive, looked up once: a recorder installed later does not see them.
 pub(crate) struct DriveMetrics {
-    drive: String,
-    gone: Gauge,
     in_flight: Gauge,
     /// By [`Op`], in the order of its variants.
     ops: [OpMetrics; 5],
@@ -64,6 +62,13 @@ struct OpMetrics {
     bytes: Counter,
     errors: Counter,
     seconds: Histogram,
+}
+
+/// Notes that a drive has been opened, and returns the gauge to set when it is gone.
+pub(crate) fn opened(drive: &str) -> Gauge {
+    let gone = gauge!(GONE, "drive" => drive.to_owned());
+    gone.set(0);
+    gone
 }
 
 /// A drive that could not be opened is gone as well. `drive` is the label's value.
@@ -80,8 +85,6 @@ impl DriveMetrics {
     /// `drive` is the label's value.
     pub(crate) fn new(drive: &str) -> Self {
         let drive = drive.to_owned();
-        let gone = gauge!(GONE, "drive" => drive.clone());
-        gone.set(0);
         Self {
             in_flight: gauge!(IN_FLIGHT, "drive" => drive.clone()),
             ops: Op::ALL.map(|op| {
@@ -93,17 +96,7 @@ impl DriveMetrics {
                     seconds: histogram!(SECONDS, &labels),
                 }
             }),
-            gone,
-            drive,
         }
-    }
-
-    pub(crate) fn drive(&self) -> &str {
-        &self.drive
-    }
-
-    pub(crate) fn gone(&self) {
-        self.gone.set(1);
     }
 
     pub(crate) fn in_flight(&self, count: usize) {

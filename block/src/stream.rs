@@ -68,6 +68,26 @@ pub trait ByteStream {
 
     /// Makes the drop of the stream discard whatever has not been delivered yet.
     fn abort(&mut self);
+
+    /// Prepares the stream for another thread. `None`, and the end of the stream, if it is bound to this one.
+    fn detach(self: Box<Self>) -> Option<Detached> {
+        None
+    }
+}
+
+/// Returns a stream that is driven by the runtime of the thread that calls it.
+pub type Detached = Box<dyn FnOnce() -> io::Result<Stream> + Send>;
+
+/// Implements [`ByteStream::detach`] for a layer whose only tie to its runtime is the socket that `socket_of` returns.
+pub fn detach_layer<S: ByteStream + Send + 'static>(
+    mut stream: Box<S>,
+    socket_of: fn(&mut S) -> &mut TcpStream,
+) -> Detached {
+    Box::new(move || {
+        let socket = socket_of(&mut stream);
+        *socket = TcpStream::from_std(std::os::fd::AsFd::as_fd(socket).try_clone_to_owned()?.into())?;
+        Ok(Stream::Layered(stream))
+    })
 }
 
 impl ByteStream for TcpStream {
@@ -130,6 +150,19 @@ pub enum Stream {
     Tcp(TcpStream),
     /// Any other stream.
     Layered(Box<dyn ByteStream>),
+}
+
+impl Stream {
+    /// As [`ByteStream::detach`].
+    #[must_use]
+    pub fn into_detached(self) -> Option<Detached> {
+        match self {
+            Self::Tcp(socket) => Some(Box::new(move || {
+                Ok(TcpStream::from_std(socket.into_std()?)?.into())
+            })),
+            Self::Layered(stream) => stream.detach(),
+        }
+    }
 }
 
 impl From<TcpStream> for Stream {

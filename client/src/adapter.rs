@@ -5,7 +5,7 @@ use std::net::{SocketAddr, UdpSocket};
 use weft_auth::Hash;
 use weft_proto::id::{ClusterId, HostId};
 use weft_proto::nqn::Nqn;
-use weft_state::map::Volume;
+use weft_state::map::{Node, Volume};
 use weft_state::secrets::{Holder, Kind, SecretChange, SecretSet};
 use weft_state::security::Phase;
 use weft_state::{ClusterMap, Level};
@@ -90,26 +90,34 @@ impl Client {
         map.require_level(Level::SERVICES)
             .map_err(|refusal| crate::refusal::to_error(&refusal, &map))?;
         let (host, hostid) = spec.host(cluster_id(&map)?, volume)?;
-        let nodes = map
-            .nodes
-            .values()
-            .filter(|node| volume.presentation.includes(node.id));
-        let addresses: Vec<SocketAddr> = nodes.filter_map(|node| node.nvme_address.parse().ok()).collect();
-        let local = match &spec.agent {
+        let address = |node: &Node| node.nvme_address.parse::<SocketAddr>().ok();
+        let own = match &spec.agent {
             Some(agent) => {
                 let unknown = || {
                     Error::invalid(format!("no node of this cluster is at {agent}"))
                         .with_hint("see `weft node list`")
                 };
-                node_at(self, &map, agent)
-                    .await
-                    .ok_or_else(unknown)?
-                    .nvme_address
-                    .parse()
-                    .ok()
+                Some(node_at(self, &map, agent).await.ok_or_else(unknown)?)
             }
-            None => only_local(&addresses),
+            None => {
+                let local = only_local(&Vec::from_iter(map.nodes.values().filter_map(address)));
+                map.nodes
+                    .values()
+                    .find(|node| local.is_some() && address(node) == local)
+            }
         };
+        let volume = &match own {
+            Some(own) => self.present(&map, volume, own.id).await?,
+            None => volume.clone(),
+        };
+        let nodes = map
+            .nodes
+            .values()
+            .filter(|node| volume.presentation.includes(node.id));
+        let addresses: Vec<SocketAddr> = nodes.filter_map(address).collect();
+        let local = own
+            .and_then(address)
+            .filter(|own| spec.agent.is_some() || addresses.contains(own));
         let (was_allowed, mut warnings) = (volume.allowed_hosts.contains(&host), Vec::new());
         if !was_allowed && !spec.shared {
             check_no_other_guest(self, &map, volume, None).await?;

@@ -158,6 +158,19 @@ impl Client {
         self.explain(self.metadata.map().await).await
     }
 
+    /// Reads a map that may lack the volumes, which can be thousands.
+    pub(crate) async fn map_without_volumes(&self) -> Result<ClusterMap> {
+        let metadata = self
+            .metadata
+            .clone()
+            .with_deadline(FIRST_ATTEMPT_TIMEOUT.min(self.timeout));
+        match metadata.map_without_volumes().await {
+            Ok(map) => Ok(map),
+            // It finds out why.
+            Err(_) => self.map().await,
+        }
+    }
+
     /// Reads the map, in which unreachable external drives are marked at every level.
     pub(crate) async fn observed_map(&self) -> Result<ClusterMap> {
         Ok(self.observe_external_drives(self.map().await?).await)

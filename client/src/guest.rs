@@ -82,6 +82,11 @@ impl Client {
             check_no_other_guest(self, &map, volume, own).await?;
             self.revoke_idle_adapters(&map, volume).await?;
         }
+        if map.names_presenting_nodes()
+            && let Some(own) = node_at(self, &map, agent).await
+        {
+            self.present(&map, volume, own.id).await?;
+        }
         let was_allowed = volume.allowed_hosts.contains(&host);
         if !was_allowed {
             self.allow_host(volume, &host).await?;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_proto::id::NodeId;
 use weft_proto::nqn::{self, Nqn};
 use weft_state::map::Volume;
 use weft_state::secrets::{Holder, Kind, Kinds, SecretSet};
@@ -226,6 +227,19 @@ impl Client {
             disconnected_from: connections.nodes_of(host),
             connections_unknown: connections.unknown,
         })
+    }
+
+    /// Has `node` present the volume too, in a cluster whose volumes name their nodes. Returns the volume as it is then.
+    pub(crate) async fn present(&self, map: &ClusterMap, volume: &Volume, node: NodeId) -> Result<Volume> {
+        if volume.presentation.includes(node) || !map.names_presenting_nodes() {
+            return Ok(volume.clone());
+        }
+        self.propose(Command::Present {
+            volume: volume.id,
+            node,
+        })
+        .await?;
+        volume_named(&self.map().await?, &volume.name).cloned()
     }
 
     pub(crate) async fn allow_host(&self, volume: &Volume, host: &Nqn) -> Result<()> {

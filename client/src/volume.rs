@@ -292,7 +292,7 @@ impl Client {
     /// As [`VolumeSpec::resolve`]. `Refused` if the name is taken, the volume is too large, or the pool has too few
     /// failure domains for its erasure code.
     pub async fn create_volume(&self, spec: &VolumeSpec) -> Result<SizedVolume> {
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         let new = spec.resolve(&map)?;
         let command = match spec.encrypt {
             true => {

@@ -16,9 +16,20 @@ pub struct Bounds {
     pub log_bytes: u64,
     /// Of the caches of their page maps.
     pub cache_bytes: usize,
+    /// Volumes that are being opened at once.
+    pub openings: usize,
 }
 
 impl Bounds {
+    /// Returns the part of each of so many data `threads`.
+    pub(crate) fn share(self, threads: u32) -> Self {
+        Self {
+            log_bytes: self.log_bytes / u64::from(threads.max(1)),
+            cache_bytes: self.cache_bytes / threads.max(1) as usize,
+            ..self
+        }
+    }
+
     /// The volume to write a checkpoint, when the logs are too long together: the one with the longest.
     pub(crate) fn longest_log<'a>(
         &self,

@@ -14,6 +14,7 @@ use weft_state::command::{DriveCommand, Refusal, ReplacementRequest, Reply};
 use weft_state::propose::BandRequest;
 use weft_volume::seams::{Directory, DirectoryError, Env, Timestamp};
 
+use crate::batching::Batcher;
 use crate::fabric::Fabric;
 use crate::marks::note_grant;
 use crate::metadata::{Metadata, MetadataError, RETRY, insist};
@@ -32,6 +33,7 @@ pub struct RaftDirectory {
     impatient_until: Rc<Cell<Option<Timestamp>>>,
     /// The drives on which grants are noted before the engine gets them.
     fabric: Option<Rc<Fabric>>,
+    batcher: Option<Rc<Batcher>>,
 }
 
 impl RaftDirectory {
@@ -43,6 +45,7 @@ impl RaftDirectory {
             env,
             impatient_until: Rc::default(),
             fabric: None,
+            batcher: None,
         }
     }
 
@@ -54,6 +57,14 @@ impl RaftDirectory {
         }
     }
 
+    /// Has commands share log entries with those of other volumes.
+    pub(crate) fn with_batcher(self, batcher: Rc<Batcher>) -> Self {
+        Self {
+            batcher: Some(batcher),
+            ..self
+        }
+    }
+
     fn propose(&self, command: Command) -> impl Future<Output = Result<Reply, DirectoryError>> + use<> {
         let reply = self.ask(command);
         async move { reply.await.map_err(directory_error) }
@@ -61,7 +72,12 @@ impl RaftDirectory {
 
     fn ask(&self, command: Command) -> impl Future<Output = Result<Reply, Refusal>> + use<> {
         let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
-        async move { insist(&*env, || metadata.propose(command.clone())).await }
+        let batcher = self.batcher.clone();
+        let propose = move || match &batcher {
+            Some(batcher) => batcher.propose(command.clone()),
+            None => metadata.propose(command.clone()),
+        };
+        async move { insist(&*env, propose).await }
     }
 }
 
@@ -105,6 +121,20 @@ impl Directory for RaftDirectory {
                             impatient_until.set(Some(env.now().after(IMPATIENCE)));
                         } else {
                             sleep(&*env, RETRY).await;
+                        }
+                    }
+                    Err(MetadataError::Refused(Refusal::RegisterFirst { drives, are_needed })) => {
+                        fabric
+                            .iter()
+                            .for_each(|fabric| fabric.want(drives.iter().copied()));
+                        if !are_needed {
+                            impatient_until.set(Some(env.now().after(PATIENCE)));
+                        } else if env.now() < asked.after(PATIENCE) {
+                            sleep(&*env, RETRY).await;
+                        } else if request.patient {
+                            impatient_until.set(Some(env.now().after(IMPATIENCE)));
+                        } else {
+                            return Err(DirectoryError::Unavailable);
                         }
                     }
                     // The state moved on between the proposal and its commit.
@@ -204,6 +234,7 @@ impl Directory for RaftDirectory {
         };
         let fabric = self.fabric.clone();
         async move {
+            let asked = env.now();
             loop {
                 match insist(&*env, || metadata.grant_replacement(request)).await {
                     Ok(replacement) => {
@@ -212,6 +243,13 @@ impl Directory for RaftDirectory {
                         }
                         return Ok(replacement);
                     }
+                    Err(Refusal::RegisterFirst { drives, .. }) if env.now() < asked.after(PATIENCE) => {
+                        fabric
+                            .iter()
+                            .for_each(|fabric| fabric.want(drives.iter().copied()));
+                        sleep(&*env, RETRY).await;
+                    }
+                    Err(Refusal::RegisterFirst { .. }) => return Err(DirectoryError::Unavailable),
                     // The state moved on between the proposal and its commit.
                     Err(Refusal::ProposalConflict { .. }) => sleep(&*env, RETRY).await,
                     Err(refusal) => return Err(replacement_error(band, refusal)),

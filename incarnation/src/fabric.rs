@@ -6,16 +6,23 @@
 //! while the reservation is in force means that this incarnation has been fenced: it is never registered again, and the
 //! agent comes back as a new incarnation. `docs/design/overview.md`, "Ownership and fencing".
 //!
+//! The drive of an agent on which no lease rests is checked less often.
+//!
 //! A third party's drive may forget its reservation and everybody with it when its power fails. Then nothing is
 //! concluded from a missing registration: the reservation is put back in force, and the living register once more
 //! (`docs/design/fencing.md`, "Drives that lose their reservations").
 
+mod confirmation;
+mod demand;
+mod follower;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc, oneshot};
 use weft_block::Device;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{DriveId, HostId, IncarnationId};
@@ -27,10 +34,21 @@ use crate::marks::Marks;
 use crate::metadata::{Metadata, insist};
 use crate::reach::{FenceError, Reach, ReservationKey};
 use crate::time::{sleep, within};
+pub use confirmation::Confirmation;
+use demand::{CONNECT_POLL, CONNECT_WAIT};
+pub use follower::FabricLink;
+pub(crate) use follower::Request;
 
 /// How often an incarnation looks for its registration on each drive (`docs/design/overview.md`, "The owner's lease").
 const LEASE_CHECK: Duration = Duration::from_millis(300);
 const _: () = assert!(LEASE_CHECK.as_millis() < LEASE.as_millis());
+
+/// A drive rests when no engine has asked about its lease for this long. One with an open band there asks every second.
+const REST_AFTER: Duration = Duration::from_secs(5);
+
+/// A resting drive is checked once in this many lease checks, or so rarely that each of those has [`RESTING_PER_CHECK`].
+const REST_CHECKS_MIN: u32 = 5;
+const RESTING_PER_CHECK: usize = 30;
 
 /// A drive that has not answered a reservation command by then is unreachable for now (`docs/design/overview.md`,
 /// "Fencing").
@@ -93,7 +111,9 @@ impl Standing {
 struct Entry {
     reach: Rc<dyn Reach>,
     standing: Cell<Standing>,
-    confirmed_at: Cell<Option<Timestamp>>,
+    confirmation: Arc<Confirmation>,
+    /// On a follower, when `connection` was first seen.
+    connected_at: Cell<Option<Timestamp>>,
     /// Its grant mark has been read, or need not be. Only then is the registration committed, which allows grants.
     is_admitted: Cell<bool>,
     /// The [`Reach::connection_number`] for which `standing` holds.
@@ -102,6 +122,26 @@ struct Entry {
     is_known: bool,
     /// Victims for whose commands the target has given up waiting.
     interrupted: RefCell<BTreeSet<ReservationKey>>,
+}
+
+impl Entry {
+    fn new(reach: Rc<dyn Reach>, confirmation: Arc<Confirmation>, is_known: bool) -> Self {
+        Self {
+            reach,
+            standing: Cell::new(Standing::Unregistered),
+            confirmation,
+            connected_at: Cell::new(None),
+            is_admitted: Cell::new(false),
+            connection: Cell::new(None),
+            is_known,
+            interrupted: RefCell::default(),
+        }
+    }
+
+    fn set_standing(&self, standing: Standing) {
+        self.standing.set(standing);
+        self.confirmation.set_trusted(standing == Standing::Registered);
+    }
 }
 
 /// All drives. Cheap to share on its thread.
@@ -117,15 +157,32 @@ pub struct Fabric {
     fenced: Notify,
     is_fenced: Cell<bool>,
     pub(crate) marks: Marks,
+    /// Since when each drive has been wanted.
+    wanted: RefCell<BTreeMap<DriveId, Timestamp>>,
+    wanted_more: Notify,
+    /// On a follower, the way to the first thread.
+    first: Option<mpsc::UnboundedSender<Request>>,
 }
 
 impl Fabric {
-    /// No drives yet.
+    /// The fabric of the first data thread, with no drives yet.
     pub fn new(identity: IncarnationIdentity, env: Rc<dyn Env>) -> Rc<Self> {
+        let began = env.now();
+        let marks = Marks::new(Rc::clone(&env), began, Arc::default());
+        Self::with_parts(identity, env, began, marks, None)
+    }
+
+    fn with_parts(
+        identity: IncarnationIdentity,
+        env: Rc<dyn Env>,
+        began: Timestamp,
+        marks: Marks,
+        first: Option<mpsc::UnboundedSender<Request>>,
+    ) -> Rc<Self> {
         Rc::new(Self {
             identity,
-            began: env.now(),
-            marks: Marks::new(Rc::clone(&env)),
+            began,
+            marks,
             env,
             entries: RefCell::default(),
             ever_added: RefCell::default(),
@@ -133,6 +190,9 @@ impl Fabric {
             record: Notify::new(),
             fenced: Notify::new(),
             is_fenced: Cell::new(false),
+            wanted: RefCell::default(),
+            wanted_more: Notify::new(),
+            first,
         })
     }
 
@@ -146,25 +206,23 @@ impl Fabric {
         self.entries.borrow().keys().copied().collect()
     }
 
-    /// Adds a drive and starts to attend it.
-    pub fn add(self: &Rc<Self>, drive: DriveId, reach: Rc<dyn Reach>) {
-        let entry = Rc::new(Entry {
-            reach,
-            standing: Cell::new(Standing::Unregistered),
-            confirmed_at: Cell::new(None),
-            is_admitted: Cell::new(false),
-            connection: Cell::new(None),
-            is_known: !self.ever_added.borrow_mut().insert(drive),
-            interrupted: RefCell::default(),
-        });
+    /// Adds a drive and starts to attend it. The result is for [`Self::add_confirmed`] on the other threads.
+    pub fn add(self: &Rc<Self>, drive: DriveId, reach: Rc<dyn Reach>) -> Arc<Confirmation> {
+        self.remove(drive);
+        let (confirmation, is_new) = (Arc::default(), self.ever_added.borrow_mut().insert(drive));
+        let entry = Rc::new(Entry::new(reach, Arc::clone(&confirmation), !is_new));
         let attendant = Self::attend(Rc::downgrade(self), drive, Rc::downgrade(&entry));
         self.entries.borrow_mut().insert(drive, entry);
         self.env.spawn(Box::pin(attendant));
+        confirmation
     }
 
     /// Forgets a drive that the cluster no longer has.
     pub fn remove(&self, drive: DriveId) {
-        self.entries.borrow_mut().remove(&drive);
+        let removed = self.entries.borrow_mut().remove(&drive);
+        if let Some(entry) = removed.filter(|_| self.first.is_none()) {
+            entry.confirmation.withdraw();
+        }
     }
 
     /// Has Raft record where this incarnation has registered, for as long as it lives: bands are granted on those
@@ -211,7 +269,7 @@ impl Fabric {
                 && let Standing::Missing(since) = entry.standing.get()
                 && since <= asked_at
             {
-                entry.standing.set(Standing::Forgot(since));
+                entry.set_standing(Standing::Forgot(since));
             }
             if let Some(entry) = self.entry(*drive)
                 && let Standing::Returning(registered_at) = entry.standing.get()
@@ -221,7 +279,7 @@ impl Fabric {
                     %drive,
                     "drive registration restored and committed; the drive is trusted again"
                 );
-                entry.standing.set(Standing::Registered);
+                entry.set_standing(Standing::Registered);
             }
         }
     }
@@ -252,6 +310,7 @@ impl Fabric {
 
     /// Ends this incarnation, as if it had been fenced.
     pub fn give_up(&self) {
+        self.delegate(|| Request::GiveUp);
         self.is_fenced.set(true);
         self.fenced.notify_waiters();
         self.fenced.notify_one();
@@ -260,7 +319,12 @@ impl Fabric {
     /// Whether a drive has answered this incarnation before, and not for so long.
     pub fn has_lost(&self, drive: DriveId, silence: Duration) -> bool {
         let now = self.env.now();
-        self.confirmed_at(drive).is_some_and(|at| now > at.after(silence))
+        self.heard_at(drive).is_some_and(|at| now > at.after(silence))
+    }
+
+    /// When a drive was last known to respond. Not for leases: a resting drive counts as responding.
+    pub(crate) fn heard_at(&self, drive: DriveId) -> Option<Timestamp> {
+        self.entry(drive)?.confirmation.heard_at(self.env.now())
     }
 
     /// Completes when this incarnation has been fenced by somebody.
@@ -276,8 +340,8 @@ impl Fabric {
         let entries = self.entries.borrow();
         let drives = entries.iter().map(|(drive, entry)| {
             let age = entry
-                .confirmed_at
-                .get()
+                .confirmation
+                .confirmed_at()
                 .map(|at| now.since(at).as_millis() as u64);
             (
                 drive.to_string(),
@@ -293,24 +357,49 @@ impl Fabric {
 
     /// Looks after a drive for as long as this is the way to it.
     async fn attend(fabric: Weak<Self>, drive: DriveId, entry: Weak<Entry>) {
-        loop {
-            let (Some(this), Some(entry)) = (fabric.upgrade(), entry.upgrade()) else {
-                return;
-            };
+        let Some(env) = fabric.upgrade().map(|this| Rc::clone(&this.env)) else {
+            return;
+        };
+        let (added_at, mut needed_at) = (env.now(), env.now());
+        while let Some((this, entry)) = fabric.upgrade().zip(entry.upgrade()) {
+            let (confirmation, started) = (Arc::clone(&entry.confirmation), env.now());
             this.check(drive, &entry).await;
             this.admit(drive, &entry).await;
+            let now = env.now();
+            if confirmation.take_needed() {
+                needed_at = now;
+            }
+            // An external target may lose its reservation, which every registrant has to see in time.
+            let rests = now.since(needed_at) >= REST_AFTER
+                && confirmation.confirmed_at() >= Some(started)
+                && entry.is_admitted.get()
+                && entry.reach.connection_number().is_none();
+            let is_connecting = entry.standing.get() == Standing::Unregistered
+                && this.wanted.borrow().contains_key(&drive)
+                && now.since(added_at) < CONNECT_WAIT;
+            let rest_checks = (this.entries.borrow().len() / RESTING_PER_CHECK) as u32;
             // All drives at once: an idle thread wakes once for all of them.
-            let next = this.env.sleep_until(this.next_check());
+            let next = match (rests, is_connecting) {
+                (true, _) => this.next_multiple(LEASE_CHECK * rest_checks.max(REST_CHECKS_MIN)),
+                (_, true) => now.after(CONNECT_POLL),
+                _ => this.next_multiple(LEASE_CHECK),
+            };
             drop((this, entry));
-            next.await;
+            if rests {
+                confirmation.rest_until(Timestamp(u64::MAX));
+                within(&*env, next.since(now), confirmation.wait_until_needed()).await;
+                confirmation.rest_until(env.now());
+            } else {
+                env.sleep_until(next).await;
+            }
         }
     }
 
-    /// The next multiple of [`LEASE_CHECK`] since this fabric began.
-    fn next_check(&self) -> Timestamp {
+    /// The next multiple of `interval` since this fabric began.
+    fn next_multiple(&self, interval: Duration) -> Timestamp {
         let now = self.env.now();
-        let into = now.0.saturating_sub(self.began.0) % LEASE_CHECK.as_nanos() as u64;
-        Timestamp(now.0 - into).after(LEASE_CHECK)
+        let into = now.0.saturating_sub(self.began.0) % interval.as_nanos() as u64;
+        Timestamp(now.0 - into).after(interval)
     }
 
     /// One look at a drive: registers the first time, and reads the report from then on. What is answered after the
@@ -338,14 +427,14 @@ impl Fabric {
                         "the drive has lost its reservation and is not trusted until the reservation is \
                          restored"
                     );
-                    return entry.standing.set(Standing::Forgot(sent_at));
+                    return entry.set_standing(Standing::Forgot(sent_at));
                 };
                 // Everybody tries, and one is enough.
                 if sent_at >= since.after(RESTORE_AFTER) {
                     let restored = within(&*self.env, RESTORE_TIMEOUT, reach.restore_reservation()).await;
                     if !matches!(restored, Some(Ok(()))) && self.is_current(drive, entry) {
                         tracing::debug!(%drive, "cannot restore the drive's reservation; retrying");
-                        entry.standing.set(Standing::Forgot(self.env.now()));
+                        entry.set_standing(Standing::Forgot(self.env.now()));
                     }
                 }
             }
@@ -362,10 +451,10 @@ impl Fabric {
                         self.registered(drive, entry, Standing::Returning)
                     }
                     (true, _) => {
-                        entry.standing.set(Standing::Registered);
-                        entry.confirmed_at.set(Some(sent_at));
+                        entry.set_standing(Standing::Registered);
+                        entry.confirmation.confirm(sent_at);
                     }
-                    (false, _) if planted(Bug::RegisterAgain) => entry.standing.set(Standing::Unregistered),
+                    (false, _) if planted(Bug::RegisterAgain) => entry.set_standing(Standing::Unregistered),
                     (false, Standing::Forgot(_)) => {
                         self.register(drive, entry, Standing::Returning).await;
                     }
@@ -415,7 +504,7 @@ impl Fabric {
 
     /// Has it recorded that this incarnation is registered with a drive.
     fn registered(&self, drive: DriveId, entry: &Entry, standing: impl FnOnce(Timestamp) -> Standing) {
-        entry.standing.set(standing(self.env.now()));
+        entry.set_standing(standing(self.env.now()));
         if !self.marks.are_used() {
             entry.is_admitted.set(true);
         }
@@ -447,7 +536,7 @@ impl Fabric {
         self.marks.trust(map, |unchecked| unchecked.is_empty())
     }
 
-    /// Whether `drive` is still one of the cluster's.
+    /// Whether `drive` has been added, and is still one of the cluster's.
     pub(crate) fn knows(&self, drive: DriveId) -> bool {
         self.entry(drive).is_some()
     }
@@ -489,6 +578,10 @@ impl Fabric {
     /// It may be left there, or come back: the drive cannot be reached, does not know this incarnation, or its
     /// reservation is not in force.
     pub async fn fence(&self, drive: DriveId, victim: ReservationKey) -> Result<(), FenceError> {
+        let (reply, fenced) = oneshot::channel();
+        if self.delegate(|| Request::Fence(drive, victim, reply)) {
+            return fenced.await.unwrap_or(Err(FenceError::Unreachable));
+        }
         let entry = self.entry(drive).ok_or(FenceError::Unreachable)?;
         if entry.standing.get() != Standing::Registered {
             return Err(FenceError::NotRegistered);
@@ -528,8 +621,12 @@ impl Fabric {
 impl Drives for Fabric {
     fn device(&self, drive: DriveId) -> Option<Device> {
         let entry = self.entry(drive)?;
-        let is_checked = entry.connection.get() == entry.reach.connection_number();
-        if entry.standing.get() == Standing::Registered && is_checked {
+        let is_checked = entry.connection.get() == entry.reach.connection_number()
+            && entry
+                .connected_at
+                .get()
+                .is_none_or(|at| entry.confirmation.confirmed_at() >= Some(at));
+        if is_checked && entry.confirmation.is_trusted() {
             entry.reach.device()
         } else {
             None
@@ -539,6 +636,8 @@ impl Drives for Fabric {
 
 impl Lease for Fabric {
     fn confirmed_at(&self, drive: DriveId) -> Option<Timestamp> {
-        self.entries.borrow().get(&drive)?.confirmed_at.get()
+        let entry = self.entry(drive)?;
+        entry.confirmation.need();
+        entry.confirmation.confirmed_at()
     }
 }

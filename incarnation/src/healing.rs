@@ -19,7 +19,7 @@ mod tests;
 mod volume;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,10 +34,12 @@ use weft_volume::seams::{Env, Timestamp};
 
 use crate::metadata::ClusterLoad;
 use crate::ownership::{Ownership, Step};
+use crate::threads::Activity;
 use crate::time::sleep;
 use budget::{Budget, Limits};
 use observe::Observations;
-use plan::{Action, Task};
+pub use plan::count_rebuilds;
+use plan::{Action, PoolViews, Task};
 use rebalance::{Balance, Trigger};
 use volume::VolumeHealer;
 
@@ -49,6 +51,9 @@ const TICK_IDLE: Duration = Duration::from_secs(1);
 const LOAD_BUSY: Duration = Duration::from_secs(1);
 const LOAD_IDLE: Duration = Duration::from_secs(10);
 
+/// The load lists all drives, so those intervals are for each this many.
+const LOAD_DRIVES: usize = 500;
+
 /// Bands that a node works on at once. Each waits for two commits of the metadata service, which the others hide.
 const TASKS_MAX: usize = 8;
 
@@ -59,6 +64,7 @@ pub(crate) struct Healer {
     observed: RefCell<Observations>,
     /// Every engine of this incarnation that may still have a write outstanding.
     writers: RefCell<Vec<Opening>>,
+    has_had_writers: Cell<bool>,
     triggers: RefCell<BTreeMap<PoolId, Trigger>>,
     /// When the cluster's load was last requested, and how many drives were registered with then.
     load_requested: Cell<Option<(Timestamp, usize)>>,
@@ -76,6 +82,7 @@ impl Healer {
             volumes: RefCell::default(),
             observed: RefCell::default(),
             writers: RefCell::default(),
+            has_had_writers: Cell::new(false),
             triggers: RefCell::default(),
             load_requested: Cell::new(None),
             is_loading: Cell::new(false),
@@ -95,6 +102,7 @@ impl Healer {
         let mut writers = self.writers.borrow_mut();
         writers.retain(|writer| !writer.has_stopped_writing());
         writers.push(engine);
+        self.has_had_writers.set(true);
     }
 
     /// Returns the node's budget for background I/O.
@@ -127,10 +135,15 @@ impl Ownership {
         self.spawn(crate::scrub::run(Rc::clone(&self)));
         self.spawn(crate::strays::run(Rc::clone(&self)));
         self.spawn(Rc::clone(&self).follow_salvages());
+        if self.parts().thread.all().count() > 1 {
+            self.spawn(quarantine::answer_other_threads(Rc::clone(&self)));
+        }
         let mut maps = self.parts().map.subscribe();
         loop {
             let map = maps.borrow_and_update().clone();
             let has_work = self.heal_step(&map);
+            drop(map);
+            self.pause_after_pass().await;
             let tick = pin!(sleep(
                 &*self.parts().env,
                 if has_work { TICK_BUSY } else { TICK_IDLE }
@@ -149,12 +162,14 @@ impl Ownership {
             .retain(|writer| !writer.has_stopped_writing());
         let engines = self.engines();
         let mut observed = healer.observed.borrow_mut();
-        observed.update(now, map, &*self.parts().fabric, engines.values());
+        observed.update(now, map, &self.parts().fabric, engines.values());
         let missing = observed.missing(map);
         let slow = map
             .drives
             .values()
             .filter(|drive| drive.condition == DriveCondition::Slow);
+        let slow: BTreeSet<DriveId> = slow.map(|drive| drive.id).collect();
+        let mut pools = PoolViews::new(map, &missing);
 
         let mut volumes = healer.volumes.borrow_mut();
         volumes.retain(|id, state| {
@@ -171,10 +186,11 @@ impl Ownership {
             else {
                 continue;
             };
-            engine.set_avoided_drives(slow.clone().map(|drive| drive.id).collect());
+            engine.set_avoided_drives(slow.clone());
             let state = volumes.entry(id).or_insert_with(|| VolumeHealer::new(engine));
             let had_repairs = state.has_repairs();
-            state.survey_if_due(now, map, volume, &missing);
+            let version = self.parts().map.last_version_for(Some(id));
+            state.survey_if_due(now, version, volume, &mut pools);
             log_change(&volume.name, had_repairs, state);
             if state.start_publishing(now) {
                 self.spawn(Rc::clone(self).publish(id, state.engine.clone()));
@@ -184,9 +200,19 @@ impl Ownership {
         let is_urgent = |state: &VolumeHealer| {
             state.progress.rebuild_bytes > 0 && state.redundancy.failures_to_spare == 0
         };
+        let thread = &self.parts().thread;
+        let healers = thread.count_active(Activity::Healing, volumes.values().any(VolumeHealer::has_work));
+        let serving = thread.count_active(Activity::ServingHosts, observed.hosts_active);
+        let mut policy = map.policy;
+        for rate in [
+            &mut policy.rebuild_min_mib_per_second,
+            &mut policy.rebuild_max_mib_per_second,
+        ] {
+            *rate = (*rate / u64::from(healers.max(1))).max((*rate).min(1));
+        }
         healer.budget.set_limits(Limits {
-            policy: map.policy,
-            hosts_active: observed.hosts_active || healer.cluster_hosts_active.get(),
+            policy,
+            hosts_active: serving > 0 || healer.cluster_hosts_active.get(),
             urgent: volumes.values().any(is_urgent),
         });
         for _ in volumes.values().map(VolumeHealer::tasks_running).sum()..TASKS_MAX {
@@ -252,10 +278,10 @@ impl Ownership {
             .filter(|drive| drive.registrations.contains_key(&incarnation))
             .count();
         let is_busy = has_work || map.pools.values().any(|pool| pool.tight);
+        let interval = if is_busy { LOAD_BUSY } else { LOAD_IDLE };
+        let interval = interval * (map.drives.len() / LOAD_DRIVES).max(1) as u32;
         let is_due = last.is_none_or(|(at, drives)| {
-            drives != registered
-                || healer.is_rebalancing.get() && !is_moving
-                || now.since(at) >= if is_busy { LOAD_BUSY } else { LOAD_IDLE }
+            drives != registered || healer.is_rebalancing.get() && !is_moving || now.since(at) >= interval
         });
         if is_due {
             healer.is_loading.set(true);
@@ -314,6 +340,14 @@ impl Ownership {
                 continue;
             };
             let share_to_move = balance.share_to_move();
+            if map.registers_on_demand() {
+                // Chunks can move only where this incarnation is registered. A new registration makes it poll again.
+                let emptier = map.ranked_drives(self.parts().node).filter(|drive| {
+                    balance.is_below_mean(drive.id) && (drive.has_room() || drive.is_registered(incarnation))
+                });
+                let targets = emptier.take(pool.geometry.n().into());
+                self.parts().fabric.want(targets.map(|drive| drive.id));
+            }
             avoided.iter().for_each(|drive| balance.exclude(*drive));
             let (mut planned, mut batch) = (0, usize::MAX);
             for (id, state) in volumes.iter_mut() {

@@ -27,10 +27,13 @@
 //!
 //! [`healing`] rebuilds, drains and rebalances the bands of the volumes that it owns, and [`scrub`] verifies them.
 //!
+//! [`threads`] spreads the volumes over several data threads, each with a fabric and an ownership of its own.
+//!
 //! [`recovery`] works out the metadata from the drives alone.
 //!
 //! [`forwarding`] decides where a host's command goes: to the local engine, to the owner, or back to the host.
 
+mod batching;
 pub mod bounds;
 pub mod directory;
 pub mod fabric;
@@ -47,5 +50,6 @@ pub mod reservations;
 pub mod scrub;
 pub mod silenced;
 mod strays;
+pub mod threads;
 mod time;
 pub mod write_marks;

@@ -138,8 +138,10 @@ pub async fn restore_registrations(
         .collect();
     // This incarnation has served the drive before, so the table is current, and `map` may be older than a fence in it.
     let is_current = live.iter().any(|found| is_own(found) && is_listed(found));
-    // A registration may not be committed yet, so those without a record count too.
+    // A registration may not be committed yet, so those without a record count too. Not where most never register: there
+    // the rare one that is left out takes itself for fenced.
     let missing = live.iter().copied();
+    let missing = missing.filter(|found| !map.registers_on_demand() || record(found).is_some());
     let missing: Vec<&Incarnation> = missing
         .filter(|found| !is_current && !is_own(found) && !is_listed(found))
         .collect();

@@ -6,24 +6,32 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use dashmap::DashSet;
+use tokio::sync::{Notify, oneshot};
 use weft_block::Device;
 use weft_block::label::marks::{self, Slot};
 use weft_proto::band::GrantMark;
 use weft_proto::id::{ClusterId, DriveId, NodeId};
+use weft_state::leader::SILENCE;
 use weft_state::map::{Drive, Volume};
 use weft_state::recovery::RecoveryCommand;
 use weft_state::{ClusterMap, Command, Level, Reply};
 use weft_volume::seams::{Drives as _, Env, Timestamp};
 
-use crate::fabric::Fabric;
+use crate::fabric::{Fabric, Request};
 use crate::metadata::{Metadata, insist};
 use crate::time::{sleep, within};
 
 /// How long a new incarnation waits for drives that are away before it opens volumes without having checked them.
 const CHECK_WAIT: Duration = Duration::from_secs(10);
+
+/// By then the leader has declared the incarnations dead that only outdated metadata holds to be live.
+const OTHERS_WAIT: Duration = SILENCE.saturating_mul(3);
 
 /// How long a grant waits for its marks. Drives that take longer are skipped by stripes too.
 const WRITE_WAIT: Duration = Duration::from_millis(300);
@@ -46,6 +54,14 @@ struct Progress {
     durable: u64,
 }
 
+/// What the comparisons have shown, for all data threads.
+#[derive(Debug, Default)]
+pub(crate) struct Checks {
+    /// Drives that have shown nothing that the metadata lacks.
+    passed: DashSet<DriveId>,
+    is_outdated: AtomicBool,
+}
+
 /// The marks of all drives, as one incarnation reads and writes them.
 pub(crate) struct Marks {
     env: Rc<dyn Env>,
@@ -54,22 +70,19 @@ pub(crate) struct Marks {
     writer: Cell<Option<Writer>>,
     /// Read, and not yet compared.
     found: RefCell<BTreeMap<DriveId, GrantMark>>,
-    /// Drives that have shown nothing that the metadata lacks.
-    checked: RefCell<BTreeSet<DriveId>>,
-    is_outdated: Cell<bool>,
+    checks: Arc<Checks>,
     progress: RefCell<BTreeMap<DriveId, Progress>>,
     written: Notify,
 }
 
 impl Marks {
-    pub(crate) fn new(env: Rc<dyn Env>) -> Self {
+    pub(crate) fn new(env: Rc<dyn Env>, began: Timestamp, checks: Arc<Checks>) -> Self {
         Self {
-            began: env.now(),
+            began,
             env,
             writer: Cell::new(None),
             found: RefCell::default(),
-            checked: RefCell::default(),
-            is_outdated: Cell::new(false),
+            checks,
             progress: RefCell::default(),
             written: Notify::new(),
         }
@@ -84,6 +97,10 @@ impl Marks {
                 slot: Slot::of(node),
             }));
         }
+    }
+
+    pub(crate) fn checks(&self) -> Arc<Checks> {
+        Arc::clone(&self.checks)
     }
 
     pub(crate) fn are_used(&self) -> bool {
@@ -112,10 +129,12 @@ impl Marks {
         if !found.is_empty() {
             let check = Command::Recovery(RecoveryCommand::CheckMarks(found));
             if insist(&*self.env, || metadata.propose(check.clone())).await != Ok(Reply::Unchanged) {
-                self.is_outdated.set(true);
+                self.checks.is_outdated.store(true, SeqCst);
             }
         }
-        self.checked.borrow_mut().extend(drives);
+        drives
+            .iter()
+            .for_each(|drive| _ = self.checks.passed.insert(*drive));
     }
 
     /// Whether `volume` may be opened. A grant that the metadata lacks has left marks in m + 1 failure domains, so m may
@@ -134,19 +153,24 @@ impl Marks {
     /// Whether the metadata may be taken for current: no drive has shown otherwise, and either the drives that are still
     /// unchecked are `few_enough` or they have had their time.
     pub(crate) fn trust(&self, map: &ClusterMap, few_enough: impl FnOnce(Vec<&Drive>) -> bool) -> bool {
-        if self.is_outdated.get() || map.outdated.is_some() {
+        if self.checks.is_outdated.load(SeqCst) || map.outdated.is_some() {
             return false;
         }
         if !self.are_used() || self.env.now() >= self.began.after(CHECK_WAIT) {
             return true;
         }
-        let checked = self.checked.borrow();
-        few_enough(
-            map.drives
-                .values()
-                .filter(|drive| !drive.is_leaving() && !checked.contains(&drive.id))
-                .collect(),
-        )
+        // Where agents register on demand, the checks of the others count. A registration is committed after its check.
+        let counts_others = map.registers_on_demand() && self.env.now() >= self.began.after(OTHERS_WAIT);
+        let is_checked = |drive: &Drive| {
+            self.checks.passed.contains(&drive.id)
+                || counts_others && drive.registrations.keys().any(|id| map.is_live(*id))
+        };
+        let unchecked = map
+            .drives
+            .values()
+            .filter(|drive| !drive.is_leaving() && !is_checked(drive));
+        // Again, since the first thread may have finished a check meanwhile.
+        few_enough(unchecked.collect()) && !self.checks.is_outdated.load(SeqCst)
     }
 }
 
@@ -157,6 +181,17 @@ pub(crate) async fn note_grant(fabric: &Rc<Fabric>, serial: u64, drives: &[Drive
     let Some(writer) = marks.writer.get() else {
         return;
     };
+    // A node has one slot on each drive, so one thread writes it.
+    let (done, noted) = oneshot::channel();
+    let request = || Request::NoteGrant {
+        serial,
+        drives: drives.to_vec(),
+        needed,
+        done,
+    };
+    if fabric.delegate(request) {
+        return noted.await.unwrap_or_default();
+    }
     for drive in drives {
         let mut all = marks.progress.borrow_mut();
         let progress = all.entry(*drive).or_default();

@@ -8,6 +8,7 @@
 //!
 //! The map says what should be; this makes it so and tells Raft (`docs/design/overview.md`, "Ownership and fencing").
 
+mod admission;
 mod salvage;
 mod services;
 mod takeover;
@@ -32,12 +33,14 @@ use weft_volume::error::VolumeError;
 use weft_volume::seams::{Env, LEASE, LEASE_DRIFT, Seams};
 use weft_volume::settings::{Description, Settings};
 
+use crate::batching::Batcher;
 use crate::bounds::Bounds;
 use crate::directory::RaftDirectory;
 use crate::fabric::Fabric;
 use crate::healing::Healer;
 use crate::metadata::{Metadata, insist};
 use crate::published::Published;
+use crate::threads::Thread;
 use crate::time::sleep;
 
 pub use services::Resources;
@@ -48,6 +51,10 @@ const LEASE_AND_DRIFT: Duration = LEASE.saturating_add(LEASE_DRIFT);
 /// How long a deletion waits for the writes that its engine had sent. An association is given up after less, so what is
 /// left then is in a drive that hangs.
 const DRAIN: Duration = Duration::from_secs(3);
+
+/// The pause after a pass over more than so many engines, for each of them: some thirty times what the pass takes.
+const PASS_ENGINES_FREE: u32 = 16;
+const PASS_PAUSE_PER_ENGINE: Duration = Duration::from_micros(100);
 
 /// Who is told what becomes of volumes: the agent presents them to hosts, a test watches.
 pub trait Observer {
@@ -63,6 +70,11 @@ pub trait Observer {
 
     /// An engine that was silenced has its lease again.
     fn speaks_again(&self, _: VolumeId) {}
+
+    /// Whether a host is connected to the volume through this node.
+    fn has_hosts(&self, _: VolumeId) -> bool {
+        false
+    }
 
     /// A step begins. It ends when the answer is dropped.
     fn begins(&self, _: Step) -> StepGuard {
@@ -118,9 +130,11 @@ pub struct Parts {
     pub settings: Settings,
     /// Of all engines together.
     pub bounds: Bounds,
+    /// The data thread that this is on.
+    pub thread: Rc<Thread>,
 }
 
-/// The volumes of one incarnation.
+/// The volumes of one incarnation that run on one data thread.
 pub struct Ownership {
     parts: Parts,
     /// Epochs that have a task.
@@ -128,6 +142,8 @@ pub struct Ownership {
     engines: RefCell<BTreeMap<VolumeId, Engine>>,
     healer: Healer,
     salvages: salvage::Salvages,
+    admission: admission::Admission,
+    batcher: Rc<Batcher>,
 }
 
 impl Ownership {
@@ -137,6 +153,8 @@ impl Ownership {
         parts.fabric.marks.follow(&parts.map.borrow(), parts.node);
         Rc::new(Self {
             healer: Healer::new(Rc::clone(&parts.env)),
+            admission: admission::Admission::default(),
+            batcher: Batcher::new(Rc::clone(&parts.metadata), Rc::clone(&parts.env)),
             parts,
             tasks: RefCell::default(),
             engines: RefCell::default(),
@@ -146,13 +164,22 @@ impl Ownership {
 
     /// Starts a task for every epoch that the map gives to this incarnation and that has none.
     pub fn follow(self: &Rc<Self>, map: &ClusterMap) {
+        self.follow_volumes(map, map.volumes.keys());
+    }
+
+    /// Does the same for a map in which only these `volumes` have changed.
+    pub fn follow_volumes<'a>(
+        self: &Rc<Self>,
+        map: &ClusterMap,
+        volumes: impl IntoIterator<Item = &'a VolumeId>,
+    ) {
         self.parts.fabric.marks.follow(map, self.parts.node);
         let own = self.parts.fabric.identity().incarnation;
-        for (id, volume) in &map.volumes {
+        for (id, volume) in volumes.into_iter().filter_map(|id| map.volumes.get_key_value(id)) {
             let Some(owner) = volume.phase.owner().filter(|owner| owner.incarnation == own) else {
                 continue;
             };
-            if self.tasks.borrow().get(id) == Some(&owner) {
+            if !self.parts.thread.runs(*id) || self.tasks.borrow().get(id) == Some(&owner) {
                 continue;
             }
             match volume.phase {
@@ -194,6 +221,20 @@ impl Ownership {
     /// Returns the engines that serve now.
     pub(crate) fn engines(&self) -> BTreeMap<VolumeId, Engine> {
         self.engines.borrow().clone()
+    }
+
+    /// Returns the volumes that `map` gives to this incarnation, and that run on this thread.
+    fn owned<'a>(&'a self, map: &'a ClusterMap) -> impl Iterator<Item = &'a Volume> {
+        let owned = map.owned_by(self.parts.fabric.identity().incarnation);
+        owned.filter(|volume| self.parts.thread.runs(volume.id))
+    }
+
+    /// Waits between two passes over all engines, so that a burst of map versions costs the thread little.
+    pub(crate) async fn pause_after_pass(&self) {
+        let engines = self.engines.borrow().len() as u32;
+        if engines > PASS_ENGINES_FREE {
+            self.sleep(PASS_PAUSE_PER_ENGINE * engines).await;
+        }
     }
 
     /// Returns the latest cluster map.
@@ -260,7 +301,7 @@ impl Ownership {
     /// Waits until the volume is to be deleted under this epoch.
     async fn deleted(&self, volume: VolumeId, owner: Owner) {
         let deleting = Phase::Deleting { owner: Some(owner) };
-        let mut map = self.parts.map.subscribe();
+        let mut map = self.parts.map.subscribe_to(volume);
         loop {
             let found = map
                 .borrow_and_update()
@@ -291,7 +332,7 @@ impl Ownership {
     /// Serves until the epoch ends: handed over, deleted, or fenced.
     async fn serve(self: &Rc<Self>, volume: VolumeId, owner: Owner, engine: &Engine) {
         let Parts { node, .. } = &self.parts;
-        let mut map = self.parts.map.subscribe();
+        let mut map = self.parts.map.subscribe_to(volume);
         loop {
             let (found, tight) = {
                 let map = map.borrow_and_update();
@@ -487,7 +528,9 @@ impl Ownership {
             drives: fabric.clone(),
             lease: fabric.clone(),
             directory: Rc::new(
-                RaftDirectory::new(Rc::clone(metadata), Rc::clone(env)).with_marks(Rc::clone(fabric)),
+                RaftDirectory::new(Rc::clone(metadata), Rc::clone(env))
+                    .with_marks(Rc::clone(fabric))
+                    .with_batcher(Rc::clone(&self.batcher)),
             ),
         }
     }

@@ -81,7 +81,9 @@ pub async fn run(ownership: Rc<Ownership>) {
         };
         // A band may take no I/O at all.
         env.give_way().await;
+        drop(map);
         if !pause.is_zero() {
+            scrubber.ownership.pause_after_pass().await;
             within(&*env, pause, maps.changed()).await;
         }
     }

@@ -456,3 +456,77 @@ fn a_drive_that_has_moved_is_trusted_only_by_a_live_incarnation() {
         assert_eq!(scene.fabric.device(DRIVE).is_some(), is_alive);
     }
 }
+
+#[test]
+fn a_drive_without_a_lease_rests_and_is_checked_at_once_when_one_needs_it() {
+    let scene = Scene::new();
+    // Just before the next check of a resting drive.
+    scene.pass(10_400);
+    let age = || scene.world.now().since(scene.fabric.confirmed_at(DRIVE).unwrap());
+    assert!(!scene.fabric.has_lost(DRIVE, Duration::from_millis(500)));
+    assert!(age() > Duration::from_secs(1), "{:?}", age());
+    for _ in 0..30 {
+        scene.pass(1);
+        assert!(age() <= Duration::from_millis(300), "{:?}", age());
+        scene.pass(900);
+    }
+}
+
+impl Scene {
+    /// Adds the drive anew, to this fabric and to that of a second thread. That one has a connection of its own.
+    fn with_follower(&self) -> (Rc<Fabric>, Rc<Told>) {
+        let follower = Fabric::follower(self.fabric.link(), self.world.env(self.life));
+        let connection = Rc::new(Told::default());
+        connection.connection.set(self.drive.connection.get());
+        let confirmation = self.fabric.add(DRIVE, Rc::new(Way(Rc::clone(&self.drive))));
+        follower.add_confirmed(DRIVE, Rc::new(Way(Rc::clone(&connection))), confirmation);
+        self.let_raft_reply(true);
+        assert!(follower.device(DRIVE).is_some());
+        (follower, connection)
+    }
+}
+
+#[test]
+fn a_follower_never_registers_and_uses_a_drive_only_while_the_first_thread_does() {
+    let scene = Scene::new();
+    let (follower, connection) = scene.with_follower();
+    assert_eq!(connection.registered.get(), 0);
+    assert_eq!(follower.confirmed_at(DRIVE), scene.fabric.confirmed_at(DRIVE));
+    scene
+        .drive
+        .registrants
+        .borrow_mut()
+        .push((HostId([9; 16]), VICTIM));
+    let fencing = Rc::clone(&follower);
+    let fenced = scene
+        .world
+        .block_on(scene.life, async move { fencing.fence(DRIVE, VICTIM).await });
+    assert_eq!(fenced.unwrap(), Ok(()));
+    assert!(
+        scene
+            .drive
+            .registrants
+            .borrow()
+            .iter()
+            .all(|(_, key)| *key != VICTIM)
+    );
+    scene.fabric.remove(DRIVE);
+    assert!(follower.device(DRIVE).is_none() && follower.confirmed_at(DRIVE).is_none());
+    follower.give_up();
+    scene.pass(1);
+    assert!(scene.is_fenced());
+}
+
+#[test]
+fn a_follower_that_has_reconnected_to_an_external_target_waits_for_a_later_check() {
+    let scene = Scene::external();
+    let (follower, connection) = scene.with_follower();
+    // The first thread has not noticed yet that the target has restarted.
+    scene.drive.hangs.replace(true);
+    connection.connection.set(Some(2));
+    scene.pass(2_000);
+    assert!(scene.fabric.device(DRIVE).is_some() && follower.device(DRIVE).is_none());
+    scene.drive.hangs.replace(false);
+    scene.pass(1_000);
+    assert!(follower.device(DRIVE).is_some());
+}

@@ -287,6 +287,7 @@ impl Scene {
         let fabric = fabric(IncarnationId(1), &env, &cut);
         let shown = Rc::new(Shown::default());
         let ownership = Ownership::new(Parts {
+            thread: Rc::new(weft_incarnation::threads::Thread::group(1).remove(0)),
             cluster: service
                 .map
                 .borrow()
@@ -302,6 +303,7 @@ impl Scene {
             map: Rc::clone(&service.map),
             settings: Settings::default(),
             bounds: Bounds {
+                openings: 2,
                 log_bytes: NODE_LOG_BYTES,
                 cache_bytes: 1 << 20,
             },

@@ -34,9 +34,10 @@ use tonic::transport::{Channel, Endpoint};
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
-use weft_proto::id::{ClusterId, IncarnationId, MapVersion, VolumeId};
+use weft_proto::id::{ClusterId, IncarnationId, MapVersion, NodeId, VolumeId};
 use weft_security::{Denial, Identity};
 use weft_state::command::ReplacementRequest;
+use weft_state::delta::MapVersions;
 use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
 use weft_state::health::ClusterHealth;
@@ -238,7 +239,7 @@ impl MetadataClient {
     /// An older leader could not even decode a request of a higher level, and so not say why it fails.
     async fn require_level(&self, needed: Level) -> Result<(), ClientError> {
         if needed > self.lock().level {
-            self.map().await?.require_level(needed)?;
+            self.map_without_volumes().await?.require_level(needed)?;
         }
         Ok(())
     }
@@ -279,7 +280,19 @@ impl MetadataClient {
     /// # Errors
     /// [`ClientError::Unavailable`] without a leader.
     pub async fn map(&self) -> Result<ClusterMap, ClientError> {
-        match self.query(Query::Map).await? {
+        self.read_map(false).await
+    }
+
+    /// Like [`Self::map`], for a caller that needs no volume. An older leader sends them all the same.
+    ///
+    /// # Errors
+    /// As [`Self::map`].
+    pub async fn map_without_volumes(&self) -> Result<ClusterMap, ClientError> {
+        self.read_map(true).await
+    }
+
+    async fn read_map(&self, without_volumes: bool) -> Result<ClusterMap, ClientError> {
+        match self.query_now(Query::Map, without_volumes).boxed().await? {
             Answer::Map(map) => {
                 self.learn(&map);
                 Ok(*map)
@@ -406,13 +419,19 @@ impl MetadataClient {
     /// The map as it changes; version 0 until the first has come. Ends when the receiver and its clones are dropped.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {
+        self.watch_as(NodeId(0))
+    }
+
+    /// Like [`Self::watch`]. In a large cluster the map is [partial](ClusterMap::is_partial), with the volumes of `node`.
+    #[must_use]
+    pub fn watch_as(&self, node: NodeId) -> watch::Receiver<Arc<ClusterMap>> {
         let (sender, receiver) = watch::channel(Arc::new(ClusterMap::default()));
         let client = self.clone();
         self.spawn(async move {
             while !sender.is_closed() {
                 tokio::select! {
                     () = sender.closed() => return,
-                    () = client.follow(&sender) => {}
+                    () = client.follow(node, &sender) => {}
                 }
                 tokio::time::sleep(PAUSE).await;
             }
@@ -517,16 +536,19 @@ impl MetadataClient {
     }
 
     fn query(&self, query: Query) -> BoxFuture<'_, Result<Answer, ClientError>> {
-        self.query_now(query).boxed()
+        self.query_now(query, false).boxed()
     }
 
-    async fn query_now(&self, query: Query) -> Result<Answer, ClientError> {
+    async fn query_now(&self, query: Query, without_volumes: bool) -> Result<Answer, ClientError> {
         let current = self.lock().level;
         let may_be_unknown = query == Query::Health && current < Level::HEALING;
         let query = envelope::seal(Kind::QUERY, &query);
         let answer = self
             .ask(|mut stub| {
-                let request = grpc::QueryRequest { query: query.clone() };
+                let request = grpc::QueryRequest {
+                    query: query.clone(),
+                    without_volumes,
+                };
                 async move {
                     let reply = match stub.query(request).await {
                         Err(status) if may_be_unknown && status.code() == Code::InvalidArgument => {
@@ -728,54 +750,64 @@ impl MetadataClient {
 
     /// Follows the map of one leader, until it leads no more. It may not know that: cut off from the others, it hears
     /// of no change.
-    async fn follow(&self, sender: &watch::Sender<Arc<ClusterMap>>) {
+    async fn follow(&self, node: NodeId, sender: &watch::Sender<Arc<ClusterMap>>) {
         let Some((address, stub)) = self.pick() else {
             return;
         };
         tokio::select! {
-            () = self.follow_at(&address, stub, sender) => {}
+            () = self.follow_at(&address, stub, node, sender) => {}
             () = self.another_leads(&address) => {}
         }
     }
 
-    async fn follow_at(&self, address: &str, mut stub: Stub, sender: &watch::Sender<Arc<ClusterMap>>) {
-        let have_version = sender.borrow().version.0;
-        let request = grpc::WatchRequest { have_version };
+    async fn follow_at(
+        &self,
+        address: &str,
+        mut stub: Stub,
+        node: NodeId,
+        sender: &watch::Sender<Arc<ClusterMap>>,
+    ) {
+        let mut versions = MapVersions::new(Arc::clone(&sender.borrow()));
+        let have = versions.current();
+        let request = grpc::WatchRequest {
+            // The deltas of the whole map do not continue a part of it.
+            have_version: if have.is_partial { 0 } else { have.version.0 },
+            accepts_deltas: true,
+            node: node.0,
+        };
         let mut stream = match tokio::time::timeout(self.attempt, stub.watch(request)).await {
             Ok(Ok(stream)) => stream.into_inner(),
             Ok(Err(_)) | Err(_) => return self.failed(address),
         };
         loop {
-            match stream.message().await {
-                Ok(Some(grpc::WatchReply {
-                    result: Some(grpc::watch_reply::Result::Map(bytes)),
-                })) => match envelope::open::<ClusterMap>(Kind::MAP, &bytes) {
-                    Ok(map) => {
-                        self.leads(address);
-                        self.learn(&map);
-                        // A former leader may be behind what has been seen already.
-                        sender.send_if_modified(|current| {
-                            let newer = map.version > current.version;
-                            if newer {
-                                *current = Arc::new(map);
-                            }
-                            newer
-                        });
-                    }
-                    Err(error) => {
-                        tracing::error!(%error, %address, "the cluster map cannot be read");
-                        return self.failed(address);
-                    }
-                },
-                Ok(Some(grpc::WatchReply {
-                    result: Some(grpc::watch_reply::Result::Redirect(redirect)),
-                })) => {
+            let Ok(Some(grpc::WatchReply { result: Some(result) })) = stream.message().await else {
+                return self.failed(address);
+            };
+            let map = match result {
+                grpc::watch_reply::Result::Map(bytes) => envelope::open(Kind::MAP, &bytes)
+                    .map(Arc::new)
+                    .inspect(|map| versions = MapVersions::new(Arc::clone(map)))
+                    .map_err(|error| error.to_string()),
+                grpc::watch_reply::Result::Delta(bytes) => envelope::open(Kind::DELTA, &bytes)
+                    .map_err(|error| error.to_string())
+                    .and_then(|delta| versions.advance(delta).map_err(|gap| gap.to_string())),
+                grpc::watch_reply::Result::Redirect(redirect) => {
                     self.redirected(address, redirect.leader_address);
                     return;
                 }
-                Ok(Some(grpc::WatchReply { result: None }) | None) | Err(_) => {
+            };
+            let map = match map {
+                Ok(map) => map,
+                Err(error) => {
+                    tracing::error!(%error, %address, "the cluster map cannot be read");
                     return self.failed(address);
                 }
+            };
+            self.leads(address);
+            self.learn(&map);
+            // A former leader may be behind what has been seen already.
+            if map.version > sender.borrow().version {
+                sender.send_replace(map);
             }
         }
     }

@@ -53,6 +53,8 @@ impl Kind {
     pub(crate) const RAFT: Self = Self(6);
     /// An agent's report to the leader.
     pub(crate) const REPORT: Self = Self(7);
+    /// The difference between two cluster maps.
+    pub(crate) const DELTA: Self = Self(8);
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]

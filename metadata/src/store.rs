@@ -6,6 +6,7 @@
 //!
 //! `docs/format/raft.md`.
 
+mod feed;
 #[cfg(test)]
 mod fixtures;
 mod parts;
@@ -13,7 +14,7 @@ mod snapshots;
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
@@ -21,12 +22,16 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use weft_proto::id::MapVersion;
+use weft_state::delta::{Changed, NodeView, ViewUpdate};
 use weft_state::{ClusterMap, ClusterState, Level, Reply};
 
 use crate::envelope::{self, Kind};
 use crate::metrics;
 use crate::raft::TypeConfig;
 use crate::raft::types::{LogId, Snapshot, SnapshotMeta, StoredMembership};
+use feed::Feed;
+pub(crate) use feed::Update;
 use parts::{Changes, Parts};
 use snapshots::Snapshots;
 
@@ -49,6 +54,7 @@ struct SnapshotBody {
 pub(crate) struct Shared {
     inner: RwLock<Inner>,
     map: watch::Sender<Arc<ClusterMap>>,
+    feed: Mutex<Feed>,
 }
 
 #[derive(Debug, Default)]
@@ -78,15 +84,34 @@ impl Shared {
         change(&mut self.inner.write().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn publish(&self) {
-        self.map.send_if_modified(|current| {
-            let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
-            let changed = current.version != inner.state.map.version;
-            if changed {
-                *current = Arc::new(inner.state.map.clone());
-            }
-            changed
-        });
+    fn publish(&self, changed: &Changed) {
+        if let Some(map) = self.read(|state| self.feed().advance(&state.map, changed)) {
+            self.map.send_replace(map);
+        }
+    }
+
+    /// Returns the next update for a watcher that has `version`, if there is one.
+    pub(crate) fn map_update(&self, version: MapVersion, accepts_deltas: bool) -> Option<Update> {
+        self.feed().after(version, accepts_deltas)
+    }
+
+    /// Returns what the node of `view` lacks of the latest map.
+    pub(crate) fn view_update(&self, view: &mut NodeView, even_empty: bool) -> ViewUpdate {
+        view.update(self.feed().versions(), even_empty)
+    }
+
+    fn feed(&self) -> MutexGuard<'_, Feed> {
+        self.feed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Copies from the state on another thread, so that heartbeats and queries go on. Only the state machine changes the
+    /// state, and it waits for this.
+    async fn copy<T: Send + 'static>(
+        self: &Arc<Self>,
+        copy: impl FnOnce(&Inner) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let shared = Arc::clone(self);
+        beside_tasks(move || Ok(copy(&shared.inner.read().unwrap_or_else(PoisonError::into_inner)))).await
     }
 }
 
@@ -105,11 +130,13 @@ impl StateMachine {
         let snapshots = Snapshots::open(&directory.join("snapshots"))?;
         let (parts, inner) = Parts::open(&directory.join("state"), log_end, store_entries)?;
         check_level(inner.state.map.level)?;
-        let (map, _) = watch::channel(Arc::new(inner.state.map.clone()));
+        let first = Arc::new(inner.state.map.clone());
+        let (feed, (map, _)) = (Mutex::new(Feed::new(Arc::clone(&first))), watch::channel(first));
         Ok(Self {
             shared: Arc::new(Shared {
                 inner: RwLock::new(inner),
                 map,
+                feed,
             }),
             snapshots,
             parts,
@@ -157,7 +184,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut answers = Vec::new();
+        let (mut answers, mut changed) = (Vec::new(), Changed::default());
         while let Some((entry, responder)) = entries.try_next().await? {
             let log_id = entry.log_id;
             let reply = self.shared.write(|inner| {
@@ -166,6 +193,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     EntryPayload::Blank => Reply::Unchanged,
                     EntryPayload::Normal(proposal) => {
                         let reply = inner.state.apply(proposal.0);
+                        inner.state.note_last_changes(&mut changed);
                         metrics::command(result_label(&reply));
                         reply
                     }
@@ -179,11 +207,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             answers.extend(responder.map(|responder| (responder, reply)));
         }
         if self.shared.write(|inner| self.parts.are_due(&inner.applied)) {
-            let changes = self.shared.write(Changes::take);
+            let touched = self.shared.write(|inner| inner.state.take_touched());
+            let changes = self.shared.copy(|inner| Changes::of(inner, touched)).await?;
             self.parts.store(changes).await?;
         }
         // The map is out before the answer: whoever proposed a change finds it in the map it watches here.
-        self.shared.publish();
+        self.shared.publish(&changed);
         for (responder, reply) in answers {
             responder.send(reply);
         }
@@ -198,10 +227,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let body = self.shared.write(|inner| SnapshotBody {
+        let copy = |inner: &Inner| SnapshotBody {
             applied: inner.applied.clone(),
             state: inner.state.clone(),
-        });
+        };
+        // It fails only while the runtime shuts down.
+        let body = self
+            .shared
+            .copy(copy)
+            .await
+            .unwrap_or_else(|_| self.shared.write(|inner| copy(inner)));
         SnapshotBuilder {
             body: Arc::new(body),
             snapshots: self.snapshots.clone(),
@@ -230,7 +265,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             Changes::whole(inner)
         });
         self.parts.store(whole).await?;
-        self.shared.publish();
+        let map = self
+            .shared
+            .copy(|inner| Arc::new(inner.state.map.clone()))
+            .await?;
+        *self.shared.feed() = Feed::new(Arc::clone(&map));
+        self.shared.map.send_replace(map);
         Ok(())
     }
 

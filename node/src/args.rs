@@ -309,12 +309,29 @@ pub(crate) struct BenchArgs {
     /// The stage to measure. Default: all stages.
     #[arg(ignore_case = true)]
     pub(crate) stage: Option<BenchStage>,
+    /// For `volume`: its name.
+    #[arg(required_if_eq("stage", "volume"))]
+    pub(crate) volume: Option<String>,
+    /// For `volume`: also run the loads that write. They destroy its contents.
+    #[arg(long, requires = "volume")]
+    pub(crate) overwrite: bool,
     /// Measure for a shorter time: about a minute for all stages, with wider confidence intervals.
     #[arg(long)]
     pub(crate) quick: bool,
-    /// Compare with another `weft` binary instead of the baselines, in interleaved runs.
-    #[arg(long, value_name = "BINARY", conflicts_with = "stage")]
+    /// Compare with another `weft` binary instead of the baselines, in interleaved runs. Of the stages, only `agents` can.
+    #[arg(long, value_name = "BINARY")]
     pub(crate) against: Option<PathBuf>,
+}
+
+impl BenchArgs {
+    /// Returns what is wrong with the arguments together, if anything is.
+    pub(crate) fn conflict(&self) -> Option<&'static str> {
+        if self.against.is_some() && self.stage.is_some_and(|stage| stage != BenchStage::Agents) {
+            return Some("--against cannot be used with a stage other than `agents`");
+        }
+        (self.volume.is_some() && self.stage != Some(BenchStage::Volume))
+            .then_some("only `weft bench volume` takes the name of a volume")
+    }
 }
 
 /// `weft bench-map …`
@@ -331,6 +348,14 @@ pub(crate) struct BenchMapArgs {
 /// A stage of the data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum BenchStage {
+    /// Six whole agents with a large volume, fresh and 75 % full: the figures that count.
+    Agents,
+    /// Two data threads with a volume each, beside one.
+    Threads,
+    /// The metadata of 1,000 servers and 10 million bands, beside a tenth of that. It takes 8 GiB and five minutes, and runs only by name.
+    Scale,
+    /// A volume of a running cluster, from this machine. It only reads, unless told otherwise.
+    Volume,
     /// An NVMe/TCP target with a memory drive.
     Target,
     /// A vfio-user controller with a memory drive, and 128 idle controllers.

@@ -21,7 +21,7 @@ use crate::{affinity, cli};
 /// Runs `weft bench` and returns its exit code.
 pub(crate) fn run(args: &BenchArgs, json: bool) -> u8 {
     let options = weft_bench::Options {
-        stage: args.stage.map(stage),
+        stage: args.stage.and_then(stage),
         quick: args.quick,
         against: args.against.clone(),
         json,
@@ -43,8 +43,12 @@ pub(crate) fn fill_map(args: BenchMapArgs) -> u8 {
     })
 }
 
-fn stage(stage: BenchStage) -> Stage {
-    match stage {
+fn stage(stage: BenchStage) -> Option<Stage> {
+    Some(match stage {
+        BenchStage::Volume => return None,
+        BenchStage::Agents => Stage::Agents,
+        BenchStage::Threads => Stage::Threads,
+        BenchStage::Scale => Stage::Scale,
         BenchStage::Target => Stage::Target,
         BenchStage::VfioUser => Stage::VfioUser,
         BenchStage::Drive => Stage::Drive,
@@ -57,7 +61,7 @@ fn stage(stage: BenchStage) -> Stage {
         BenchStage::Fabric => Stage::Fabric,
         BenchStage::Services => Stage::Services,
         BenchStage::Adapter => Stage::Adapter,
-    }
+    })
 }
 
 fn node() -> Node {
@@ -67,6 +71,7 @@ fn node() -> Node {
         cache_mib: engine.cache_mib,
         log_budget_mib: engine.log_budget_mib,
         print: cli::output::print_all,
+        enter_data_thread: crate::metrics::enter_data_thread,
         install_recorder: || _ = Recorder::install(),
         env: || Rc::new(TokioEnv::new()),
         allowed_cpus: affinity::allowed,
@@ -130,6 +135,15 @@ impl weft_bench::Agents for Agents {
 
     fn nvme_address(&self, index: usize) -> SocketAddr {
         self.list[index].config.nvme_listen
+    }
+
+    fn drive_files(&self, index: usize) -> Vec<std::path::PathBuf> {
+        self.list[index]
+            .config
+            .drives
+            .iter()
+            .map(|drive| drive.path.clone())
+            .collect()
     }
 
     fn process_id(&self, index: usize) -> Option<u32> {

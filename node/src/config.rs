@@ -79,7 +79,7 @@ pub struct Config {
     /// The volume engines of this node.
     #[serde(default)]
     pub engine: EngineConfig,
-    /// This node's NVMe/TCP associations and its data thread.
+    /// This node's NVMe/TCP associations and its data threads.
     #[serde(default)]
     pub fabric: FabricConfig,
     /// How the agent gets into a cluster.
@@ -177,6 +177,8 @@ impl EngineConfig {
             stall,
             read_stall: stall,
             log_budget_bytes: u64::from(self.log_budget_mib) << 20,
+            bands_ahead_max: 8,
+            starts_with_one_band: true,
             ..Settings::default()
         };
         settings.map.cache_bytes = bytes(self.cache_mib);
@@ -189,6 +191,8 @@ impl EngineConfig {
         Bounds {
             log_bytes: u64::from(self.node_log_budget_mib) << 20,
             cache_bytes: bytes(self.node_cache_mib),
+            // Enough to fill the time that each waits for Raft.
+            openings: 16,
         }
     }
 }
@@ -205,7 +209,10 @@ pub struct FabricConfig {
     pub keep_alive_ms: u64,
     /// How long the data thread polls for more work before it sleeps, in microseconds. 0 disables polling.
     pub polling_us: u64,
-    /// The CPU to pin the data thread to, by its Linux number. By default the thread is not pinned.
+    /// The threads that serve volumes and drives.
+    #[serde(skip_serializing_if = "fabric::is_one")]
+    pub data_threads: usize,
+    /// The CPU to pin the first data thread to, by its Linux number. The others get the next ones. By default none is pinned.
     pub data_cpu: Option<usize>,
     /// How NVMe travels between the nodes of a secure cluster.
     #[serde(skip_serializing_if = "fabric::Transport::is_default")]
@@ -229,6 +236,7 @@ impl Default for FabricConfig {
         Self {
             keep_alive_ms: 1000,
             polling_us: SPAN_DEFAULT.as_micros() as u64,
+            data_threads: 1,
             data_cpu: None,
             transport: fabric::Transport::default(),
             listen: Vec::new(),
@@ -324,6 +332,7 @@ const KEYS: &[(&str, &[&str])] = &[
         &[
             "keep_alive_ms",
             "polling_us",
+            "data_threads",
             "data_cpu",
             "transport",
             "listen",
@@ -566,7 +575,9 @@ mod tests {
         let page = include_str!("../../docs/operating/configuration.md");
         let (_, example) = page.split_once("```toml\n").unwrap();
         let (example, _) = example.split_once("```").unwrap();
-        let config = Config::parse(example).unwrap();
+        let mut config = Config::parse(example).unwrap();
+        // The example's QUIC allows only the default, which is not written.
+        config.fabric.data_threads = 2;
         let documented: toml::Table = example.parse().unwrap();
         let fields = toml::Table::try_from(&config).unwrap();
         for (table, known) in KEYS {

@@ -80,7 +80,11 @@ pub fn main() -> ExitCode {
         Command::Adapter(args) if args.command.is_none() => on_this_thread(adapter::main(args)),
         Command::BenchPeer { drives } => on_this_thread(bench::peer(drives)),
         Command::BenchMap(args) => bench::fill_map(args),
-        Command::Bench(args) => bench::run(&args, cli.json),
+        Command::Bench(ref args) if let Some(conflict) = args.conflict() => {
+            eprintln!("weft: {conflict}");
+            2
+        }
+        Command::Bench(args) if args.volume.is_none() => bench::run(&args, cli.json),
         Command::Demo(args) => on_this_thread(demo::run(args, cli.json)),
         _ => on_this_thread(cli::run(cli)),
     };

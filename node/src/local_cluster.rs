@@ -19,6 +19,7 @@ use weft_metadata::client::MetadataClient;
 use weft_metadata::service::voters_among;
 use weft_proto::band::DriveClass;
 use weft_security::Identity;
+use weft_state::constants::Constants;
 
 use crate::config::{ApiConfig, Config, DriveConfig, EncryptionConfig, EngineConfig, FabricConfig};
 pub use adapter::Adapter;
@@ -51,6 +52,8 @@ pub struct Agents {
     is_secure: bool,
     encryption: EncryptionConfig,
     api: Option<ApiConfig>,
+    /// The numbers of data threads that new agents get in turn.
+    thread_counts: Vec<usize>,
 }
 
 /// What the agents are made of.
@@ -114,7 +117,25 @@ impl Agents {
             is_secure: false,
             encryption: EncryptionConfig::default(),
             api: None,
+            thread_counts: Vec::new(),
         }
+    }
+
+    /// Gives the agents that are added from now on these numbers of data threads in turn, unless they use QUIC.
+    pub fn set_data_threads(&mut self, counts: &[usize]) {
+        self.thread_counts = counts.to_vec();
+    }
+
+    fn data_threads(&self, index: usize) -> usize {
+        let FabricConfig {
+            data_threads,
+            transport,
+            ..
+        } = self.options.fabric;
+        let chosen = self.thread_counts.iter().cycle().nth(index);
+        chosen
+            .filter(|_| transport != crate::config::fabric::Transport::Quic)
+            .map_or(data_threads, |count| *count)
     }
 
     /// Starts the agent of one more node, and returns its index. Drive files and a data directory that exist are used
@@ -161,7 +182,10 @@ impl Agents {
             metrics_listen,
             drives,
             engine: self.options.engine.clone(),
-            fabric: self.options.fabric.clone(),
+            fabric: FabricConfig {
+                data_threads: self.data_threads(index),
+                ..self.options.fabric.clone()
+            },
             join: Default::default(),
             metrics_security: Default::default(),
             drive_directories: Vec::new(),
@@ -444,7 +468,8 @@ impl Agents {
                 .is_ok_and(|status| status["voters"].as_array().map_or(0, Vec::len) >= wanted)
         })?;
         // Bands are granted on drives where the owner is on record only: before that they would be narrower.
-        let nodes = self.list.len();
+        let is_mesh = self.list.len() as u64 <= Constants::INITIAL.mesh_nodes_max;
+        let nodes = if is_mesh { self.list.len() } else { 1 };
         self.wait_while_all_run("every agent is registered on every drive", |agents| {
             agents.weft_json(&["drive", "list"]).is_ok_and(|drives| {
                 drives.as_array().is_some_and(|drives| {

@@ -21,6 +21,7 @@ use crate::listener::{BoundedListener, Limits};
 
 pub(crate) use health::Snapshot;
 pub(crate) use recorder::Recorder;
+pub(crate) use recorder::enter_data_thread;
 
 weft_proto::metrics! {
     BUILD_INFO = "weft_agent_build_info", Gauge, "", ["version"],

@@ -10,7 +10,12 @@
 #[must_use]
 pub fn depth_mib(space: impl IntoIterator<Item = u64>, columns: u8) -> u64 {
     let mut space: Vec<u64> = space.into_iter().collect();
-    space.sort_unstable_by(|a, b| b.cmp(a));
+    // Only the largest have to be in order.
+    let largest = space.len().min(columns.into());
+    if largest < space.len() {
+        space.select_nth_unstable_by(largest, |a, b| b.cmp(a));
+    }
+    space[..largest].sort_unstable_by(|a, b| b.cmp(a));
     // Σ min(space, T) is the least, over j, of j · T and what all but the j largest hold: so T is bounded by each of
     // them.
     let mut rest: u128 = space.iter().map(|&mib| u128::from(mib)).sum();

@@ -97,6 +97,10 @@ pub enum Bug {
     TakeoverForgetsReservations,
     /// A rebuild believes outdated drives while the others cannot be read.
     RebuildFromOutdatedDrive,
+    /// Preempt and Abort waits only for the commands of its own data thread.
+    AbortSkipsOtherThreads,
+    /// Chunks leave quarantine on the word of one data thread.
+    ReleaseSkipsOtherThreads,
 }
 
 impl Bug {
@@ -147,6 +151,8 @@ impl Bug {
         Self::CompareAndWriteIsNotAtomic,
         Self::TakeoverForgetsReservations,
         Self::RebuildFromOutdatedDrive,
+        Self::AbortSkipsOtherThreads,
+        Self::ReleaseSkipsOtherThreads,
     ];
 }
 

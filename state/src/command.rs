@@ -20,7 +20,8 @@ use super::events::Record;
 use super::healing::HealCommand;
 use super::level::Level;
 use super::map::{
-    Cluster, DomainLevel, DriveClass, DriveHome, DriveState, NODES_MAX, Origin, Presentation, Settings,
+    CLUSTER_NODES_MAX, Cluster, DomainLevel, DriveClass, DriveHome, DriveState, NODES_MAX, Origin,
+    Presentation, Settings,
 };
 use super::recovery::RecoveryCommand;
 use super::scrub::ScrubProgress;
@@ -142,6 +143,13 @@ pub enum Command {
         volume: VolumeId,
         /// As it shall be.
         presentation: Presentation,
+    },
+    /// Adds a node to those that present a volume. Level 6.
+    Present {
+        /// Which.
+        volume: VolumeId,
+        /// Where.
+        node: NodeId,
     },
     /// Grants bands where placement proposes. Replies [`Reply::Bands`].
     GrantBands {
@@ -520,7 +528,8 @@ pub enum Refusal {
     NameTaken(String),
     /// One has to be removed before another one is added.
     #[error(
-        "the cluster has {NODES_MAX} nodes, which is the most it can have; remove an unused node with `weft node remove`"
+        "the cluster has as many nodes as it can have: {NODES_MAX} below level 6, and {CLUSTER_NODES_MAX} from then on; \
+         remove an unused node with `weft node remove`"
     )]
     TooManyNodes,
     /// A label that is already part of the cluster.
@@ -664,6 +673,14 @@ pub enum Refusal {
         free_mib: u64,
         /// Kept for rebuild, compaction and takeover.
         reserve_mib: u64,
+    },
+    /// The owner has not registered with all drives of its working set. Level 6.
+    #[error("the owner has yet to register with {} drives", drives.len())]
+    RegisterFirst {
+        /// Those that it lacks.
+        drives: BTreeSet<DriveId>,
+        /// Whether it would get less without them. If not, it may ask again at once, without patience.
+        are_needed: bool,
     },
     /// Wider bands will be possible as soon as the owner has registered on more drives, and it asked not to get
     /// narrower ones.

@@ -7,6 +7,8 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Level;
+use crate::map::NODES_MAX;
 use crate::{ClusterState, Refusal, Reply, invalid};
 
 /// The constants of one cluster.
@@ -40,6 +42,23 @@ pub struct Constants {
     pub bands_per_grant_max: u64,
     /// Grants remembered for each volume, so that a repeated request gets the same bands. An owner has a few in flight.
     pub grants_remembered: u64,
+    /// In a cluster of up to this many nodes, every agent registers with every drive. It is what an external drive has
+    /// room for. Level 6.
+    #[serde(skip_serializing_if = "is::<MESH_NODES_MAX>")]
+    pub mesh_nodes_max: u64,
+    /// In a cluster of up to this many nodes, every node presents a new volume. Level 6.
+    #[serde(skip_serializing_if = "is::<{ NODES_MAX as u64 }>")]
+    pub presenting_nodes_max: u64,
+    /// A [working set](crate::working_set) has the drives for this many bands side by side. Level 6.
+    #[serde(skip_serializing_if = "is::<WORKING_SET_BANDS>")]
+    pub working_set_bands: u64,
+}
+
+const MESH_NODES_MAX: u64 = 15;
+const WORKING_SET_BANDS: u64 = 3;
+
+fn is<const INITIAL: u64>(value: &u64) -> bool {
+    *value == INITIAL
 }
 
 impl Constants {
@@ -55,6 +74,9 @@ impl Constants {
         volume_bands_max: 1 << 18,
         bands_per_grant_max: 256,
         grants_remembered: 32,
+        mesh_nodes_max: MESH_NODES_MAX,
+        presenting_nodes_max: NODES_MAX as u64,
+        working_set_bands: WORKING_SET_BANDS,
     };
 
     /// One field, and the values that it accepts.
@@ -70,6 +92,9 @@ impl Constants {
             Constant::VolumeBandsMax => (&mut self.volume_bands_max, 1..=1 << 19),
             Constant::BandsPerGrantMax => (&mut self.bands_per_grant_max, 1..=4096),
             Constant::GrantsRemembered => (&mut self.grants_remembered, 16..=1024),
+            Constant::MeshNodesMax => (&mut self.mesh_nodes_max, 0..=NODES_MAX.into()),
+            Constant::PresentingNodesMax => (&mut self.presenting_nodes_max, 0..=NODES_MAX.into()),
+            Constant::WorkingSetBands => (&mut self.working_set_bands, 1..=16),
         }
     }
 }
@@ -95,6 +120,19 @@ pub enum Constant {
     VolumeBandsMax,
     BandsPerGrantMax,
     GrantsRemembered,
+    MeshNodesMax,
+    PresentingNodesMax,
+    WorkingSetBands,
+}
+
+impl Constant {
+    /// The level from which it can be set.
+    pub(crate) fn level(self) -> Level {
+        match self {
+            Self::MeshNodesMax | Self::PresentingNodesMax | Self::WorkingSetBands => Level::SCALE,
+            _ => Level::VERSIONED,
+        }
+    }
 }
 
 impl ClusterState {

@@ -57,6 +57,7 @@ impl ClusterState {
             end_mib,
             registrants_max,
         } = new;
+        self.will_change_drive(id);
         self.map.drives.insert(
             id,
             Drive {
@@ -92,7 +93,7 @@ impl ClusterState {
     }
 
     pub(super) fn set_drive_state(&mut self, id: DriveId, state: DriveState) -> Result<Reply, Refusal> {
-        let drive = self.map.drives.get_mut(&id).ok_or(Refusal::NoSuchDrive(id))?;
+        let drive = self.drive_mut(id).ok_or(Refusal::NoSuchDrive(id))?;
         match (drive.state, state) {
             (current, state) if current == state => return Ok(Reply::Unchanged),
             (DriveState::Removed, _) => return Err(Refusal::DriveIsRemoved(id)),
@@ -147,7 +148,7 @@ impl ClusterState {
         }
         let mut changed = false;
         for id in drives {
-            if let Some(drive) = self.map.drives.get_mut(id) {
+            if let Some(drive) = self.drive_mut(*id) {
                 changed |= drive
                     .registrations
                     .insert(incarnation, Registration::Registered)
@@ -180,7 +181,7 @@ impl ClusterState {
         for id in drives {
             // Fencing is recorded even where no registration was on record: the incarnation may have registered
             // and died before it could say so.
-            if let Some(drive) = self.map.drives.get_mut(id) {
+            if let Some(drive) = self.drive_mut(*id) {
                 let before = drive.registrations.insert(incarnation, Registration::Fenced);
                 changed |= before != Some(Registration::Fenced);
             }
@@ -211,7 +212,7 @@ impl ClusterState {
 
     /// Removes a drive without data, and lets go of the dead that only it had on record.
     pub(super) fn take_out(&mut self, id: DriveId) {
-        let Some(drive) = self.map.drives.get_mut(&id) else {
+        let Some(drive) = self.drive_mut(id) else {
             return;
         };
         drive.state = DriveState::Removed;

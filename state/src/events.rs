@@ -26,7 +26,7 @@ use crate::healing::HealCommand;
 use crate::leader::Cause;
 use crate::map::Origin;
 use crate::salvage::SalvageCommand;
-use crate::{ClusterState, Command, Level, Refusal, Reply};
+use crate::{ClusterMap, ClusterState, Command, Level, Refusal, Reply};
 
 pub use observations::{Observation, VolumeCondition};
 
@@ -323,14 +323,19 @@ impl ClusterState {
         if matches!(command, Command::Record(_)) {
             return Reply::Refused(Refusal::NestedBatch);
         }
-        let before = self.map.clone();
+        // The journal has the drives and volumes.
+        let before = ClusterMap {
+            nodes: self.map.nodes.clone(),
+            secrets: self.map.secrets.clone(),
+            ..self.map.head()
+        };
         let trust = (command.level() >= Level::SECURITY).then(|| self.security.trust.clone());
         let reply = self.apply(command);
         if matches!(reply, Reply::Refused(_) | Reply::Unchanged) {
             return reply;
         }
         let head = &mut self.history.head;
-        let mut drafts = changes::between(&before, &self.map, &stamp, head);
+        let mut drafts = changes::between(&before, &self.journal.0, &self.map, &stamp, head);
         if let Some(trust) = trust.filter(|trust| trust.version != self.security.trust.version) {
             drafts.extend(security::between(
                 &trust,

@@ -188,12 +188,10 @@ impl ClusterState {
     ) -> Result<bool, Refusal> {
         self.check_drives_exist(drives)?;
         let mut changed = false;
-        for drive in self
-            .map
-            .drives
-            .values_mut()
-            .filter(|drive| drives.contains(&drive.id))
-        {
+        for id in drives {
+            let Some(drive) = self.drive_mut(*id) else {
+                continue;
+            };
             let before = drive.clone();
             update(drive);
             changed |= *drive != before;

@@ -13,6 +13,8 @@ use super::{ClusterState, Level, NextIds};
 /// One sentence with the numbers.
 pub type Violation = String;
 
+pub use crate::journal::the_journal_has_every_change;
+
 /// Every violation of every invariant of one state.
 #[must_use]
 pub fn violations(state: &ClusterState) -> Vec<Violation> {
@@ -37,6 +39,8 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         the_trust_list_is_usable,
         crate::secrets::the_map_describes_the_secrets,
         crate::services::services_are_consistent,
+        crate::sums::the_sums_are_current,
+        crate::presentation::slots_are_unique,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(state))
@@ -279,13 +283,13 @@ pub fn columns_lie_in_distinct_failure_domains(state: &ClusterState) -> Vec<Viol
     found
 }
 
-/// No two nodes have the same place.
+/// Below level 6, no two nodes have the same place.
 #[must_use]
 pub fn places_are_unique(state: &ClusterState) -> Vec<Violation> {
     let mut places = BTreeSet::new();
     let nodes = state.map.nodes.keys();
     nodes
-        .filter(|node| !places.insert(Node::place(**node)))
+        .filter(|node| !places.insert(Node::place(**node)) && state.map.level < Level::SCALE)
         .map(|node| format!("{node} has the place of another node"))
         .collect()
 }

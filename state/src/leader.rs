@@ -23,7 +23,9 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{Epoch, IncarnationId, NodeId, VolumeId};
 
 use crate::Command;
-use crate::map::{ClusterMap, DomainLevel, Drive, IncarnationState, NodeState, Phase, Volume};
+use crate::map::{
+    ClusterMap, DomainLevel, Drive, DriveHome, IncarnationState, NodeState, Phase, Presentation, Volume,
+};
 
 /// An incarnation that is silent for longer is dead. Five heartbeats.
 pub const SILENCE: Duration = Duration::from_millis(1000);
@@ -271,11 +273,13 @@ impl LeaderCore {
         if orphans.is_empty() {
             return Vec::new();
         }
-        let in_service = reached(map, |_| true);
+        let (in_service, is_large) = (domains_in_service(map), map.names_presenting_nodes());
         let mut candidates = candidates(map, |_, incarnation| alive.contains(&incarnation));
         let mut takeovers: BTreeMap<NodeId, Vec<(VolumeId, Epoch)>> = BTreeMap::new();
         for volume in orphans {
-            let Some(node) = choose(volume, map, &in_service, &candidates) else {
+            let near = is_large.then(|| choose(volume, map, &in_service, presenting(volume, &candidates)));
+            let anywhere = || choose(volume, map, &in_service, candidates.iter());
+            let Some(node) = near.flatten().or_else(anywhere) else {
                 continue;
             };
             if let Some(candidate) = candidates.get_mut(&node) {
@@ -336,7 +340,7 @@ pub fn plan_moves(
     available: &BTreeSet<NodeId>,
 ) -> Vec<(VolumeId, NodeId)> {
     let mut candidates = candidates(map, |node, _| node != leaving && available.contains(&node));
-    let in_service = reached(map, |_| true);
+    let in_service = domains_in_service(map);
     let mut moves = Vec::new();
     for volume in map.volumes.values() {
         let (Phase::Recovering { owner, .. } | Phase::Serving { owner }) = volume.phase else {
@@ -345,12 +349,8 @@ pub fn plan_moves(
         if owner.node != leaving || volume.move_to.is_some_and(|to| candidates.contains_key(&to)) {
             continue;
         }
-        let mut presenting = candidates.clone();
-        presenting.retain(|node, candidate| {
-            (volume.presentation.includes(*node) || volume.pinned == Some(*node)) && !candidate.is_avoided()
-        });
-        let choice = |among| choose(volume, map, &in_service, among);
-        if let Some(node) = choice(&presenting).or_else(|| choice(&candidates)) {
+        let near = choose(volume, map, &in_service, presenting(volume, &candidates));
+        if let Some(node) = near.or_else(|| choose(volume, map, &in_service, candidates.iter())) {
             candidates
                 .entry(node)
                 .and_modify(|candidate| candidate.volumes += 1);
@@ -360,11 +360,50 @@ pub fn plan_moves(
     moves
 }
 
+/// Returns the candidates that present the volume or have it pinned, and are not to be avoided.
+fn presenting<'a>(
+    volume: &Volume,
+    candidates: &'a BTreeMap<NodeId, Candidate>,
+) -> impl Iterator<Item = (&'a NodeId, &'a Candidate)> + use<'a> {
+    let mut found = presenting_among(volume, candidates);
+    found.extend(volume.pinned.and_then(|node| candidates.get_key_value(&node)));
+    found.into_iter().filter(|(_, candidate)| !candidate.is_avoided())
+}
+
+/// Returns the entries of the nodes that present `volume`.
+fn presenting_among<'a, T>(volume: &Volume, all: &'a BTreeMap<NodeId, T>) -> Vec<(&'a NodeId, &'a T)> {
+    match &volume.presentation {
+        Presentation::All => all.iter().collect(),
+        Presentation::Nodes(nodes) => nodes.iter().filter_map(|node| all.get_key_value(node)).collect(),
+    }
+}
+
 /// The nodes that are up and `eligible` to own volumes.
 fn candidates(
     map: &ClusterMap,
     eligible: impl Fn(NodeId, IncarnationId) -> bool,
 ) -> BTreeMap<NodeId, Candidate> {
+    let mut owned: BTreeMap<IncarnationId, usize> = BTreeMap::new();
+    for owner in map.volumes.values().filter_map(|volume| volume.phase.owner()) {
+        *owned.entry(owner.incarnation).or_default() += 1;
+    }
+    // An agent registers with an external drive only once it needs it, so one with room counts for all.
+    let (mut registered, mut open) = (BTreeMap::<IncarnationId, Vec<&Drive>>::new(), Vec::new());
+    for drive in map.drives.values().filter(|drive| map.in_service(drive)) {
+        for incarnation in drive.registrations.keys() {
+            registered.entry(*incarnation).or_default().push(drive);
+        }
+        let is_external = matches!(drive.home, DriveHome::ThirdParty { .. });
+        open.extend((is_external && map.registers_on_demand() && drive.has_room()).then_some(drive));
+    }
+    let reached = |incarnation| {
+        registered
+            .get(&incarnation)
+            .into_iter()
+            .flatten()
+            .chain(&open)
+            .copied()
+    };
     map.nodes
         .values()
         .filter(|node| node.state == NodeState::Up)
@@ -373,8 +412,8 @@ fn candidates(
         .map(|(node, incarnation)| {
             let candidate = Candidate {
                 incarnation,
-                reached: reached(map, |drive| drive.registrations.contains_key(&incarnation)),
-                volumes: map.owned_by(incarnation).count(),
+                reached: domains_of(map, reached(incarnation)),
+                volumes: owned.get(&incarnation).copied().unwrap_or(0),
                 is_draining: map.nodes[&node].draining,
                 is_in_maintenance: map.nodes[&node].maintenance_until.is_some(),
             };
@@ -398,23 +437,17 @@ fn is_orphan(volume: &Volume, map: &ClusterMap, dead: &BTreeSet<IncarnationId>) 
 /// Failure domains, by the level at which pools tell them apart.
 type Domains = BTreeMap<DomainLevel, usize>;
 
-/// Those with a drive in service that `is_reached`.
-fn reached(map: &ClusterMap, is_reached: impl Fn(&Drive) -> bool) -> Domains {
-    let levels: BTreeSet<DomainLevel> = map.pools.values().map(|pool| pool.domain).collect();
-    let drives = || {
-        map.drives
-            .values()
-            .filter(|drive| map.in_service(drive) && is_reached(drive))
-    };
-    let domains = |level| {
-        drives()
-            .map(|drive| map.domain(drive, level))
-            .collect::<BTreeSet<_>>()
-    };
-    levels
-        .into_iter()
-        .map(|level| (level, domains(level).len()))
-        .collect()
+fn domains_in_service(map: &ClusterMap) -> Domains {
+    domains_of(map, map.drives.values().filter(|drive| map.in_service(drive)))
+}
+
+fn domains_of<'a>(map: &ClusterMap, drives: impl Iterator<Item = &'a Drive> + Clone) -> Domains {
+    let mut domains = Domains::new();
+    for pool in map.pools.values() {
+        let count = || map.count_domains(pool, drives.clone());
+        domains.entry(pool.domain).or_insert_with(count);
+    }
+    domains
 }
 
 #[derive(Clone, Debug)]
@@ -437,17 +470,16 @@ impl Candidate {
 /// The new owner of a volume. Who is registered in as many failure domains as a band needs can write at once, and goes
 /// first; of others, who is registered in most. Drives do not count: a server that is cut off from the others is registered
 /// with all of its own.
-fn choose(
+fn choose<'a>(
     volume: &Volume,
     map: &ClusterMap,
     in_service: &Domains,
-    candidates: &BTreeMap<NodeId, Candidate>,
+    candidates: impl Iterator<Item = (&'a NodeId, &'a Candidate)>,
 ) -> Option<NodeId> {
     let level = map.pools.get(&volume.pool).map(|pool| pool.domain);
     let count = |domains: &Domains| level.and_then(|level| domains.get(&level)).copied().unwrap_or(0);
     let enough = usize::from(volume.geometry.n()).min(count(in_service));
     candidates
-        .iter()
         .min_by_key(|(node, candidate)| {
             let wished = volume.move_to == Some(**node);
             let preferred = volume.phase == Phase::Unowned && volume.preferred == Some(**node);

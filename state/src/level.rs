@@ -36,8 +36,11 @@ impl Level {
     /// Volumes have data services: snapshots, clones, compression, encryption, limits and the trash. Their owners
     /// execute reservation commands, Compare and Write, and Copy.
     pub const SERVICES: Self = Self(5);
+    /// Agents serve drives to several data threads of one peer. In large clusters they register with drives on demand, and
+    /// each volume names the nodes that present it.
+    pub const SCALE: Self = Self(6);
     /// The highest level that this release supports.
-    pub const MAX: Self = Self::SERVICES;
+    pub const MAX: Self = Self::SCALE;
 }
 
 impl fmt::Display for Level {
@@ -102,7 +105,8 @@ impl Command {
             | Self::Batch(_)
             // Only the leader proposes it, once every member is known to decode it.
             | Self::RaiseLevel { .. } => Level::INITIAL,
-            Self::SetConstant { .. } => Level::VERSIONED,
+            Self::SetConstant { constant, .. } => constant.level(),
+            Self::Present { .. } => Level::SCALE,
             Self::Heal(_)
             | Self::SetVoters { .. }
             | Self::SetPoolGeometry { .. }

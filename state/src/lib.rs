@@ -5,8 +5,10 @@
 //! anything unordered.
 //!
 //! - [`map`]: what every agent follows; [`layout`] and [`space`]: what only voters hold;
+//! - [`delta`]: how agents follow the map without copying it; `journal`, `sums`: what keeps a command's work small;
 //! - [`command`]: what can happen, what is answered and why it is refused;
 //! - `nodes`, `drives`, `volumes`, `ownership`, `bands`, `rebuild`: how each command is applied;
+//! - `presentation`, [`working_set`]: which nodes present a volume and which drives a node uses, in a large cluster;
 //! - [`level`], [`constants`]: what keeps `apply` the same across releases;
 //! - [`healing`], [`scrub`]: the state of self-healing; [`redundancy`]: how many failures a volume can still take;
 //! - [`report`]: what agents tell the leader outside the log; [`health`], [`capacity`]: what operators are told;
@@ -26,6 +28,7 @@
 pub mod capacity;
 pub mod command;
 pub mod constants;
+pub mod delta;
 pub mod endpoints;
 pub mod events;
 pub mod healing;
@@ -48,13 +51,17 @@ pub mod security;
 pub mod services;
 pub mod space;
 pub mod subsystems;
+pub mod working_set;
 
 mod bands;
 mod drives;
+mod journal;
 mod nodes;
 mod ownership;
 mod pools;
+mod presentation;
 mod rebuild;
+mod sums;
 #[cfg(test)]
 pub(crate) mod tests;
 mod volumes;
@@ -99,6 +106,10 @@ pub struct ClusterState {
     /// Parts changed since they were last taken.
     #[serde(skip)]
     touched: Touched,
+    #[serde(skip)]
+    journal: journal::Derived<journal::Journal>,
+    #[serde(skip)]
+    sums: journal::Derived<sums::Sums>,
 }
 
 /// The next identifier of each kind. They are never reused, so they only grow.
@@ -165,6 +176,7 @@ impl Eq for Touched {}
 impl ClusterState {
     /// Applies one committed command. A refusal changes nothing.
     pub fn apply(&mut self, command: Command) -> Reply {
+        self.journal = journal::Derived::default();
         if let Command::Record(record) = command {
             return self.record(*record);
         }
@@ -189,7 +201,9 @@ impl ClusterState {
         if self.map.cluster.is_none() && !matches!(command, Command::Init(_)) {
             return Reply::Refused(Refusal::NotInitialised);
         }
-        match self.dispatch(command) {
+        let result = self.dispatch(command);
+        self.update_sums();
+        match result {
             Ok(reply) => {
                 self.note_tightness();
                 reply
@@ -233,6 +247,7 @@ impl ClusterState {
             Command::AllowHost { volume, host } => self.allow_host(volume, host),
             Command::DisallowHost { volume, host } => self.disallow_host(volume, &host),
             Command::SetPresentation { volume, presentation } => self.set_presentation(volume, presentation),
+            Command::Present { volume, node } => self.present(volume, node),
             Command::GrantBands {
                 volume,
                 epoch,
@@ -317,9 +332,7 @@ impl ClusterState {
 
     /// The same, to change it. The caller says that the map changed.
     fn volume_mut(&mut self, id: VolumeId) -> Result<&mut Volume, Refusal> {
-        self.map
-            .volumes
-            .get_mut(&id)
+        self.any_volume_mut(id)
             .filter(|volume| !matches!(volume.phase, Phase::Deleting { .. }))
             .ok_or(Refusal::NoSuchVolume(id))
     }
@@ -351,6 +364,7 @@ impl ClusterState {
 
     fn chunks_mut(&mut self, drive: DriveId) -> Option<&mut DriveChunks> {
         self.touched.drives.insert(drive);
+        self.sums.0.stale_chunks.insert(drive);
         self.chunks.get_mut(&drive)
     }
 

@@ -66,6 +66,9 @@ pub struct ClusterMap {
     /// The ID of the key that is to wrap the keys of all encrypted volumes. Level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_key: Option<String>,
+    /// This is one node's [view](crate::delta::NodeView), so a volume that it lacks may still exist. Never stored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
 }
 
 impl Default for ClusterMap {
@@ -85,6 +88,7 @@ impl Default for ClusterMap {
             security: Summary::default(),
             secrets: BTreeMap::new(),
             cluster_key: None,
+            is_partial: false,
         }
     }
 }
@@ -153,8 +157,11 @@ impl Default for Settings {
     }
 }
 
-/// Most nodes that a cluster has at a time: each needs identifiers of its own for the controllers of what all present.
+/// Most nodes that present one volume: each needs its own controller IDs. Below level 6 a cluster has no more.
 pub const NODES_MAX: u16 = 127;
+
+/// Most nodes of a cluster, from level 6 on.
+pub const CLUSTER_NODES_MAX: usize = 1024;
 
 /// A server that runs an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,7 +195,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Which of the [`NODES_MAX`] places in a cluster the node has, from 0.
+    /// Which of a volume's [`NODES_MAX`] slots the node has, from 0, unless [`Volume::slots`] names another.
     #[must_use]
     pub fn place(id: NodeId) -> u16 {
         u16::try_from(id.0 % u32::from(NODES_MAX)).expect("less than a u16")
@@ -436,6 +443,9 @@ pub struct Volume {
     pub allowed_hosts: BTreeSet<Nqn>,
     /// Nodes that present it.
     pub presentation: Presentation,
+    /// The slots of the presenting nodes whose [place](Node::place) was taken. Level 6.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub slots: BTreeMap<NodeId, u16>,
     /// The layer that is written.
     pub layer: LayerId,
     /// The last epoch granted; 0 before the first.

@@ -1,12 +1,14 @@
 //! Cluster, nodes and incarnations.
 
+use std::collections::BTreeSet;
+
 use weft_proto::band::WINDOW_ROWS_DEFAULT;
 use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId};
 
 use super::command::{NewNode, Refusal, Reply};
 use super::map::{
-    Cluster, DriveHome, DriveState, Incarnation, IncarnationState, NODES_MAX, Node, NodeState, Presentation,
-    Registration, Settings,
+    CLUSTER_NODES_MAX, Cluster, DriveHome, DriveState, Incarnation, IncarnationState, NODES_MAX, Node,
+    NodeState, Presentation, Registration, Settings, Volume,
 };
 use super::{ClusterState, Level, invalid, names};
 
@@ -72,15 +74,15 @@ impl ClusterState {
             self.update_node(id, new)?;
             return Ok(Reply::Node(id));
         }
-        let is_taken = |id: &NodeId| {
-            self.map
-                .nodes
-                .keys()
-                .any(|known| Node::place(*known) == Node::place(*id))
-        };
+        let places = BTreeSet::from_iter(self.map.nodes.keys().copied().map(Node::place));
         let mut candidates = (self.next.node..).take(usize::from(NODES_MAX)).map(NodeId);
-        let Some(id) = candidates.find(|id| !is_taken(id)) else {
-            return Err(Refusal::TooManyNodes);
+        let id = match candidates.find(|id| !places.contains(&Node::place(*id))) {
+            Some(id) => id,
+            None if self.map.level >= Level::SCALE && self.map.nodes.len() < CLUSTER_NODES_MAX => {
+                self.name_presenting_nodes();
+                NodeId(self.next.node)
+            }
+            None => return Err(Refusal::TooManyNodes),
         };
         self.next.node = id.0 + 1;
         let NewNode {
@@ -191,12 +193,20 @@ impl ClusterState {
             self.take_out(drive);
         }
         self.map.nodes.remove(&id);
-        for volume in self.map.volumes.values_mut() {
+        let names_it = |volume: &&Volume| {
+            [volume.preferred, volume.move_to, volume.pinned].contains(&Some(id))
+                || matches!(&volume.presentation, Presentation::Nodes(nodes) if nodes.contains(&id))
+        };
+        for volume in Vec::from_iter(self.map.volumes.values().filter(names_it).map(|volume| volume.id)) {
+            let Some(volume) = self.any_volume_mut(volume) else {
+                continue;
+            };
             volume.preferred = volume.preferred.filter(|node| *node != id);
             volume.move_to = volume.move_to.filter(|node| *node != id);
             volume.pinned = volume.pinned.filter(|node| *node != id);
             if let Presentation::Nodes(nodes) = &mut volume.presentation {
                 nodes.remove(&id);
+                volume.slots.remove(&id);
             }
         }
         if let Some(incarnation) = incarnation {
@@ -297,12 +307,10 @@ impl ClusterState {
             return false;
         }
         self.map.incarnations.remove(&id);
-        let mut recorded = Vec::new();
-        for drive in self.map.drives.values_mut() {
-            if drive.registrations.remove(&id).is_some() {
-                recorded.push(drive.id);
-            }
-        }
+        let recorded = self.change_drives(
+            |drive| drive.registrations.contains_key(&id),
+            |drive| _ = drive.registrations.remove(&id),
+        );
         for drive in recorded {
             if let Some(chunks) = self.chunks_mut(drive) {
                 chunks.release_quarantine(id);

@@ -115,7 +115,8 @@ impl ClusterState {
         self.layout_mut(id).answered.clear();
         // What the former epoch's rebuilds were writing counts no more, and is not known to have ended.
         self.give_up_replacements(id, |_| true);
-        let Some(volume) = self.map.volumes.get_mut(&id) else {
+        self.present_on_owner(id, node);
+        let Some(volume) = self.any_volume_mut(id) else {
             unreachable!("the caller has just found volume {id}");
         };
         if !(planted(Bug::ReuseEpoch) && matches!(volume.phase, Phase::Recovering { .. })) {

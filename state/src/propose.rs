@@ -11,7 +11,7 @@ use weft_proto::band::{BandPurpose, ChunkSize};
 use weft_proto::id::{DriveId, Epoch, IncarnationId, VolumeId};
 
 use crate::command::BandProposal;
-use crate::map::{ClusterMap, Drive, DriveCondition, Owner, Pool, Registration, Volume};
+use crate::map::{ClusterMap, Drive, DriveCondition, Owner, Pool, Volume};
 use crate::{ClusterState, Command, Refusal};
 
 /// What an owner asks for.
@@ -45,7 +45,6 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         return Ok(grant(request, Vec::new()));
     }
     let space = state.pool_space(pool);
-    let topology = topology(state, owner.incarnation);
     let wanted = placement::Request {
         geometry: volume.geometry,
         k_min: 1,
@@ -61,24 +60,10 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         registered_only: true,
         seed: request.request,
     };
-    let (wanted, placed) = place_avoiding(&state.map, pool, wanted, BTreeSet::new(), |wanted| {
-        placement::propose(&topology, wanted)
-    });
-    if request.patient && width(&placed) < volume.geometry.k {
-        let anywhere = placement::propose(
-            &topology,
-            &placement::Request {
-                registered_only: false,
-                ..wanted
-            },
-        );
-        if width(&anywhere) > width(&placed) {
-            return Err(Refusal::AwaitsRegistration {
-                width: width(&placed),
-                possible: width(&anywhere),
-            });
-        }
-    }
+    let placed = match state.map.registers_on_demand() {
+        true => place_in_working_set(state, owner, pool, &wanted, request.patient)?,
+        false => place_anywhere(state, owner, pool, wanted, request.patient)?,
+    };
     let placed = placed.map_err(|refusal| match refusal {
         placement::Refusal::NoSpace { .. } => space.no_space(),
         placement::Refusal::TooFewDomains { in_service, fits, .. } => Refusal::TooFewDomains {
@@ -107,22 +92,88 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
     Ok(grant(request, proposals))
 }
 
+type Placed = Result<Vec<placement::Placement>, placement::Refusal>;
+
+fn place_anywhere(
+    state: &ClusterState,
+    owner: Owner,
+    pool: &Pool,
+    wanted: placement::Request,
+    is_patient: bool,
+) -> Result<Placed, Refusal> {
+    let topology = topology(state, owner.incarnation);
+    let place = |wanted: &placement::Request| placement::propose(&topology, wanted);
+    let (wanted, placed) = place_avoiding(&state.map, &topology, pool, wanted, BTreeSet::new(), place);
+    if is_patient && width(&placed) < wanted.geometry.k {
+        let anywhere = place(&placement::Request {
+            registered_only: false,
+            ..wanted
+        });
+        if width(&anywhere) > width(&placed) {
+            return Err(Refusal::AwaitsRegistration {
+                width: width(&placed),
+                possible: width(&anywhere),
+            });
+        }
+    }
+    Ok(placed)
+}
+
+/// Places bands on the owner's working set. Where that falls short, any drive that it has registered with will do.
+fn place_in_working_set(
+    state: &ClusterState,
+    owner: Owner,
+    pool: &Pool,
+    wanted: &placement::Request,
+    is_patient: bool,
+) -> Result<Placed, Refusal> {
+    let place_on = |topology: Topology| {
+        let place = |wanted: &placement::Request| placement::propose(&topology, wanted);
+        place_avoiding(
+            &state.map,
+            &topology,
+            pool,
+            wanted.clone(),
+            BTreeSet::new(),
+            place,
+        )
+        .1
+    };
+    let set = state.working_set(owner, pool, wanted.geometry.n(), wanted.chunk_size);
+    let mut placed = place_on(topology_of(state, owner.incarnation, set.iter().copied()));
+    if width(&placed) < wanted.geometry.k {
+        placed = place_on(registered_topology(state, owner.incarnation));
+    }
+    if is_patient || placed.is_err() {
+        require_registrations(owner, &set, width(&placed) < wanted.geometry.k)?;
+    }
+    Ok(placed)
+}
+
+fn require_registrations(owner: Owner, set: &[&Drive], are_needed: bool) -> Result<(), Refusal> {
+    let lacking = set.iter().filter(|drive| !drive.is_registered(owner.incarnation));
+    let drives: BTreeSet<DriveId> = lacking.map(|drive| drive.id).collect();
+    match drives.is_empty() {
+        true => Ok(()),
+        false => Err(Refusal::RegisterFirst { drives, are_needed }),
+    }
+}
+
 /// Runs `place` without the drives that are leaving, slow or `avoided`. If that is refused, it runs again without only
 /// those that are leaving. Returns the request of the last attempt, and its result.
 fn place_avoiding<T>(
     map: &ClusterMap,
+    topology: &Topology,
     pool: &Pool,
     mut wanted: placement::Request,
     avoided: BTreeSet<DriveId>,
     place: impl Fn(&placement::Request) -> Result<T, placement::Refusal>,
 ) -> (placement::Request, Result<T, placement::Refusal>) {
     let ids = |holds: fn(&Drive) -> bool| {
-        map.drives
-            .values()
-            .filter(move |drive| holds(drive))
-            .map(|drive| drive.id)
+        let all = topology.drives().map(|drive| drive.id);
+        all.filter(move |id| map.drives.get(id).is_some_and(holds))
     };
-    if !map.needs_leaving_drives(pool) {
+    if ids(Drive::is_leaving).next().is_some() && !map.needs_leaving_drives(pool) {
         wanted.excluded.extend(ids(Drive::is_leaving));
     }
     let mut fast = wanted.clone();
@@ -166,7 +217,7 @@ fn asking(state: &ClusterState, id: VolumeId, epoch: Epoch) -> Result<(&Volume, 
 }
 
 /// k of the first band, and 0 where there is none.
-fn width(placed: &Result<Vec<placement::Placement>, placement::Refusal>) -> u8 {
+fn width(placed: &Placed) -> u8 {
     placed
         .as_ref()
         .ok()
@@ -177,7 +228,24 @@ fn width(placed: &Result<Vec<placement::Placement>, placement::Refusal>) -> u8 {
 /// The drives as placement sees them, for bands of `incarnation`.
 #[must_use]
 pub fn topology(state: &ClusterState, incarnation: IncarnationId) -> Topology {
-    Topology::new(state.map.drives.values().filter_map(|drive| {
+    topology_of(state, incarnation, state.map.drives.values())
+}
+
+fn registered_topology(state: &ClusterState, incarnation: IncarnationId) -> Topology {
+    let drives = state.map.drives.values();
+    topology_of(
+        state,
+        incarnation,
+        drives.filter(|drive| drive.is_registered(incarnation)),
+    )
+}
+
+fn topology_of<'a>(
+    state: &ClusterState,
+    incarnation: IncarnationId,
+    drives: impl Iterator<Item = &'a Drive>,
+) -> Topology {
+    Topology::new(drives.filter_map(|drive| {
         let chunks = state.chunks.get(&drive.id)?;
         Some(placement::Drive {
             id: drive.id,
@@ -190,20 +258,11 @@ pub fn topology(state: &ClusterState, incarnation: IncarnationId) -> Topology {
                 mib64: chunks.space.available(ChunkSize::Mib64),
             },
             in_service: state.map.in_service(drive),
-            registered: drive.registrations.get(&incarnation) == Some(&Registration::Registered),
-            // The cluster's own registration takes a place too.
-            registrants: 1 + registrants(drive),
+            registered: drive.is_registered(incarnation),
+            registrants: drive.registrants(),
             registrants_max: drive.registrants_max,
         })
     }))
-}
-
-fn registrants(drive: &Drive) -> u32 {
-    let registered = drive
-        .registrations
-        .values()
-        .filter(|registration| **registration == Registration::Registered);
-    u32::try_from(registered.count()).unwrap_or(u32::MAX)
 }
 
 mod replacement;

@@ -109,6 +109,18 @@ impl AgentReport {
             host_commands: BTreeMap::new(),
         }
     }
+
+    /// Adds what another data thread of the same agent has seen of its volumes and their drives.
+    pub fn merge(&mut self, mut other: Self) {
+        self.volumes.append(&mut other.volumes);
+        self.hosts_active |= other.hosts_active;
+        self.connected_volumes.append(&mut other.connected_volumes);
+        self.host_commands.append(&mut other.host_commands);
+        self.drives.used.append(&mut other.drives.used);
+        self.drives.unreachable.append(&mut other.drives.unreachable);
+        self.drives.failing.append(&mut other.drives.failing);
+        self.drives.slow.append(&mut other.drives.slow);
+    }
 }
 
 /// How the cluster's drives work for one agent.

@@ -13,6 +13,7 @@ use weft_proto::band::{BandPurpose, ChunkSize, Geometry};
 
 use super::constants::Constants;
 use super::map::{Domain, Pool};
+use super::sums::VolumeSums;
 use super::{ClusterState, Refusal};
 
 /// By how much compression can multiply the share of the page maps in a pool. A block takes 512 bytes at least, and its
@@ -100,21 +101,22 @@ pub fn internal_reserve_mib(
     geometry: Geometry,
     reach_mib: u64,
 ) -> u64 {
-    internal_reserve_with(&Constants::INITIAL, chunks, geometry, reach_mib)
+    let mut volumes = VolumeSums::default();
+    for chunk in chunks {
+        volumes.chunks_mib += u64::from(chunk.mib());
+        volumes.count += 1;
+    }
+    internal_reserve_with(&Constants::INITIAL, &volumes, geometry, reach_mib)
 }
 
 fn internal_reserve_with(
     constants: &Constants,
-    chunks: impl IntoIterator<Item = ChunkSize>,
+    volumes: &VolumeSums,
     geometry: Geometry,
     reach_mib: u64,
 ) -> u64 {
     let n = u64::from(geometry.n());
-    let (mut chunks_mib, mut volumes) = (0, 0);
-    for chunk in chunks {
-        chunks_mib += u64::from(chunk.mib());
-        volumes += 1;
-    }
+    let (chunks_mib, volumes) = (volumes.chunks_mib, volumes.count);
     let wished_mib = chunks_mib * n * constants.internal_bands_per_volume + reach_mib / constants.map_divisor;
     let takeover_mib = volumes * n * constants.takeover_bands_per_volume * u64::from(ChunkSize::Mib1.mib());
     wished_mib
@@ -153,47 +155,33 @@ impl ClusterState {
                 pool.tight = tight;
             }
             self.map_changed();
+            self.update_sums();
         }
     }
 
     /// Returns the capacity and the free space of each failure domain that takes new bands, and the space in quarantine.
     pub(crate) fn domain_space(&self, pool: &Pool) -> (BTreeMap<Domain, (u64, u64)>, u64) {
-        let mut by_domain: BTreeMap<Domain, (u64, u64)> = BTreeMap::new();
-        let mut quarantined_mib = 0;
-        let uses_leaving = self.map.needs_leaving_drives(pool);
-        for drive in self.map.drives.values() {
-            let is_usable = self.map.in_service(drive) && (uses_leaving || !drive.is_leaving());
-            if !is_usable || !pool.classes.contains(&drive.class) {
-                continue;
-            }
-            let Some(chunks) = self.chunks.get(&drive.id) else {
-                continue;
-            };
-            let domain = by_domain.entry(self.map.domain(drive, pool.domain)).or_default();
-            domain.0 += chunks.space.capacity_mib();
-            domain.1 += chunks.space.free_mib();
-            quarantined_mib += chunks.quarantined_mib();
-        }
-        (by_domain, quarantined_mib)
+        let sums = self.drive_sums(pool);
+        (sums.by_domain.clone(), sums.quarantined_mib)
     }
 
     /// The pool's space now.
     #[must_use]
     pub fn pool_space(&self, pool: &Pool) -> PoolSpace {
-        let (by_domain, quarantined_mib) = self.domain_space(pool);
+        let (drives, volumes) = (self.drive_sums(pool), self.volume_sums(pool));
+        let (by_domain, quarantined_mib) = (&drives.by_domain, drives.quarantined_mib);
         let capacities = || by_domain.values().map(|domain| domain.0);
         let free = || by_domain.values().map(|domain| domain.1);
-        let volumes = || self.map.volumes.values().filter(|volume| volume.pool == pool.id);
         let mut constants = self.map.constants;
-        if volumes().any(|volume| volume.services.was_compressed) {
+        if volumes.compressed > 0 {
             constants.map_divisor = (constants.map_divisor / COMPRESSED_MAP_FACTOR).max(1);
         }
-        let chunks = volumes()
-            .map(|volume| ChunkSize::filling(constants.volume_bands_min, volume.size_bytes, volume.geometry));
         // Volumes may be narrower than their pool, and wider. Of those that can have bands now the one with the most parity
         // counts: what only others reach must not be taken for its reserve.
-        let m = volumes()
-            .map(|volume| volume.geometry.m)
+        let m = volumes
+            .by_parity
+            .keys()
+            .copied()
             .filter(|m| usize::from(*m) < by_domain.len())
             .max()
             .unwrap_or(pool.geometry.m);
@@ -203,7 +191,7 @@ impl ClusterState {
         let width = u8::try_from(by_domain.len()).map_or(widest, |domains| domains.min(widest));
         let depth_mib_empty = depth_mib(capacities(), width);
         let reach_mib = depth_mib_empty * u64::from(width);
-        let internal_reserve_mib = internal_reserve_with(&constants, chunks, pool.geometry, reach_mib);
+        let internal_reserve_mib = internal_reserve_with(&constants, &volumes, pool.geometry, reach_mib);
         // Losing the largest domain d needs room for its chunks on the others: free − free(d) ≥ taken(d), which is free
         // ≥ capacity(d), or as much of it as bands can take. With only n domains there is nowhere to rebuild to and
         // nothing to keep.

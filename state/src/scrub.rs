@@ -113,9 +113,10 @@ impl ClusterState {
         }
         let changed = *scrub != before;
         if changed && finished {
-            for drive in self.map.drives.values_mut() {
-                drive.unverified_volumes.remove(&id);
-            }
+            self.change_drives(
+                |drive| drive.unverified_volumes.contains(&id),
+                |drive| _ = drive.unverified_volumes.remove(&id),
+            );
         }
         Ok(self.reply_to_change(changed))
     }

@@ -59,11 +59,19 @@ impl NewVolume {
 }
 
 impl ClusterState {
+    /// Returns the volume that an earlier copy of this request has created.
+    pub(crate) fn created_by(&self, new: &NewVolume) -> Option<weft_proto::id::VolumeId> {
+        let known = self.volumes_with(new.uuid).find(|volume| new.has_created(volume));
+        known.map(|volume| volume.id)
+    }
+
     /// Returns the proposed NQN if no volume has or had it, and otherwise one with a suffix.
     pub(crate) fn choose_subnqn(&self, new: &NewVolume) -> Result<Nqn, Refusal> {
         let is_used = |subnqn: &Nqn| {
             self.retired_nqns.contains(subnqn)
-                || self.map.volumes.values().any(|volume| volume.subnqn == *subnqn)
+                || self
+                    .volumes_with(subnqn.as_str())
+                    .any(|volume| volume.subnqn == *subnqn)
         };
         let mut subnqn = new.subnqn.clone();
         if self.map.level >= Level::RECOVERY {

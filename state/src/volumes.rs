@@ -9,7 +9,7 @@ use weft_proto::units::BLOCK_BYTES;
 
 use super::command::{NewVolume, Refusal, Reply};
 use super::layout::VolumeLayout;
-use super::map::{Domain, Phase, Presentation, Volume};
+use super::map::{Domain, Phase, Volume};
 use super::pools::check_pool_geometry;
 use super::scrub::ScrubState;
 use super::{ClusterState, Level, invalid, names};
@@ -17,12 +17,14 @@ use crate::services::Services;
 
 impl ClusterState {
     pub(super) fn create_volume(&mut self, new: NewVolume) -> Result<Reply, Refusal> {
-        if self.map.level >= Level::RECOVERY
-            && let Some(known) = self.map.volumes.values().find(|volume| new.has_created(volume))
+        if let Some(known) = self
+            .created_by(&new)
+            .filter(|_| self.map.level >= Level::RECOVERY)
         {
-            return Ok(Reply::Volume(known.id));
+            return Ok(Reply::Volume(known));
         }
-        if let Some(known) = self.map.volume_named(&new.name) {
+        let named = self.volumes_with(&new.name).find(|known| known.name == new.name);
+        if let Some(known) = named {
             return if known.uuid == new.uuid {
                 Ok(Reply::Volume(known.id))
             } else {
@@ -49,13 +51,15 @@ impl ClusterState {
         }
         self.check_presentation(&new.presentation)?;
         // Drives that are down for the moment count: a volume may be created while a server restarts.
-        let domains: BTreeSet<Domain> = self
-            .map
-            .drives
-            .values()
-            .filter(|drive| !drive.is_leaving() && pool.classes.contains(&drive.class))
-            .map(|drive| self.map.domain(drive, pool.domain))
-            .collect();
+        let mut domains: BTreeSet<Domain> = BTreeSet::new();
+        for drive in self.map.drives.values() {
+            if domains.len() == usize::from(geometry.n()) {
+                break;
+            }
+            if !drive.is_leaving() && pool.classes.contains(&drive.class) {
+                domains.insert(self.map.domain(drive, pool.domain));
+            }
+        }
         if domains.len() < usize::from(geometry.n()) {
             return Err(too_few_domains(domains.len(), geometry));
         }
@@ -76,6 +80,7 @@ impl ClusterState {
             preferred,
             compression: _,
         } = new;
+        self.will_change_volume(id);
         self.map.volumes.insert(
             id,
             Volume {
@@ -89,6 +94,7 @@ impl ClusterState {
                 subnqn,
                 allowed_hosts,
                 presentation,
+                slots: Default::default(),
                 layer,
                 epoch: Epoch(0),
                 phase: Phase::Unowned,
@@ -102,6 +108,7 @@ impl ClusterState {
                 services,
             },
         );
+        self.present_new_volume(id);
         self.layouts.insert(id, VolumeLayout::default());
         self.touched.volumes.insert(id);
         self.map_changed();
@@ -146,7 +153,7 @@ impl ClusterState {
                 .check_no_clones(id, None, &format!("volume {}", volume.name))?;
             self.abort_snapshots_of(id);
         }
-        let Some(volume) = self.map.volumes.get_mut(&id) else {
+        let Some(volume) = self.any_volume_mut(id) else {
             return self.absent_volume(id);
         };
         match volume.phase {
@@ -214,21 +221,7 @@ impl ClusterState {
         if !self.volume_mut(id)?.allowed_hosts.remove(host) {
             return Ok(Reply::Unchanged);
         }
-        self.map_changed();
-        Ok(Reply::Applied)
-    }
-
-    pub(super) fn set_presentation(
-        &mut self,
-        id: VolumeId,
-        presentation: Presentation,
-    ) -> Result<Reply, Refusal> {
-        self.check_presentation(&presentation)?;
-        let volume = self.volume_mut(id)?;
-        if volume.presentation == presentation {
-            return Ok(Reply::Unchanged);
-        }
-        volume.presentation = presentation;
+        self.drop_unused_paths(id);
         self.map_changed();
         Ok(Reply::Applied)
     }
@@ -237,11 +230,15 @@ impl ClusterState {
         if let Some(node) = to {
             self.check_node_up(node)?;
         }
+        let presented = match to.filter(|_| self.map.names_presenting_nodes()) {
+            Some(node) => self.present(id, node)?,
+            None => Reply::Unchanged,
+        };
         let volume = self.volume_mut(id)?;
         let already_there = volume.phase.owner().map(|owner| owner.node) == to;
         let wish = to.filter(|_| !already_there);
         if volume.move_to == wish {
-            return Ok(Reply::Unchanged);
+            return Ok(presented);
         }
         volume.move_to = wish;
         self.map_changed();
@@ -306,6 +303,7 @@ impl ClusterState {
         );
         self.layouts.remove(&id);
         self.touched.volumes.insert(id);
+        self.will_change_volume(id);
         if let Some(volume) = self.map.volumes.remove(&id)
             && self.map.level >= Level::RECOVERY
         {
@@ -334,14 +332,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn check_presentation(&self, presentation: &Presentation) -> Result<(), Refusal> {
-        match presentation {
-            Presentation::All => Ok(()),
-            Presentation::Nodes(nodes) => nodes.iter().try_for_each(|node| self.check_node_known(*node)),
-        }
-    }
-
-    fn check_node_known(&self, node: NodeId) -> Result<(), Refusal> {
+    pub(super) fn check_node_known(&self, node: NodeId) -> Result<(), Refusal> {
         match self.map.nodes.contains_key(&node) {
             true => Ok(()),
             false => Err(Refusal::NoSuchNode(node)),

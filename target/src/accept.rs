@@ -18,7 +18,8 @@ use zerocopy::FromBytes as _;
 use crate::controller::{Controller, IoRequest};
 use crate::io::gather;
 
-pub use crate::serve::{serve_stream, serve_with};
+pub use crate::connection::moving::MovedConnection;
+pub use crate::serve::{serve_moved, serve_stream, serve_with};
 
 /// Runs the handshake of each connection of a listener.
 pub trait Acceptor {
@@ -41,9 +42,23 @@ pub trait Authorizer {
     /// poll in which the future completes.
     fn authorize(self: Rc<Self>, names: ConnectNames) -> LocalBoxFuture<'static, Result<(), Status>>;
 
+    /// Whether [`Self::redirect`] is to be asked.
+    fn may_redirect(&self) -> bool {
+        false
+    }
+
+    /// Returns where the connection has to go if another thread serves what its first Connect asks for. That thread
+    /// authorizes the Connect.
+    fn redirect(&self, _names: &ConnectNames) -> Option<Redirect> {
+        None
+    }
+
     /// The Connect has succeeded, which may be seconds after it was authorized. No command has been read since.
     fn connected(&self, _association: AssociationHandle) {}
 }
+
+/// Sends a connection to the thread that calls [`serve_moved`] with it.
+pub type Redirect = Box<dyn FnOnce(MovedConnection)>;
 
 /// What a Connect claims and asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]

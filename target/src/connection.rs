@@ -7,6 +7,8 @@
 //! The futures of commands are never dropped before they are done: a connection that ends closes its socket at once and
 //! then stays until the last command that may change something has left the device, counted in [`crate::outstanding`].
 
+pub(crate) mod moving;
+
 use std::future::{Future, poll_fn};
 use std::io;
 use std::net::SocketAddr;
@@ -29,7 +31,8 @@ use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
 use weft_proto::tcp::{Framer, FromHost, Slices};
 
-use crate::accept::{Accepted, AssociationHandle, Authorizer, ConnectNames};
+use self::moving::{MovedConnection, Prelude};
+use crate::accept::{Accepted, AssociationHandle, Authorizer, ConnectNames, Redirect};
 use crate::admission::{Ticket, Usage};
 use crate::authenticate::Authentication;
 use crate::connect::{self, Connected};
@@ -149,6 +152,12 @@ struct Connection {
     is_deserted: bool,
     /// When a connection that is closing is given up.
     closing: Option<Instant>,
+    /// Until the first command, if that may send the connection to another thread.
+    prelude: Option<Prelude>,
+    /// Where the first command has sent it.
+    moving: Option<(Redirect, Prelude)>,
+    /// Of the replies, so many bytes were sent by the thread that it came from.
+    sent_elsewhere: usize,
 }
 
 struct Queue {
@@ -159,8 +168,20 @@ struct Queue {
     heard: Heard,
 }
 
-/// Serves a connection until it ends and its last command has left the device.
-pub(crate) async fn run(accepted: Accepted, peer: SocketAddr, registry: Rc<Registry>, ticket: Ticket) {
+/// Serves a connection until it ends and its last command has left the device. One that was moved here comes with its
+/// `history`.
+pub(crate) async fn run(
+    accepted: Accepted,
+    history: Option<Prelude>,
+    peer: SocketAddr,
+    registry: Rc<Registry>,
+    ticket: Ticket,
+) {
+    let may_move = history.is_none()
+        && accepted
+            .authorizer
+            .as_ref()
+            .is_some_and(|known| known.may_redirect());
     let mut shutdown = registry.shutdown_receiver();
     let mut connection = Connection {
         stream: accepted.stream,
@@ -187,8 +208,26 @@ pub(crate) async fn run(accepted: Accepted, peer: SocketAddr, registry: Rc<Regis
         read_at: Instant::now(),
         is_deserted: false,
         closing: None,
+        prelude: may_move.then(Prelude::default),
+        moving: None,
+        sent_elsewhere: 0,
     };
+    if let Some(Prelude { received, sent_bytes }) = history {
+        connection.framer.buffer(READ_BYTES).extend_from_slice(&received);
+        (connection.held_back, connection.sent_elsewhere) = (true, sent_bytes);
+        // The host may have given up while the connection was on its way.
+        connection.is_deserted =
+            poll_fn(|cx| Poll::Ready(connection.stream.is_closed_by_peer(cx, true))).await;
+    }
     match poll_fn(|cx| connection.poll_and_settle(cx)).await {
+        Ok(()) if connection.moving.is_some() => {
+            if let Some(((redirect, prelude), stream)) =
+                connection.moving.zip(connection.stream.into_detached())
+            {
+                redirect(MovedConnection { stream, prelude });
+            }
+            return;
+        }
         Ok(()) => tracing::debug!(%peer, "connection ended"),
         Err(error) => tracing::debug!(%peer, %error, "connection lost"),
     }
@@ -228,6 +267,9 @@ impl Connection {
             self.check_closed(cx);
             let mut progress = self.poll_timer(cx);
             progress |= self.poll_read(cx)?;
+            if self.moving.is_some() {
+                return Poll::Ready(Ok(()));
+            }
             progress |= self.poll_running(cx);
             progress |= self.poll_write(cx)?;
             let idle = self.qpair.transmits().is_empty() && self.is_flushed;
@@ -326,7 +368,7 @@ impl Connection {
         let mut progress = false;
         self.is_drained = false;
         for _ in 0..READS_PER_TURN {
-            if self.qpair.is_closing() || self.shutting_down || self.is_full() {
+            if self.qpair.is_closing() || self.shutting_down || self.moving.is_some() || self.is_full() {
                 break;
             }
             if self.held_back {
@@ -374,7 +416,10 @@ impl Connection {
     /// Whether this connection looks at its socket without being told that there is something: nothing else is done on this
     /// thread, and nothing else is to be done for this host.
     fn looks_itself(&mut self) -> bool {
-        self.source.is_alone() && self.running.is_empty() && self.qpair.transmits().is_empty()
+        self.source.is_alone()
+            && self.prelude.is_none()
+            && self.running.is_empty()
+            && self.qpair.transmits().is_empty()
     }
 
     fn look(&mut self) -> io::Result<bool> {
@@ -386,7 +431,12 @@ impl Connection {
         // A read that does not fill the buffer says that there is no more: the next one asks only once there is.
         let received = poll_fn(|cx| {
             ready!(self.stream.poll_receive_ready(cx))?;
-            self.stream.poll_receive(cx, self.framer.buffer(READ_BYTES))
+            let buffer = self.framer.buffer(READ_BYTES);
+            let bytes = ready!(self.stream.poll_receive(cx, buffer))?;
+            if let Some(prelude) = self.prelude.take() {
+                self.prelude = prelude.with_received(&buffer[buffer.len() - bytes..]);
+            }
+            Poll::Ready(Ok(bytes))
         });
         // Pending has to mean an empty socket, not that the runtime wants somebody else to have a turn.
         pin!(unconstrained(received)).poll(cx)
@@ -475,13 +525,20 @@ impl Connection {
                     self.qpair.handle_pdu_error(error, &offending);
                 }
             }
-            if self.qpair.is_closing() {
+            if self.qpair.is_closing() || self.moving.is_some() {
                 return started;
             }
         }
     }
 
     fn start(&mut self, mut request: IoRequest) {
+        if let Some(prelude) = self.prelude.take()
+            && let Some((authorizer, names)) = self.authorizer.as_ref().zip(ConnectNames::of(&request))
+            && let Some(redirect) = authorizer.redirect(&names)
+        {
+            self.moving = Some((redirect, prelude));
+            return;
+        }
         if let Some(first) = request.fused_first.take_if(|_| !self.takes_pairs(&request.sqe)) {
             for half in [&*first, &request] {
                 self.qpair
@@ -671,6 +728,11 @@ impl Connection {
 
     fn poll_write(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let mut progress = false;
+        if self.sent_elsewhere > 0 {
+            let skipped = self.sent_elsewhere.min(self.qpair.transmits().len());
+            self.qpair.transmits().advance(skipped);
+            self.sent_elsewhere -= skipped;
+        }
         while !self.qpair.transmits().is_empty() {
             let written = {
                 let mut slices = Slices::new();
@@ -679,6 +741,9 @@ impl Connection {
             };
             let Poll::Ready(written) = written else { break };
             self.qpair.transmits().advance(written);
+            if let Some(prelude) = &mut self.prelude {
+                prelude.sent_bytes += written;
+            }
             progress = true;
         }
         self.is_flushed = self.stream.poll_flush(cx)?.is_ready();

@@ -197,6 +197,8 @@ struct Discovery {
 pub(crate) struct Subsystem {
     pub(crate) config: SubsystemConfig,
     hosts: RefCell<AllowedHosts>,
+    /// The first and last controller ID, if they differ from the registry's.
+    cntlids: Cell<Option<(u16, u16)>>,
     pub(crate) namespaces: RefCell<BTreeMap<u32, Rc<Namespace>>>,
     ana_groups: RefCell<BTreeMap<u32, Rc<AnaGroupState>>>,
     ana_change_count: Cell<u64>,
@@ -277,6 +279,7 @@ impl Registry {
         }
         let subsystem = Subsystem {
             hosts: RefCell::new(config.hosts.clone()),
+            cntlids: Cell::new(None),
             namespaces: RefCell::default(),
             ana_groups: RefCell::default(),
             ana_change_count: Cell::new(0),
@@ -318,6 +321,15 @@ impl Registry {
                 controller.close("host removed");
             }
         }
+        Ok(())
+    }
+
+    /// Gives the new controllers of one subsystem other IDs than those of [`RegistryConfig`].
+    ///
+    /// # Errors
+    /// There is no such subsystem.
+    pub fn set_cntlids(&self, subnqn: &Nqn, first: u16, last: u16) -> Result<(), RegistryError> {
+        self.expect_subsystem(subnqn)?.cntlids.set(Some((first, last)));
         Ok(())
     }
 
@@ -561,13 +573,18 @@ impl Registry {
     }
 
     fn next_cntlid(&self, subnqn: &Nqn) -> Result<u16, NoCntlid> {
-        let (min, max) = (self.config.cntlid_min, self.config.cntlid_max);
+        let own = self
+            .subsystem(subnqn)
+            .and_then(|subsystem| subsystem.cntlids.get());
+        let (min, max) = own.unwrap_or((self.config.cntlid_min, self.config.cntlid_max));
         let controllers = self.controllers.borrow();
         let taken = controllers.range((subnqn.clone(), min)..=(subnqn.clone(), max));
         let taken: BTreeSet<u16> = taken.map(|((_, cntlid), _)| *cntlid).collect();
         let last = self.cntlid_last.get();
         let after = last.saturating_add(1).max(min)..=max;
-        let cntlid = after.chain(min..=last).find(|cntlid| !taken.contains(cntlid));
+        let cntlid = after
+            .chain(min..=last.min(max))
+            .find(|cntlid| !taken.contains(cntlid));
         let cntlid = cntlid.ok_or(NoCntlid { most: taken.len() })?;
         self.cntlid_last.set(cntlid);
         Ok(cntlid)
@@ -595,9 +612,13 @@ impl Registry {
     }
 
     fn controllers_of(&self, subsystem: &Rc<Subsystem>) -> Vec<Rc<Controller>> {
-        let mut controllers = self.all_controllers();
-        controllers.retain(|controller| controller.is_of(subsystem));
-        controllers
+        let (controllers, nqn) = (self.controllers.borrow(), &subsystem.config.nqn);
+        let named = controllers.range((nqn.clone(), 0)..=(nqn.clone(), u16::MAX));
+        let named = named.map(|(_, controller)| controller);
+        named
+            .filter(|controller| controller.is_of(subsystem))
+            .cloned()
+            .collect()
     }
 
     /// Ends every association of a host with `subsystem`.

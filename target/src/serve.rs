@@ -14,7 +14,7 @@ use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::accept::{Accepted, Acceptor};
+use crate::accept::{Accepted, Acceptor, Authorizer, MovedConnection};
 use crate::admission::Ticket;
 use crate::registry::Registry;
 use crate::{connection, metrics};
@@ -64,7 +64,35 @@ pub fn serve_stream(
             return;
         };
         let _open = metrics::Open::connection();
-        connection::run(accepted, peer, registry, ticket).await;
+        connection::run(accepted, None, peer, registry, ticket).await;
+    }
+    .boxed_local()
+}
+
+/// Serves a connection that another thread has [redirected](Authorizer::redirect). The future must run to its end.
+pub fn serve_moved(
+    moved: MovedConnection,
+    authorizer: Rc<dyn Authorizer>,
+    peer: SocketAddr,
+    registry: Rc<Registry>,
+) -> LocalBoxFuture<'static, ()> {
+    async move {
+        let Some(ticket) = registry.admission.admit(peer.ip()).await else {
+            return;
+        };
+        let stream = match (moved.stream)() {
+            Ok(stream) => stream,
+            Err(error) => return tracing::warn!(%peer, %error, "cannot move a connection to its data thread"),
+        };
+        let (_open, authorizer) = (metrics::Open::connection(), Some(authorizer));
+        connection::run(
+            Accepted { stream, authorizer },
+            Some(moved.prelude),
+            peer,
+            registry,
+            ticket,
+        )
+        .await;
     }
     .boxed_local()
 }
@@ -124,7 +152,7 @@ async fn serve_socket(
         }),
     };
     match accepted {
-        Ok(accepted) => connection::run(accepted, peer, registry, ticket).await,
+        Ok(accepted) => connection::run(accepted, None, peer, registry, ticket).await,
         Err(error) => tracing::debug!(%peer, %error, "handshake failed; closing the connection"),
     }
 }

@@ -621,3 +621,60 @@ fn each_association_has_a_device_of_its_own_with_the_hosts_identity() {
         assert_eq!(register.code(), 0x01, "no reservations of ours on a volume");
     });
 }
+
+#[test]
+fn preempt_and_abort_waits_for_a_write_that_is_held_on_another_thread() {
+    let runtime = tokio::runtime::LocalRuntime::new().unwrap();
+    let namespace = ReservedNamespace::open(MemoryDrive::device(1 << 20), [1; 16], None).unwrap();
+    runtime.block_on(reserve(&namespace));
+    let (shared, (is_held, held), (release, released)) =
+        (namespace.share(), oneshot::channel(), oneshot::channel());
+    let (finish, finished) = oneshot::channel();
+    let other = std::thread::spawn(move || {
+        tokio::runtime::LocalRuntime::new().unwrap().block_on(async {
+            let (device, faults) = Faulty::wrap(MemoryDrive::device(1 << 20));
+            let namespace = ReservedNamespace::join(device, shared);
+            tokio::task::spawn_local(namespace.finish_dropped());
+            let victim = namespace.local(VICTIM);
+            faults.next(Ops::WRITE, 1, Fault::Hold);
+            // Its caller is gone, and the write goes on.
+            drop(victim.write(Lba(0), &block(1), Durability::Durable));
+            faults.wait_held(1).await;
+            is_held.send(()).unwrap();
+            released.await.unwrap();
+            let late = victim.write(Lba(1), &block(2), Durability::Durable).await;
+            assert_eq!(late, Err(BlockError::ReservationConflict));
+            faults.release();
+            finished.await.unwrap();
+        });
+    });
+    runtime.block_on(async {
+        tokio::task::spawn_local(namespace.finish_dropped());
+        held.await.unwrap();
+        let preempt = || {
+            let namespace = namespace.clone();
+            tokio::task::spawn_local(async move {
+                namespace
+                    .preempt_and_abort(CLUSTER, CLUSTER_KEY, VICTIM_KEY, ALL_REGISTRANTS)
+                    .await
+            })
+        };
+        // The second finds the key gone, and its caller takes that for a fence too.
+        let (first, second) = (preempt(), preempt());
+        until(|| namespace.report().registrants.len() == 1).await;
+        // This completes when the other thread has applied everything before it.
+        register(&namespace, HostId([0xdd; 16]), 0xd).await;
+        tokio::task::yield_now().await;
+        assert!(!first.is_finished() && !second.is_finished());
+        release.send(()).unwrap();
+        assert_eq!(first.await.unwrap(), Ok(()));
+        assert_eq!(second.await.unwrap(), Err(Refused::Conflict.into()));
+        finish.send(()).unwrap();
+        other.join().unwrap();
+        // Nobody would tell when the commands of a thread that is gone have ended.
+        let unproved = namespace
+            .preempt_and_abort(CLUSTER, CLUSTER_KEY, 0xd, ALL_REGISTRANTS)
+            .await;
+        assert!(unproved.is_err_and(|error| error.to_string().contains("being closed")));
+    });
+}

@@ -17,7 +17,7 @@ use rustls::{ClientConfig, Connection, ServerConfig};
 use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use weft_block::stream::{ByteStream, Stream};
+use weft_block::stream::{ByteStream, Detached, Stream, detach_layer};
 use weft_buffer::BytesMut;
 
 use crate::{ALPN_TCP, ALPN_TLS, PeerCertificates, REASON_BYTES_MAX, refused};
@@ -219,6 +219,10 @@ impl ByteStream for TlsStream {
 
     fn abort(&mut self) {
         self.socket.abort();
+    }
+
+    fn detach(self: Box<Self>) -> Option<Detached> {
+        Some(detach_layer(self, |stream| &mut stream.socket))
     }
 }
 

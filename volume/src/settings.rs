@@ -53,6 +53,10 @@ pub struct Settings {
     pub log_budget_bytes: u64,
     /// Largest chunk asked for. Volumes start with 1 MiB and grow.
     pub chunk_size_max: ChunkSize,
+    /// Unopened bands that a fast writer holds.
+    pub bands_ahead_max: u32,
+    /// Whether a volume holds only the band of its root until it is written.
+    pub starts_with_one_band: bool,
     /// How much garbage is left lying while nobody needs its space.
     pub garbage_max: GarbageMax,
     /// How long a write waits for compaction to find space in a full pool before it fails with Capacity Exceeded: well
@@ -76,6 +80,8 @@ impl Default for Settings {
             retry: Duration::from_millis(20),
             log_budget_bytes: 128 * MIB,
             chunk_size_max: ChunkSize::Mib64,
+            bands_ahead_max: 1,
+            starts_with_one_band: false,
             garbage_max: GarbageMax::default(),
             space_wait: Duration::from_secs(15),
             compaction_blocks: 512,

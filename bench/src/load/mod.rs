@@ -4,4 +4,5 @@ pub(crate) mod device;
 pub(crate) mod guest;
 pub(crate) mod host;
 pub(crate) mod payload;
+pub(crate) mod standard;
 pub(crate) mod wire;

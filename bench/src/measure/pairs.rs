@@ -53,6 +53,16 @@ pub(crate) fn measure(
     Ok(paired)
 }
 
+impl Window {
+    /// Stands in for the baseline of a row that has none.
+    pub(crate) fn none() -> Self {
+        Self {
+            value: f64::NAN,
+            ..Self::default()
+        }
+    }
+}
+
 impl Paired {
     pub(crate) fn subject_latency(&self) -> Latencies {
         latency(&self.subjects)

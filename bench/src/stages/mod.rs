@@ -2,6 +2,7 @@
 
 mod adapter;
 pub(crate) mod against;
+pub(crate) mod agents;
 mod cluster;
 mod drive;
 mod engine;
@@ -9,10 +10,12 @@ mod erasure;
 mod fabric;
 mod idle;
 mod memory;
+mod scale;
 mod services;
 mod space;
 mod stored_bytes;
 mod target;
+mod threads;
 mod vfio_user;
 
 use crate::Node;
@@ -45,18 +48,26 @@ pub enum Stage {
     Services,
     /// A guest through `weft adapter`, beside one through the agent.
     Adapter,
+    /// Six whole agents with a large volume, fresh and in a pool that is 75 % full.
+    Agents,
+    /// Two data threads with a volume each, beside one.
+    Threads,
+    /// The metadata of a large cluster. It runs only by name.
+    Scale,
 }
 
 impl Stage {
     /// All stages, in the order in which they run.
-    pub(crate) const ALL: [Self; 12] = [
+    pub(crate) const ALL: [Self; 14] = [
         Self::Target,
         Self::VfioUser,
         Self::Drive,
         Self::Engine,
+        Self::Threads,
         Self::Services,
         Self::Erasure,
         Self::Cluster,
+        Self::Agents,
         Self::Fabric,
         Self::Adapter,
         Self::Space,
@@ -77,6 +88,9 @@ impl Stage {
             Self::Fabric => fabric::run(node, plan, output),
             Self::Services => services::run(node, plan, output),
             Self::Adapter => adapter::run(node, plan, output),
+            Self::Agents => agents::run(node, None, plan, output),
+            Self::Threads => threads::run(node, plan, output),
+            Self::Scale => scale::run(plan, output),
             Self::Idle => idle::run(node, plan, output),
         }
     }

@@ -17,7 +17,8 @@
 //!
 //! It does not retry a drive's errors, and knows nothing of what is stored: the label is in [`crate::label`].
 //!
-//! A drive belongs to the thread it was opened on, and to its `LocalRuntime`, which the ring's driver lives in.
+//! A [`Drive`] belongs to its thread, and to its `LocalRuntime`, which the ring's driver lives in. Other threads get their
+//! own from [`Drive::share`].
 
 mod error;
 mod lock;
@@ -25,6 +26,7 @@ mod operation;
 mod port;
 mod probe;
 mod ring;
+mod shared;
 mod smart;
 mod threads;
 mod within;
@@ -32,21 +34,23 @@ mod within;
 #[cfg(test)]
 mod tests;
 
-use std::cell::Cell;
-use std::os::fd::OwnedFd;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::task::JoinError;
 use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::units::{Lba, LbaRange, MIB};
 
 pub use error::{DriveError, GoneReason, Health};
+pub use shared::{SharedDrive, WriteSignal};
 pub use within::open_directory_within;
 
 use crate::metrics::{DriveMetrics, Op};
@@ -55,8 +59,9 @@ use crate::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
 use error::Asked;
 use operation::{Action, Operation, align_pieces};
 use port::{Outcome, Port};
-use probe::{DriveKind, Probed};
+use probe::DriveKind;
 use ring::Ring;
+use shared::Shared;
 
 /// Longest transfer of any drive. Larger ones gain nothing: a device splits them again.
 pub const TRANSFER_BYTES_MAX: u32 = 1 << 20;
@@ -104,36 +109,10 @@ pub enum Engine {
 pub struct Drive(Rc<Inner>);
 
 struct Inner {
-    path: PathBuf,
-    info: Cell<DeviceInfo>,
-    kind: DriveKind,
-    direct: bool,
-    memory_align: usize,
-    file: Rc<OwnedFd>,
+    shared: Arc<Shared>,
+    /// For operations, which count their references without atomic instructions.
+    file: Rc<dyn AsFd>,
     port: Rc<Port>,
-    writes: Rc<WriteSignal>,
-}
-
-/// Tells when a drive has been written beyond its first MiB, which holds no data. It does not keep the drive open.
-#[derive(Default)]
-pub struct WriteSignal {
-    is_set: Cell<bool>,
-    notify: Notify,
-}
-
-impl WriteSignal {
-    /// Waits until a write has been submitted since the previous call returned.
-    pub async fn written(&self) {
-        while !self.is_set.replace(false) {
-            self.notify.notified().await;
-        }
-    }
-
-    fn set(&self) {
-        if !self.is_set.replace(true) {
-            self.notify.notify_one();
-        }
-    }
 }
 
 /// Makes a sparse file of `bytes` bytes to be a drive.
@@ -195,19 +174,28 @@ impl Drive {
             }
             tokio::time::sleep(LOCK_RETRY).await;
         };
-        Ok(Self(Inner::start(path, probed, &options)))
+        let interval = options.health_interval;
+        let drive = Inner::start(Shared::new(path.to_owned(), probed, options));
+        tokio::task::spawn_local(watch_presence(Rc::downgrade(&drive), interval));
+        Ok(Self(drive))
+    }
+
+    /// Returns a handle for other threads.
+    #[must_use]
+    pub fn share(&self) -> SharedDrive {
+        SharedDrive(Arc::clone(&self.0.shared))
     }
 
     /// As given to [`Drive::open`].
     #[must_use]
     pub fn path(&self) -> &Path {
-        &self.0.path
+        &self.0.shared.path
     }
 
     /// Whether I/O passes the page cache by.
     #[must_use]
     pub fn is_direct(&self) -> bool {
-        self.0.direct
+        self.0.shared.direct
     }
 
     /// Whether worker threads do its I/O, because they were asked to or io_uring is not permitted.
@@ -219,7 +207,7 @@ impl Drive {
     /// Tells when the drive is gone, and why.
     #[must_use]
     pub fn health(&self) -> watch::Receiver<Health> {
-        self.0.port.health()
+        self.0.shared.health.subscribe()
     }
 
     /// Waits until every operation that was started has ended. Operations started meanwhile are waited for
@@ -230,18 +218,15 @@ impl Drive {
 
     /// Returns the signal of writes. It serves one waiter.
     #[must_use]
-    pub fn write_signal(&self) -> Rc<WriteSignal> {
-        Rc::clone(&self.0.writes)
+    pub fn write_signal(&self) -> Arc<WriteSignal> {
+        Arc::clone(&self.0.shared.writes)
     }
 
     /// Adopts the present size of the file or device if it has grown, and returns whether it has.
     pub fn refresh_size(&self) -> bool {
         let info = self.info();
         let blocks = self.0.present_bytes().unwrap_or(0) / u64::from(info.block_bytes);
-        self.0.info.set(DeviceInfo {
-            blocks: blocks.max(info.blocks),
-            ..info
-        });
+        self.0.shared.blocks.fetch_max(blocks, Relaxed);
         blocks > info.blocks
     }
 
@@ -253,67 +238,43 @@ impl Drive {
 }
 
 impl Inner {
-    fn start(path: &Path, probed: Probed, options: &DriveOptions) -> Rc<Self> {
-        let Probed {
-            file,
-            kind,
-            block_bytes,
-            blocks,
-            direct,
-            memory_align,
-            volatile_write_cache,
-        } = probed;
-        let name = options.name.clone().unwrap_or_else(|| path.display().to_string());
-        let align = if direct { block_bytes as usize } else { 1 };
-        let port = Port::new(
-            ring(options.engine),
-            options.queue_depth,
-            align,
-            DriveMetrics::new(&name),
-        );
-        let drive = Rc::new(Self {
-            path: path.to_owned(),
-            info: Cell::new(DeviceInfo {
-                block_bytes,
-                blocks,
-                transfer_bytes_max: TRANSFER_BYTES_MAX,
-                volatile_write_cache,
-                deallocated_reads_zero: kind == DriveKind::File,
-            }),
-            kind,
-            direct,
-            memory_align,
-            file: Rc::new(file),
-            port,
-            writes: Rc::default(),
-        });
-        tokio::task::spawn_local(watch_presence(Rc::downgrade(&drive), options.health_interval));
-        drive
+    fn start(shared: Arc<Shared>) -> Rc<Self> {
+        let align = if shared.direct {
+            shared.block_bytes as usize
+        } else {
+            1
+        };
+        let (ring, metrics) = (ring(shared.options.engine), DriveMetrics::new(&shared.name));
+        Rc::new(Self {
+            port: Port::new(ring, Arc::clone(&shared), align, metrics),
+            file: Rc::new(Arc::clone(&shared.file)),
+            shared,
+        })
     }
 
     /// Looks whether the drive is still there, in full.
     fn check_presence(&self) {
-        let is_unlinked = || rustix::fs::fstat(&*self.file).is_ok_and(|stat| stat.st_nlink == 0);
-        if self.kind == DriveKind::File && is_unlinked() {
-            return self.port.condemn(GoneReason::Unlinked);
+        let is_unlinked = || rustix::fs::fstat(&self.shared.file).is_ok_and(|stat| stat.st_nlink == 0);
+        if self.shared.kind == DriveKind::File && is_unlinked() {
+            return self.shared.condemn(GoneReason::Unlinked);
         }
         // A device that was pulled has no size any more. (Writes to it fail with "no space", so the
         // size has to be looked at.)
-        let expected = self.info.get().bytes();
+        let expected = self.shared.info().bytes();
         if let Some(bytes) = self.present_bytes().filter(|bytes| *bytes < expected) {
-            self.port.condemn(GoneReason::Shrunk { expected, bytes });
+            self.shared.condemn(GoneReason::Shrunk { expected, bytes });
         }
     }
 
     fn present_bytes(&self) -> Option<u64> {
-        match self.kind {
-            DriveKind::File => u64::try_from(rustix::fs::fstat(&*self.file).ok()?.st_size).ok(),
-            DriveKind::BlockDevice => probe::device_bytes(&self.file).ok(),
+        match self.shared.kind {
+            DriveKind::File => u64::try_from(rustix::fs::fstat(&self.shared.file).ok()?.st_size).ok(),
+            DriveKind::BlockDevice => probe::device_bytes(&self.shared.file).ok(),
         }
     }
 
     fn offset(&self, start: Lba) -> u64 {
-        start.0 * u64::from(self.info.get().block_bytes)
+        start.0 * u64::from(self.shared.info().block_bytes)
     }
 
     fn submit(&self, offset: u64, action: Action, asked: Asked, op: Op, bytes: u64) -> Answer<Outcome> {
@@ -328,17 +289,21 @@ impl Inner {
     fn submit_write(&self, offset: u64, data: &[Bytes], durability: Durability) -> Answer<Outcome> {
         let bytes = data.iter().map(|segment| segment.len() as u64).sum();
         let durable = durability == Durability::Durable;
-        let pieces = if self.direct {
-            align_pieces(data, self.memory_align, self.info.get().block_bytes as usize)
+        let pieces = if self.shared.direct {
+            align_pieces(
+                data,
+                self.shared.memory_align,
+                self.shared.info().block_bytes as usize,
+            )
         } else {
             align_pieces(data, 1, 1)
         };
         let action = Action::Write { pieces, durable };
         if offset >= MIB {
-            self.writes.set();
+            self.shared.writes.set();
         }
         // Without a volatile cache every write promises durability, so hosts do not ask for it.
-        let durable = durable || !self.info.get().volatile_write_cache;
+        let durable = durable || !self.shared.info().volatile_write_cache;
         self.submit(offset, action, Asked::Write { durable }, Op::Write, bytes)
     }
 
@@ -348,7 +313,7 @@ impl Inner {
             mode: FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
             bytes,
         };
-        let zero = match self.kind {
+        let zero = match self.shared.kind {
             DriveKind::File => Action::Allocate {
                 mode: FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE,
                 bytes,
@@ -421,7 +386,7 @@ async fn answered(answer: Answer<Outcome>) -> Result<(), BlockError> {
 
 impl BlockDevice for Drive {
     fn info(&self) -> DeviceInfo {
-        self.0.info.get()
+        self.0.shared.info()
     }
 
     fn read(&self, range: LbaRange) -> Io<Bytes> {
@@ -493,7 +458,7 @@ impl BlockDevice for Drive {
             .filter(|range| range.count > 0)
             .map(|range| {
                 let bytes = range.count * u64::from(self.info().block_bytes);
-                let action = match self.0.kind {
+                let action = match self.0.shared.kind {
                     DriveKind::File => Action::Allocate {
                         mode: FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
                         bytes,

@@ -6,7 +6,7 @@
 #![expect(unsafe_code, reason = "ioctl: the operand's type depends on the number")]
 
 use std::io::{IoSlice, IoSliceMut};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd};
 use std::rc::Rc;
 
 use io_uring::{opcode, squeue, types};
@@ -25,7 +25,7 @@ const BLKZEROOUT: Opcode = ioctl_opcode::none(0x12, 127);
 
 /// See the module.
 pub(super) struct Operation {
-    file: Rc<OwnedFd>,
+    file: Rc<dyn AsFd>,
     /// Where the rest of the operation begins, in bytes from the start of the drive.
     offset: u64,
     action: Action,
@@ -71,7 +71,7 @@ pub(super) enum Step {
 }
 
 impl Operation {
-    pub(super) fn new(file: Rc<OwnedFd>, offset: u64, action: Action) -> Self {
+    pub(super) fn new(file: Rc<dyn AsFd>, offset: u64, action: Action) -> Self {
         Self { file, offset, action }
     }
 
@@ -100,7 +100,7 @@ impl Operation {
     /// The form for a ring. The entry points into `self`'s buffers and into `vectors`, so both have to stay
     /// where they are until the completion is seen. (Moving `self` moves no buffer.)
     pub(super) fn entry(&mut self, vectors: &mut Vec<IoVec>) -> squeue::Entry {
-        let file = types::Fd(self.file.as_raw_fd());
+        let file = types::Fd(self.file.as_fd().as_raw_fd());
         match &mut self.action {
             Action::Read { buffer, done } => {
                 let rest = &mut buffer[*done..];
@@ -144,7 +144,7 @@ impl Operation {
     /// The form for a worker thread: waits for the kernel, and answers as a completion would. It must not clone, cut or
     /// drop its bytes or its file: their own thread may be counting them meanwhile.
     pub(super) fn run(&mut self) -> Result<usize, Errno> {
-        let (file, offset) = (&*self.file, self.offset);
+        let (file, offset) = (self.file.as_fd(), self.offset);
         match &mut self.action {
             Action::Read { buffer, done } => {
                 let rest = IoSliceMut::new(&mut buffer[*done..]);
@@ -344,7 +344,7 @@ mod tests {
     }
 
     fn write(lengths: &[usize]) -> Operation {
-        let file = Rc::new(OwnedFd::from(tempfile::tempfile().unwrap()));
+        let file = Rc::new(tempfile::tempfile().unwrap());
         let pieces = lengths.iter().map(|len| aligned(*len)).collect();
         Operation::new(
             file,
@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn a_read_past_the_end_of_the_file_says_so() {
-        let file = Rc::new(OwnedFd::from(tempfile::tempfile().unwrap()));
+        let file = Rc::new(tempfile::tempfile().unwrap());
         let buffer = AlignedBuf::new(8192);
         let mut operation = Operation::new(file, 0, Action::Read { buffer, done: 0 });
         assert_eq!(operation.advance(Ok(4096), 4096), Step::Again);

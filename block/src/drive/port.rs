@@ -12,14 +12,16 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use weft_buffer::Bytes;
 
-use super::error::{Asked, GoneReason, Health, interpret};
+use super::error::{Asked, GoneReason, interpret};
 use super::operation::{Operation, Step};
 use super::ring::Ring;
+use super::shared::Shared;
 use super::threads::Threads;
 use crate::BlockError;
 use crate::batch::recent;
@@ -59,51 +61,37 @@ pub(super) struct Port {
     align: usize,
     in_flight: Cell<usize>,
     waiting: RefCell<VecDeque<(Ticket, Operation)>>,
-    health: watch::Sender<Health>,
-    /// What `health` says, without its lock.
-    is_gone: Cell<bool>,
+    shared: Arc<Shared>,
     /// Told when nothing is in flight any more.
     idle: Notify,
     metrics: DriveMetrics,
 }
 
 impl Port {
-    pub(super) fn new(ring: Option<Rc<Ring>>, depth: usize, align: usize, metrics: DriveMetrics) -> Rc<Self> {
+    pub(super) fn new(
+        ring: Option<Rc<Ring>>,
+        shared: Arc<Shared>,
+        align: usize,
+        metrics: DriveMetrics,
+    ) -> Rc<Self> {
         Rc::new(Self {
             ring,
             threads: OnceCell::new(),
-            depth: depth.max(1),
+            depth: shared.options.queue_depth.max(1),
             align,
             in_flight: Cell::new(0),
             waiting: RefCell::default(),
-            health: watch::Sender::new(Health::Good),
-            is_gone: Cell::new(false),
+            shared,
             idle: Notify::new(),
             metrics,
         })
     }
 
-    pub(super) fn health(&self) -> watch::Receiver<Health> {
-        self.health.subscribe()
-    }
-
     pub(super) fn check(&self) -> Result<(), BlockError> {
-        if self.is_gone.get() {
+        if self.shared.is_gone() {
             Err(BlockError::Gone)
         } else {
             Ok(())
-        }
-    }
-
-    /// From now on the drive is gone. The first reason stays.
-    pub(super) fn condemn(&self, reason: GoneReason) {
-        if !self.is_gone.replace(true) {
-            self.health.send_replace(Health::Gone(reason));
-            self.metrics.gone();
-            tracing::error!(
-                drive = self.metrics.drive(), %reason,
-                "drive is gone; all I/O to it fails until it is reopened"
-            );
         }
     }
 
@@ -196,7 +184,7 @@ impl Port {
             Step::Failed(errno) => {
                 let (error, gone) = interpret(errno, ticket.asked);
                 if let Some(reason) = gone {
-                    self.condemn(reason);
+                    self.shared.condemn(reason);
                 }
                 (ticket, Err(error))
             }
@@ -204,7 +192,7 @@ impl Port {
             // finds it too; this is sooner.
             Step::Ended => {
                 let (bytes, expected) = operation.reached();
-                self.condemn(GoneReason::Shrunk { expected, bytes });
+                self.shared.condemn(GoneReason::Shrunk { expected, bytes });
                 (ticket, Err(BlockError::Gone))
             }
         };

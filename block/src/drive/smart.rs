@@ -42,10 +42,10 @@ impl Drive {
     /// # Errors
     /// The process lacks `CAP_SYS_ADMIN`, or the controller fails the command.
     pub async fn smart(&self) -> io::Result<Option<SmartLog>> {
-        if self.0.kind != DriveKind::BlockDevice {
+        if self.0.shared.kind != DriveKind::BlockDevice {
             return Ok(None);
         }
-        let file = self.0.file.try_clone()?;
+        let file = self.0.shared.file.try_clone()?;
         tokio::task::spawn_blocking(move || is_nvme(&file).then(|| read(&file)).transpose()).await?
     }
 }

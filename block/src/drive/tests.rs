@@ -1,7 +1,11 @@
 //! Drives over real files: direct where the file system allows, with io_uring and with threads.
 
+use std::cell::Cell;
+use std::os::fd::OwnedFd;
+
 use tempfile::TempDir;
 
+use super::probe::Probed;
 use super::*;
 use crate::testing;
 
@@ -101,7 +105,7 @@ fn a_file_keeps_the_contract_through_the_page_cache() {
                 engine,
                 ..DriveOptions::default()
             };
-            Drive(Inner::start(&path, probed, &options)).device()
+            Drive(Inner::start(Shared::new(path.clone(), probed, options.clone()))).device()
         }));
     }
 }
@@ -295,7 +299,7 @@ fn a_failed_durable_write_or_flush_poisons_the_drive() {
         let path = folder.path().join("drive-flush");
         create_file(&path, 16 * MIB).unwrap();
         let drive = open(&path, Engine::Auto).await;
-        let operation = Operation::new(Rc::new(pipe.into()), 0, Action::Sync);
+        let operation = Operation::new(Rc::new(OwnedFd::from(pipe)), 0, Action::Sync);
         let flush = drive.0.port.start(operation, Asked::Flush, Op::Flush, 0);
         assert_eq!(flush.await.unwrap_err(), BlockError::Gone);
         assert_eq!(drive.flush().await, Err(BlockError::Gone));
@@ -444,8 +448,7 @@ fn draining_waits_for_everything_that_was_started() {
 /// Keeps every counter under its name and labels; the other kinds only as names.
 #[derive(Default)]
 struct Recorder {
-    counters:
-        std::sync::Mutex<std::collections::BTreeMap<String, std::sync::Arc<std::sync::atomic::AtomicU64>>>,
+    counters: std::sync::Mutex<std::collections::BTreeMap<String, Arc<std::sync::atomic::AtomicU64>>>,
     seen: std::sync::Mutex<Vec<metrics::Key>>,
 }
 
@@ -453,7 +456,7 @@ impl Recorder {
     fn counter(&self, name: &str, op: &str) -> u64 {
         let counters = self.counters.lock().unwrap();
         let counter = &counters[&format!("{name} drive=d op={op}")];
-        counter.load(std::sync::atomic::Ordering::Relaxed)
+        counter.load(Relaxed)
     }
 }
 
@@ -536,7 +539,11 @@ fn any_failed_write_costs_a_write_through_drive() {
                 volatile_write_cache,
                 ..probe::open(&path, None).unwrap().unwrap()
             };
-            let drive = Drive(Inner::start(&path, probed, &DriveOptions::default()));
+            let drive = Drive(Inner::start(Shared::new(
+                path.clone(),
+                probed,
+                DriveOptions::default(),
+            )));
             let written = drive.write(Lba(0), &block(1), Durability::Cached).await;
             assert!(written.is_err());
             assert_eq!(*drive.health().borrow() == Health::Good, volatile_write_cache);

@@ -393,6 +393,10 @@ fn form(args: &Args, folder: &std::path::Path, tools: &Tools) -> anyhow::Result<
         namespaces: tools.networks.as_ref().map(Networks::hosts).unwrap_or_default(),
     };
     let mut agents = Agents::new(folder, options)?;
+    // The release that is upgraded from has one data thread, and no key for it.
+    if args.upgrade_from.is_none() {
+        agents.set_data_threads(&[2, 1]);
+    }
     agents.set_transport(args.transport);
     for _ in 0..NODES {
         agents.add()?;

@@ -95,6 +95,7 @@ impl Cluster {
             namespaces: Vec::new(),
         };
         let mut agents = Agents::new(directory, options)?;
+        agents.set_data_threads(&[2, 1]);
         agents.set_secure(true);
         agents.set_transport(settings.transport);
         for _ in 0..NODES {

@@ -5,16 +5,20 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::select;
 use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
 use weft_incarnation::local_drive::{self, LocalReach};
 use weft_incarnation::ownership::{Ownership, Parts};
 use weft_incarnation::published::{Published, Subscriber};
+use weft_incarnation::reach::Reach;
 use weft_incarnation::reach::ReservationKey;
 use weft_incarnation::silenced::LeaseLost;
+use weft_incarnation::threads::Thread;
 use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId, VolumeId};
 use weft_proto::nvme::reservation::PersistChange;
 use weft_state::leader::HEARTBEAT;
@@ -43,8 +47,8 @@ pub(super) struct Agent {
     pub(super) node: NodeId,
     pub(super) process: Process,
     pub(super) client: Rc<Client>,
-    /// Once its incarnation has begun.
-    ownership: OnceCell<Rc<Ownership>>,
+    /// Its data threads, once its incarnation has begun.
+    shards: OnceCell<Vec<Shard>>,
     pub(super) map: Rc<Published<Arc<ClusterMap>>>,
     host: HostId,
     key: ReservationKey,
@@ -61,6 +65,13 @@ pub(super) struct Agent {
     pub(super) ends: Ends,
     /// Takeovers that scan and replay now.
     pub(super) recovering: Cell<u32>,
+}
+
+/// What one data thread has.
+struct Shard {
+    thread: Rc<Thread>,
+    fabric: Rc<Fabric>,
+    ownership: Rc<Ownership>,
 }
 
 /// An engine that serves hosts under one epoch.
@@ -101,7 +112,7 @@ impl Agent {
             node,
             client: Client::new(cluster, &process),
             process,
-            ownership: OnceCell::new(),
+            shards: OnceCell::new(),
             map: Published::new(Arc::default()),
             host,
             key,
@@ -139,12 +150,26 @@ impl Agent {
 
     /// What its engines say of themselves, once it may own any.
     pub(super) fn inspect_volumes(&self) -> Option<serde_json::Value> {
-        self.ownership.get().map(|ownership| ownership.inspect())
+        Some(
+            self.shards
+                .get()?
+                .iter()
+                .map(|shard| shard.ownership.inspect())
+                .collect(),
+        )
     }
 
     /// What it would report to the leader now, once it may own volumes.
     pub(super) fn report(&self) -> Option<AgentReport> {
-        self.ownership.get().map(|ownership| ownership.report())
+        let reports = self.shards().iter().map(|shard| shard.ownership.report());
+        reports.reduce(|mut all, report| {
+            all.merge(report);
+            all
+        })
+    }
+
+    fn shards(&self) -> &[Shard] {
+        self.shards.get().map_or(&[], Vec::as_slice)
     }
 
     async fn live(self: Rc<Self>) {
@@ -173,7 +198,7 @@ impl Agent {
             receiver.changed().await;
         }
         let fabric = self.begin_incarnation(incarnation);
-        self.serve_drive(&fabric).await;
+        self.serve_drive().await;
         let service = Rc::new(Service(Rc::clone(&self.client)));
         self.process
             .spawn(Rc::clone(&fabric).keep_registrations_on_record(service));
@@ -189,13 +214,35 @@ impl Agent {
             key: self.key,
         };
         let fabric = Fabric::new(identity, self.process.env());
-        let cluster = self.map.borrow().cluster.clone();
         let delay_ms = if self.cluster.plan.encrypts {
             self.cluster.draw(0, 1_500)
         } else {
             0
         };
         let key_delay = Duration::from_millis(delay_ms);
+        let shards = Thread::group(self.cluster.plan.threads)
+            .into_iter()
+            .map(|thread| {
+                let fabric = match thread.index() {
+                    0 => Rc::clone(&fabric),
+                    _ => Fabric::follower(fabric.link(), self.process.env()),
+                };
+                self.start_shard(Rc::new(thread), fabric, key_delay)
+            });
+        if self.shards.set(shards.collect()).is_err() {
+            unreachable!("an agent has one incarnation");
+        }
+        self.process.spawn(Rc::clone(self).keep_reporting());
+        let (this, fenced) = (Rc::clone(self), Rc::clone(&fabric));
+        self.process.spawn(async move {
+            fenced.wait_until_fenced().await;
+            this.give_up("fenced");
+        });
+        fabric
+    }
+
+    fn start_shard(self: &Rc<Self>, thread: Rc<Thread>, fabric: Rc<Fabric>, key_delay: Duration) -> Shard {
+        let cluster = self.map.borrow().cluster.clone();
         let ownership = Ownership::new(Parts {
             cluster: cluster.expect("a cluster with an identity"),
             node: self.node,
@@ -210,21 +257,24 @@ impl Agent {
             map: Rc::clone(&self.map),
             settings: self.cluster.settings(),
             bounds: self.cluster.bounds(),
+            thread: Rc::clone(&thread),
         });
         self.process.spawn(Rc::clone(&ownership).keep_within_bounds());
         self.process.spawn(Rc::clone(&ownership).watch_leases());
         self.process.spawn(Rc::clone(&ownership).heal());
-        self.process
-            .spawn(Rc::clone(self).keep_reporting(Rc::clone(&ownership)));
-        if self.ownership.set(ownership).is_err() {
-            unreachable!("an agent has one incarnation");
+        Shard {
+            thread,
+            fabric,
+            ownership,
         }
-        let (this, fenced) = (Rc::clone(self), Rc::clone(&fabric));
-        self.process.spawn(async move {
-            fenced.wait_until_fenced().await;
-            this.give_up("fenced");
-        });
-        fabric
+    }
+
+    /// Adds a drive to all threads. `reach` gives each its own way there.
+    fn add_drive(&self, drive: DriveId, reach: impl Fn(usize) -> Rc<dyn Reach>) {
+        let confirmation = self.shards()[0].fabric.add(drive, reach(0));
+        for Shard { thread, fabric, .. } in &self.shards()[1..] {
+            fabric.add_confirmed(drive, reach(thread.index()), Arc::clone(&confirmation));
+        }
     }
 
     async fn keep_session(self: Rc<Self>, incarnation: IncarnationId) {
@@ -238,10 +288,12 @@ impl Agent {
         }
     }
 
-    async fn keep_reporting(self: Rc<Self>, ownership: Rc<Ownership>) {
+    async fn keep_reporting(self: Rc<Self>) {
         loop {
             self.process.sleep(REPORT_INTERVAL).await;
-            self.client.report(ownership.report()).await;
+            if let Some(report) = self.report() {
+                self.client.report(report).await;
+            }
         }
     }
 
@@ -251,7 +303,7 @@ impl Agent {
             match self.client.map_after(known).await {
                 // An answer may be older than what another one has brought meanwhile.
                 Some(map) if map.version > known => {
-                    self.map.replace(map);
+                    self.map.replace_map(map);
                     self.routes_changed.replace(());
                 }
                 Some(_) => {}
@@ -261,7 +313,7 @@ impl Agent {
     }
 
     /// Puts the server's drive into service: reservation in force, dead incarnations fenced, then online.
-    async fn serve_drive(self: &Rc<Self>, fabric: &Rc<Fabric>) {
+    async fn serve_drive(self: &Rc<Self>) {
         let local = self.cluster.local_drive(self.node);
         let cluster = self
             .map
@@ -277,12 +329,17 @@ impl Agent {
         let enforced = local_drive::enforce(&local.namespace, &cluster, PersistChange::Keep).await;
         enforced.expect("nobody else reserves a drive of the cluster");
         self.keep_write_mark(&local).await;
-        let reach = LocalReach {
-            namespace: local.namespace.clone(),
-            host: self.host,
-        };
-        let device = local.device(self.host, self.process.id);
-        fabric.add(local.id, Rc::new(OwnDrive { reach, device }));
+        if self.shards().len() > 1 {
+            self.process.spawn(local.add_thread().finish_dropped());
+        }
+        self.add_drive(local.id, |thread| {
+            let reach = LocalReach {
+                namespace: local.on_thread(thread).clone(),
+                host: self.host,
+            };
+            let device = local.device(thread, self.host, self.process.id);
+            Rc::new(OwnDrive { reach, device })
+        });
         let map = self.map.borrow().clone();
         self.fence_local(&local, &map).await;
         self.cluster.check_restored_table(self.node);
@@ -332,17 +389,28 @@ impl Agent {
     async fn follow(self: &Rc<Self>, fabric: &Rc<Fabric>, mut receiver: Subscriber<Arc<ClusterMap>>) {
         loop {
             let map = receiver.borrow_and_update().clone();
+            fabric.want_initial_drives(&map, self.node);
             let known = fabric.known();
             for drive in map.drives.values().filter(|drive| !known.contains(&drive.id)) {
                 if let DriveHome::Node(home) = drive.home
                     && home != self.node
+                    && fabric.wants(&map, drive.id)
                 {
-                    let remote = RemoteDrive::new(&self.cluster, &self.process, self.host, drive.id, home);
-                    fabric.add(drive.id, Rc::new(OtherDrive(remote)));
+                    self.add_drive(drive.id, |thread| {
+                        let sender = (self.host, thread);
+                        Rc::new(OtherDrive(RemoteDrive::new(
+                            &self.cluster,
+                            &self.process,
+                            sender,
+                            drive.id,
+                            home,
+                        )))
+                    });
                 }
             }
-            if let Some(ownership) = self.ownership.get() {
-                ownership.follow(&map);
+            for shard in self.shards() {
+                shard.thread.assign(&map, map.volumes.keys().copied());
+                shard.ownership.follow(&map);
             }
             let local = self.served.borrow().clone();
             if let Some(local) = local
@@ -352,7 +420,7 @@ impl Agent {
                 self.process
                     .spawn(async move { this.fence_local(&local, &map).await });
             }
-            receiver.changed().await;
+            select(pin!(receiver.changed()), pin!(fabric.wait_for_demand())).await;
         }
     }
 }

@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use weft_proto::id::{HostId, NodeId};
 use weft_proto::nvme::reservation::ReservationStatus;
+use weft_state::map::DriveHome;
 
 use super::cluster::Cluster;
 
@@ -46,8 +47,21 @@ impl Cluster {
         self.end_agent(node, agent.process.id, Some((20, 2_000)));
         let drive = self.local_drive(node);
         let tables = &self.backups.tables.borrow()[&node];
-        let registered = hosts(&drive.namespace.report());
+        let mut registered = hosts(&drive.namespace.report());
         let fenced = &tables.iter().flat_map(hosts).collect::<BTreeSet<_>>() - &registered;
+        // Where agents register on demand, the map is all that says who has: see "Outdated tables" in the design of fencing.
+        self.raft.inspect(|state| {
+            let map = &state.map;
+            let own = map
+                .drives
+                .values()
+                .filter(|found| found.home == DriveHome::Node(node));
+            let on_record = own.flat_map(|found| found.registrations.keys());
+            let on_record = on_record.filter_map(|id| Some(map.incarnations.get(id)?.host_id));
+            if map.registers_on_demand() {
+                registered = &registered & &on_record.collect();
+            }
+        });
         let mut expected = self.backups.expected.borrow_mut();
         expected.entry(node).or_insert(Expected { registered, fenced });
         // The last backup is the one that `end_agent` has just taken.

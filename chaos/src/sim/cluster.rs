@@ -11,6 +11,7 @@ use weft_proto::band::ChunkSize;
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, HostId, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 use weft_state::command::{NewDrive, NewNode, NewPool, NewVolume};
+use weft_state::constants::Constant;
 use weft_state::healing::{HealCommand, PolicySetting};
 use weft_state::map::{
     Cluster as ClusterIdentity, DomainLevel, DriveClass, DriveHome, Phase, Presentation,
@@ -164,6 +165,11 @@ impl Cluster {
         ] {
             self.must(Command::Heal(HealCommand::SetPolicy { setting, value }));
         }
+        if plan.on_demand {
+            for (constant, value) in [(Constant::MeshNodesMax, 0), (Constant::WorkingSetBands, 1)] {
+                self.must(Command::SetConstant { constant, value });
+            }
+        }
         self.raft.set_window_rows(plan.window_rows);
     }
 
@@ -245,6 +251,8 @@ impl Cluster {
     pub(super) fn settings(&self) -> Settings {
         Settings {
             chunk_size_max: ChunkSize::Mib1,
+            bands_ahead_max: 2,
+            starts_with_one_band: true,
             log_budget_bytes: self.plan.log_budget_bytes,
             garbage_max: GarbageMax {
                 // As far apart as an agent's.
@@ -273,6 +281,7 @@ impl Cluster {
         Bounds {
             log_bytes: log_budget_bytes * 3 / 2,
             cache_bytes: map.cache_bytes * 3 / 2,
+            openings: 1,
         }
     }
 

@@ -4,7 +4,7 @@
 //! without a completion makes the host give the association up. The target does not notice that, and executes what still
 //! arrives, until the host's next Connect ends the association.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -33,9 +33,11 @@ pub(super) struct LocalDrive {
     pub(super) id: DriveId,
     pub(super) medium: Rc<SimDrive>,
     pub(super) namespace: ReservedNamespace,
+    /// The same on the agent's second data thread, if it has one.
+    second: OnceCell<ReservedNamespace>,
     sender: Rc<Cell<IncarnationId>>,
-    /// Lost when the agent restarts.
-    hosts: RefCell<BTreeMap<HostId, Rc<HostState>>>,
+    /// By host and by its sending thread. Lost when the agent restarts.
+    hosts: RefCell<BTreeMap<(HostId, usize), Rc<HostState>>>,
 }
 
 /// What a target knows of one host.
@@ -86,12 +88,32 @@ impl LocalDrive {
             id: medium.id(),
             medium,
             namespace,
+            second: OnceCell::new(),
             sender,
             hosts: RefCell::default(),
         }
     }
 
-    fn host(&self, host: HostId) -> Rc<HostState> {
+    /// Has a second thread join the namespace, and returns its part.
+    pub(super) fn add_thread(&self) -> &ReservedNamespace {
+        self.second.get_or_init(|| {
+            let device = Rc::new(Medium {
+                drive: Rc::clone(&self.medium),
+                sender: Rc::clone(&self.sender),
+            });
+            ReservedNamespace::join(device, self.namespace.share())
+        })
+    }
+
+    /// Returns the namespace as a data thread has it.
+    pub(super) fn on_thread(&self, thread: usize) -> &ReservedNamespace {
+        self.second
+            .get()
+            .filter(|_| thread % 2 == 1)
+            .unwrap_or(&self.namespace)
+    }
+
+    fn host(&self, host: (HostId, usize)) -> Rc<HostState> {
         let mut hosts = self.hosts.borrow_mut();
         Rc::clone(hosts.entry(host).or_insert_with(|| {
             Rc::new(HostState {
@@ -127,9 +149,9 @@ impl LocalDrive {
     }
 
     /// The drive as `host` may use it; `sender` is the process, for those who watch.
-    pub(super) fn device(&self, host: HostId, sender: IncarnationId) -> Device {
+    pub(super) fn device(&self, thread: usize, host: HostId, sender: IncarnationId) -> Device {
         Rc::new(Tagged {
-            device: self.namespace.local(host),
+            device: self.on_thread(thread).local(host),
             sender,
             current: Rc::clone(&self.sender),
         })
@@ -191,6 +213,8 @@ pub(super) struct RemoteDrive {
     cluster: Rc<Cluster>,
     pub(super) process: Process,
     pub(super) host: HostId,
+    /// The data thread that sends.
+    thread: usize,
     drive: DriveId,
     home: NodeId,
     path: Rc<Path>,
@@ -212,7 +236,7 @@ impl RemoteDrive {
     pub(super) fn new(
         cluster: &Rc<Cluster>,
         process: &Process,
-        host: HostId,
+        (host, thread): (HostId, usize),
         drive: DriveId,
         home: NodeId,
     ) -> Rc<Self> {
@@ -220,10 +244,16 @@ impl RemoteDrive {
             cluster: Rc::clone(cluster),
             process: process.clone(),
             host,
+            thread,
             drive,
             home,
             path: Rc::default(),
         })
+    }
+
+    /// Returns the thread of the drive's agent that serves this path.
+    pub(super) fn serving_thread(&self) -> usize {
+        self.drive.0 as usize + self.thread
     }
 
     pub(super) fn is_connected(&self) -> bool {
@@ -245,7 +275,7 @@ impl RemoteDrive {
         if self.association().is_some() || path.is_connecting.replace(true) {
             return;
         }
-        let (host, drive, attempt) = (self.host, self.drive, path.attempts.get() + 1);
+        let (host, drive, attempt) = ((self.host, self.thread), self.drive, path.attempts.get() + 1);
         path.attempts.set(attempt);
         let connected = self.cluster.call(&self.process, self.home, limit, move |agent| {
             async move {
@@ -269,7 +299,7 @@ impl RemoteDrive {
         limit: Duration,
         command: impl FnOnce(Rc<LocalDrive>) -> LocalBoxFuture<'static, T> + 'static,
     ) -> Result<T, NoAnswer> {
-        let (host, drive) = (self.host, self.drive);
+        let (host, drive) = ((self.host, self.thread), self.drive);
         let called = self.cluster.call(&self.process, self.home, limit, move |agent| {
             async move {
                 let is_served =
@@ -298,12 +328,13 @@ impl RemoteDrive {
         };
         let (giver, answered) = answer();
         let (this, host, sender) = (self.clone(), self.host, self.process.id);
+        let (thread, serving) = (self.thread, self.serving_thread());
         self.process.spawn(async move {
             let called = this.call(association, KEEP_ALIVE, move |local| {
                 async move {
-                    let io = command(local.device(host, sender));
+                    let io = command(local.device(serving, host, sender));
                     match writes {
-                        true => local.host(host).count(io).await,
+                        true => local.host((host, thread)).count(io).await,
                         false => io.await,
                     }
                 }

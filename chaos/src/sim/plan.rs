@@ -74,6 +74,10 @@ pub(super) struct Plan {
     pub(super) compression: Compression,
     /// Whether hosts count up a block of the first volume by Compare and Write, and one of them is fenced again and again.
     pub(super) shares: bool,
+    /// Data threads of each agent. They are tasks of one process here.
+    pub(super) threads: usize,
+    /// Whether agents register with drives on demand, as in a large cluster.
+    pub(super) on_demand: bool,
 }
 
 /// Blocks that one task of a host with several paths has for itself in each volume.
@@ -157,6 +161,8 @@ impl Plan {
                 Compression::Zstd,
             ][rng.index(4)],
             shares: rng.chance(1, 3),
+            threads: rng.between(1, 2) as usize,
+            on_demand: rng.chance(1, 3),
         }
     }
 

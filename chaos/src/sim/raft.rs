@@ -178,6 +178,7 @@ impl Raft {
         });
         let mut violations = invariants::violations(&state);
         violations.extend(invariants::violations_between(&before, &state));
+        violations.extend(invariants::the_journal_has_every_change(&before, &state));
         for violation in violations {
             cluster
                 .watch

@@ -57,9 +57,9 @@ impl OtherDrive {
             let Some(association) = drive.association() else {
                 return giver.give(Err(FenceError::Unreachable));
             };
-            let host = drive.host;
+            let (host, thread) = (drive.host, drive.serving_thread());
             let called = drive.call(association, FENCE_TIMEOUT, move |local| {
-                let namespace = local.namespace.clone();
+                let namespace = local.on_thread(thread).clone();
                 command(LocalReach { namespace, host })
             });
             let result = called.await.unwrap_or(Err(FenceError::Unreachable));

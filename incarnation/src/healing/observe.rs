@@ -9,8 +9,9 @@ use weft_state::map::DriveState;
 use weft_state::redundancy::MissingDrives;
 use weft_state::report::{AgentReport, DriveObservations, VolumeReport};
 use weft_volume::engine::Engine;
-use weft_volume::seams::{Lease, Timestamp};
+use weft_volume::seams::Timestamp;
 
+use crate::fabric::Fabric;
 use crate::ownership::Ownership;
 
 /// A drive counts as unreachable when it has confirmed no registration for this long: several lease checks, and the
@@ -44,14 +45,16 @@ impl Observations {
         &mut self,
         now: Timestamp,
         map: &ClusterMap,
-        lease: &dyn Lease,
+        fabric: &Fabric,
         engines: impl Iterator<Item = &'a Engine> + Clone,
     ) {
         let drives = map
             .drives
             .values()
             .filter(|drive| drive.state == DriveState::Online);
-        let drives = drives.filter(|drive| map.is_home_up(drive)).map(|drive| drive.id);
+        let drives = drives.filter(|drive| fabric.wants(map, drive.id) && map.is_home_up(drive));
+        let drives: Vec<DriveId> = drives.map(|drive| drive.id).collect();
+        let drives = drives.iter().copied();
         let since = |before: &BTreeMap<DriveId, Timestamp>, drive| {
             (drive, before.get(&drive).copied().unwrap_or(now))
         };
@@ -60,8 +63,8 @@ impl Observations {
             .map(|drive| since(&self.expected_since, drive))
             .collect();
         let is_silent = |(drive, expected): &(&DriveId, &Timestamp)| {
-            let last = lease
-                .confirmed_at(**drive)
+            let last = fabric
+                .heard_at(**drive)
                 .map_or(**expected, |at| at.max(**expected));
             now.since(last) >= UNREACHABLE_AFTER
         };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_proto::band::Band;
 use weft_proto::deliberate::{Bug, planted};
-use weft_proto::id::{BandId, DriveId};
+use weft_proto::id::{BandId, DriveId, PoolId};
 use weft_state::ClusterMap;
 use weft_state::map::{Domain, Drive, DriveCondition, Pool, Volume};
 use weft_state::redundancy::{Domains, MissingDrives};
@@ -74,6 +74,7 @@ pub(super) struct Situation<'a> {
     pub(super) now: Timestamp,
     pub(super) map: &'a ClusterMap,
     pub(super) pool: &'a Pool,
+    pub(super) view: &'a PoolView,
     pub(super) volume: &'a Volume,
     /// The drives that this owner cannot read.
     pub(super) missing: &'a MissingDrives,
@@ -107,32 +108,79 @@ impl Reason {
     }
 }
 
-/// Returns the failure domains that new bands of `pool` use by preference.
-pub(super) fn preferred_domains(map: &ClusterMap, pool: &Pool) -> usize {
-    let drives = map.staying_drives(pool);
-    map.count_domains(
-        pool,
-        drives.filter(|drive| drive.condition == DriveCondition::Normal),
-    )
+/// What the plans of all volumes of a pool need to know of its drives.
+pub(super) struct PoolView {
+    leaving: BTreeMap<DriveId, Reason>,
+    /// The failure domains that can take chunks.
+    domains: BTreeSet<Domain>,
+    pub(super) placed: Domains,
+    /// The failure domains that new bands use by preference.
+    pub(super) preferred_domains: usize,
+}
+
+/// The views of one map, each computed when it is first needed.
+pub(super) struct PoolViews<'a> {
+    pub(super) map: &'a ClusterMap,
+    pub(super) missing: &'a MissingDrives,
+    views: BTreeMap<PoolId, PoolView>,
+}
+
+impl<'a> PoolViews<'a> {
+    pub(super) fn new(map: &'a ClusterMap, missing: &'a MissingDrives) -> Self {
+        let views = BTreeMap::new();
+        Self { map, missing, views }
+    }
+
+    pub(super) fn of(&mut self, pool: &Pool) -> &PoolView {
+        let (map, missing) = (self.map, self.missing);
+        self.views.entry(pool.id).or_insert_with(|| {
+            let leaving = map.drives.values().filter(|drive| drive.is_leaving());
+            let staying = map.staying_drives(pool);
+            let preferred = staying
+                .clone()
+                .filter(|drive| drive.condition == DriveCondition::Normal);
+            PoolView {
+                leaving: leaving
+                    .map(|drive| (drive.id, reason_to_leave(map, drive)))
+                    .collect(),
+                domains: staying.map(|drive| map.domain(drive, pool.domain)).collect(),
+                placed: Domains::of(map, pool, missing),
+                preferred_domains: map.count_domains(pool, preferred),
+            }
+        })
+    }
+}
+
+/// Plans the work on the bands of one owner's `volumes`, and returns the number of tasks that could start. For benchmarks.
+pub fn count_rebuilds(map: &ClusterMap, volumes: &[(&Volume, Vec<BandUsage>)]) -> usize {
+    let (missing, history) = (&MissingDrives::of(map), &BTreeMap::new());
+    let mut pools = PoolViews::new(map, missing);
+    let tasks = volumes.iter().filter_map(|(volume, bands)| {
+        let pool = map.pools.get(&volume.pool)?;
+        let situation = Situation {
+            now: Timestamp(0),
+            map,
+            pool,
+            view: pools.of(pool),
+            volume,
+            missing,
+            history,
+            widens: false,
+        };
+        Some(plan(&situation, bands).tasks.len())
+    });
+    tasks.sum()
 }
 
 /// Plans the work on `bands`.
 pub(super) fn plan(situation: &Situation<'_>, bands: &[BandUsage]) -> Plan {
-    let Situation {
-        map, pool, volume, ..
-    } = *situation;
-    let leaving = map.drives.values().filter(|drive| drive.is_leaving());
+    let Situation { view, volume, .. } = *situation;
     let planner = Planner {
         situation,
-        leaving: leaving
-            .map(|drive| (drive.id, reason_to_leave(map, drive)))
-            .collect(),
-        domains: map
-            .staying_drives(pool)
-            .map(|drive| map.domain(drive, pool.domain))
-            .collect(),
-        placed: Domains::of(map, pool, situation.missing),
-        has_full_width: preferred_domains(map, pool) >= usize::from(volume.geometry.n()),
+        leaving: &view.leaving,
+        domains: &view.domains,
+        placed: &view.placed,
+        has_full_width: view.preferred_domains >= usize::from(volume.geometry.n()),
     };
     let mut plan = Plan::default();
     for usage in bands {
@@ -153,10 +201,9 @@ fn reason_to_leave(map: &ClusterMap, drive: &Drive) -> Reason {
 
 struct Planner<'a> {
     situation: &'a Situation<'a>,
-    leaving: BTreeMap<DriveId, Reason>,
-    /// The failure domains that can take chunks.
-    domains: BTreeSet<Domain>,
-    placed: Domains,
+    leaving: &'a BTreeMap<DriveId, Reason>,
+    domains: &'a BTreeSet<Domain>,
+    placed: &'a Domains,
     /// New bands get the volume's whole width.
     has_full_width: bool,
 }

@@ -2,8 +2,10 @@
 //!
 //! The order matters. The chunks are listed first, so each was granted before the checks. Then no engine may have a
 //! write outstanding or to come. Only after that is the drive asked about writes that completed with an unknown outcome.
+//! Every data thread makes both checks, since each has engines and associations of its own.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use futures_util::future::join_all;
 use weft_proto::deliberate::{Bug, planted};
@@ -13,7 +15,46 @@ use weft_state::healing::{HealCommand, QuarantinedChunk};
 
 use crate::fabric::FENCE_TIMEOUT;
 use crate::ownership::Ownership;
+use crate::threads::Question;
 use crate::time::within;
+
+/// Returns those of `chunks` that no write of this data thread can reach any more.
+async fn settled(
+    ownership: &Ownership,
+    drive: DriveId,
+    mut chunks: Vec<QuarantinedChunk>,
+) -> Vec<QuarantinedChunk> {
+    let (parts, healer) = (ownership.parts(), ownership.healer());
+    // Such a thread may not even be connected to the drive.
+    if !healer.has_had_writers.get() {
+        return chunks;
+    }
+    chunks.retain(|listed| {
+        !healer
+            .writers
+            .borrow()
+            .iter()
+            .any(|writer| writer.may_write(listed.chunk))
+    });
+    let proof = parts.fabric.unknown_writes_ended(drive);
+    let is_proved = !chunks.is_empty() && within(&*parts.env, FENCE_TIMEOUT, proof).await == Some(true);
+    if is_proved || planted(Bug::ReleaseWithoutProof) {
+        chunks
+    } else {
+        Vec::new()
+    }
+}
+
+/// Tells the other data threads which chunks are settled on this one, for as long as the incarnation lives.
+pub(super) async fn answer_other_threads(ownership: Rc<Ownership>) {
+    let Some(mut inbox) = ownership.parts().thread.take_inbox() else {
+        return;
+    };
+    while let Some(Question { drive, chunks, reply }) = inbox.recv().await {
+        let this = Rc::clone(&ownership);
+        ownership.spawn(async move { _ = reply.send(settled(&this, drive, chunks).await) });
+    }
+}
 
 /// Releases the chunks that no write can reach any more, and returns the drives that hold the others.
 pub(super) async fn release(ownership: &Ownership) -> Vec<DriveId> {
@@ -28,19 +69,11 @@ pub(super) async fn release(ownership: &Ownership) -> Vec<DriveId> {
         if !map.drives.get(drive).is_some_and(|drive| map.in_service(drive)) {
             return Vec::new();
         }
-        let idle: Vec<QuarantinedChunk> = {
-            let writers = ownership.healer().writers.borrow();
-            let is_idle =
-                |listed: &&QuarantinedChunk| !writers.iter().any(|writer| writer.may_write(listed.chunk));
-            listed.iter().filter(is_idle).copied().collect()
-        };
-        let proof = parts.fabric.unknown_writes_ended(*drive);
-        let is_proved = !idle.is_empty() && within(&*parts.env, FENCE_TIMEOUT, proof).await == Some(true);
-        if is_proved || planted(Bug::ReleaseWithoutProof) {
-            idle
-        } else {
-            Vec::new()
+        let chunks = settled(ownership, *drive, listed.clone()).await;
+        if chunks.is_empty() || planted(Bug::ReleaseSkipsOtherThreads) {
+            return chunks;
         }
+        parts.thread.settled_on_others(*drive, chunks).await
     });
     let released = join_all(proofs).await;
     let held = by_drive

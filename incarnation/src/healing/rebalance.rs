@@ -83,6 +83,12 @@ impl Balance {
         (chunks / (2 * nodes.max(1))).clamp(BATCH_MIN, BATCH_MAX)
     }
 
+    /// Whether `drive` is emptier than the tolerance allows.
+    pub(super) fn is_below_mean(&self, drive: weft_proto::id::DriveId) -> bool {
+        let fill = self.fills.get(&drive);
+        fill.is_some_and(|fill| fill.share_with(0) < self.mean * (1.0 - TOLERANCE))
+    }
+
     /// Keeps `drive` from being chosen as a source or a target.
     pub(super) fn exclude(&mut self, drive: weft_proto::id::DriveId) {
         self.fills.remove(&drive);

@@ -20,7 +20,7 @@ use weft_volume::seams::Timestamp;
 use weft_volume::testing::rng::Rng;
 use weft_volume::usage::BandUsage;
 
-use super::plan::{Action, Plan, Reason, Situation, plan};
+use super::plan::{Action, Plan, PoolViews, Reason, Situation, plan};
 use super::rebalance::{Balance, Trigger};
 
 const OWNER: IncarnationId = IncarnationId(1);
@@ -122,12 +122,15 @@ fn set_state(map: &mut ClusterMap, drive: u32, state: DriveState) {
 }
 
 fn planned(map: &ClusterMap, bands: &[BandUsage], widens: bool) -> Plan {
+    let missing = &MissingDrives::of(map);
+    let mut pools = PoolViews::new(map, missing);
     let situation = Situation {
+        view: pools.of(&map.pools[&PoolId(1)]),
         now: Timestamp(0),
         map,
         pool: &map.pools[&PoolId(1)],
         volume: &map.volumes[&VolumeId(1)],
-        missing: &MissingDrives::of(map),
+        missing,
         history: &BTreeMap::new(),
         widens,
     };

@@ -3,16 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use weft_proto::id::{BandId, DriveId, MapVersion};
-use weft_state::ClusterMap;
+use weft_proto::id::{BandId, DriveId};
 use weft_state::map::Volume;
-use weft_state::redundancy::{Domains, MissingDrives, Redundancy};
+use weft_state::redundancy::Redundancy;
 use weft_state::report::{Blocked, HealingProgress};
 use weft_volume::engine::Engine;
 use weft_volume::error::VolumeError;
 use weft_volume::seams::{DirectoryError, Timestamp};
 
-use super::plan::{Action, History, Reason, Situation, Task, plan, preferred_domains};
+use super::plan::{Action, History, PoolViews, Reason, Situation, Task, plan};
 
 /// Interval between surveys of a volume that has work left or misses a drive, and of any other.
 const SURVEY_BUSY: Duration = Duration::from_millis(500);
@@ -69,7 +68,8 @@ pub(super) struct VolumeHealer {
 /// The circumstances of the last survey.
 struct Survey {
     at: Timestamp,
-    map: MapVersion,
+    /// The last version of the map that concerned the volume.
+    map: u64,
     missing: BTreeSet<DriveId>,
     bands: u32,
     /// A task has ended since.
@@ -139,13 +139,14 @@ impl VolumeHealer {
     pub(super) fn survey_if_due(
         &mut self,
         now: Timestamp,
-        map: &ClusterMap,
+        map_version: u64,
         volume: &Volume,
-        missing: &MissingDrives,
+        pools: &mut PoolViews<'_>,
     ) {
+        let (map, missing) = (pools.map, pools.missing);
         if let Some(last) = &self.survey {
             let is_busy = self.has_repairs() || !self.redundancy.missing_drives.is_empty();
-            let is_due = last.map != map.version
+            let is_due = last.map != map_version
                 || last.missing != missing.missing
                 || last.is_outdated && self.queue.is_empty()
                 || now.since(last.at) >= if is_busy { SURVEY_BUSY } else { SURVEY_IDLE };
@@ -159,7 +160,7 @@ impl VolumeHealer {
         let bands = self.engine.band_usage();
         self.survey = Some(Survey {
             at: now,
-            map: map.version,
+            map: map_version,
             missing: missing.missing.clone(),
             bands: bands.len() as u32,
             is_outdated: false,
@@ -167,7 +168,8 @@ impl VolumeHealer {
         let with_data = bands.iter().filter(|usage| usage.holds_data);
         let with_data = with_data.map(|usage| &*usage.band);
         self.redundancy = missing.assess(volume.geometry, with_data.clone());
-        Domains::of(map, pool, missing).assess(missing, with_data, &mut self.redundancy);
+        let view = pools.of(pool);
+        view.placed.assess(missing, with_data, &mut self.redundancy);
         self.used.clear();
         self.used.extend(
             bands
@@ -178,7 +180,7 @@ impl VolumeHealer {
         self.history
             .retain(|band, _| bands.binary_search_by_key(band, |usage| usage.band.id).is_ok());
 
-        let is_wide = !pool.tight && preferred_domains(map, pool) >= usize::from(volume.geometry.n());
+        let is_wide = !pool.tight && view.preferred_domains >= usize::from(volume.geometry.n());
         let delay = Duration::from_secs(map.policy.rebuild_delay_seconds);
         self.widen_at = is_wide.then(|| self.widen_at.unwrap_or(now.after(delay)));
         let mut widens = self.widen_at.is_some_and(|at| now >= at);
@@ -197,6 +199,7 @@ impl VolumeHealer {
             now,
             map,
             pool,
+            view,
             volume,
             missing,
             history: &self.history,

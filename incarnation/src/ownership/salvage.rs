@@ -68,6 +68,8 @@ impl Ownership {
         loop {
             let map = maps.borrow_and_update().clone();
             self.start_salvage_tasks(&map);
+            drop(map);
+            self.pause_after_pass().await;
             select(pin!(self.sleep(INTERVAL)), pin!(maps.changed())).await;
         }
     }
@@ -80,7 +82,7 @@ impl Ownership {
         let is_ordered = |id: &VolumeId| owned(id).is_some_and(|volume| volume.salvage.ordered().is_some());
         salvages.predecessors.borrow_mut().retain(|id, _| is_ordered(id));
         salvages.counts.borrow_mut().retain(|id, _| owned(id).is_some());
-        for volume in map.owned_by(own) {
+        for volume in self.owned(map) {
             let engine = self.engines.borrow().get(&volume.id).cloned();
             let engine = engine.filter(|engine| engine.epoch() == volume.epoch);
             let has_work = volume.salvage.pending.is_some()

@@ -131,7 +131,7 @@ impl Served {
     }
 
     async fn follow_compression(self) {
-        let mut maps = self.ownership.parts.map.subscribe();
+        let mut maps = self.ownership.parts.map.subscribe_to(self.volume);
         while let Some(map) = self.next_map(&mut maps).await {
             if let Some(found) = self.found(&map) {
                 self.engine.set_compression(found.services.compression);
@@ -141,7 +141,7 @@ impl Served {
 
     async fn follow_snapshots(self) {
         let (volume, epoch) = (self.volume, self.owner.epoch);
-        let mut maps = self.ownership.parts.map.subscribe();
+        let mut maps = self.ownership.parts.map.subscribe_to(self.volume);
         // The map may lag behind this task's own reports.
         let mut handled: BTreeSet<SnapshotId> = BTreeSet::new();
         while let Some(map) = self.next_map(&mut maps).await {
@@ -234,7 +234,7 @@ impl Served {
         let (volume, epoch) = (self.volume, self.owner.epoch);
         let _hold = (!planted(Bug::GroupDoesNotHold)).then(|| self.engine.hold_writes());
         let is_cut = async {
-            let mut maps = self.ownership.parts.map.subscribe();
+            let mut maps = self.ownership.parts.map.subscribe_to(self.volume);
             while let Some(map) = self.next_map(&mut maps).await {
                 match self.state_of(&map, snapshot) {
                     Some(SnapshotState::Requested | SnapshotState::Held(_)) => {}
@@ -256,7 +256,7 @@ impl Served {
 
     async fn follow_base(self) {
         let (volume, epoch) = (self.volume, self.owner.epoch);
-        let mut maps = self.ownership.parts.map.subscribe();
+        let mut maps = self.ownership.parts.map.subscribe_to(self.volume);
         while let Some(map) = self.next_map(&mut maps).await {
             match self.found(&map).map(|found| found.services.base) {
                 Some(None) => return,
@@ -292,7 +292,7 @@ impl Served {
 
     async fn follow_key(self) {
         let (volume, epoch) = (self.volume, self.owner.epoch);
-        let mut maps = self.ownership.parts.map.subscribe();
+        let mut maps = self.ownership.parts.map.subscribe_to(self.volume);
         while self.engine.is_serving() {
             let map = maps.borrow_and_update().clone();
             let mut is_waiting = false;

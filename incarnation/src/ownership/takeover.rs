@@ -10,13 +10,14 @@ use weft_proto::band::EpochGrant;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, DriveId, IncarnationId, VolumeId};
 use weft_state::Command;
-use weft_state::map::{DriveHome, Owner};
+use weft_state::map::{DriveHome, Owner, Phase};
 use weft_volume::engine::{Engine, Opening, SalvageOrder};
 use weft_volume::error::VolumeError;
 use weft_volume::format::header::HeaderKey;
 use weft_volume::seams::Timestamp;
 use weft_volume::settings::VolumeIdentity;
 
+use super::admission::Urgency;
 use super::{LEASE_AND_DRIFT, Ownership, Parts, Step, describe};
 use crate::metadata::RETRY;
 use crate::reach::ReservationKey;
@@ -66,6 +67,11 @@ fn check_fenced(grant: &EpochGrant, unfenced: &BTreeSet<DriveId>) -> Result<(), 
     Ok(())
 }
 
+fn drives_of(grant: &EpochGrant) -> BTreeSet<DriveId> {
+    let columns = grant.bands.iter().flat_map(|band| &band.columns);
+    columns.map(|column| column.drive).collect()
+}
+
 fn list(drives: &[DriveId]) -> String {
     let drives: Vec<String> = drives.iter().map(ToString::to_string).collect();
     drives.join(", ")
@@ -97,21 +103,31 @@ impl Ownership {
         opening: &RefCell<Option<Opening>>,
     ) -> Option<Engine> {
         let parts = &self.parts;
+        let urgency = self.urgency(volume)?;
+        let admit = || self.admission.admit(&*parts.env, parts.bounds.openings, urgency);
+        let mut first_permit = Some(admit().await);
         let grant = self.granted(volume, owner).await?;
         let takes_over = grant.recover.is_some();
+        parts.fabric.connect_to(&self.map(), &drives_of(&grant)).await;
         let mut waiting = Waiting::new(parts.env.now());
         while self.is_current(volume, owner) {
+            let permit = match first_permit.take() {
+                Some(permit) => permit,
+                None => admit().await,
+            };
             if !parts
                 .fabric
                 .marks
                 .allow_opening(&self.map(), &self.volume(volume)?)
             {
+                drop(permit);
                 self.wait(&mut waiting, volume, owner, &NotFenced::NotChecked)
                     .await;
                 continue;
             }
             let salvage = self.salvage_order(&grant).await;
             if takes_over && let Err(error) = self.fence(&grant, salvage.as_ref()).await {
+                drop(permit);
                 self.wait(&mut waiting, volume, owner, &error).await;
                 continue;
             }
@@ -138,6 +154,7 @@ impl Ownership {
                 let _step = takes_over.then(|| parts.observer.begins(Step::Recover));
                 attempt.open().await
             };
+            drop(permit);
             if let (Some(order), Err(error)) = (salvage, &opened) {
                 self.salvage_failed(&grant, order.request, &attempt, error).await;
             }
@@ -185,6 +202,18 @@ impl Ownership {
         None
     }
 
+    fn urgency(&self, id: VolumeId) -> Option<Urgency> {
+        let volume = self.volume(id)?;
+        let is_planned = matches!(volume.phase, Phase::Recovering { recover: None, .. });
+        Some(if is_planned || self.parts.observer.has_hosts(id) {
+            Urgency::Awaited
+        } else if volume.allowed_hosts.is_empty() && volume.services.snapshots.is_empty() {
+            Urgency::Unused
+        } else {
+            Urgency::Attached
+        })
+    }
+
     /// What the epoch was granted, which does not change while it is opened. `None` when the epoch is no longer ours.
     async fn granted(&self, volume: VolumeId, owner: Owner) -> Option<EpochGrant> {
         while self.is_current(volume, owner) {
@@ -222,9 +251,10 @@ impl Ownership {
     /// It was not enough: see [`check_fenced`].
     async fn fence(&self, grant: &EpochGrant, salvage: Option<&SalvageOrder>) -> Result<(), NotFenced> {
         let _step = self.parts.observer.begins(Step::Fence);
-        let columns = grant.bands.iter().flat_map(|band| &band.columns);
-        let drives = columns.map(|column| column.drive).collect();
-        let mut unfenced = self.fence_on(drives).await.ok_or(NotFenced::NotRecorded)?;
+        let mut unfenced = self
+            .fence_on(drives_of(grant))
+            .await
+            .ok_or(NotFenced::NotRecorded)?;
         unfenced.retain(|drive| !salvage.is_some_and(|order| self.waives_fence(grant, order, *drive)));
         check_fenced(grant, &unfenced)
     }
@@ -291,7 +321,8 @@ impl Ownership {
                     .drives
                     .values()
                     .filter(|drive| matches!(drive.home, DriveHome::ThirdParty { .. }));
-                let due = foreign.filter(|drive| map.fences_due(drive.id).next().is_some());
+                let known = foreign.filter(|drive| self.parts.fabric.knows(drive.id));
+                let due = known.filter(|drive| map.fences_due(drive.id).next().is_some());
                 due.map(|drive| drive.id).collect::<BTreeSet<_>>()
             };
             if !due.is_empty() {

@@ -12,6 +12,7 @@ use weft_volume::engine::Engine;
 
 use super::{Ownership, Parts};
 use crate::silenced::{Change, Patience};
+use crate::threads::Activity;
 use crate::time::within;
 
 /// Between two looks at what all volumes take together.
@@ -27,7 +28,12 @@ const CUT_OFF: Duration = Duration::from_secs(5);
 impl Ownership {
     /// Keeps what all volumes of this node take together within bounds, for as long as the incarnation lives.
     pub async fn keep_within_bounds(self: Rc<Self>) {
-        let Parts { bounds, settings, .. } = &self.parts;
+        let Parts {
+            bounds,
+            settings,
+            thread,
+            ..
+        } = &self.parts;
         let mut cache_limit = settings.map.cache_bytes;
         // One that waits for its drives keeps no other from its checkpoint, and its log is none that others could make
         // shorter.
@@ -36,6 +42,7 @@ impl Ownership {
             self.sleep(BOUNDS_LOOK).await;
             let longest = {
                 let engines = self.engines.borrow();
+                let bounds = bounds.share(thread.count_active(Activity::Owning, !engines.is_empty()));
                 cache_limit = bounds.cache_limit(engines.values(), cache_limit, settings.map.cache_bytes);
                 for engine in engines.values() {
                     engine.set_cache_limit(cache_limit);
@@ -111,11 +118,15 @@ impl Ownership {
         let map = map.borrow();
         let engines = self.engines.borrow();
         let is_served = |volume: &Volume| engines.get(&volume.id).is_some_and(Engine::is_leased);
-        if map.owned_by(fabric.identity().incarnation).all(is_served) {
+        if self.owned(&map).all(is_served) {
             return false;
         }
         let mut homes = BTreeMap::new();
-        for drive in map.drives.values().filter(|drive| map.in_service(drive)) {
+        for drive in map
+            .drives
+            .values()
+            .filter(|drive| map.in_service(drive) && fabric.wants(&map, drive.id))
+        {
             *homes.entry(map.home(drive)).or_insert(true) &= fabric.has_lost(drive.id, CUT_OFF);
         }
         2 * homes.values().filter(|is_lost| **is_lost).count() > homes.len()

@@ -86,11 +86,13 @@ impl Topology {
         let Some(first) = servers.first().map(|server| self.node_named(&server.name)) else {
             return;
         };
-        // Whichever node has the place of the first one takes the other's ID.
+        // One node that has the place of the first one takes the other's ID.
+        let ids = self.catalog.nodes.iter().map(|node| node.id);
+        let displaced = ids.filter(|id| Node::place(*id) == Node::place(FIRST_NODE)).min();
         let renumber = |id: &mut NodeId| {
             if *id == first {
                 *id = FIRST_NODE;
-            } else if Node::place(*id) == Node::place(FIRST_NODE) {
+            } else if Some(*id) == displaced {
                 *id = first;
             }
         };
@@ -117,7 +119,7 @@ impl Topology {
                 .iter()
                 .all(|node| Node::place(node.id) != Node::place(*id))
         };
-        // With every place taken, the restoring command is refused.
+        // With every place taken, the node shares one.
         let id = (first..first + 127)
             .map(NodeId)
             .find(is_free)
@@ -277,6 +279,7 @@ fn blank_catalog(env: &dyn Env, survey: &Survey) -> Catalog {
         constants: Constants::INITIAL,
         volumes: BTreeSet::new(),
         last_volume: VolumeId(0),
+        is_partial: false,
         authentication: BTreeMap::new(),
     }
 }

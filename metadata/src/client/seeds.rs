@@ -63,7 +63,15 @@ impl MetadataClient {
         let mut stub =
             Stub::new(InterceptedService::new(channel, cluster)).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let query = envelope::seal(Kind::QUERY, &Query::Map);
-        match tokio::time::timeout(self.attempt, stub.query(grpc::QueryRequest { query })).await {
+        match tokio::time::timeout(
+            self.attempt,
+            stub.query(grpc::QueryRequest {
+                query,
+                without_volumes: false,
+            }),
+        )
+        .await
+        {
             Ok(reply) => reply.map(drop),
             Err(_) => Err(tonic::Status::deadline_exceeded("timed out")),
         }

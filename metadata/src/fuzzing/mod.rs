@@ -17,6 +17,7 @@ use weft_proto::id::{
     VolumeId,
 };
 use weft_state::command::{NewDrive, NewNode, NewPool, NewVolume, ReplacementRequest};
+use weft_state::delta::{Changed, MapDelta, MapVersions};
 use weft_state::invariants::violations;
 use weft_state::layout::{DriveChunks, VolumeLayout};
 use weft_state::map::{Cluster, DomainLevel, DriveClass, DriveHome, Presentation, Settings};
@@ -64,7 +65,16 @@ pub fn envelope(kind: u8, bytes: &[u8], sealed: bool) {
             Judge::new(bytes, sealed).judge::<SecurityRequest>(Kind::PROPOSAL);
         }
         7 => judge.judge::<Answer>(Kind::QUERY),
-        8 => judge.judge::<ClusterMap>(Kind::MAP),
+        8 => {
+            judge.judge::<ClusterMap>(Kind::MAP);
+            if let Some(delta) = Judge::new(bytes, sealed).open::<MapDelta>(Kind::DELTA) {
+                let (version, mut maps) = (
+                    delta.version(),
+                    STATE.with(|state| MapVersions::new(state.map.clone().into())),
+                );
+                assert!(maps.advance(delta).is_err() || maps.current().version == version);
+            }
+        }
         9 => judge.judge::<AppendEntriesRequest<TypeConfig>>(Kind::RAFT),
         11 => {
             if let Some(report) = judge.open(Kind::REPORT) {
@@ -285,6 +295,10 @@ pub fn envelope_seeds() -> Vec<(u8, Vec<u8>)> {
     let grant = state.epoch_grant(VolumeId(1), BandPage::ALL);
     seeds.push((7, envelope::seal(Kind::QUERY, &Answer::EpochGrant(grant))));
     seeds.push((8, envelope::seal(Kind::MAP, &state.map)));
+    let mut later = state.map.head();
+    later.version.0 += 1;
+    let delta = MapDelta::new(&state.map, &later, &Changed::between(&state.map, &later));
+    seeds.push((8, envelope::seal(Kind::DELTA, &delta)));
     let append = AppendEntriesRequest::<TypeConfig> {
         vote: Vote::new(3, 1),
         prev_log_id: None,

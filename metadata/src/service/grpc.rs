@@ -22,6 +22,7 @@ use weft_state::{ClusterState, Command, Level, Refusal, Reply};
 
 use super::addresses::Addresses;
 use super::driver::Event;
+use super::follower::Follower;
 use super::monitor::Monitor;
 use super::policies::unix_now;
 use super::reports::{REPORT_BYTES_MAX, ReportStore};
@@ -66,6 +67,12 @@ impl ClientService {
             Proposed::Command(command) => self.write_checked(caller, Command::clone(command)).await,
             Proposed::RaiseLevel => self.raise_level(caller).await,
             Proposed::Bands(request) => {
+                // A grant that is committed needs no proof that this member led when it was placed. A refusal does.
+                if let Ok(command) = self.shared.read(|state| propose::propose_bands(state, request))
+                    && let granted @ Ok(Reply::Bands(_)) = self.write(command).await?
+                {
+                    return Ok(granted);
+                }
                 self.write_placed(|state| propose::propose_bands(state, request))
                     .await
             }
@@ -390,7 +397,8 @@ impl grpc::metadata_server::Metadata for ClientService {
         request: Request<grpc::QueryRequest>,
     ) -> Result<Response<grpc::QueryReply>, GrpcStatus> {
         let (hearsay, origin) = (self.hearsay(&request), Origin::of(&request));
-        let query: Query = envelope::open(Kind::QUERY, &request.into_inner().query)
+        let request = request.into_inner();
+        let query: Query = envelope::open(Kind::QUERY, &request.query)
             .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
         if query == Query::Health {
             self.wait_for_reports().await;
@@ -401,7 +409,12 @@ impl grpc::metadata_server::Metadata for ClientService {
                     .shared
                     .read(|state| rights::check_query(state, &origin.access, query));
                 checked.map_err(|denial| origin.refuse(&denial))?;
-                let mut answer = self.answer(query);
+                let mut answer = match query {
+                    Query::Map if request.without_volumes => {
+                        Answer::Map(Box::new(self.shared.read(|state| state.map.without_volumes())))
+                    }
+                    query => self.answer(query),
+                };
                 if let Some(role) = origin.access.role() {
                     answer = self.shared.read(|state| rights::redact(state, role, answer));
                 }
@@ -442,7 +455,7 @@ impl grpc::metadata_server::Metadata for ClientService {
         request: Request<grpc::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, GrpcStatus> {
         let role = Origin::of(&request).access.role().cloned();
-        let mut have_version = request.into_inner().have_version;
+        let mut follower = Follower::new(&request.into_inner(), role);
         let (sender, receiver) = mpsc::channel(2);
         let service = self.clone();
         tokio::spawn(async move {
@@ -454,13 +467,8 @@ impl grpc::metadata_server::Metadata for ClientService {
                     let _ = sender.send(Ok(grpc::WatchReply { result: Some(result) })).await;
                     return;
                 }
-                let map = Arc::clone(&maps.borrow_and_update());
-                if map.version.0 > have_version {
-                    have_version = map.version.0;
-                    let result = grpc::watch_reply::Result::Map(match &role {
-                        Some(role) => envelope::seal(Kind::MAP, &(*map).clone().as_seen_by(role)),
-                        None => envelope::seal(Kind::MAP, &*map),
-                    });
+                maps.mark_unchanged();
+                if let Some(result) = follower.next(&service.shared).await {
                     let sent = sender.send(Ok(grpc::WatchReply { result: Some(result) })).await;
                     if sent.is_err() {
                         return;
@@ -470,6 +478,7 @@ impl grpc::metadata_server::Metadata for ClientService {
                 tokio::select! {
                     changed = maps.changed() => if changed.is_err() { return },
                     changed = leadership.changed() => if changed.is_err() { return },
+                    () = follower.version_is_due() => {}
                     () = sender.closed() => return,
                 }
             }

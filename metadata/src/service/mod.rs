@@ -16,6 +16,7 @@
 mod addresses;
 mod admission;
 mod driver;
+mod follower;
 mod grpc;
 mod issuer;
 mod membership;

@@ -148,8 +148,7 @@ pub(super) struct Changes {
 
 impl Changes {
     /// What has changed since the last time.
-    pub(super) fn take(inner: &mut Inner) -> Self {
-        let touched = inner.state.take_touched();
+    pub(super) fn of(inner: &Inner, touched: Touched) -> Self {
         let Inner { state: all, applied } = inner;
         let mut state = ClusterState::default();
         if touched.map {

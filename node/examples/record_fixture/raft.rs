@@ -19,6 +19,7 @@ use weft_proto::id::{DriveUuid, HostId, NodeId, StripeNumber, VolumeId};
 use weft_security::Key;
 use weft_state::command::DriveCommand;
 use weft_state::command::{BandProposal, NewDrive, NewNode, NewPool, NewVolume, ReplacementRequest};
+use weft_state::constants::Constant;
 use weft_state::healing::HealCommand;
 use weft_state::map::{DomainLevel, DriveHome, IncarnationState, Origin, Phase, Presentation, Volume};
 use weft_state::recovery::RecoveryCommand;
@@ -255,6 +256,15 @@ impl Driver {
             },
             (_, 89..101, _) if map.level >= Level::HEALING => self.heal(&map, volume, node).await?,
             (_, 101..104, _) if map.level >= Level::RECOVERY => self.change(&map, volume)?,
+            (_, 104, _) if map.level >= Level::SCALE => Command::SetConstant {
+                constant: Constant::PresentingNodesMax,
+                value: 0,
+            },
+            (_, 105..107, _) if map.names_presenting_nodes() => Command::SetPresentation {
+                volume: id,
+                presentation: Presentation::Nodes([node].into()),
+            },
+            (_, 107..109, _) if map.level >= Level::SCALE => Command::Present { volume: id, node },
             _ => self.grant(&map, volume, BandPurpose::User),
         };
         self.propose(command).await.map(drop)

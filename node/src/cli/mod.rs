@@ -6,6 +6,7 @@
 mod adapter;
 mod attach;
 mod backup;
+mod bench;
 mod cluster;
 mod config;
 mod credential;
@@ -198,9 +199,9 @@ impl Session {
                 self.list_metrics();
                 Ok(())
             }
+            Command::Bench(args) => self.bench_volume(args).await,
             Command::Agent { .. }
             | Command::Recover(_)
-            | Command::Bench(_)
             | Command::BenchPeer { .. }
             | Command::BenchMap(_)
             | Command::Demo(_) => {

@@ -20,6 +20,11 @@ const TEMPLATE: &str = include_str!("../../../packaging/agent.toml");
 /// The file that the package's service reads.
 const SERVICE_CONFIG: &str = "/etc/weft/agent.toml";
 
+/// Returns one data thread for every eight CPUs, which leaves most of a server to its workloads.
+fn data_threads() -> usize {
+    (crate::affinity::allowed().len() / 8).clamp(1, 8)
+}
+
 /// Returns [`TEMPLATE`] with the values of `args` in place of its examples.
 fn configuration(args: &SetupArgs, secret_file: Option<&Path>) -> anyhow::Result<String> {
     let quoted = |value: &dyn ToString| toml::Value::from(value.to_string()).to_string();
@@ -57,6 +62,7 @@ fn configuration(args: &SetupArgs, secret_file: Option<&Path>) -> anyhow::Result
             args.api
                 .map(|ip| at(ip.unwrap_or(args.address), DEFAULT_API_PORT)),
         ),
+        ("data_threads", Some(data_threads().to_string())),
         ("#key_file", args.key_file.as_deref().map(path).transpose()?),
         ("#bootstrap_secret_file", secret_file.map(path).transpose()?),
     ];

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use anyhow::ensure;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
+use weft_incarnation::threads::THREADS_MAX;
 use weft_state::endpoints::{FabricEndpoints, NETWORKS_MAX};
 
 use super::{Config, FabricConfig, addresses};
@@ -56,6 +57,11 @@ impl FabricConfig {
     }
 }
 
+/// A file without `data_threads` can also be read by earlier releases.
+pub(super) fn is_one(count: &usize) -> bool {
+    *count == 1
+}
+
 /// Deserializes one `HOST:PORT`, or a list of them.
 pub(super) fn address_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<SocketAddr>, D::Error> {
     #[derive(Deserialize)]
@@ -76,8 +82,20 @@ pub(super) fn address_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result
 
 pub(super) fn check(config: &Config) -> anyhow::Result<()> {
     let FabricConfig {
-        listen, advertise, ..
+        listen,
+        advertise,
+        data_threads,
+        transport,
+        ..
     } = &config.fabric;
+    ensure!(
+        (1..=THREADS_MAX).contains(data_threads),
+        "fabric.data_threads is {data_threads}, expected 1 to {THREADS_MAX}"
+    );
+    ensure!(
+        *data_threads == 1 || *transport != Transport::Quic,
+        "fabric.data_threads is {data_threads}, but fabric.transport = \"quic\" runs on one thread; use \"tls\", or one thread"
+    );
     ensure!(
         listen.len() <= NETWORKS_MAX,
         "fabric.listen has {} addresses, expected at most {NETWORKS_MAX}",
@@ -128,6 +146,22 @@ mod tests {
         parsed
             .map(|config| config.fabric)
             .map_err(|error| format!("{error:#}"))
+    }
+
+    #[test]
+    fn data_threads_have_a_limit_and_exclude_quic() {
+        assert_eq!(parse("").unwrap().data_threads, 1);
+        assert_eq!(parse("data_threads = 16").unwrap().data_threads, 16);
+        for (fabric, text) in [
+            ("data_threads = 0", "is 0, expected 1 to 16"),
+            ("data_threads = 17", "is 17, expected 1 to 16"),
+            (
+                "data_threads = 2\ntransport = \"quic\"",
+                "use \"tls\", or one thread",
+            ),
+        ] {
+            assert!(parse(fabric).unwrap_err().contains(text), "{fabric}");
+        }
     }
 
     #[test]

@@ -81,7 +81,10 @@ pub(crate) fn check(file: &Path) -> anyhow::Result<Checked> {
         warnings.push(format!("{error:#}"));
     }
     let cpus = crate::affinity::allowed();
-    if let Some(cpu) = config.fabric.data_cpu.filter(|cpu| !cpus.contains(cpu)) {
+    let lacks_one = |first: &usize| {
+        (0..config.fabric.data_threads).any(|index| !cpus.contains(&first.saturating_add(index)))
+    };
+    if let Some(cpu) = config.fabric.data_cpu.filter(lacks_one) {
         warnings.push(format!(
             "fabric.data_cpu = {cpu}: this process may use only the CPUs {cpus:?}"
         ));

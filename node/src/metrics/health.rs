@@ -276,6 +276,7 @@ mod tests {
             subnqn: format!("nqn.2026-01.example:{id}").parse().unwrap(),
             allowed_hosts: [].into(),
             presentation: Presentation::All,
+            slots: BTreeMap::new(),
             layer: LayerId(id),
             epoch: Epoch(0),
             phase: Phase::Unowned,

@@ -2,6 +2,7 @@
 
 use metrics::{CounterFn as _, GaugeFn as _, HistogramFn};
 
+use super::recorder::ByThread;
 use super::sum::{Amount, Count};
 
 /// Upper bounds in seconds, inclusive: from a memory copy to a host's patience. What an alert compares with is one of
@@ -33,8 +34,8 @@ impl HistogramFn for Latency {
 }
 
 impl Latency {
-    /// Appends its lines in Prometheus' text format. Each of `labels` is `key="value"`, escaped.
-    pub(super) fn render(&self, text: &mut String, name: &str, labels: &[String]) {
+    /// Appends the lines of the sum of `parts` in Prometheus' text format. Each of `labels` is `key="value"`, escaped.
+    pub(super) fn render(parts: &ByThread<Self>, text: &mut String, name: &str, labels: &[String]) {
         let mut line = |suffix: &str, labels: &[String], value: String| {
             *text += &match labels {
                 [] => format!("{name}_{suffix} {value}\n"),
@@ -44,15 +45,22 @@ impl Latency {
         let bounds = BOUNDS.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
         // Each is read once, so that buckets and count agree while others record.
         let mut total = 0;
-        for (bound, count) in bounds.zip(&self.counts) {
-            total += count.get();
+        for (bucket, bound) in bounds.enumerate() {
+            total += parts.values().map(|part| part.counts[bucket].get()).sum::<u64>();
             line(
                 "bucket",
                 &[labels, &[format!("le=\"{bound}\"")]].concat(),
                 total.to_string(),
             );
         }
-        line("sum", labels, self.sum.get().to_string());
+        line(
+            "sum",
+            labels,
+            parts
+                .values()
+                .fold(0.0, |sum, part| sum + part.sum.get())
+                .to_string(),
+        );
         line("count", labels, total.to_string());
     }
 }

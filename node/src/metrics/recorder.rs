@@ -3,6 +3,7 @@
 //! By itself it takes two locked instructions for each addition, and keeps every sample of a histogram until it is
 //! scraped or tidied up (`docs/design/data-thread.md`).
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
@@ -23,11 +24,26 @@ pub(crate) struct Recorder {
 #[derive(Clone, Default)]
 struct Series {
     /// Each with its counterpart in the exporter.
-    counters: HashMap<Key, (Arc<Count>, Counter)>,
+    counters: HashMap<Key, (ByThread<Count>, Counter)>,
     /// The same.
-    gauges: HashMap<Key, (Arc<Amount>, Gauge)>,
+    gauges: HashMap<Key, (ByThread<Amount>, Gauge)>,
     /// By name.
     histograms: BTreeMap<String, Family>,
+}
+
+thread_local!(static DATA_THREAD: Cell<usize> = const { Cell::new(0) });
+
+/// The parts of one series, by data thread, so that those write to no cache line in common. A scrape adds them up. All other
+/// threads use that of the first.
+pub(super) type ByThread<T> = BTreeMap<usize, Arc<T>>;
+
+fn own_part<T: Default>(parts: &mut ByThread<T>) -> Arc<T> {
+    Arc::clone(parts.entry(DATA_THREAD.get()).or_default())
+}
+
+/// Has the calling thread record in the parts of the data thread `index`, through the handles that it looks up from now on.
+pub(crate) fn enter_data_thread(index: usize) {
+    DATA_THREAD.set(index);
 }
 
 /// The histograms of one name.
@@ -35,7 +51,7 @@ struct Series {
 struct Family {
     help: String,
     /// By their labels, as these are printed.
-    series: BTreeMap<Vec<String>, Arc<Latency>>,
+    series: BTreeMap<Vec<String>, ByThread<Latency>>,
 }
 
 impl Recorder {
@@ -63,17 +79,22 @@ impl Recorder {
             histograms,
         } = self.series().clone();
         for (count, exported) in counters.values() {
-            exported.absolute(count.get());
+            exported.absolute(count.values().map(|part| part.get()).fold(0, u64::wrapping_add));
         }
         for (amount, exported) in gauges.values() {
-            exported.set(amount.get());
+            exported.set(
+                amount
+                    .values()
+                    .map(|part| part.get())
+                    .fold(0.0, |sum, part| sum + part),
+            );
         }
         let mut text = self.exporter.handle().render();
         for (name, family) in histograms.iter().filter(|(_, family)| !family.series.is_empty()) {
             write_help_line(&mut text, name, None, None, &family.help);
             write_type_line(&mut text, name, None, None, "histogram");
             for (labels, latency) in &family.series {
-                latency.render(&mut text, name, labels);
+                Latency::render(latency, &mut text, name, labels);
             }
             text.push('\n');
         }
@@ -104,17 +125,17 @@ impl metrics::Recorder for Recorder {
     }
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
-        let new = || (Arc::default(), self.exporter.register_counter(key, metadata));
+        let new = || (ByThread::new(), self.exporter.register_counter(key, metadata));
         let mut series = self.series();
         let (count, _) = series.counters.entry(key.clone()).or_insert_with(new);
-        Counter::from_arc(Arc::clone(count))
+        Counter::from_arc(own_part(count))
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
-        let new = || (Arc::default(), self.exporter.register_gauge(key, metadata));
+        let new = || (ByThread::new(), self.exporter.register_gauge(key, metadata));
         let mut series = self.series();
         let (amount, _) = series.gauges.entry(key.clone()).or_insert_with(new);
-        Gauge::from_arc(Arc::clone(amount))
+        Gauge::from_arc(own_part(amount))
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
@@ -124,7 +145,7 @@ impl metrics::Recorder for Recorder {
             .collect();
         let mut series = self.series();
         let family = series.histograms.entry(key.name().to_owned()).or_default();
-        Histogram::from_arc(Arc::clone(family.series.entry(labels).or_default()))
+        Histogram::from_arc(own_part(family.series.entry(labels).or_default()))
     }
 }
 
@@ -134,6 +155,33 @@ mod tests {
 
     use super::*;
     use crate::metrics::latency::BOUNDS;
+
+    #[test]
+    fn a_scrape_adds_up_the_data_threads() {
+        let recorder = Recorder::new();
+        std::thread::scope(|scope| {
+            for index in 0..3 {
+                let recorder = &recorder;
+                scope.spawn(move || {
+                    enter_data_thread(index);
+                    with_local_recorder(recorder, || {
+                        counter!("a_total").increment(2);
+                        gauge!("b").set(index as f64);
+                        histogram!("c_seconds").record(0.5);
+                    });
+                });
+            }
+        });
+        let text = recorder.render();
+        for line in [
+            "a_total 6\n",
+            "b 3\n",
+            "c_seconds_count 3\n",
+            "c_seconds_sum 1.5\n",
+        ] {
+            assert!(text.contains(line), "{line} in {text}");
+        }
+    }
 
     #[test]
     fn a_scrape_has_the_lines_that_the_exporter_alone_would_write() {

@@ -65,6 +65,8 @@ fn agents_with(
     let mut agents = Agents::new(folder, options).unwrap();
     // For a run of all tests on secure clusters.
     agents.set_secure(std::env::var_os("WEFT_TEST_SECURE").is_some());
+    // So every test has connections, fences and takeovers between agents with one data thread and with several.
+    agents.set_data_threads(&[2, 1, 3]);
     for _ in 0..nodes {
         agents.add().unwrap();
     }

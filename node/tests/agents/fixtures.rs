@@ -217,8 +217,18 @@ fn a_secure_cluster_of_level_4_opens() {
 }
 
 #[test]
+fn a_cluster_of_level_6_opens() {
+    opens_takes_writes_and_restarts(6, |_| ());
+}
+
+#[test]
 fn a_cluster_of_level_5_opens_with_its_snapshots_and_its_encrypted_clone() {
     opens_takes_writes_and_restarts(5, |agents| {
+        agents
+            .wait_until("the upgrade is finished", |agents| {
+                agents.weft_ok(&["upgrade", "finish"]).is_ok()
+            })
+            .unwrap();
         let clone = run(agents, "volume show clone");
         assert_eq!(
             (&clone["info"]["clone_of"], &clone["info"]["encrypted"]),

@@ -31,6 +31,8 @@ mod identify;
 mod interrupted;
 mod listeners;
 mod log_budget;
+mod many_servers;
+mod many_threads;
 mod members;
 mod operations;
 mod ordinary_input;

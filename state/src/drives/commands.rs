@@ -223,7 +223,7 @@ impl ClusterState {
     }
 
     fn update_drive(&mut self, id: DriveId, update: impl FnOnce(&mut Drive)) -> Result<Reply, Refusal> {
-        update(self.map.drives.get_mut(&id).ok_or(Refusal::NoSuchDrive(id))?);
+        update(self.drive_mut(id).ok_or(Refusal::NoSuchDrive(id))?);
         self.map_changed();
         Ok(Reply::Applied)
     }

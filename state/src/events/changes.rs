@@ -6,6 +6,7 @@ use std::fmt::Display;
 use weft_proto::id::NodeId;
 
 use super::{Actor, Draft, Head, MoveCause, Stamp};
+use crate::journal::Journal;
 use crate::leader::Cause;
 use crate::map::{
     ClusterMap, Drive, DriveCondition, DriveHome, DriveState, Node, NodeState, Origin, Phase, Pool,
@@ -14,9 +15,16 @@ use crate::map::{
 use crate::services::{Services, format_interval};
 
 /// Returns the events of one command. Nodes come first, so that a failure precedes the takeovers that it causes.
-pub(super) fn between(before: &ClusterMap, after: &ClusterMap, stamp: &Stamp, head: &mut Head) -> Vec<Draft> {
+pub(super) fn between(
+    before: &ClusterMap,
+    journal: &Journal,
+    after: &ClusterMap,
+    stamp: &Stamp,
+    head: &mut Head,
+) -> Vec<Draft> {
     let mut changes = Changes {
         before,
+        journal,
         after,
         stamp,
         drafts: Vec::new(),
@@ -25,13 +33,13 @@ pub(super) fn between(before: &ClusterMap, after: &ClusterMap, stamp: &Stamp, he
     for (old, new) in differing(&before.nodes, &after.nodes) {
         changes.node(old, new);
     }
-    for (old, new) in differing(&before.drives, &after.drives) {
+    for (old, new) in noted(&journal.drives, &after.drives) {
         changes.drive(old, new);
     }
     for (old, new) in differing(&before.pools, &after.pools) {
         changes.pool(old, new);
     }
-    for (old, new) in differing(&before.volumes, &after.volumes) {
+    for (old, new) in noted(&journal.volumes, &after.volumes) {
         changes.volume(old, new, head);
     }
     changes.drafts
@@ -49,8 +57,22 @@ fn differing<'a, K: Ord, V: PartialEq>(
         .chain(added.map(|(_, new)| (None, Some(new))))
 }
 
+/// Does what [`differing`] does, in the same order, for the entries of a journal.
+fn noted<'a, K: Ord, V: PartialEq>(
+    journal: &'a BTreeMap<K, Option<V>>,
+    after: &'a BTreeMap<K, V>,
+) -> impl Iterator<Item = (Option<&'a V>, Option<&'a V>)> {
+    let pairs = journal.iter().map(|(id, old)| (old.as_ref(), after.get(id)));
+    let known = pairs.clone().filter(|(old, _)| old.is_some());
+    known
+        .chain(pairs.filter(|(old, _)| old.is_none()))
+        .filter(|(old, new)| old != new)
+}
+
 struct Changes<'a> {
+    /// Without drives and volumes.
     before: &'a ClusterMap,
+    journal: &'a Journal,
     after: &'a ClusterMap,
     stamp: &'a Stamp,
     drafts: Vec<Draft>,
@@ -92,6 +114,10 @@ impl Changes<'_> {
 
     fn cluster(&mut self) {
         let (before, after) = (self.before, self.after);
+        let had_no_drives = after
+            .drives
+            .keys()
+            .all(|id| self.journal.drives.get(id) == Some(&None));
         let (Some(old), Some(new)) = (&before.cluster, &after.cluster) else {
             return;
         };
@@ -102,7 +128,7 @@ impl Changes<'_> {
                 format!("has metadata that is older than drive {}", outdated.drive),
             );
         }
-        if new.generation > 0 && before.drives.is_empty() && !after.drives.is_empty() {
+        if new.generation > 0 && had_no_drives && !after.drives.is_empty() {
             cluster.add(
                 "cluster_recovered",
                 format!("was recovered from its drives as generation {}", new.generation),
@@ -207,7 +233,7 @@ impl Changes<'_> {
     }
 
     fn drive(&mut self, old: Option<&Drive>, new: Option<&Drive>) {
-        let (before, map) = (self.before, self.after);
+        let (journal, map) = (self.journal, self.after);
         let Some(new) = new else { return };
         let home = match &new.home {
             DriveHome::Node(node) => format!("node {}", node_name(map, *node)),
@@ -226,7 +252,13 @@ impl Changes<'_> {
         }
         let [from, to] = [old, new].map(|drive| size(drive.capacity_mib() << 20));
         drive.compare("drive_grown", "its capacity", from, to);
-        match (before.is_outdated(old), map.is_outdated(new)) {
+        let existed = |id| {
+            journal
+                .volumes
+                .get(id)
+                .map_or(map.volumes.contains_key(id), Option::is_some)
+        };
+        match (old.unverified_volumes.iter().any(existed), map.is_outdated(new)) {
             (false, true) => drive.add(
                 "drive_outdated",
                 "lacks recent writes; its volumes are being scrubbed",

@@ -93,7 +93,7 @@ impl Cluster {
     }
 
     fn volume(&mut self) -> &mut Volume {
-        self.checked.state.map.volumes.get_mut(&self.volume).unwrap()
+        self.checked.state.any_volume_mut(self.volume).unwrap()
     }
 
     fn agent(&mut self, node: u32) -> &mut AgentReport {
@@ -380,7 +380,7 @@ fn each_fault_raises_its_check_and_no_other() {
             c.agent(2).agent.data_dir_free_bytes = Some(100 * MIB)
         }),
         (Code::QuarantineLarge, Warning, "pool", |c| {
-            let chunks = c.checked.state.chunks.get_mut(&DriveId(6)).unwrap();
+            let chunks = c.checked.state.chunks_mut(DriveId(6)).unwrap();
             let (size, writer) = (ChunkSize::Mib64, IncarnationId(1));
             for ticket in 1..=20 {
                 let offset = chunks.space.allocate(size).unwrap();

@@ -13,7 +13,7 @@ use weft_proto::id::DriveId;
 
 use crate::healing::HealCommand;
 use crate::map::{ClusterMap, Drive, DriveCondition, DriveHome, DriveState, NodeState, Origin, Phase};
-use crate::report::{DriveObservations, Reports};
+use crate::report::{AgentReport, Reports};
 use crate::{ClusterState, Command, Level};
 
 /// Interval at which the leader calls [`DrivePolicy::decide`].
@@ -64,8 +64,8 @@ impl DrivePolicy {
     }
 
     fn update_conditions(&mut self, now: Duration, map: &ClusterMap, reports: &Reports) -> Vec<HealCommand> {
-        let observers = reports.values().map(|report| &report.drives);
-        let observers: Vec<_> = observers.filter(|observed| !is_cut_off(map, observed)).collect();
+        let observers = reports.values().filter(|report| !is_cut_off(map, report));
+        let observers: Vec<_> = observers.collect();
         let nodes_up = map
             .nodes
             .values()
@@ -76,7 +76,7 @@ impl DrivePolicy {
             return Vec::new();
         }
         let before = std::mem::take(&mut self.reported_since);
-        let mut commands = Vec::new();
+        let (votes, mut commands) = (count_votes(map, &observers), Vec::new());
         for drive in map
             .drives
             .values()
@@ -84,7 +84,9 @@ impl DrivePolicy {
         {
             // The map already says why a drive that is not expected to work is out of service.
             let condition = match is_expected_to_work(map, drive) {
-                true => vote(drive.id, &observers),
+                true => votes
+                    .get(&drive.id)
+                    .map_or(DriveCondition::Normal, Votes::condition),
                 false => DriveCondition::Normal,
             };
             if condition == DriveCondition::Unreachable {
@@ -151,42 +153,77 @@ fn is_in_maintenance(map: &ClusterMap, drive: &Drive) -> bool {
 
 /// Whether an agent finds fault with most servers, which says more about the agent than about their drives. External
 /// targets do not count, since one of them may hold all drives.
-fn is_cut_off(map: &ClusterMap, observed: &DriveObservations) -> bool {
+fn is_cut_off(map: &ClusterMap, report: &AgentReport) -> bool {
+    let observed = &report.drives;
+    if observed.unreachable.is_empty() && observed.failing.is_empty() {
+        return false;
+    }
     let mut homes = BTreeMap::new();
     for drive in map
         .drives
         .values()
         .filter(|drive| is_expected_to_work(map, drive))
     {
-        if let DriveHome::Node(node) = drive.home {
-            let is_bad = observed.unreachable.contains(&drive.id) || observed.failing.contains(&drive.id);
+        let is_bad = observed.unreachable.contains(&drive.id) || observed.failing.contains(&drive.id);
+        let is_observed = is_bad || !map.registers_on_demand() || drive.is_registered(report.incarnation);
+        if let (DriveHome::Node(node), true) = (&drive.home, is_observed) {
             *homes.entry(node).or_insert(true) &= is_bad;
         }
     }
     homes.len() > 1 && 2 * homes.values().filter(|is_bad| **is_bad).count() > homes.len()
 }
 
-/// All agents connect to every drive, so all vote on that. Only those that send it I/O know how it handles I/O.
-fn vote(drive: DriveId, observers: &[&DriveObservations]) -> DriveCondition {
-    let count = |holds: &dyn Fn(&DriveObservations) -> bool| {
-        observers.iter().filter(|observed| holds(observed)).count()
-    };
-    let unreachable = count(&|observed| observed.unreachable.contains(&drive));
-    let failing = count(&|observed| observed.failing.contains(&drive));
-    let slow = count(&|observed| observed.slow.contains(&drive));
-    let users = count(&|observed| {
-        [&observed.used, &observed.failing, &observed.slow]
-            .iter()
-            .any(|drives| drives.contains(&drive))
-    });
-    // The drive's own agent reaches it without the network, so a tie counts.
-    if unreachable > 0 && 2 * unreachable >= observers.len() || 2 * failing > users {
-        DriveCondition::Unreachable
-    // Users with little I/O notice no slowness, so two witnesses are enough.
-    } else if slow > 0 && (slow > 1 || users <= 3) {
-        DriveCondition::Slow
-    } else {
-        DriveCondition::Normal
+/// What the agents say of one drive.
+#[derive(Default)]
+struct Votes {
+    /// Agents that connect to it. They vote on whether it can be reached.
+    connecting: usize,
+    unreachable: usize,
+    /// Agents that send it I/O. Only they know how it handles that.
+    users: usize,
+    failing: usize,
+    slow: usize,
+}
+
+/// Returns the votes on the drives that an observer uses or finds fault with.
+fn count_votes(map: &ClusterMap, observers: &[&AgentReport]) -> BTreeMap<DriveId, Votes> {
+    let mut votes: BTreeMap<DriveId, Votes> = BTreeMap::new();
+    for observed in observers.iter().map(|report| &report.drives) {
+        for drive in &(&observed.used | &observed.failing) | &observed.slow {
+            let votes = votes.entry(drive).or_default();
+            votes.users += 1;
+            votes.failing += usize::from(observed.failing.contains(&drive));
+            votes.slow += usize::from(observed.slow.contains(&drive));
+        }
+        for drive in &observed.unreachable {
+            votes.entry(*drive).or_default().unreachable += 1;
+        }
+    }
+    for (id, votes) in votes.iter_mut().filter(|(_, votes)| votes.unreachable > 0) {
+        let connects = |report: &&&AgentReport| {
+            !map.registers_on_demand()
+                || report.drives.unreachable.contains(id)
+                || map
+                    .drives
+                    .get(id)
+                    .is_some_and(|drive| drive.is_registered(report.incarnation))
+        };
+        votes.connecting = observers.iter().filter(connects).count();
+    }
+    votes
+}
+
+impl Votes {
+    fn condition(&self) -> DriveCondition {
+        // The drive's own agent reaches it without the network, so a tie counts.
+        if self.unreachable > 0 && 2 * self.unreachable >= self.connecting || 2 * self.failing > self.users {
+            DriveCondition::Unreachable
+        // Users with little I/O notice no slowness, so two witnesses are enough.
+        } else if self.slow > 0 && (self.slow > 1 || self.users <= 3) {
+            DriveCondition::Slow
+        } else {
+            DriveCondition::Normal
+        }
     }
 }
 

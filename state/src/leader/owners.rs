@@ -14,7 +14,7 @@ use std::time::Duration;
 use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
 
 use crate::events::MoveCause;
-use crate::map::{ClusterMap, Drive, Phase, Registration, Volume};
+use crate::map::{ClusterMap, Drive, Phase, Volume};
 use crate::redundancy::VolumeHealth;
 use crate::report::{AgentReport, Reports};
 use crate::{Command, Level};
@@ -145,11 +145,10 @@ impl OwnerPolicy {
     }
 
     fn agents<'a>(&self, now: Duration, map: &ClusterMap, reports: &'a Reports) -> Agents<'a> {
-        let in_service: Vec<&Drive> = map
-            .drives
-            .values()
-            .filter(|drive| map.in_service(drive))
-            .collect();
+        // The drives that an agent cannot use unless it has registered there already.
+        let is_closed =
+            |drive: &&Drive| map.in_service(drive) && !(map.registers_on_demand() && drive.has_room());
+        let closed: Vec<&Drive> = map.drives.values().filter(is_closed).collect();
         let mut agents = Agents::new();
         for (id, report) in reports
             .iter()
@@ -161,10 +160,14 @@ impl OwnerPolicy {
                 .steady_since
                 .get(&report.incarnation)
                 .filter(|_| takes_volumes);
-            let unusable = in_service.iter().filter(|drive| {
-                drive.registrations.get(&report.incarnation) != Some(&Registration::Registered)
-                    || report.drives.unreachable.contains(&drive.id)
-            });
+            let unregistered = closed.iter().copied();
+            let unregistered = unregistered.filter(|drive| !drive.is_registered(report.incarnation));
+            let unreachable = report
+                .drives
+                .unreachable
+                .iter()
+                .filter_map(|id| map.drives.get(id));
+            let unusable = unregistered.chain(unreachable.filter(|drive| map.in_service(drive)));
             let agent = Agent {
                 report,
                 steady_for: since.map(|since| now.saturating_sub(*since)),
@@ -243,6 +246,8 @@ fn spread<'a>(
     let fewest = takers.clone().map(|agent| agent.volumes).min()?;
     let total: usize = agents.values().map(|agent| agent.volumes).sum();
     let share = total.div_ceil(takers.count());
+    let connected = agents.values().flat_map(|agent| &agent.report.connected_volumes);
+    let connected: BTreeSet<&VolumeId> = connected.collect();
     let mut options = Vec::new();
     for movable in movable.filter(|movable| movable.volume.preferred != Some(movable.owner)) {
         let Some(from) = agents
@@ -253,17 +258,16 @@ fn spread<'a>(
         };
         let (volume, is_used) = (movable.volume, movable.tracked.is_used(now));
         let is_connected = |agent: &Agent| agent.report.connected_volumes.contains(&volume.id);
-        let has_hosts = is_used || agents.values().any(is_connected);
+        let has_hosts = is_used || connected.contains(&volume.id);
         if has_hosts && movable.tracked.is_held_by_hosts(now) {
             continue;
         }
         // A host with a path to the new owner switches to it. Any other host would draw the volume back.
-        let targets = agents.iter().filter(|(node, to)| {
-            to.volumes + 2 <= from.volumes
-                && to.volumes < share
-                && volume.presentation.includes(**node)
-                && (!has_hosts || is_connected(to))
-        });
+        let targets = super::presenting_among(volume, agents)
+            .into_iter()
+            .filter(|(_, to)| {
+                to.volumes + 2 <= from.volumes && to.volumes < share && (!has_hosts || is_connected(to))
+            });
         let ranked = targets.filter_map(|(node, to)| {
             let next = movable.to(agents, *node, MoveCause::Spreading)?;
             let rank = (

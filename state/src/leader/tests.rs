@@ -66,6 +66,7 @@ fn volume(map: &mut ClusterMap, id: u64, owner: Option<u32>) -> VolumeId {
             subnqn: format!("nqn.2026-01.example:{id}").parse().unwrap(),
             allowed_hosts: BTreeSet::new(),
             presentation: Presentation::All,
+            slots: BTreeMap::new(),
             layer: LayerId(id),
             epoch,
             phase: owner.map_or(Phase::Unowned, |node| Phase::Serving {

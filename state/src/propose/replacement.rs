@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use weft_placement::{self as placement, Policy};
 use weft_proto::id::DriveId;
 
-use super::{asking, place_avoiding, topology};
+use super::{asking, place_avoiding, require_registrations, topology_of};
 use crate::command::ReplacementRequest;
 use crate::healing::emptiest_target;
 use crate::layout::DriveChunks;
@@ -50,7 +50,13 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
         .map(|chunk| chunk.drive)
         .filter(|drive| *drive != lost)
         .collect();
-    let topology = topology(state, owner.incarnation);
+    let is_on_demand = state.map.registers_on_demand();
+    let drives = state.map.drives.values();
+    // The other columns' domains count, whoever is registered there.
+    let drives = drives.filter(|drive| {
+        !is_on_demand || drive.is_registered(owner.incarnation) || others.contains(&drive.id)
+    });
+    let topology = topology_of(state, owner.incarnation, drives);
     let source = state
         .map
         .drives
@@ -65,12 +71,8 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
         own.map(|entry| u64::from(entry.size.mib())).sum()
     };
     let drives_where = |holds: &dyn Fn(&DriveChunks) -> bool| -> BTreeSet<DriveId> {
-        state
-            .chunks
-            .iter()
-            .filter(|(_, chunks)| holds(chunks))
-            .map(|(drive, _)| *drive)
-            .collect()
+        let all = topology.drives().map(|drive| drive.id);
+        all.filter(|drive| holds(&state.chunks[drive])).collect()
     };
     let avoided = drives_where(&|chunks| quarantined_mib(chunks) > 0);
     let mut excluded =
@@ -104,7 +106,12 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
     };
     let space = state.pool_space(pool);
     let place = |wanted: &placement::Request| placement::propose_replacement(&topology, wanted, &others);
-    let (_, placed) = place_avoiding(&state.map, pool, wanted, avoided, place);
+    let (_, placed) = place_avoiding(&state.map, &topology, pool, wanted, avoided, place);
+    if is_on_demand && placed.is_err() {
+        // With one more, the set has a domain that no column of the band is in.
+        let set = state.working_set(owner, pool, band.geometry.n() + 1, band.chunk_size);
+        require_registrations(owner, &set, true)?;
+    }
     placed
         .map(|drive| grant(request, drive))
         .map_err(|refusal| match refusal {

@@ -35,6 +35,9 @@ pub struct Catalog {
     pub volumes: BTreeSet<VolumeId>,
     /// The highest volume that is known to have existed. Those up to it that are not in `volumes` were deleted.
     pub last_volume: VolumeId,
+    /// `volumes` has only those that its agent knew of.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
     /// Whether the cluster requires certificates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_secure: bool,
@@ -111,6 +114,7 @@ impl Catalog {
             is_secure: !map.security.is_open(),
             constants: map.constants,
             volumes: existing.map(|volume| volume.id).collect(),
+            is_partial: map.is_partial,
             last_volume: map
                 .volumes
                 .keys()
@@ -135,7 +139,7 @@ impl Catalog {
     /// Whether `volume` was deleted before this catalog was taken.
     #[must_use]
     pub fn has_deleted(&self, volume: VolumeId) -> bool {
-        volume <= self.last_volume && !self.volumes.contains(&volume)
+        !self.is_partial && volume <= self.last_volume && !self.volumes.contains(&volume)
     }
 }
 

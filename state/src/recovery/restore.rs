@@ -132,6 +132,7 @@ impl ClusterState {
                 errors: 0,
                 unverified_volumes: BTreeSet::new(),
             };
+            state.will_change_drive(drive.id);
             state.map.drives.insert(drive.id, drive);
         }
         state.map.pools = catalog.pools.into_iter().map(|pool| (pool.id, pool)).collect();
@@ -193,6 +194,7 @@ impl ClusterState {
             subnqn: record.subnqn,
             allowed_hosts: record.allowed_hosts,
             presentation: Presentation::All,
+            slots: BTreeMap::new(),
             layer: restored.layer,
             epoch,
             phase: Phase::Recovering {
@@ -217,7 +219,9 @@ impl ClusterState {
                 .cluster_key
                 .get_or_insert_with(|| key.cluster_key.clone());
         }
+        self.will_change_volume(id);
         self.map.volumes.insert(id, volume);
+        self.present_new_volume(id);
         *self.layout_mut(id) = VolumeLayout {
             root: Some(restored.root),
             root_version: restored.root_version,

@@ -138,6 +138,7 @@ impl ClusterMap {
             | Command::AllowHost { volume, .. }
             | Command::DisallowHost { volume, .. }
             | Command::SetPresentation { volume, .. }
+            | Command::Present { volume, .. }
             | Command::RequestMove { volume, .. }
             | Command::SetPin { volume, .. } => is_own(volume),
             _ => false,
@@ -204,6 +205,7 @@ fn is_administrators(command: &Command) -> bool {
             | Command::AllowHost { .. }
             | Command::DisallowHost { .. }
             | Command::SetPresentation { .. }
+            | Command::Present { .. }
             | Command::RequestMove { .. }
             | Command::SetGeometry { .. }
             | Command::SetPin { .. }

@@ -85,8 +85,8 @@ impl ClusterState {
         new: NewVolume,
         key: Option<WrappedKey>,
     ) -> Result<Reply, Refusal> {
-        if let Some(known) = self.map.volumes.values().find(|volume| new.has_created(volume)) {
-            return Ok(Reply::Volume(known.id));
+        if let Some(known) = self.created_by(&new) {
+            return Ok(Reply::Volume(known));
         }
         let Snapshot { uuid, size_bytes, .. } = *self.ready_snapshot(source, snapshot)?;
         if new.size_bytes < size_bytes {

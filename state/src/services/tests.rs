@@ -47,12 +47,12 @@ impl Checked {
         snapshot
     }
 
-    fn snapshot(&mut self, volume: VolumeId, name: &str) -> SnapshotId {
+    pub(crate) fn snapshot(&mut self, volume: VolumeId, name: &str) -> SnapshotId {
         self.accept(create(name, &[volume]));
         self.confirm(volume)
     }
 
-    fn cloned(&mut self, volume: VolumeId, snapshot: SnapshotId, name: &str) -> VolumeId {
+    pub(crate) fn cloned(&mut self, volume: VolumeId, snapshot: SnapshotId, name: &str) -> VolumeId {
         let new = Box::new(new_volume(name));
         match self.accept(
             C::Clone {

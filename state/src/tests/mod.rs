@@ -4,6 +4,7 @@ mod level;
 mod ownership;
 mod random;
 mod rebuild;
+mod scale;
 mod space;
 mod topology;
 
@@ -16,7 +17,7 @@ use weft_proto::id::{
 };
 
 use super::command::{BandProposal, Command, NewDrive, NewNode, NewPool, NewVolume, Refusal, Reply};
-use super::invariants::{violations, violations_between};
+use super::invariants::{the_journal_has_every_change, violations, violations_between};
 use super::map::{Cluster, DomainLevel, DriveClass, DriveHome, Presentation, Settings};
 use super::{BandPage, ClusterState};
 
@@ -33,6 +34,7 @@ impl Checked {
         let reply = self.state.apply(command.clone());
         let mut found = violations(&self.state);
         found.extend(violations_between(&before, &self.state));
+        found.extend(the_journal_has_every_change(&before, &self.state));
         if matches!(reply, Reply::Refused(_) | Reply::Unchanged) && before != self.state {
             found.push("a refusal changed the state".into());
         }

@@ -12,6 +12,8 @@
 
 pub mod file;
 pub mod namespace;
+mod shared;
 
 pub use namespace::{ReservationError, ReservedNamespace};
+pub use shared::SharedReservations;
 pub use weft_proto::nvme::reservation::table;

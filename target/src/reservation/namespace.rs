@@ -6,10 +6,11 @@
 //! local caller: local(host) ───────────────── BlockDevice::write ─┘
 //! ```
 //!
-//! Everything runs on one thread, and between the check and the device's method nothing is awaited, so no
-//! preempt can come between them. A preempt takes effect in memory before anything is awaited: from that instant
-//! the victim's commands are refused, those that were admitted earlier and still wait for their data too.
-//! Preempt and Abort then completes when nothing that was submitted before it is left in the device.
+//! Between the check and the device's method nothing is awaited, so no preempt can come between them. On its own thread a
+//! preempt takes effect before anything is awaited: from that instant the victim's commands are refused, those that were
+//! admitted earlier and still wait for their data too. Other threads that have [joined](ReservedNamespace::join) do the same
+//! when they learn of it. Preempt and Abort completes when all have, and nothing that any of them submitted before is left
+//! in the device.
 //!
 //! A caller may drop a future; the I/O goes on (block contract, point 3), so the namespace keeps such futures and
 //! still counts them.
@@ -23,6 +24,7 @@ use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::StreamExt;
@@ -36,7 +38,8 @@ use weft_proto::id::HostId;
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction, ReservationStatus, ReservationType};
 use weft_proto::units::{Lba, LbaRange};
 
-use super::file::{self, ReservationFileError};
+use super::file::ReservationFileError;
+use super::shared::{SharedReservations, Stage};
 use super::table::{Access, Effects, Notice, Refused, ReservationTable};
 use crate::metrics;
 
@@ -60,27 +63,23 @@ pub struct ReservedNamespace(Rc<Inner>);
 
 struct Inner {
     device: Device,
-    uuid: [u8; 16],
+    shared: Arc<SharedReservations>,
+    /// This thread's copy of the table: its index, its contents, its version, and the version that it has drained.
+    copy: usize,
     table: RefCell<ReservationTable>,
-    file: Option<ReservationFile>,
+    applied: Cell<u64>,
+    drained: Cell<u64>,
     hosts: RefCell<BTreeMap<HostId, Rc<Execution>>>,
     orphans: Rc<Orphans>,
     subscribers: RefCell<Vec<Subscriber>>,
-    is_single_path: Cell<bool>,
 }
 
 type Subscriber = Box<dyn Fn(Notice) -> bool>;
 
-struct ReservationFile {
-    path: PathBuf,
-    /// Held by the thread that writes, so that a dropped caller cannot let two write at once.
-    writing: Arc<tokio::sync::Mutex<()>>,
-    /// Counts changes of the table.
-    version: Cell<u64>,
-    /// The version that is on the medium.
-    stored: Cell<u64>,
-    /// Whether the file on the medium says that the table persists.
-    stored_ptpl: Cell<bool>,
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.shared.close_copy(self.copy);
+    }
 }
 
 /// What one host has in the device.
@@ -130,31 +129,32 @@ impl ReservedNamespace {
     /// [`ReservationFileError`] for a file that cannot be read or believed. The caller decides: serving the drive
     /// without its table would let fenced hosts write again.
     pub fn open(device: Device, uuid: [u8; 16], file: Option<PathBuf>) -> Result<Self, ReservationFileError> {
-        let (table, file) = match file {
-            None => (ReservationTable::new(), None),
-            Some(path) => {
-                let table = file::load(&path, uuid)?;
-                let stored_ptpl = Cell::new(table.ptpl());
-                let file = ReservationFile {
-                    path,
-                    writing: Arc::default(),
-                    version: Cell::new(0),
-                    stored: Cell::new(0),
-                    stored_ptpl,
-                };
-                (table, Some(file))
-            }
-        };
-        Ok(Self(Rc::new(Inner {
+        Ok(Self::join(device, SharedReservations::open(uuid, file)?))
+    }
+
+    /// Returns the reservations, for other threads to [join](Self::join).
+    #[must_use]
+    pub fn share(&self) -> Arc<SharedReservations> {
+        Arc::clone(&self.0.shared)
+    }
+
+    /// The same namespace on another thread, which reaches the medium through `device`. From now on reservation commands
+    /// complete only while [`Self::finish_dropped`] runs on every thread, and fail once a thread has dropped its namespace.
+    #[must_use]
+    pub fn join(device: Device, shared: Arc<SharedReservations>) -> Self {
+        let orphans = Rc::new(Orphans::new());
+        let (copy, version, table) = shared.add_copy(Waker::from(Arc::clone(&orphans.progress)));
+        Self(Rc::new(Inner {
             device,
-            uuid,
+            shared,
+            copy,
             table: RefCell::new(table),
-            file,
+            applied: Cell::new(version),
+            drained: Cell::new(version),
             hosts: RefCell::default(),
-            orphans: Rc::new(Orphans::new()),
+            orphans,
             subscribers: RefCell::default(),
-            is_single_path: Cell::new(false),
-        })))
+        }))
     }
 
     /// Size and properties of the device.
@@ -166,24 +166,24 @@ impl ReservedNamespace {
     /// The UUID given to [`Self::open`].
     #[must_use]
     pub fn uuid(&self) -> [u8; 16] {
-        self.0.uuid
+        self.0.shared.uuid
     }
 
     /// Whether registrations can persist through power loss.
     #[must_use]
     pub fn can_persist(&self) -> bool {
-        self.0.file.is_some()
+        self.0.shared.can_persist()
     }
 
     /// Declares that each host reaches this namespace over one path. A Connect to its subsystem then ends the host's
     /// former association, and completes only when that one's writes have left the device. Call it before the
     /// namespace is presented.
     pub fn set_single_path(&self) {
-        self.0.is_single_path.set(true);
+        self.0.shared.is_single_path.store(true, Relaxed);
     }
 
     pub(crate) fn is_single_path(&self) -> bool {
-        self.0.is_single_path.get()
+        self.0.shared.is_single_path.load(Relaxed)
     }
 
     /// The namespace as `host` has it.
@@ -210,7 +210,7 @@ impl ReservedNamespace {
     /// Reservation Report.
     #[must_use]
     pub fn report(&self) -> ReservationStatus {
-        self.0.table.borrow().status()
+        self.0.shared.read(ReservationTable::status)
     }
 
     /// Reservation Register. Durable, if the table persists, when it returns.
@@ -275,27 +275,19 @@ impl ReservedNamespace {
         preempt_key: u64,
         rtype: ReservationType,
     ) -> Result<(), ReservationError> {
-        let mut victims = Vec::new();
-        let applied = self.apply(|table| {
-            let effects = table.preempt(host, current_key, preempt_key, rtype)?;
-            for &victim in &effects.preempted {
-                let execution = self.execution(victim);
-                execution.generation.set(execution.generation.get() + 1);
-                execution
-                    .older
-                    .set(execution.older.get() + execution.current.take());
-                victims.push(execution);
+        let changed = self.change(true, |table| table.preempt(host, current_key, preempt_key, rtype));
+        let (version, victims) = match changed {
+            Err(Refused::Conflict) => {
+                return self.settle_preempted().await.and(Err(Refused::Conflict.into()));
             }
-            Ok(effects)
-        });
-        let applied = applied.await;
-        if applied == Err(Refused::Conflict.into()) {
-            return self.settle_preempted().await.and(applied);
-        }
+            changed => changed?,
+        };
+        let victims = Vec::from_iter(victims.into_iter().map(|victim| self.execution(victim)));
+        let persisted = self.0.shared.persist().await;
         // Even when it could not be persisted: the victims' commands are doomed either way, and whoever hears of
         // the error must not find them still running.
         self.drain(&victims).await;
-        applied
+        self.drain_others(version).await.and(persisted)
     }
 
     /// Reservation Release, action Release.
@@ -334,26 +326,62 @@ impl ReservedNamespace {
         .await
     }
 
-    /// Changes the table in memory at once, then persists and notifies.
+    /// Changes the table in memory at once, and waits until that is stored and all threads have it.
     async fn apply(
         &self,
         change: impl FnOnce(&mut ReservationTable) -> Result<Effects, Refused>,
     ) -> Result<(), ReservationError> {
-        let effects = {
-            let mut table = self.0.table.borrow_mut();
-            change(&mut table).inspect_err(|refused| {
-                if *refused == Refused::Conflict {
-                    metrics::reservation_conflict();
-                }
-            })?
-        };
-        if let Some(file) = &self.0.file {
-            file.version.set(file.version.get() + 1);
+        let (version, _) = self.change(false, change)?;
+        let Inner { shared, copy, .. } = &*self.0;
+        let persisted = shared.persist().await;
+        shared
+            .wait_for_others(*copy, version, Stage::Applied)
+            .await
+            .and(persisted)
+    }
+
+    fn change(
+        &self,
+        aborts: bool,
+        change: impl FnOnce(&mut ReservationTable) -> Result<Effects, Refused>,
+    ) -> Result<(u64, Vec<HostId>), Refused> {
+        let changed = self.0.shared.change(aborts, change);
+        if changed == Err(Refused::Conflict) {
+            metrics::reservation_conflict();
         }
-        for notice in effects.notices {
-            self.notify(notice);
+        self.catch_up();
+        changed
+    }
+
+    /// Applies the changes that any thread has made, and tells the others how far this one is.
+    fn catch_up(&self) {
+        let this = &*self.0;
+        if let Some((version, table, news)) = this.shared.take_news(this.copy, this.applied.get()) {
+            this.table.replace(table);
+            this.applied.set(version);
+            for execution in news.aborted.into_iter().map(|victim| self.execution(victim)) {
+                execution.generation.update(|generation| generation + 1);
+                execution.older.update(|older| older + execution.current.take());
+            }
+            news.notices.into_iter().for_each(|notice| self.notify(notice));
         }
-        self.persist().await
+        if this.drained.get() < this.applied.get() {
+            let is_drained = this
+                .hosts
+                .borrow()
+                .values()
+                .all(|execution| execution.older.get() == 0);
+            this.shared.acknowledge(this.copy, this.applied.get(), is_drained);
+            if is_drained {
+                this.drained.set(this.applied.get());
+            }
+        }
+    }
+
+    async fn drain_others(&self, version: u64) -> Result<(), ReservationError> {
+        let skips = planted(Bug::AbortSkipsOtherThreads) || planted(Bug::AbortDoesNotWait);
+        let stage = if skips { Stage::Applied } else { Stage::Drained };
+        self.0.shared.wait_for_others(self.0.copy, version, stage).await
     }
 
     fn notify(&self, notice: Notice) {
@@ -363,49 +391,6 @@ impl ReservedNamespace {
         let mut current = self.0.subscribers.borrow_mut();
         subscribers.append(&mut current);
         *current = subscribers;
-    }
-
-    async fn persist(&self) -> Result<(), ReservationError> {
-        let Some(file) = &self.0.file else { return Ok(()) };
-        let version = file.version.get();
-        let guard = Arc::clone(&file.writing).lock_owned().await;
-        if file.stored.get() >= version {
-            // Whoever held the lock wrote this change along with its own.
-            return Ok(());
-        }
-        let (bytes, ptpl, version) = {
-            let table = self.0.table.borrow();
-            (
-                file::encode(self.0.uuid, &table),
-                table.ptpl(),
-                file.version.get(),
-            )
-        };
-        if !ptpl && !file.stored_ptpl.get() {
-            file.stored.set(version);
-            return Ok(());
-        }
-        // An attempt that fails may have replaced the file all the same.
-        file.stored_ptpl.set(ptpl || file.stored_ptpl.get());
-        let path = file.path.clone();
-        let written = tokio::task::spawn_blocking(move || {
-            let _guard = guard;
-            file::store(&path, &bytes)
-        });
-        let error = match written.await {
-            Ok(Ok(())) => {
-                file.stored.set(version);
-                file.stored_ptpl.set(ptpl);
-                return Ok(());
-            }
-            Ok(Err(error)) => crate::error_chain(&error),
-            Err(join) => join.to_string(),
-        };
-        tracing::error!(
-            %error,
-            "cannot persist reservations; the change is in effect but may not survive a restart"
-        );
-        Err(ReservationError::NotPersisted(error.into()))
     }
 
     fn execution(&self, host: HostId) -> Rc<Execution> {
@@ -427,21 +412,29 @@ impl ReservedNamespace {
     /// # Errors
     /// [`ReservationError::NotPersisted`]: the victims might be back.
     pub async fn settle_preempted(&self) -> Result<(), ReservationError> {
-        self.drain_preempted().await;
-        self.persist().await
+        self.drain_all_threads().await?;
+        self.0.shared.persist().await
     }
 
     /// Waits until nothing that any Preempt and Abort so far was meant to end is in the device.
     pub async fn drain_preempted(&self) {
+        // It fails only for a namespace that is being closed.
+        let _ = self.drain_all_threads().await;
+    }
+
+    async fn drain_all_threads(&self) -> Result<(), ReservationError> {
         if planted(Bug::ConflictRunsAhead) {
-            return;
+            return Ok(());
         }
+        self.catch_up();
+        let version = self.0.applied.get();
         let victims: Vec<Rc<Execution>> = {
             let hosts = self.0.hosts.borrow();
             let preempted = hosts.values().filter(|execution| execution.older.get() > 0);
             preempted.cloned().collect()
         };
         self.drain(&victims).await;
+        self.drain_others(version).await
     }
 
     /// Waits until nothing submitted in an earlier generation is in the device.
@@ -460,10 +453,11 @@ impl ReservedNamespace {
     }
 
     /// Takes the answers to I/O whose callers are gone, and with them the memory that they hold. It goes on until the
-    /// namespace is dropped; without it they are taken by the next Preempt and Abort.
+    /// namespace is dropped; without it they are taken by the next Preempt and Abort. It also applies the reservation
+    /// commands of other threads.
     pub fn finish_dropped(&self) -> impl Future<Output = ()> + use<> {
         let progress = Arc::clone(&self.0.orphans.progress);
-        let orphans = Rc::downgrade(&self.0.orphans);
+        let (orphans, namespace) = (Rc::downgrade(&self.0.orphans), Rc::downgrade(&self.0));
         async move {
             loop {
                 let mut progress = pin!(progress.0.notified());
@@ -472,6 +466,10 @@ impl ReservedNamespace {
                     Some(orphans) => orphans.poll(),
                     None => return,
                 }
+                namespace
+                    .upgrade()
+                    .into_iter()
+                    .for_each(|inner| Self(inner).catch_up());
                 progress.await;
             }
         }

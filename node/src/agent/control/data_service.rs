@@ -61,20 +61,24 @@ impl DataService {
         work: impl FnOnce(Engine, &Volume) -> Result<F, Status> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let (permit, id) = (self.admit()?, VolumeId(volume));
-        let done = self.data.call(async move |state| {
-            // The work goes on when its caller has gone.
-            let _permit = permit;
-            let not_here = || Status::unavailable(format!("volume {id} is not served here"));
-            let data_plane = state.data_plane.borrow().clone();
-            let (engine, map) = data_plane
-                .and_then(|data_plane| data_plane.engine(id))
-                .ok_or_else(not_here)?;
-            let volume = map.volumes.get(&id).ok_or_else(not_here)?;
-            if let Some(Role::VolumeOperator(pools)) = origin.access.role() {
-                origin.require(|_| pools.contains(&volume.pool), "use a volume outside its pools")?;
-            }
-            work(engine, volume)?.await
-        });
+        let not_here = move || Status::unavailable(format!("volume {id} is not served here"));
+        let shards = self
+            .data
+            .call(async |state| Some(state.data_plane.borrow().as_ref()?.shards.clone()));
+        let shards = shards.await.ok().flatten().ok_or_else(not_here)?;
+        let done = shards
+            .of_volume(id)
+            .ok_or_else(not_here)?
+            .call(async move |shard| {
+                // The work goes on when its caller has gone.
+                let _permit = permit;
+                let (engine, map) = shard.engine(id).ok_or_else(not_here)?;
+                let volume = map.volumes.get(&id).ok_or_else(not_here)?;
+                if let Some(Role::VolumeOperator(pools)) = origin.access.role() {
+                    origin.require(|_| pools.contains(&volume.pool), "use a volume outside its pools")?;
+                }
+                work(engine, volume)?.await
+            });
         done.await
             .map_err(|stopped| Status::unavailable(stopped.to_string()))?
             .map(Response::new)

@@ -65,7 +65,7 @@ impl IncarnationStart {
         let (mut live_since, mut refusal) = (None, None);
         loop {
             let asked = Instant::now();
-            let map = retry_until_reply(|| self.client.map())
+            let map = retry_until_reply(|| self.client.map_without_volumes())
                 .await
                 .context("read the cluster map")?;
             let cluster = map.cluster.clone().context("the cluster map has no cluster ID")?;
@@ -187,7 +187,7 @@ impl IncarnationStart {
         self.data
             .call(async move |state| {
                 let early = state.drives.borrow().clone();
-                let data_plane = DataPlane::start(options, Rc::clone(&state.drives)).await?;
+                let data_plane = DataPlane::start(options, Rc::clone(&state.drives), &state.others).await?;
                 *state.data_plane.borrow_mut() = Some(data_plane.clone());
                 // Add the drives that were opened during the start. Drives opened from here on find the data plane
                 // themselves.
@@ -214,7 +214,10 @@ impl IncarnationStart {
         &self,
         incarnation: IncarnationId,
     ) -> anyhow::Result<watch::Receiver<Arc<ClusterMap>>> {
-        let mut map = self.shared_map.get_or_init(|| self.client.watch()).clone();
+        let mut map = self
+            .shared_map
+            .get_or_init(|| self.client.watch_as(self.node))
+            .clone();
         map.wait_for(|map| map.incarnations.contains_key(&incarnation))
             .await
             .context("follow the cluster map")?;

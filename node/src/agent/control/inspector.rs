@@ -67,7 +67,7 @@ fn snapshot(control: &Mutex<ControlState>) -> Option<Snapshot> {
     let maps = local_map.map(|map| map.borrow().clone()).into_iter();
     let maps = maps.chain(sample.as_ref().map(|sample| Arc::clone(&sample.map)));
     Some(Snapshot {
-        map: maps.max_by_key(|map| map.version)?,
+        map: maps.max_by_key(|map| (map.version, !map.is_partial))?,
         owned: sample.map(|sample| (sample.report.clone(), sample.host_io.clone())),
         health,
     })
@@ -159,7 +159,7 @@ impl Inspector {
         }
         let serving = self.data.call(async move |state| {
             let data_plane = state.data_plane.borrow().clone();
-            data_plane.map(|data_plane| data_plane.inspect())
+            Some(data_plane?.inspect().await)
         });
         let mut tree = serving.await?.unwrap_or_else(|| {
             // Persisted guests are reattached as soon as the agent serves, so they count as attached.

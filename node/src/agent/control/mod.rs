@@ -88,20 +88,38 @@ pub(crate) fn run(config: Config, exit_with_stdin: bool) -> anyhow::Result<ExitR
         .build()
         .context("start the control runtime")?;
     let polling = Duration::from_micros(config.fabric.polling_us);
-    let (data, thread) =
-        DataThread::spawn(polling, DataThreadState::default).context("start the data thread")?;
-    if let Some(cpu) = config.fabric.data_cpu {
-        let pinned = control.block_on(data.call(move |_| async move { crate::affinity::pin(cpu) }))?;
-        pinned.with_context(|| format!("fabric.data_cpu = {cpu}"))?;
+    let (mut others, mut threads) = (Vec::new(), Vec::new());
+    for index in 1..config.fabric.data_threads {
+        let (other, thread) = DataThread::spawn(index, polling, || ()).context("start a data thread")?;
+        control.block_on(pin_thread(&other, &config, index))?;
+        others.push(other);
+        threads.push(thread);
     }
+    let state = move || DataThreadState::new(others);
+    let (data, thread) = DataThread::spawn(0, polling, state).context("start the data thread")?;
+    control.block_on(pin_thread(&data, &config, 0))?;
+    threads.insert(0, thread);
     let exit = control.block_on(ControlPlane::run(config, data_dir, data, exit_with_stdin));
     // No caller is left for the remaining tasks, so do not wait for them.
     control.shutdown_background();
-    // The exit or exec that follows kills all threads. Let the data thread close its drives first.
-    if !thread.joined_within(DATA_THREAD_EXIT_TIMEOUT) {
+    // The exit or exec that follows kills all threads. Let the data threads close their drives first.
+    if !threads
+        .into_iter()
+        .all(|thread| thread.joined_within(DATA_THREAD_EXIT_TIMEOUT))
+    {
         tracing::warn!("data thread did not stop in time; exiting without it");
     }
     exit
+}
+
+async fn pin_thread<S: 'static>(thread: &DataThread<S>, config: &Config, index: usize) -> anyhow::Result<()> {
+    let Some(first) = config.fabric.data_cpu else {
+        return Ok(());
+    };
+    let pinned = thread.call(move |_| async move { crate::affinity::pin(first.saturating_add(index)) });
+    pinned
+        .await?
+        .with_context(|| format!("fabric.data_cpu = {first}"))
 }
 
 /// Raises the soft limit on open files to the hard limit. A host opens one socket per CPU on each path of each volume,

@@ -258,7 +258,7 @@ impl ControlPlane {
             .await?
             .into_iter()
             .chain(applied)
-            .max_by_key(|map| map.version);
+            .max_by_key(|map| (map.version, !map.is_partial));
         Ok(newest
             .filter(|map| map.cluster.is_some())
             .map(|map| ClusterMap::clone(&map)))

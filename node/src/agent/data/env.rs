@@ -30,8 +30,13 @@ pub(crate) struct TokioEnv {
 impl TokioEnv {
     /// Creates an environment whose timestamps count from now.
     pub(crate) fn new() -> Self {
+        Self::with_origin(Instant::now())
+    }
+
+    /// Creates an environment whose timestamps count from `origin`, which the threads of one incarnation share.
+    pub(crate) fn with_origin(origin: Instant) -> Self {
         Self {
-            origin: Instant::now(),
+            origin,
             timers: TimerTable::default(),
             slice: Rc::new(TimeSlice::new()),
             random: RefCell::new(SmallRng::from_os_rng()),

@@ -11,6 +11,7 @@ pub(crate) mod socket;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,17 +19,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use sha2::{Digest as _, Sha256};
-use tokio::net::UnixListener;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use weft_proto::id::{ClusterId, HostId, NodeId};
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::security::Phase;
-use weft_target::Registry;
 use weft_target::vfio_user::{Attachment, Doorbells, serve};
 
 use super::persisted_guests::{self, PersistedGuest, PersistedGuests};
+use super::shard::Shard;
+use super::shards::Shards;
+use super::thread::DataThread;
 use crate::config::GuestsConfig;
 use crate::view;
 use socket::SocketFile;
@@ -63,7 +65,7 @@ pub(crate) struct Guests {
 /// Resolves a volume to the subsystem that this node presents to the volume's guest.
 #[derive(Clone)]
 struct Presented {
-    registry: Rc<Registry>,
+    shards: Arc<Shards>,
     cluster: ClusterId,
     node: NodeId,
     map: watch::Receiver<Arc<ClusterMap>>,
@@ -71,7 +73,7 @@ struct Presented {
 
 impl Guests {
     pub(crate) fn new(
-        registry: Rc<Registry>,
+        shards: Arc<Shards>,
         cluster: ClusterId,
         node: NodeId,
         map: watch::Receiver<Arc<ClusterMap>>,
@@ -80,7 +82,7 @@ impl Guests {
     ) -> Self {
         Self {
             presented: Presented {
-                registry,
+                shards,
                 cluster,
                 node,
                 map,
@@ -111,7 +113,6 @@ impl Guests {
                 confined,
             } = persisted.clone();
             let serving = tokio::task::spawn_local(async move {
-                let registry = Rc::clone(&presented.registry);
                 let mut stopped = stopped;
                 let attachment = tokio::select! {
                     // Also completes when the sender is dropped.
@@ -127,7 +128,7 @@ impl Guests {
                     listening = listen_with_retry(&socket, &config, confined, &name) => listening,
                 };
                 tracing::info!(volume = name, path = %socket.display(), "guest reattached");
-                let served = serve(listener, registry, attachment, async { drop(stopped.await) }).await;
+                let served = attachment.serve(listener, stopped).await;
                 file.remove().await;
                 served.context("serve the guest's socket")
             });
@@ -170,11 +171,8 @@ impl Guests {
             confined,
         };
         let (stop, stopped) = oneshot::channel();
-        // The sender is dropped when the data plane stops.
-        let stopped = async move { drop(stopped.await) };
-        let registry = Rc::clone(&self.presented.registry);
         let serving = tokio::task::spawn_local(async move {
-            let served = serve(listener, registry, attachment, stopped).await;
+            let served = attachment.serve(listener, stopped).await;
             socket.remove().await;
             served.context("serve the guest's socket")
         });
@@ -317,7 +315,7 @@ impl Presented {
         &self,
         volume: &str,
         map_doorbells: bool,
-    ) -> anyhow::Result<(VolumeUuid, Attachment)> {
+    ) -> anyhow::Result<(VolumeUuid, PlacedAttachment)> {
         let presented = self.wait(|known| known.name == volume, map_doorbells);
         let found = tokio::time::timeout(PRESENT_TIMEOUT, presented).await;
         found.ok().flatten().with_context(|| {
@@ -332,7 +330,7 @@ impl Presented {
         &self,
         is_wanted: impl Fn(&Volume) -> bool,
         map_doorbells: bool,
-    ) -> Option<(VolumeUuid, Attachment)> {
+    ) -> Option<(VolumeUuid, PlacedAttachment)> {
         let mut map = self.map.clone();
         loop {
             let known = map
@@ -348,7 +346,13 @@ impl Presented {
                 map.changed().await.ok()?;
                 continue;
             };
-            if self.registry.allows(&known.subnqn, &hostnqn) {
+            let names = (known.subnqn.clone(), hostnqn.clone());
+            if let Some(shard) = self.shards.of_volume(known.id)
+                && shard
+                    .call(async move |shard| shard.registry.allows(&names.0, &names.1))
+                    .await
+                    .ok()?
+            {
                 let digest = Sha256::new()
                     .chain_update(known.uuid)
                     .chain_update(self.node.0.to_le_bytes())
@@ -363,7 +367,8 @@ impl Presented {
                         Doorbells::Trapped
                     },
                 };
-                return Some((known.uuid, attachment));
+                let shard = shard.clone();
+                return Some((known.uuid, PlacedAttachment { shard, attachment }));
             }
             // The registry follows the map a moment later.
             tokio::select! {
@@ -371,6 +376,27 @@ impl Presented {
                 () = tokio::time::sleep(Duration::from_millis(10)) => {}
             }
         }
+    }
+}
+
+/// A guest's controller, and the shard that presents its volume.
+struct PlacedAttachment {
+    shard: DataThread<Shard>,
+    attachment: Attachment,
+}
+
+impl PlacedAttachment {
+    /// Serves the guest until `stopped` completes, which it also does when the data plane stops.
+    async fn serve(self, listener: UnixListener, stopped: oneshot::Receiver<()>) -> anyhow::Result<()> {
+        let Self { shard, attachment } = self;
+        let served = shard.call(async move |shard| {
+            let listener = tokio::net::UnixListener::from_std(listener)?;
+            serve(listener, Rc::clone(&shard.registry), attachment, async {
+                drop(stopped.await)
+            })
+            .await
+        });
+        Ok(served.await??)
     }
 }
 
@@ -412,7 +438,5 @@ async fn listen(
 ) -> anyhow::Result<(UnixListener, SocketFile)> {
     let (path, config) = (path.to_owned(), config.clone());
     // On a blocking thread, because the path may be on a file system that hangs.
-    let (listener, socket) =
-        tokio::task::spawn_blocking(move || socket::bind(&path, &config, confined)).await??;
-    Ok((UnixListener::from_std(listener)?, socket))
+    tokio::task::spawn_blocking(move || socket::bind(&path, &config, confined)).await?
 }

@@ -11,8 +11,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use futures_util::FutureExt as _;
-use futures_util::future::LocalBoxFuture;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use weft_auth::psk::{ClientHello, HELLO_BYTES_MAX, HelloError, Offer};
@@ -20,7 +18,7 @@ use weft_block::stream::Stream;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::status::Status;
 use weft_security::{Denial, denials};
-use weft_target::accept::{Accepted, Acceptor, Authorizer, ConnectNames};
+use weft_target::accept::ConnectNames;
 
 use super::secrets::{Lookup, SecretCache};
 use stream::PskStream;
@@ -42,30 +40,27 @@ impl HostAcceptor {
         let config = stream::config().context("set up TLS for hosts")?;
         Ok(Rc::new(Self { secrets, config }))
     }
-}
 
-impl Acceptor for HostAcceptor {
-    fn accept(&self, socket: TcpStream, peer: SocketAddr) -> LocalBoxFuture<'static, io::Result<Accepted>> {
-        let (secrets, config) = (Arc::clone(&self.secrets), self.config.clone());
+    /// Runs the handshake, if the host begins one.
+    pub(super) async fn accept(&self, socket: TcpStream, peer: SocketAddr) -> io::Result<Accepted> {
         let host = HostConnection {
-            secrets,
+            secrets: Arc::clone(&self.secrets),
             peer,
             proof: None,
         };
-        async move {
-            let mut first = [0];
-            socket.peek(&mut first).await?;
-            match first {
-                [HANDSHAKE_RECORD] => host.handshake(socket, &config).await,
-                _ => Ok(host.accepted(socket.into())),
-            }
+        let mut first = [0];
+        socket.peek(&mut first).await?;
+        match first {
+            [HANDSHAKE_RECORD] => host.handshake(socket, &self.config).await,
+            _ => Ok((socket.into(), host)),
         }
-        .boxed_local()
     }
 }
 
+type Accepted = (Stream, HostConnection);
+
 /// One connection of a host.
-struct HostConnection {
+pub(super) struct HostConnection {
     secrets: Arc<SecretCache>,
     peer: SocketAddr,
     /// What the host has proved in its handshake. `None` without TLS.
@@ -105,7 +100,7 @@ impl HostConnection {
             self.deny(Denial::Handshake(format!("host {host}: {error}")))
         })?;
         self.proof = Some((hello, offer));
-        Ok(self.accepted(Stream::Layered(Box::new(stream))))
+        Ok((Stream::Layered(Box::new(stream)), self))
     }
 
     /// Returns the key for an offer, if it comes from one of the host's valid PSKs.
@@ -144,29 +139,20 @@ impl HostConnection {
         self.tls_psk(hello, offer).map(drop)
     }
 
-    fn accepted(self, stream: Stream) -> Accepted {
-        Accepted {
-            stream,
-            authorizer: Some(Rc::new(self)),
-        }
-    }
-
     fn deny(&self, denial: Denial) -> io::Error {
         denials::record("nvme", self.peer, &denial);
         io::Error::new(io::ErrorKind::PermissionDenied, denial)
     }
-}
 
-impl Authorizer for HostConnection {
-    fn authorize(self: Rc<Self>, names: ConnectNames) -> LocalBoxFuture<'static, Result<(), Status>> {
-        let checked = self.check(&names).map_err(|denial| {
+    /// Checks a Connect. The error is the status of its completion.
+    pub(super) fn authorize(&self, names: &ConnectNames) -> Result<(), Status> {
+        self.check(names).map_err(|denial| {
             self.deny(denial);
             match self.secrets.tls_psks(&names.hostnqn) {
                 // This node is fetching a change of the host's secrets.
                 Lookup::Unavailable => Status::CONNECT_CONTROLLER_BUSY,
                 Lookup::NotRequired | Lookup::Valid(_) => Status::CONNECT_INVALID_HOST.dnr(),
             }
-        });
-        std::future::ready(checked).boxed_local()
+        })
     }
 }

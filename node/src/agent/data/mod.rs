@@ -1,5 +1,6 @@
-//! The data plane: one incarnation's drives, NVMe target and volume engines. They run on the data thread and follow the
-//! cluster map.
+//! The data plane: one incarnation's drives, NVMe target and volume engines. They follow the cluster map.
+//!
+//! Each data thread has a [`Shard`]. The first also has the [`DataPlane`], which listens and looks after the drives.
 
 pub(crate) mod env;
 pub(crate) mod guests;
@@ -13,62 +14,54 @@ mod report;
 mod resources;
 pub(crate) mod route;
 pub(crate) mod secrets;
+pub(super) mod shard;
+mod shards;
 pub(super) mod target_names;
 pub(super) mod thread;
 mod time_slice;
 mod timer_table;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::sync::watch;
 use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
-use weft_incarnation::forwarding::COMMAND_QUIESCE;
-use weft_incarnation::ownership::{Ownership, Parts};
-use weft_incarnation::published::Published;
 use weft_incarnation::reach::ReservationKey;
+use weft_incarnation::threads::Thread;
 use weft_metadata::client::MetadataClient;
-use weft_proto::id::{DriveId, NodeId, VolumeId};
-use weft_state::map::{Cluster, ClusterMap, NODES_MAX, Node};
+use weft_proto::id::{DriveId, NodeId};
+use weft_state::map::{Cluster, ClusterMap};
 use weft_state::security::Phase;
-use weft_target::{Registry, RegistryConfig};
-use weft_volume::engine::Engine;
-use weft_volume::seams::Env;
 
 use super::cluster_keys::ClusterKeys;
 use super::drives::lifecycle::{ActiveDrive, FailedDrive};
 use super::drives::local::{LocalDrive, OpenDrives};
+use super::drives::remote::SharedRemote;
 use super::drives::remote_transport::RemoteTransport;
 use super::drives::survey::SurveyedExternal;
 use super::drives::upkeep::Upkeep;
 use crate::config::{EngineConfig, FabricConfig};
-use env::TokioEnv;
 use guests::Guests;
 use metadata::GrpcMetadata;
 use network::Network;
-use presenter::Presenter;
 pub(crate) use presenter::{MODEL, NSID, serial};
 pub(crate) use report::Sample;
 use report::Sampler;
+use shard::{Shard, ShardOptions};
+use shards::Shards;
+use thread::DataThread;
 
-/// Controller IDs per node in each subsystem. Nodes present the same subsystems, so their ranges must not overlap.
-const CNTLIDS_PER_NODE: u16 = 512;
-// Controller identifiers from 0xfff0 on are reserved.
-const _: () = assert!(NODES_MAX as u32 * CNTLIDS_PER_NODE as u32 <= 0xfff0);
-
-/// Minimum uptime before a task panic ends the incarnation. The cause of a panic may move with its volume, and would
-/// otherwise restart one agent after another in a tight loop.
-const MIN_UPTIME_BEFORE_PANIC_RESTART: Duration = Duration::from_secs(600);
-
-/// The state that the data thread owns. Drives are opened before the data plane starts.
+/// The state that the first data thread owns. Drives are opened before the data plane starts.
 #[derive(Default)]
 pub(crate) struct DataThreadState {
+    /// The other data threads, which end with this one.
+    pub(super) others: Vec<DataThread<()>>,
     pub(super) drives: OpenDrives,
     pub(super) data_plane: RefCell<Option<Rc<DataPlane>>>,
     /// The local drives that the agent has left out and that `weft recover` is reading.
@@ -78,6 +71,13 @@ pub(crate) struct DataThreadState {
 }
 
 impl DataThreadState {
+    pub(super) fn new(others: Vec<DataThread<()>>) -> Self {
+        Self {
+            others,
+            ..Self::default()
+        }
+    }
+
     /// The open drive at `path`, which may have failed since it was opened.
     pub(super) fn drive(&self, path: &Path) -> anyhow::Result<Rc<LocalDrive>> {
         let drives = self.drives.borrow();
@@ -117,15 +117,17 @@ pub(crate) struct DataPlane {
     pub(super) node_name: String,
     pub(super) client: MetadataClient,
     pub(super) map: watch::Receiver<Arc<ClusterMap>>,
-    /// The map version that the data thread has applied.
-    followed: Rc<Published<Arc<ClusterMap>>>,
+    /// The map version that the first thread has applied, for the others.
+    followed: watch::Sender<Arc<ClusterMap>>,
+    /// That of the first thread.
+    pub(super) shard: Rc<Shard>,
+    pub(super) shards: Arc<Shards>,
     pub(super) data_dir: PathBuf,
     pub(super) keep_alive: Duration,
     pub(super) fabric: Rc<Fabric>,
     pub(super) network: Rc<Network>,
-    pub(super) presenter: Rc<Presenter>,
-    ownership: Rc<Ownership>,
     guests: Guests,
+    was_outdated: Cell<bool>,
     sampler: RefCell<Sampler>,
     pub(super) open_drives: OpenDrives,
     /// The local drives that are in service.
@@ -136,6 +138,8 @@ pub(crate) struct DataPlane {
     pub(super) missing: RefCell<BTreeSet<DriveId>>,
     /// Drives of other nodes, and external drives.
     pub(super) remote: RefCell<BTreeMap<DriveId, Rc<RemoteTransport>>>,
+    /// What the other threads have been told of them.
+    pub(super) shared_remote: RefCell<BTreeMap<DriveId, SharedRemote>>,
     pub(super) target_names: target_names::TargetNames,
     pub(super) upkeep: Upkeep,
     pub(super) secrets: Arc<secrets::SecretCache>,
@@ -150,6 +154,7 @@ impl DataPlane {
     pub(crate) async fn start(
         options: DataPlaneOptions,
         open_drives: OpenDrives,
+        others: &[DataThread<()>],
     ) -> anyhow::Result<Rc<Self>> {
         let DataPlaneOptions {
             cluster,
@@ -169,69 +174,42 @@ impl DataPlane {
             network,
             cluster_keys,
         } = options;
-        let first = Node::place(node) * CNTLIDS_PER_NODE;
-        let registry = Registry::new(RegistryConfig {
-            cntlid_min: first + 1,
-            cntlid_max: first + CNTLIDS_PER_NODE - 1,
-            command_quiesce: COMMAND_QUIESCE,
-            io_queues_max: crate::config::LimitsConfig::IO_QUEUES_MAX,
-            // Only a volume's owner can make a Compare and Write atomic over all paths.
-            fused_per_association: false,
-            ..RegistryConfig::default()
-        });
         let secrets = secrets::SecretCache::start(client.clone(), map.clone());
-        registry.set_authenticator(Rc::new(host_authentication::HostAuthentication(secrets.clone())));
-        registry.set_limits(limits);
-        let env = Rc::new(TokioEnv::new());
-        let panicked = env.panicked();
-        let env: Rc<dyn Env> = env;
-        let fabric = Fabric::new(identity, env.clone());
-        tokio::task::spawn_local(restart_after_panic(panicked, fabric.clone()));
-        let followed = Published::new(map.borrow().clone());
-        let network = Network::new(
-            cluster.id,
-            node,
-            network,
-            security.clone(),
-            map.clone(),
-            followed.clone(),
-        );
+        let network = Network::new(node, network, security.clone(), map.clone());
         tokio::task::spawn_local(network.clone().publish(client.clone(), identity.incarnation));
-        let presenter = Presenter::new(
-            registry.clone(),
-            cluster.id,
-            node,
-            env.clone(),
-            Rc::new(GrpcMetadata(client.clone())),
-            followed.clone(),
-            network.dialer(),
-        );
-        let upkeep = Upkeep::new(env.clone(), Rc::new(GrpcMetadata(client.clone())));
-        let ownership = Ownership::new(Parts {
+        let mut threads = Thread::group(1 + others.len());
+        let (shards, mut inboxes) = Shards::new(Arc::clone(threads[0].all()));
+        let options = ShardOptions {
             cluster: cluster.clone(),
             node,
-            metadata: Rc::new(GrpcMetadata(client.clone())),
-            env,
-            fabric: fabric.clone(),
-            observer: presenter.clone(),
-            resources: Rc::new(resources::NodeResources {
-                presenter: presenter.clone(),
-                map: followed.clone(),
-                security,
-                keys: Arc::clone(&cluster_keys),
-            }),
-            map: followed.clone(),
-            settings: engine.settings(),
-            bounds: engine.bounds(),
+            client: client.clone(),
+            map: map.clone(),
+            engine,
+            limits,
+            security,
+            cluster_keys: Arc::clone(&cluster_keys),
+            secrets: secrets.clone(),
+            dialer: network.dialer(),
+            shards: shards.clone(),
+            origin: tokio::time::Instant::now(),
+        };
+        let shard = Shard::start(options.clone(), threads.remove(0), |env| {
+            Fabric::new(identity, env)
         });
-        let guests = Guests::new(
-            registry.clone(),
-            cluster.id,
-            node,
-            map.clone(),
-            data_dir.join(persisted_guests::FILE),
-            guests,
-        );
+        tokio::task::spawn_local(inboxes.remove(0).serve(shard.clone()));
+        let followed = watch::Sender::new(map.borrow().clone());
+        for ((other, thread), inbox) in others.iter().zip(threads).zip(inboxes) {
+            let (options, link, maps) = (options.clone(), shard.fabric.link(), followed.subscribe());
+            other.send(move |_| {
+                let shard = Shard::start(options, thread, |env| Fabric::follower(link, env));
+                tokio::task::spawn_local(shard.clone().follow_first(maps));
+                tokio::task::spawn_local(inbox.serve(shard));
+            });
+        }
+        let metadata = Rc::new(GrpcMetadata(client.clone()));
+        let upkeep = Upkeep::new(shard.env.clone(), metadata.clone());
+        let guests_file = data_dir.join(persisted_guests::FILE);
+        let guests = Guests::new(shards.clone(), cluster.id, node, map.clone(), guests_file, guests);
         let data_plane = Rc::new(Self {
             cluster,
             node,
@@ -241,17 +219,19 @@ impl DataPlane {
             followed,
             data_dir,
             keep_alive,
-            fabric,
+            fabric: shard.fabric.clone(),
+            shard,
+            shards,
             network,
-            presenter,
-            ownership,
             guests,
+            was_outdated: Cell::new(false),
             sampler: RefCell::default(),
             open_drives: Rc::clone(&open_drives),
             local: RefCell::default(),
             failed: RefCell::default(),
             missing: RefCell::default(),
             remote: RefCell::default(),
+            shared_remote: RefCell::default(),
             target_names: Default::default(),
             upkeep,
             secrets,
@@ -266,26 +246,34 @@ impl DataPlane {
         let nvme = tokio::net::TcpListener::from_std(nvme).context("nvme_listen")?;
         let discovery = tokio::net::TcpListener::from_std(discovery).context("discovery_listen")?;
         let hosts = host_tls::HostAcceptor::new(data_plane.secrets.clone())?;
+        // A host that finds its subsystem missing does not come back, so all threads have theirs first.
+        let first = data_plane.map.borrow().clone();
+        data_plane.apply(&first);
+        data_plane
+            .shards
+            .ask_others(move |shard| shard.follow_if_new(&first))
+            .await;
         data_plane
             .network
-            .serve(&registry, nvme, discovery, Some(hosts))
+            .serve(&data_plane.shard, nvme, discovery, hosts)
             .await?;
         tokio::task::spawn_local(data_plane.clone().follow());
         tokio::task::spawn_local(data_plane.clone().resolve_target_names());
-        let metadata = Rc::new(GrpcMetadata(data_plane.client.clone()));
         tokio::task::spawn_local(data_plane.fabric.clone().keep_registrations_on_record(metadata));
-        tokio::task::spawn_local(data_plane.ownership.clone().keep_within_bounds());
-        tokio::task::spawn_local(data_plane.ownership.clone().watch_leases());
-        tokio::task::spawn_local(data_plane.ownership.clone().heal());
-        tokio::task::spawn_local(data_plane.ownership.clone().fence_on_third_parties());
+        tokio::task::spawn_local(data_plane.shard.ownership.clone().fence_on_third_parties());
         tokio::task::spawn_local(data_plane.clone().keep_catalogs());
         data_plane.guests.restore();
         Ok(data_plane)
     }
 
-    /// Completes when this incarnation has been fenced.
+    /// Completes when this incarnation has been fenced, or cannot go on.
     pub(crate) async fn wait_until_fenced(&self) {
-        self.fabric.wait_until_fenced().await;
+        tokio::select! {
+            () = self.fabric.wait_until_fenced() => {}
+            () = self.shards.wait_until_one_is_stuck() => {
+                tracing::error!("a data thread does not respond; the agent restarts and its volumes fail over");
+            }
+        }
     }
 
     /// Checks whether the data plane lets this node confirm `phase` of `weft security enable`. The check of
@@ -295,11 +283,6 @@ impl DataPlane {
     /// What this node still waits for, with the other node's name and address.
     pub(crate) async fn is_ready_for(&self, phase: Phase) -> Result<(), String> {
         self.network.is_ready_for(phase).await
-    }
-
-    /// Returns the engine that serves `volume` here, with the map that the data thread has applied.
-    pub(crate) fn engine(&self, volume: VolumeId) -> Option<(Engine, Arc<ClusterMap>)> {
-        Some((self.presenter.engine(volume)?.0, self.followed.borrow().clone()))
     }
 
     /// The guests of this server.
@@ -315,62 +298,72 @@ impl DataPlane {
     }
 
     /// Returns the live state as JSON.
-    pub(crate) fn inspect(&self) -> serde_json::Value {
+    pub(crate) async fn inspect(&self) -> serde_json::Value {
+        let mut all = [serde_json::Map::new(), serde_json::Map::new()];
+        let others = self.shards.ask_others(Shard::inspect).await;
+        for shown in others.into_iter().chain([self.shard.inspect()]) {
+            for (all, mut part) in all.iter_mut().zip(shown) {
+                all.extend(part.as_object_mut().map(std::mem::take).unwrap_or_default());
+            }
+        }
+        let [volumes, connected_hosts] = all;
         serde_json::json!({
             "incarnation": self.fabric.identity().incarnation.to_string(),
+            "data_threads": self.shards.count(),
             "drives": self.fabric.inspect(),
-            "volumes": self.ownership.inspect(),
+            "volumes": volumes,
             "fabric": self.network.inspect(),
             "guests": self.guests.inspect(),
-            "connected_hosts": self.presenter.connected_hosts(),
+            "connected_hosts": connected_hosts,
         })
     }
 
-    /// Applies each new version of the cluster map.
+    /// Applies each new version of the cluster map, and connects to the drives that the threads ask for.
     async fn follow(self: Rc<Self>) {
-        let (mut receiver, mut is_outdated) = (self.map.clone(), false);
+        let mut receiver = self.map.clone();
+        receiver.mark_changed();
         loop {
-            let map = receiver.borrow_and_update().clone();
-            if let Some(outdated) = map
-                .outdated
-                .as_ref()
-                .filter(|_| !std::mem::replace(&mut is_outdated, true))
-            {
-                tracing::error!(
-                    drive = outdated.drive,
-                    "the metadata is older than the drives, so no volume is served; {}",
-                    weft_state::recovery::Outdated::REMEDY
-                );
-            }
-            self.followed.replace(map.clone());
-            metrics::gauge!(crate::metrics::CLUSTER_LEVEL).set(map.level.0);
-            self.network.update_plans();
-            self.follow_drives(&map);
-            self.presenter.follow(&map);
-            self.ownership.follow(&map);
-            self.fence_dead(&map);
-            if self.guests.follow_map() {
-                let this = self.clone();
-                tokio::task::spawn_local(async move { this.guests.persist_or_warn().await });
-            }
-            if receiver.changed().await.is_err() {
-                return;
+            tokio::select! {
+                changed = receiver.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    let map = receiver.borrow_and_update().clone();
+                    if !Arc::ptr_eq(&map, &self.followed.borrow()) {
+                        self.apply(&map);
+                    }
+                }
+                () = self.fabric.wait_for_demand() => {
+                    let map = self.followed.borrow().clone();
+                    self.follow_drives(&map);
+                }
             }
         }
     }
-}
 
-/// Ends the incarnation after a task panic, so that complete engines take over its volumes.
-async fn restart_after_panic(panicked: impl Future<Output = ()>, fabric: Rc<Fabric>) {
-    let started = Instant::now();
-    panicked.await;
-    let delay = MIN_UPTIME_BEFORE_PANIC_RESTART.saturating_sub(started.elapsed());
-    tracing::error!(
-        ?delay,
-        "data plane task panicked; the agent restarts after the delay and its volumes fail over"
-    );
-    tokio::time::sleep(delay).await;
-    fabric.give_up();
+    fn apply(self: &Rc<Self>, map: &Arc<ClusterMap>) {
+        if let Some(outdated) = map.outdated.as_ref().filter(|_| !self.was_outdated.replace(true)) {
+            tracing::error!(
+                drive = outdated.drive,
+                "the metadata is older than the drives, so no volume is served; {}",
+                weft_state::recovery::Outdated::REMEDY
+            );
+        }
+        self.shard.follow(map, |changed_volumes| {
+            if changed_volumes.is_none() {
+                metrics::gauge!(crate::metrics::CLUSTER_LEVEL).set(map.level.0);
+                self.network.update_plans();
+                self.fabric.want_initial_drives(map, self.node);
+                self.follow_drives(map);
+            }
+        });
+        self.followed.send_replace(map.clone());
+        self.fence_dead(map);
+        if self.guests.follow_map() {
+            let this = self.clone();
+            tokio::task::spawn_local(async move { this.guests.persist_or_warn().await });
+        }
+    }
 }
 
 /// A random nonzero reservation key.

@@ -1,9 +1,9 @@
-//! Keeps this node's NVMe subsystems in line with the cluster map: local drives for the other nodes, and volumes and
+//! Keeps one shard's NVMe subsystems in line with the cluster map: local [drives] for the other nodes, and volumes and
 //! [snapshots] for their allowed hosts.
 //!
-//! Each map version is compared with the current subsystems, and only the differences are applied. The result does not
-//! depend on earlier versions.
+//! The volumes that have changed are compared with their subsystems, and only the differences are applied.
 
+mod drives;
 mod snapshots;
 
 use std::cell::RefCell;
@@ -17,17 +17,17 @@ use weft_block::{Device, DeviceInfo};
 use weft_incarnation::metadata::Metadata;
 use weft_incarnation::ownership::Observer;
 use weft_incarnation::published::Published;
+use weft_incarnation::threads::Thread;
 use weft_incarnation::{forwarding, reservations};
 use weft_initiator::HostIdentity;
 use weft_initiator::dial::Dialer;
-use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, NodeId, SnapshotId, VolumeId};
+use weft_proto::id::{ClusterId, DriveId, Epoch, NodeId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
 use weft_proto::units::BLOCK_BYTES;
-use weft_state::map::{Owner, Phase, Volume};
+use weft_state::map::{NODES_MAX, Owner, Phase, Volume};
 use weft_state::report::AgentReport;
 use weft_state::{ClusterMap, Level};
-use weft_target::reservation::ReservedNamespace;
 use weft_target::{
     AllowedHosts, DeviceFactory, DiscoveryRecord, NamespaceConfig, Profile, Registry, RegistryError, Source,
     SubsystemConfig,
@@ -39,8 +39,20 @@ use weft_volume::seams::Env;
 use weft_volume::sub_block::{self, SUB_BLOCK_BYTES, SubBlock};
 
 use crate::agent::data::route::{Served, Slot};
+use crate::agent::data::shards::Shards;
 use crate::metrics::{OPENING_VOLUMES, SILENCED_VOLUMES};
 use crate::view;
+pub(super) use drives::drive_subnqn_for;
+
+/// Controller IDs of each slot of a subsystem. Nodes present the same subsystems, so their ranges must not overlap.
+const CNTLIDS_PER_SLOT: u16 = 512;
+// Controller identifiers from 0xfff0 on are reserved.
+const _: () = assert!(NODES_MAX as u32 * CNTLIDS_PER_SLOT as u32 <= 0xfff0);
+
+/// Returns the first and the last controller ID of a slot.
+pub(super) fn cntlids(slot: u16) -> (u16, u16) {
+    (slot * CNTLIDS_PER_SLOT + 1, (slot + 1) * CNTLIDS_PER_SLOT - 1)
+}
 
 /// NSID of the one namespace of every subsystem we present.
 pub(crate) const NSID: u32 = 1;
@@ -110,7 +122,20 @@ impl Engine {
     }
 }
 
-/// Manages the NVMe subsystems and the discovery log of one node.
+/// What a [`Presenter`] is made of.
+pub(super) struct PresenterParts {
+    pub(super) registry: Rc<Registry>,
+    pub(super) cluster: ClusterId,
+    pub(super) node: NodeId,
+    pub(super) env: Rc<dyn Env>,
+    pub(super) metadata: Rc<dyn Metadata>,
+    pub(super) map: Rc<Published<Arc<ClusterMap>>>,
+    pub(super) dialer: Arc<dyn Dialer>,
+    pub(super) thread: Rc<Thread>,
+    pub(super) shards: Arc<Shards>,
+}
+
+/// Manages the NVMe subsystems of one shard. That of the first also keeps the discovery log.
 pub(crate) struct Presenter {
     registry: Rc<Registry>,
     cluster: ClusterId,
@@ -120,27 +145,35 @@ pub(crate) struct Presenter {
     map: Rc<Published<Arc<ClusterMap>>>,
     /// Reaches the owners of volumes.
     dialer: Arc<dyn Dialer>,
+    thread: Rc<Thread>,
+    shards: Arc<Shards>,
     volumes: RefCell<BTreeMap<VolumeId, Presented>>,
     snapshots: RefCell<BTreeMap<(VolumeId, SnapshotId), snapshots::PresentedSnapshot>>,
     scheduler: Rc<Scheduler>,
     /// Volumes with an engine here.
     engines: RefCell<BTreeMap<VolumeId, Engine>>,
-    drives: RefCell<BTreeMap<DriveId, DriveUuid>>,
+    /// Volumes that are being opened here.
+    opening: RefCell<BTreeSet<VolumeId>>,
+    /// The subsystems of each local drive.
+    drives: RefCell<BTreeMap<DriveId, Vec<Nqn>>>,
     /// Host NQNs of the cluster's nodes, which may connect to the local drives.
     node_nqns: RefCell<BTreeSet<Nqn>>,
 }
 
 impl Presenter {
     /// Creates a presenter without subsystems.
-    pub(crate) fn new(
-        registry: Rc<Registry>,
-        cluster: ClusterId,
-        node: NodeId,
-        env: Rc<dyn Env>,
-        metadata: Rc<dyn Metadata>,
-        map: Rc<Published<Arc<ClusterMap>>>,
-        dialer: Arc<dyn Dialer>,
-    ) -> Rc<Self> {
+    pub(super) fn new(parts: PresenterParts) -> Rc<Self> {
+        let PresenterParts {
+            registry,
+            cluster,
+            node,
+            env,
+            metadata,
+            map,
+            dialer,
+            thread,
+            shards,
+        } = parts;
         gauge!(SILENCED_VOLUMES).set(0);
         Rc::new(Self {
             registry,
@@ -152,6 +185,9 @@ impl Presenter {
             metadata,
             map,
             dialer,
+            thread,
+            shards,
+            opening: RefCell::default(),
             volumes: RefCell::default(),
             engines: RefCell::default(),
             drives: RefCell::default(),
@@ -159,55 +195,15 @@ impl Presenter {
         })
     }
 
-    /// Presents a local drive to the cluster's nodes.
-    ///
-    /// # Errors
-    /// The drive is already presented.
-    pub(crate) fn add_drive(
-        &self,
-        drive: DriveId,
-        uuid: DriveUuid,
-        namespace: ReservedNamespace,
-    ) -> Result<(), RegistryError> {
-        let subnqn = view::drive_subnqn(self.cluster, uuid);
-        self.registry.add_subsystem(SubsystemConfig {
-            nqn: subnqn.clone(),
-            serial: serial(uuid.0),
-            model: "Weft drive".to_owned(),
-            hosts: AllowedHosts::List(self.node_nqns.borrow().clone()),
-            namespaces_max: NSID,
-            traffic_keeps_alive: true,
-        })?;
-        self.drives.borrow_mut().insert(drive, uuid);
-        self.registry.add_namespace(
-            &subnqn,
-            NamespaceConfig {
-                nsid: NSID,
-                uuid: uuid.0,
-                ana_group: 1,
-                ana_state: AnaState::OPTIMIZED,
-                source: Source::Reserved(namespace),
-            },
-        )
+    fn add_subsystem(&self, config: SubsystemConfig) -> Result<(), RegistryError> {
+        self.shards.add_subsystem(&config.nqn, self.thread.index());
+        self.registry.add_subsystem(config)
     }
 
-    /// Tells the agents that are connected to a local drive that it has grown.
-    pub(crate) fn drive_resized(&self, drive: DriveId) {
-        if let Some(uuid) = self.drives.borrow().get(&drive) {
-            // The namespace exists unless adding the drive failed.
-            let _ = self
-                .registry
-                .namespace_resized(&view::drive_subnqn(self.cluster, *uuid), NSID);
-        }
-    }
-
-    /// Stops presenting a local drive.
-    pub(crate) fn remove_drive(&self, drive: DriveId) {
-        if let Some(uuid) = self.drives.borrow_mut().remove(&drive) {
-            // The subsystem exists unless adding the drive failed.
-            let _ = self
-                .registry
-                .remove_subsystem(&view::drive_subnqn(self.cluster, uuid));
+    fn remove_subsystem(&self, subnqn: &Nqn) {
+        self.shards.remove_subsystem(subnqn, self.thread.index());
+        if let Err(error) = self.registry.remove_subsystem(subnqn) {
+            tracing::error!(%subnqn, %error, "cannot remove the subsystem; hosts may still see it");
         }
     }
 
@@ -302,70 +298,81 @@ impl Presenter {
     /// Applies a cluster map to the subsystems and the discovery log.
     pub(crate) fn follow(&self, map: &ClusterMap) {
         self.follow_nodes(map);
-        let wanted: BTreeMap<VolumeId, &Volume> = map
-            .volumes
-            .iter()
-            .filter(|(_, volume)| {
-                volume.presentation.includes(self.node) && !matches!(volume.phase, Phase::Deleting { .. })
-            })
-            .map(|(id, volume)| (*id, volume))
-            .collect();
-        let gone: Vec<VolumeId> = self
-            .volumes
-            .borrow()
-            .keys()
-            .filter(|id| !wanted.contains_key(id))
-            .copied()
-            .collect();
-        for volume in gone {
-            self.withdraw(volume);
+        let mut volumes = BTreeSet::from_iter(map.volumes.keys().copied());
+        volumes.extend(self.volumes.borrow().keys());
+        volumes.extend(self.opening.borrow().iter());
+        self.update_volumes(map, &volumes);
+        self.follow_snapshots(map);
+        self.update_discovery(map);
+    }
+
+    /// Does the same for a map that differs from the `former` one only in these `volumes`.
+    pub(crate) fn follow_volumes(&self, former: &ClusterMap, map: &ClusterMap, volumes: &BTreeSet<VolumeId>) {
+        fn listed(volume: &Volume) -> Option<impl PartialEq> {
+            let (hosts, snapshots) = (&volume.allowed_hosts, &volume.services.snapshots);
+            (!hosts.is_empty() || !snapshots.is_empty()).then_some((
+                &volume.subnqn,
+                hosts,
+                &volume.presentation,
+                snapshots,
+            ))
         }
-        for (id, volume) in &wanted {
-            if let Err(error) = self.present(*id, volume, map) {
+        self.update_volumes(map, volumes);
+        let versions = || {
+            volumes
+                .iter()
+                .map(|id| [former, map].map(|map| map.volumes.get(id)))
+        };
+        let mut services = versions().flatten().flatten().map(|volume| &volume.services);
+        if services.any(|services| services.base.is_some() || !services.snapshots.is_empty()) {
+            self.follow_snapshots(map);
+        }
+        if versions().any(|[old, new]| old.and_then(listed) != new.and_then(listed)) {
+            self.update_discovery(map);
+        }
+    }
+
+    fn update_discovery(&self, map: &ClusterMap) {
+        if self.thread.index() == 0 {
+            self.registry.set_discovery(discovery_records(map, self.cluster));
+        }
+    }
+
+    fn update_volumes(&self, map: &ClusterMap, volumes: &BTreeSet<VolumeId>) {
+        let is_wanted = |volume: &&Volume| {
+            self.thread.runs(volume.id)
+                && volume.presentation.includes(self.node)
+                && !matches!(volume.phase, Phase::Deleting { .. })
+        };
+        let wanted = |id: &VolumeId| map.volumes.get(id).filter(is_wanted);
+        // First, since a new volume may have the NQN of a deleted one.
+        for gone in volumes.iter().filter(|id| wanted(id).is_none()) {
+            self.withdraw(*gone);
+        }
+        for volume in volumes.iter().filter_map(wanted) {
+            if let Err(error) = self.present(volume.id, volume, map) {
                 // Volume names are unique, so this would be a bug in Weft. Continue with the other volumes.
                 tracing::error!(
-                    volume = %volume.name,
-                    %error,
+                    volume = %volume.name, %error,
                     "cannot present the volume; hosts may not reach it through this node"
                 );
             }
         }
-        self.follow_snapshots(map);
-        for (id, local) in self.engines.borrow().iter() {
-            if let Some(volume) = map.volumes.get(id) {
+        for volume in volumes.iter().filter_map(|id| map.volumes.get(id)) {
+            if let Some(local) = self.engines.borrow().get(&volume.id) {
                 local.throttle.set_limits(limits(volume.services.qos));
             }
         }
-        self.registry.set_discovery(discovery_records(map, self.cluster));
-        let opening = map.volumes.values().filter(
-            |volume| matches!(volume.phase, Phase::Recovering { owner, .. } if owner.node == self.node),
-        );
-        gauge!(OPENING_VOLUMES).set(opening.count() as f64);
-    }
-
-    fn follow_nodes(&self, map: &ClusterMap) {
-        let node_nqns: BTreeSet<Nqn> = map
-            .nodes
-            .values()
-            .map(|node| view::node_host_nqn(self.cluster, &node.name))
-            .collect();
-        if *self.node_nqns.borrow() == node_nqns {
-            return;
+        let mut opening = self.opening.borrow_mut();
+        for id in volumes {
+            match map.volumes.get(id).map(|volume| volume.phase) {
+                Some(Phase::Recovering { owner, .. }) if owner.node == self.node && self.thread.runs(*id) => {
+                    opening.insert(*id)
+                }
+                _ => opening.remove(id),
+            };
         }
-        self.node_nqns.borrow_mut().clone_from(&node_nqns);
-        for uuid in self.drives.borrow().values() {
-            let subnqn = view::drive_subnqn(self.cluster, *uuid);
-            if let Err(error) = self
-                .registry
-                .set_hosts(&subnqn, AllowedHosts::List(node_nqns.clone()))
-            {
-                tracing::error!(
-                    %subnqn,
-                    %error,
-                    "cannot update the drive's allowed hosts; new nodes cannot connect to it"
-                );
-            }
-        }
+        gauge!(OPENING_VOLUMES).set(opening.len() as f64);
     }
 
     fn present(&self, id: VolumeId, volume: &Volume, map: &ClusterMap) -> Result<(), RegistryError> {
@@ -395,6 +402,8 @@ impl Presenter {
         if std::mem::replace(&mut presented.epoch, volume.epoch) != volume.epoch {
             presented.slot.reset_host_commands();
         }
+        let (first, last) = cntlids(volume.slot(self.node));
+        self.registry.set_cntlids(subnqn, first, last)?;
         let reservations = &volume.services.reservations;
         for notice in
             reservations.notices_after(std::mem::replace(&mut presented.notified, reservations.serial))
@@ -443,9 +452,24 @@ impl Presenter {
 
     /// Returns the route to the volume's owner, if that is another node and serves.
     fn remote_route(&self, map: &ClusterMap, volume: &Volume) -> Served {
-        let owner = forwarding::remote_owner(volume.phase, self.node);
+        // A volume of another shard is reached as one of another node is. No node has the ID 0.
+        let here = if self.thread.runs(volume.id) {
+            self.node
+        } else {
+            NodeId(0)
+        };
+        let owner = forwarding::remote_owner(volume.phase, here);
         let address = owner.and_then(|owner| map.nodes.get(&owner)?.nvme_address.parse().ok());
         address.map_or(Served::Nowhere, Served::By)
+    }
+
+    /// Returns a route for the volume or snapshot of `subnqn`, which leads nowhere yet.
+    fn new_slot(&self, map: &ClusterMap, subnqn: &Nqn, info: DeviceInfo) -> Rc<Slot> {
+        let slot = Slot::new(view::owner_subnqn(subnqn), info);
+        slot.set_dialer(Arc::clone(&self.dialer));
+        slot.keyring
+            .replace(Some(super::host_authentication::forwarding_keyring(map)));
+        slot
     }
 
     /// Adds the subsystem of a volume or a snapshot and the one of its owner, and returns the route behind both.
@@ -458,10 +482,7 @@ impl Presenter {
         hosts: &BTreeSet<Nqn>,
     ) -> Result<Rc<Slot>, RegistryError> {
         let owner_subnqn = view::owner_subnqn(subnqn);
-        let slot = Slot::new(owner_subnqn.clone(), info);
-        slot.set_dialer(Arc::clone(&self.dialer));
-        slot.keyring
-            .replace(Some(super::host_authentication::forwarding_keyring(map)));
+        let slot = self.new_slot(map, subnqn, info);
         let (routed, owned) = (slot.clone(), slot.clone());
         let for_hosts: DeviceFactory = Rc::new(move |association, arrival| {
             let host = HostIdentity {
@@ -472,7 +493,7 @@ impl Presenter {
         });
         let for_agents: DeviceFactory = Rc::new(move |association, _| owned.owner_device(association.hostid));
         for (nqn, factory) in [(subnqn, for_hosts), (&owner_subnqn, for_agents)] {
-            self.registry.add_subsystem(SubsystemConfig {
+            self.add_subsystem(SubsystemConfig {
                 nqn: nqn.clone(),
                 serial: serial(uuid),
                 model: MODEL.to_owned(),
@@ -494,11 +515,8 @@ impl Presenter {
     }
 
     fn remove_subsystems(&self, subnqn: &Nqn) {
-        for subnqn in [&view::owner_subnqn(subnqn), subnqn] {
-            if let Err(error) = self.registry.remove_subsystem(subnqn) {
-                tracing::error!(%subnqn, %error, "cannot remove the subsystem; hosts may still see it");
-            }
-        }
+        self.remove_subsystem(&view::owner_subnqn(subnqn));
+        self.remove_subsystem(subnqn);
     }
 
     fn withdraw(&self, id: VolumeId) {
@@ -556,6 +574,13 @@ impl Observer for Presenter {
         }
     }
 
+    fn has_hosts(&self, volume: VolumeId) -> bool {
+        self.volumes
+            .borrow()
+            .get(&volume)
+            .is_some_and(|presented| presented.slot.has_hosts())
+    }
+
     fn speaks_again(&self, volume: VolumeId) {
         let _ = self.set_lease_lost(volume, false);
     }
@@ -573,7 +598,7 @@ fn discovery_records(map: &ClusterMap, cluster: ClusterId) -> Vec<DiscoveryRecor
     let snapshots =
         snapshots.map(|(volume, _, snapshot)| (volume, snapshot.subnqn(cluster), &snapshot.allowed_hosts));
     let mut records = Vec::new();
-    for (volume, subnqn, hosts) in volumes.chain(snapshots) {
+    for (volume, subnqn, hosts) in volumes.chain(snapshots).filter(|(.., hosts)| !hosts.is_empty()) {
         for node in map
             .nodes
             .values()

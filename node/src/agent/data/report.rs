@@ -12,6 +12,7 @@ use weft_state::report::{AgentReport, FAILOVER_MAX, IoRates, VolumeReport};
 use weft_volume::engine::{Engine, HostIo};
 
 use super::DataPlane;
+use super::shard::Shard;
 
 /// Rates are means over this many report intervals.
 const RATE_INTERVALS: usize = 5;
@@ -29,10 +30,13 @@ pub(crate) struct Sample {
     pub(crate) host_io: BTreeMap<VolumeId, HostIo>,
 }
 
-/// The history that rates and durations are computed from.
+/// The history that the rates of one shard's volumes are computed from.
+#[derive(Default)]
+pub(super) struct VolumeSampler(BTreeMap<(VolumeId, Option<Epoch>), VolumeHistory>);
+
+/// What the data plane remembers of its previous sample.
 #[derive(Default)]
 pub(super) struct Sampler {
-    volumes: BTreeMap<(VolumeId, Option<Epoch>), VolumeHistory>,
     unserved_since: BTreeMap<VolumeId, Instant>,
     /// The drives that were missing at the previous sample.
     missing: BTreeSet<DriveId>,
@@ -55,14 +59,14 @@ struct Counters {
     healed_bytes: u64,
 }
 
-impl DataPlane {
-    /// Takes a sample. Call it once per report interval.
-    pub(crate) fn sample(&self) -> Sample {
-        let (now, map) = (Instant::now(), self.followed.borrow().clone());
+impl Shard {
+    /// Returns the report on this shard's volumes and hosts, and the counters of the volumes in it.
+    fn sample(&self) -> (AgentReport, BTreeMap<VolumeId, HostIo>) {
+        let now = Instant::now();
         let sampler = &mut *self.sampler.borrow_mut();
         let mut report = self.ownership.report();
         let mut host_io = BTreeMap::new();
-        let mut before = std::mem::take(&mut sampler.volumes);
+        let mut before = std::mem::take(&mut sampler.0);
         report.volumes.retain(|id, volume| {
             let Some((engine, has_lease)) = self.presenter.engine(*id) else {
                 return false;
@@ -76,11 +80,26 @@ impl DataPlane {
             let io = engine.host_io();
             history.update_rates(now, io, volume);
             history.update_usage(now, &engine, volume);
-            sampler.volumes.insert(key, history);
+            sampler.0.insert(key, history);
             host_io.insert(*id, io);
             true
         });
         self.presenter.report_hosts(&mut report);
+        (report, host_io)
+    }
+}
+
+impl DataPlane {
+    /// Takes a sample. Call it once per report interval.
+    pub(crate) async fn sample(&self) -> Sample {
+        let others = self.shards.ask_others(Shard::sample).await;
+        let (mut report, mut host_io) = self.shard.sample();
+        for (other, mut counters) in others {
+            report.merge(other);
+            host_io.append(&mut counters);
+        }
+        let (now, map) = (Instant::now(), self.followed.borrow().clone());
+        let sampler = &mut *self.sampler.borrow_mut();
         let needed = map.needed_keys();
         let current = map.cluster_key.as_deref().filter(|_| !needed.is_empty());
         let missing = needed

@@ -1,4 +1,4 @@
-//! The data thread: one `LocalRuntime` that runs all connections, drives and engines.
+//! A data thread: one `LocalRuntime` that runs connections, drives and engines.
 //!
 //! Other threads send it closures to run, and receive their results.
 
@@ -22,6 +22,18 @@ impl<S> Clone for DataThread<S> {
     fn clone(&self) -> Self {
         Self {
             work: self.work.clone(),
+        }
+    }
+}
+
+/// The work that has been sent to a [`DataThread`].
+pub(crate) struct Inbox<S>(mpsc::UnboundedReceiver<Work<S>>);
+
+impl<S> Inbox<S> {
+    /// Runs it on the calling thread, until the last handle is dropped.
+    pub(crate) async fn serve(mut self, state: Rc<S>) {
+        while let Some(work) = self.0.recv().await {
+            tokio::task::spawn_local(work(state.clone()));
         }
     }
 }
@@ -59,14 +71,20 @@ impl<S: 'static> DataThread<S> {
     /// # Errors
     /// The thread or its event queue cannot be created.
     pub(crate) fn spawn(
+        index: usize,
         polling: Duration,
         make: impl FnOnce() -> S + Send + 'static,
     ) -> std::io::Result<(Self, DataThreadJoin)> {
-        let (sender, mut receiver) = mpsc::unbounded_channel::<Work<S>>();
+        let (handle, inbox) = Self::unstarted();
         let (started, has_started) = std::sync::mpsc::channel();
         let thread = std::thread::Builder::new()
-            .name("weft-data".to_owned())
+            .name(if index == 0 {
+                "weft-data".to_owned()
+            } else {
+                format!("weft-data-{index}")
+            })
             .spawn(move || {
+                crate::metrics::enter_data_thread(index);
                 let runtime = match LocalRuntime::new() {
                     Ok(runtime) => runtime,
                     Err(error) => return drop(started.send(Err(error))),
@@ -74,14 +92,25 @@ impl<S: 'static> DataThread<S> {
                 drop(started.send(Ok(())));
                 runtime.block_on(async move {
                     tokio::task::spawn_local(keep_awake(polling));
-                    let state = Rc::new(make());
-                    while let Some(work) = receiver.recv().await {
-                        tokio::task::spawn_local(work(state.clone()));
-                    }
+                    inbox.serve(Rc::new(make())).await;
                 });
             })?;
         has_started.recv().map_err(std::io::Error::other)??;
-        Ok((Self { work: sender }, DataThreadJoin(thread)))
+        Ok((handle, DataThreadJoin(thread)))
+    }
+
+    /// Returns a handle whose work waits until a thread serves the inbox.
+    pub(crate) fn unstarted() -> (Self, Inbox<S>) {
+        let (work, receiver) = mpsc::unbounded_channel();
+        (Self { work }, Inbox(receiver))
+    }
+
+    /// Has `work` run on the data thread, unless that has exited. Work starts in the order in which it was sent.
+    pub(crate) fn send(&self, work: impl FnOnce(Rc<S>) + Send + 'static) {
+        let _ = self.work.send(Box::new(move |state| {
+            work(state);
+            Box::pin(std::future::ready(()))
+        }));
     }
 
     /// Runs `work` on the data thread and returns its result.
@@ -112,7 +141,7 @@ mod tests {
 
     #[tokio::test]
     async fn calls_share_the_state_of_the_thread() {
-        let (data, thread) = DataThread::spawn(Duration::ZERO, || Cell::new(6)).unwrap();
+        let (data, thread) = DataThread::spawn(0, Duration::ZERO, || Cell::new(6)).unwrap();
         let previous = data
             .call(async |state| state.replace(state.get() + 1))
             .await
@@ -125,7 +154,7 @@ mod tests {
 
     #[tokio::test]
     async fn joining_times_out_while_a_handle_exists() {
-        let (_data, thread) = DataThread::spawn(Duration::ZERO, || ()).unwrap();
+        let (_data, thread) = DataThread::spawn(0, Duration::ZERO, || ()).unwrap();
         assert!(!thread.joined_within(Duration::from_millis(5)));
     }
 }

@@ -153,6 +153,7 @@ impl DataPlane {
     /// Puts `local` into service once its former node is down or has released it. Gives up when the original responds,
     /// which proves that `local` is a copy.
     pub(super) async fn await_release(self: Rc<Self>, local: Weak<LocalDrive>, id: DriveId) {
+        self.fabric.want([id]);
         let (mut confirmed_at, mut confirmations) = (self.fabric.confirmed_at(id), 0);
         loop {
             tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
@@ -187,7 +188,7 @@ impl DataPlane {
     /// Waits until this agent's map has everything that was committed before the call, and returns it.
     pub(super) async fn current_map(&self) -> anyhow::Result<Arc<ClusterMap>> {
         let version = loop {
-            match self.client.map().await {
+            match self.client.map_without_volumes().await {
                 Ok(map) => break map.version,
                 Err(error) => tracing::debug!(%error, "cannot read the cluster map; will retry"),
             }

@@ -20,7 +20,10 @@ impl DataPlane {
         let device = match (&local, transport) {
             (Some(local), _) => {
                 if local.drive.refresh_size() {
-                    self.presenter.drive_resized(id);
+                    self.shard.presenter.drive_resized(id);
+                    for other in self.shards.others() {
+                        other.send(move |shard| shard.presenter.drive_resized(id));
+                    }
                 }
                 Some(local.device())
             }

@@ -1,5 +1,5 @@
-//! The data plane's drive handling: puts local drives into service, fences dead incarnations on them, reports their
-//! failures, and connects to remote drives.
+//! The data plane's drive handling: puts local drives into service, fences dead incarnations on them, and reports
+//! their failures.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,6 @@ use weft_block::drive::Health;
 use weft_block::label::Overwrite;
 use weft_incarnation::local_drive::{self, LocalReach};
 use weft_incarnation::reach::ReservationKey;
-use weft_initiator::{ConnectOptions, HostIdentity};
 use weft_metadata::client::ClientError;
 use weft_proto::id::DriveId;
 use weft_proto::nvme::reservation::PersistChange;
@@ -27,7 +26,6 @@ use super::claims::{ServedElsewhere, describe_home, discard_table};
 use super::local::{LocalDrive, short_name};
 use super::locations::Locations;
 use super::persisted_drives;
-use super::remote_transport::{ExternalDrive, RemoteTransport};
 use crate::agent::data::DataPlane;
 use crate::view;
 
@@ -163,8 +161,7 @@ impl DataPlane {
 
     /// Takes a drive out of service and closes it if it is local, so that it can be pulled or added again.
     fn release(&self, drive: DriveId) -> Option<Rc<LocalDrive>> {
-        self.fabric.remove(drive);
-        self.presenter.remove_drive(drive);
+        self.remove_from_shards(drive);
         let ActiveDrive { drive: released, .. } = self.local.borrow_mut().remove(&drive)?;
         self.close(&released);
         Some(released)
@@ -283,13 +280,29 @@ impl DataPlane {
             namespace: namespace.clone(),
         };
         self.local.borrow_mut().insert(known.id, in_service);
-        self.remote.borrow_mut().remove(&known.id);
-        self.fabric.add(known.id, transport);
+        self.remove_from_shards(known.id);
+        let (id, confirmation) = (known.id, self.fabric.add(known.id, transport));
         let map = self.map.borrow().clone();
-        if !self.fence_local(known.id, &map).await {
-            tokio::task::spawn_local(self.clone().fence_with_retry(known.id, map));
+        if !self.fence_local(id, &map).await {
+            tokio::task::spawn_local(self.clone().fence_with_retry(id, map));
         }
-        self.presenter.add_drive(known.id, uuid, namespace)?;
+        self.shard.presenter.add_drive(id, uuid, &namespace)?;
+        // It may have been taken out of service meanwhile.
+        for other in self
+            .shards
+            .others()
+            .iter()
+            .filter(|_| self.local.borrow().contains_key(&id))
+        {
+            let (drive, reservations, confirmation) =
+                (local.drive.share(), namespace.share(), confirmation.clone());
+            other.send(move |shard| {
+                let namespace = shard.add_local(id, drive, reservations, confirmation);
+                if let Err(error) = shard.presenter.add_drive(id, uuid, &namespace) {
+                    tracing::error!(drive = %id, %error, "cannot present the drive on a data thread");
+                }
+            });
+        }
         // This agent's map may not show the drive as failed or offline yet.
         let had_failed = self.failed.borrow_mut().remove(&known.id).is_some();
         let was_missing = self.missing.borrow_mut().remove(&known.id);
@@ -455,74 +468,17 @@ impl DataPlane {
             announced.entry(drive.id).or_insert(drive.end_mib);
             if drive.home != DriveHome::Node(self.node) {
                 self.disown(map, drive);
-            } else if self.remote.borrow_mut().remove(&drive.id).is_some() {
+                self.follow_remote(map, drive);
+            } else if self.remote.borrow().contains_key(&drive.id) {
                 // It has moved here, and is about to be served.
-                self.fabric.remove(drive.id);
+                self.remove_from_shards(drive.id);
             }
-            let (address, subnqn, nsid, external) = match &drive.home {
-                DriveHome::Node(node) if *node == self.node => continue,
-                DriveHome::Node(node) => {
-                    let Some(node) = map.nodes.get(node) else { continue };
-                    (
-                        node.nvme_address.clone(),
-                        view::drive_subnqn(self.cluster.id, drive.uuid),
-                        1,
-                        None,
-                    )
-                }
-                DriveHome::ThirdParty {
-                    address,
-                    subnqn,
-                    nsid,
-                    ..
-                } => {
-                    let external = ExternalDrive {
-                        cluster: self.cluster.clone(),
-                        uuid: drive.uuid,
-                    };
-                    (address.clone(), subnqn.clone(), *nsid, Some(external))
-                }
-            };
-            let Ok(address) = self.target_names.address(&address) else {
-                tracing::error!(
-                    drive = %drive.id,
-                    %address,
-                    "drive has an invalid address in the cluster map; not connecting to it"
-                );
-                continue;
-            };
-            let host = HostIdentity {
-                hostnqn: view::node_host_nqn(self.cluster.id, &self.node_name),
-                hostid: self.fabric.identity().host_id,
-            };
-            let mut options = ConnectOptions::new(address, subnqn, host);
-            options.dialer = external.is_none().then(|| self.network.dialer());
-            options.kato = self.keep_alive;
-            options.keyring =
-                weft_state::secrets::Holder::of_drive(&drive.home).map(|target| self.secrets.keyring(target));
-            // The lease depends on Reservation Reports, which must not wait behind a rebuild's data.
-            options.reservation_queue = true;
-            options.connect_timeout = Duration::from_secs(1);
-            let mut remote = self.remote.borrow_mut();
-            if let Some(transport) = remote.get(&drive.id) {
-                transport.follow(options, nsid, drive.end_mib);
-            } else {
-                let is_external = external.is_some();
-                let transport = RemoteTransport::new(options, nsid, drive.end_mib, external);
-                if is_external {
-                    tokio::task::spawn_local(self.clone().keep_external(drive.id, Rc::downgrade(&transport)));
-                }
-                remote.insert(drive.id, Rc::clone(&transport));
-                self.fabric.add(drive.id, transport);
-            }
-            remote[&drive.id].follow_fences(map, drive.id, self.fabric.identity().incarnation);
         }
         let present: BTreeSet<DriveId> = view::drives(map).map(|drive| drive.id).collect();
         for drive in self.fabric.known().difference(&present) {
             if let Some(removed) = self.release(*drive) {
                 tokio::task::spawn_local(self.clone().forget(removed.path.clone()));
             }
-            self.remote.borrow_mut().remove(drive);
         }
         let mut failed = self.failed.borrow_mut();
         for (_, FailedDrive { path, name }) in failed.extract_if(.., |drive, _| !present.contains(drive)) {

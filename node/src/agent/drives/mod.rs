@@ -27,6 +27,7 @@ pub(super) mod local;
 mod locations;
 mod persisted_drives;
 mod provisioning;
+pub(super) mod remote;
 pub(super) mod remote_transport;
 pub(super) mod smart;
 pub(super) mod survey;

@@ -33,6 +33,8 @@ fn a_drive_that_was_swapped_for_a_blank_one_is_failed_until_its_label_returns() 
     on_host(async { write_chunk(&connect(&agents, &subnqn).await, 0, 1).await.unwrap() });
     let path = agents.list[2].config.drives[0].path.clone();
     let aside = folder.path().join("aside.img");
+    // Only now is this certain: the rebuild moves the few chunks as soon as the drive has failed.
+    assert_ne!(listed(&agents, "n3-drive1")["allocated_bytes"], 0);
     agents.kill(2).unwrap();
     fs::rename(&path, &aside).unwrap();
     create_blank(&path);
@@ -42,7 +44,6 @@ fn a_drive_that_was_swapped_for_a_blank_one_is_failed_until_its_label_returns() 
         .unwrap();
     wait_for_state(&agents, "n3-drive1", "failed");
 
-    assert_ne!(listed(&agents, "n3-drive1")["allocated_bytes"], 0);
     assert_eq!(add(&agents, &path), "n3-drive1-2");
     wait_for_state(&agents, "n3-drive1-2", "online");
     assert_eq!(listed(&agents, "n3-drive1")["state"], "failed");

@@ -168,8 +168,8 @@ fn only_members_in_their_own_name_reach_drives_and_owners() {
         .enumerate()
     {
         let count = |agents: &Agents, name| agents.metric(node, ASSOCIATIONS, &format!("\"{name}\""));
-        let has_agreed =
-            |agents: &Agents| ["tcp", "tls"].map(|name| count(agents, name)) == expected.map(Some);
+        let expected = expected.map(|each| Some(each * agents.list[node].config.fabric.data_threads as f64));
+        let has_agreed = |agents: &Agents| ["tcp", "tls"].map(|name| count(agents, name)) == expected;
         agents
             .wait_until("the nodes have agreed on transports", has_agreed)
             .unwrap();

@@ -124,7 +124,9 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     )
     .await?;
     core.map().forget_discarded();
-    write::prefetch_band(core, BandPurpose::User);
+    if !core.settings.starts_with_one_band {
+        write::prefetch_band(core, BandPurpose::User);
+    }
     // This epoch has decided the outcome of the writes that were in flight. Once a host has read them, a recovery from
     // the drives must not decide again.
     if (grant.recover.is_some() || has_reverted) && core.checkpoint.has_extensions() {

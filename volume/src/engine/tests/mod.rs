@@ -4,6 +4,7 @@ mod compression;
 mod degraded;
 mod group_commit;
 mod lifecycle;
+mod lookahead;
 mod rebuild;
 mod relocation;
 mod scrub;

@@ -1,6 +1,6 @@
 //! Chooses the band for the next stripe, and requests bands ahead of need.
 //!
-//! A stream requests its next band when it opens its last one, so a write waits for the metadata service only if it
+//! A stream requests bands ahead ([`super::lookahead`]), so a write waits for the metadata service only if it
 //! outruns Raft. In a pool that is low on space, the host stream requests when half of its band is used, and the
 //! internal stream when it has no band. A volume starts with chunks of 1 MiB and grows from there, so that a thousand
 //! small volumes stay small.
@@ -12,6 +12,7 @@ use weft_proto::band::{BandPurpose, ChunkSize};
 use weft_proto::id::BandId;
 
 use super::append::divert_reappends;
+use super::lookahead;
 use super::stream::Stream;
 use super::work::Work;
 use crate::band::{BandState, Phase};
@@ -47,7 +48,9 @@ pub(super) fn next_band(core: &Rc<Core>, stream: &Stream) -> NextBand {
     loop {
         let current = stream.current.borrow().clone();
         let Some(band) = current else {
-            if open_ready_band(core, stream, 0) {
+            if stream.purpose == BandPurpose::User && lookahead::wake_up(core)
+                || open_ready_band(core, stream, 0)
+            {
                 continue;
             }
             return wait_without_band(core, stream);
@@ -60,6 +63,9 @@ pub(super) fn next_band(core: &Rc<Core>, stream: &Stream) -> NextBand {
         } else {
             // Narrow stripes are costly, so prefer a band on other drives. This runs for every stripe, and a new band
             // may have as many excluded drives, so the requests are bounded, or they would take the whole pool.
+            if stream.ahead.get() > 1 {
+                lookahead::return_surplus(core, stream);
+            }
             request_healthier_band(core, stream);
             if open_ready_band(core, stream, healthy) {
                 continue;
@@ -208,16 +214,13 @@ pub(super) fn open_ready_band(core: &Rc<Core>, stream: &Stream, better_than: u8)
         return false;
     };
     band.phase.set(Phase::Open);
-    stream.opened_at.set(core.deps.env.now());
+    let now = core.deps.env.now();
+    lookahead::note_opening(core, stream, now.since(stream.opened_at.replace(now)));
     if let Some(former) = stream.current.replace(Some(band)) {
         seal_band(core, &former);
     }
     seal_retired_bands(core);
-    // In a pool that is low on space, an unused band costs as much as a full one. So the internal stream requests on
-    // demand, and the host stream when half of this band is used.
-    if !core.space.is_low() && stream.ready.borrow().is_empty() {
-        request_band(core, stream);
-    }
+    lookahead::refill(core, stream);
     true
 }
 
@@ -296,11 +299,18 @@ async fn run_band_request(core: &Rc<Core>, purpose: BandPurpose) {
         let result = core
             .deps
             .directory
-            .grant_bands(core.volume, core.epoch, size, 1, purpose)
+            .grant_bands(
+                core.volume,
+                core.epoch,
+                size,
+                lookahead::bands_wanted(core, stream),
+                purpose,
+            )
             .await;
         stream.pending_grant.set(None);
         match result {
             Ok(bands) => {
+                let is_surplus = bands.len() > 1;
                 for band in bands {
                     core.counters.bands_granted.add(1);
                     stream.granted.set(stream.granted.get() + 1);
@@ -310,6 +320,9 @@ async fn run_band_request(core: &Rc<Core>, purpose: BandPurpose) {
                 stream.no_space.set(false);
                 stream.starved_since.set(None);
                 core.space.allow_search();
+                if is_surplus {
+                    lookahead::watch_surplus(core);
+                }
                 break;
             }
             Err(error) if core.check_epoch_ended(&error).is_some() => return,

@@ -11,6 +11,7 @@ mod encoding;
 mod group_commit;
 mod host;
 mod in_flight;
+mod lookahead;
 mod packing;
 mod root;
 mod strays;
@@ -64,9 +65,18 @@ pub(crate) struct WriteState {
     completed_at: Cell<Timestamp>,
     /// Wakes the append loop.
     wakeup: Rc<Notify>,
+    /// No host has written in this epoch, and no band is requested before it is needed.
+    is_dormant: Cell<bool>,
+    /// A task waits to return the host stream's surplus of bands.
+    watches_surplus: Cell<bool>,
 }
 
 impl WriteState {
+    #[cfg(test)]
+    pub(crate) fn unopened_host_bands(&self) -> usize {
+        self.host.ready.borrow().len()
+    }
+
     pub(crate) fn new(settings: &Settings) -> Self {
         Self {
             host: Stream::new(BandPurpose::User, settings.stripes_in_flight_max),
@@ -79,6 +89,8 @@ impl WriteState {
             sequence_counter: Cell::new(0),
             completed_at: Cell::new(Timestamp(0)),
             wakeup: Rc::default(),
+            is_dormant: Cell::new(settings.starts_with_one_band),
+            watches_surplus: Cell::new(false),
         }
     }
 

@@ -41,6 +41,8 @@ pub(super) struct Stream {
     pub(super) unusable_since: Cell<Option<Timestamp>>,
     /// When the last band was opened.
     pub(super) opened_at: Cell<Timestamp>,
+    /// Unopened bands to hold.
+    pub(super) ahead: Cell<u32>,
 }
 
 impl Stream {
@@ -62,6 +64,7 @@ impl Stream {
             returned: Cell::new(0),
             unusable_since: Cell::new(None),
             opened_at: Cell::new(Timestamp(0)),
+            ahead: Cell::new(1),
         }
     }
 

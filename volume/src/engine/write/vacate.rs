@@ -8,7 +8,7 @@ use weft_proto::band::BandPurpose;
 use weft_proto::id::BandId;
 
 use super::band_prefetch::{
-    open_ready_band, request_band, request_healthier_band, retire_band, return_bands, seal_retired_bands,
+    open_ready_band, request_healthier_band, retire_band, return_bands, seal_retired_bands,
 };
 use super::stream::Stream;
 use crate::band::BandState;
@@ -73,7 +73,5 @@ fn return_ready_bands(core: &Rc<Core>, stream: &Stream, is_listed: impl Fn(&Rc<B
     stream.ready.borrow_mut().retain(|band| !is_listed(band));
     stream.returned.update(|count| count + unused.len() as u32);
     core.spawn_with(|core| async move { return_bands(&core, unused).await });
-    if !core.space.is_low() && stream.ready.borrow().is_empty() {
-        request_band(core, stream);
-    }
+    super::lookahead::refill(core, stream);
 }

@@ -28,8 +28,8 @@ impl Inspector {
         loop {
             tick.tick().await;
             let sample = self.data.call(async |state| {
-                let data_plane = state.data_plane.borrow();
-                data_plane.as_ref().map(|data_plane| data_plane.sample())
+                let data_plane = state.data_plane.borrow().clone();
+                Some(data_plane?.sample().await)
             });
             let Some(mut sample) = sample.await? else {
                 continue;

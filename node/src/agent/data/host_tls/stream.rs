@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use weft_auth::Hash;
 use weft_auth::psk::PskIdentity;
-use weft_block::stream::ByteStream;
+use weft_block::stream::{ByteStream, Detached, detach_layer};
 use weft_buffer::BytesMut;
 
 /// Plaintext of a full record.
@@ -233,5 +233,9 @@ impl ByteStream for PskStream {
 
     fn abort(&mut self) {
         self.socket().abort();
+    }
+
+    fn detach(self: Box<Self>) -> Option<Detached> {
+        Some(detach_layer(self, Self::socket))
     }
 }

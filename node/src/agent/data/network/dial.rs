@@ -40,7 +40,6 @@ const PLAIN: &str = "plain";
 pub(super) struct MemberDialer {
     security: Identity,
     plans: watch::Receiver<Plans>,
-    /// Used by the data thread alone, but a [`Dialer`] has to be `Sync`.
     table: Arc<Mutex<Table>>,
 }
 

@@ -16,9 +16,11 @@ use weft_proto::nvme::status::Status;
 use weft_security::{Denial, Identity, Peer, denials};
 use weft_state::ClusterMap;
 use weft_state::security::Phase;
-use weft_target::accept::{AssociationHandle, Authorizer, ConnectNames};
+use weft_target::accept::{AssociationHandle, Authorizer, ConnectNames, Redirect, serve_moved};
 use weft_transport::PeerCertificates;
 
+use crate::agent::data::host_tls::HostConnection;
+use crate::agent::data::shards::Shards;
 use crate::view;
 
 /// The label of these refusals in logs and metrics.
@@ -42,35 +44,48 @@ enum Purpose {
 pub(super) enum Party {
     /// A node that has proved who it is.
     Member(NodeId, Peer),
-    /// Anybody, on a port for hosts, with the authorizer of the hosts' own handshake.
-    Host(Option<Rc<dyn Authorizer>>),
+    /// Anybody, on a port for hosts, with what the hosts' own handshake has shown.
+    Host(Arc<HostConnection>),
     /// Anybody, on a fabric address.
     Anonymous,
 }
 
-pub(super) struct Gate {
+/// The gate of one shard.
+pub(in crate::agent::data) struct Gate {
     cluster: ClusterId,
     security: Identity,
     map: watch::Receiver<Arc<ClusterMap>>,
     followed: Rc<Published<Arc<ClusterMap>>>,
+    shards: Arc<Shards>,
     /// The connections to drives and owners' subsystems.
     connected: RefCell<Vec<(Weak<Connection>, AssociationHandle)>>,
 }
 
 impl Gate {
-    pub(super) fn new(
+    /// `followed` is the version of `map` that the shard's subsystems correspond to.
+    pub(in crate::agent::data) fn start(
         cluster: ClusterId,
         security: Identity,
         map: watch::Receiver<Arc<ClusterMap>>,
         followed: Rc<Published<Arc<ClusterMap>>>,
+        shards: Arc<Shards>,
     ) -> Rc<Self> {
-        Rc::new(Self {
+        let mut changes = security.changes();
+        let gate = Rc::new(Self {
             cluster,
             security,
             map,
             followed,
+            shards,
             connected: RefCell::default(),
-        })
+        });
+        let this = Rc::clone(&gate);
+        tokio::task::spawn_local(async move {
+            while changes.changed().await.is_ok() {
+                this.close_forbidden();
+            }
+        });
+        gate
     }
 
     /// Judges the certificates of a handshake.
@@ -106,7 +121,7 @@ impl Gate {
     }
 
     /// Ends the associations of removed nodes, and plain ones once certificates are required.
-    pub(super) fn close_forbidden(&self) {
+    fn close_forbidden(&self) {
         for (connection, association) in self.connected.take() {
             if let Some(connection) = connection.upgrade() {
                 connection.keep_or_close(association);
@@ -229,10 +244,8 @@ impl Authorizer for Connection {
         Box::pin(async move {
             let purpose = self.gate.purpose(&names.subnqn);
             self.purpose.set(purpose);
-            match (&self.party, purpose) {
-                (Party::Host(Some(hosts)), Purpose::Hosts) => return Rc::clone(hosts).authorize(names).await,
-                (Party::Host(None), Purpose::Hosts) => return Ok(()),
-                _ => {}
+            if let (Party::Host(host), Purpose::Hosts) = (&self.party, purpose) {
+                return host.authorize(&names);
             }
             self.check(purpose, &names).await.map_err(|denial| {
                 deny(format_args!("{} as {}", self.from, names.hostnqn), &denial);
@@ -244,11 +257,27 @@ impl Authorizer for Connection {
         })
     }
 
+    fn may_redirect(&self) -> bool {
+        self.gate.shards.count() > 1
+    }
+
+    fn redirect(&self, names: &ConnectNames) -> Option<Redirect> {
+        let (other, from, party) = (
+            self.gate.shards.other_with(&names.subnqn)?,
+            self.from,
+            self.party.clone(),
+        );
+        Some(Box::new(move |moved| {
+            other.send(move |shard| {
+                let authorizer = shard.gate.authorizer(from, party);
+                tokio::task::spawn_local(serve_moved(moved, authorizer, from, Rc::clone(&shard.registry)));
+            });
+        }))
+    }
+
     fn connected(&self, association: AssociationHandle) {
-        match (&self.party, self.purpose.get()) {
-            (Party::Host(Some(hosts)), Purpose::Hosts) => hosts.connected(association),
-            (_, Purpose::Hosts) => {}
-            _ => self.keep_or_close(association),
+        if self.purpose.get() != Purpose::Hosts {
+            self.keep_or_close(association);
         }
     }
 }

@@ -3,18 +3,20 @@
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::LocalBoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 use weft_security::Denial;
-use weft_target::Registry;
 use weft_target::accept::{Accepted, Acceptor, serve_stream, serve_with};
 use weft_transport::{ALPN_QUIC, ALPN_TCP, ALPN_TLS, hello, quic, tls};
 
 use super::Network;
-use super::gate::{Party, deny};
+use super::gate::{Gate, Party, deny};
+use crate::agent::data::host_tls::HostAcceptor;
+use crate::agent::data::shard::Shard;
 use crate::config::fabric::Transport;
 
 /// Interval at which a fabric address is tried again that this machine does not have.
@@ -24,34 +26,34 @@ const BIND_RETRY: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 struct Port {
     network: Rc<Network>,
+    gate: Rc<Gate>,
     serves_members: bool,
-    serves_hosts: bool,
-    /// The handshake of hosts, if there is one.
-    hosts: Option<Rc<dyn Acceptor>>,
+    /// The handshake of hosts, if it serves them.
+    hosts: Option<Rc<HostAcceptor>>,
 }
 
 impl Network {
-    /// Starts to serve `registry`. `hosts` gets every connection to `nvme` and `discovery` that is no member's, with all
+    /// Starts to accept connections on the thread of `shard`, the first. `hosts` gets every connection to `nvme` and `discovery` that is no member's, with all
     /// its bytes unread.
     ///
     /// # Errors
     /// An address is in use, or this machine has none of the fabric addresses.
     pub(in crate::agent::data) async fn serve(
         self: &Rc<Self>,
-        registry: &Rc<Registry>,
+        shard: &Rc<Shard>,
         nvme: TcpListener,
         discovery: TcpListener,
-        hosts: Option<Rc<dyn Acceptor>>,
+        hosts: Rc<HostAcceptor>,
     ) -> anyhow::Result<()> {
         let is_shared = self.config.listen.is_empty();
         if is_shared {
             let address = nvme.local_addr()?;
-            self.serve_quic(registry, address)
+            self.serve_quic(shard, address)
                 .with_context(|| format!("listen for QUIC on UDP {address} (nvme_listen)"))?;
         }
         let mut absent = Vec::new();
         for &address in &self.config.listen {
-            match self.serve_fabric(registry, address).await {
+            match self.serve_fabric(shard, address).await {
                 // One network may be down while the server starts.
                 Err(error)
                     if error.kind() == io::ErrorKind::AddrNotAvailable
@@ -64,9 +66,9 @@ impl Network {
             }
         }
         for address in absent {
-            let (this, registry) = (Rc::clone(self), Rc::clone(registry));
+            let (this, shard) = (Rc::clone(self), Rc::clone(shard));
             tokio::task::spawn_local(async move {
-                while this.serve_fabric(&registry, address).await.is_err() {
+                while this.serve_fabric(&shard, address).await.is_err() {
                     tokio::time::sleep(BIND_RETRY).await;
                 }
                 tracing::info!(%address, "listening on the fabric address");
@@ -76,55 +78,55 @@ impl Network {
             let port = Port {
                 network: Rc::clone(self),
                 serves_members,
-                serves_hosts: true,
-                hosts: hosts.clone(),
+                gate: Rc::clone(&shard.gate),
+                hosts: Some(Rc::clone(&hosts)),
             };
-            tokio::task::spawn_local(serve_with(listener, Rc::clone(registry), Rc::new(port)));
+            tokio::task::spawn_local(serve_with(listener, Rc::clone(&shard.registry), Rc::new(port)));
         }
         Ok(())
     }
 
-    async fn serve_fabric(self: &Rc<Self>, registry: &Rc<Registry>, address: SocketAddr) -> io::Result<()> {
+    async fn serve_fabric(self: &Rc<Self>, shard: &Rc<Shard>, address: SocketAddr) -> io::Result<()> {
         let listener = TcpListener::bind(address).await?;
-        self.serve_quic(registry, address)?;
+        self.serve_quic(shard, address)?;
         let port = Port {
             network: Rc::clone(self),
             serves_members: true,
-            serves_hosts: false,
+            gate: Rc::clone(&shard.gate),
             hosts: None,
         };
-        tokio::task::spawn_local(serve_with(listener, Rc::clone(registry), Rc::new(port)));
+        tokio::task::spawn_local(serve_with(listener, Rc::clone(&shard.registry), Rc::new(port)));
         Ok(())
     }
 
     /// Does nothing unless this node's transport is QUIC.
-    fn serve_quic(self: &Rc<Self>, registry: &Rc<Registry>, address: SocketAddr) -> io::Result<()> {
+    fn serve_quic(self: &Rc<Self>, shard: &Rc<Shard>, address: SocketAddr) -> io::Result<()> {
         if self.config.transport != Transport::Quic {
             return Ok(());
         }
         let config = self.security.server_config(&[ALPN_QUIC]);
         let listener = quic::Listener::new(UdpSocket::bind(address)?, config)?;
-        let (this, registry) = (Rc::clone(self), Rc::clone(registry));
+        let shard = Rc::clone(shard);
         tokio::task::spawn_local(async move {
             while let Some(handshake) = listener.accept().await {
-                tokio::task::spawn_local(Rc::clone(&this).serve_connection(Rc::clone(&registry), handshake));
+                tokio::task::spawn_local(Self::serve_connection(Rc::clone(&shard), handshake));
             }
             tracing::error!(%address, "the QUIC listener has failed; restart the agent");
         });
         Ok(())
     }
 
-    async fn serve_connection(self: Rc<Self>, registry: Rc<Registry>, handshake: quic::Handshake) {
+    async fn serve_connection(shard: Rc<Shard>, handshake: quic::Handshake) {
         let from = handshake.peer();
-        let completed = handshake.complete(|chain| self.gate.authenticate(from, chain));
+        let completed = handshake.complete(|chain| shard.gate.authenticate(from, chain));
         let completed = completed.await.inspect_err(|error| note_failure(from, error));
         let Ok((connection, party)) = completed else {
             return;
         };
         while let Some(stream) = connection.accept().await {
-            let authorizer = Some(self.gate.authorizer(from, party.clone()));
+            let authorizer = Some(shard.gate.authorizer(from, party.clone()));
             let accepted = Accepted { stream, authorizer };
-            tokio::task::spawn_local(serve_stream(accepted, from, Rc::clone(&registry)));
+            tokio::task::spawn_local(serve_stream(accepted, from, Rc::clone(&shard.registry)));
         }
     }
 }
@@ -141,12 +143,8 @@ fn note_failure(from: SocketAddr, error: &io::Error) {
 
 impl Port {
     async fn handshake(self, socket: TcpStream, from: SocketAddr) -> io::Result<Accepted> {
-        let Network {
-            gate,
-            security,
-            config,
-            ..
-        } = &*self.network;
+        let gate = &self.gate;
+        let Network { security, config, .. } = &*self.network;
         let (stream, party) = if hello::is_member(&socket).await? {
             // The server's order decides, so plain bytes follow only if both nodes are set to `tcp`.
             let alpn: &[&[u8]] = match config.transport {
@@ -163,10 +161,8 @@ impl Port {
             });
             accepted.await.inspect_err(|error| note_failure(from, error))?
         } else if let Some(hosts) = &self.hosts {
-            let Accepted { stream, authorizer } = hosts.accept(socket, from).await?;
-            (stream, Party::Host(authorizer))
-        } else if self.serves_hosts {
-            (socket.into(), Party::Host(None))
+            let (stream, host) = hosts.accept(socket, from).await?;
+            (stream, Party::Host(Arc::new(host)))
         } else {
             (socket.into(), Party::Anonymous)
         };

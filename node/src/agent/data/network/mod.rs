@@ -16,10 +16,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::sync::watch;
-use weft_incarnation::published::Published;
 use weft_initiator::dial::Dialer;
 use weft_metadata::client::MetadataClient;
-use weft_proto::id::{ClusterId, IncarnationId, NodeId};
+use weft_proto::id::{IncarnationId, NodeId};
 use weft_security::Identity;
 use weft_state::map::NodeState;
 use weft_state::security::Phase;
@@ -27,7 +26,7 @@ use weft_state::{ClusterMap, Command, Level};
 
 use crate::config::FabricConfig;
 use dial::MemberDialer;
-use gate::Gate;
+pub(super) use gate::Gate;
 use plan::{Plan, Plans};
 
 weft_proto::metrics! {
@@ -53,25 +52,20 @@ pub(crate) struct Network {
     map: watch::Receiver<Arc<ClusterMap>>,
     plans: watch::Sender<Plans>,
     dialer: MemberDialer,
-    gate: Rc<Gate>,
     /// The plans that [`Self::is_ready_for`] has tried with success.
     proven: RefCell<Vec<Plan>>,
 }
 
 impl Network {
-    /// `followed` is the version of `map` that the subsystems correspond to.
     pub(super) fn new(
-        cluster: ClusterId,
         node: NodeId,
         config: FabricConfig,
         security: Identity,
         map: watch::Receiver<Arc<ClusterMap>>,
-        followed: Rc<Published<Arc<ClusterMap>>>,
     ) -> Rc<Self> {
         let plans = watch::Sender::new(Plans::default());
         let network = Rc::new(Self {
             dialer: MemberDialer::new(security.clone(), plans.subscribe()),
-            gate: Gate::new(cluster, security.clone(), map.clone(), followed),
             node,
             config,
             security,
@@ -101,7 +95,6 @@ impl Network {
         let mut changes = self.security.changes();
         loop {
             self.update_plans();
-            self.gate.close_forbidden();
             if changes.changed().await.is_err() {
                 return;
             }

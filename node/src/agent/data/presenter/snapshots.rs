@@ -1,6 +1,7 @@
 //! Presents the snapshots that have hosts or clones, each as a read-only subsystem on every node.
 //!
 //! A clone reads its base as a host does, under its node's NQN. That NQN may connect only to the owner's subsystem.
+//! Only the shard of the snapshot's volume has its subsystems. The others have a route for their clones.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,7 @@ use weft_state::services::{Base, Snapshot};
 use weft_target::arrival::Arrival;
 use weft_target::{AllowedHosts, RegistryError};
 
-use super::{NSID, Presenter, volume_info};
+use super::{NSID, Presenter, cntlids, volume_info};
 use crate::agent::data::route::{Served, Slot};
 use crate::view;
 
@@ -25,6 +26,7 @@ use crate::view;
 pub(super) struct PresentedSnapshot {
     slot: Rc<Slot>,
     subnqn: Nqn,
+    has_subsystems: bool,
     size_bytes: u64,
     /// Of the subsystem for hosts, and of the owner's.
     hosts: [BTreeSet<Nqn>; 2],
@@ -40,12 +42,16 @@ impl Presenter {
         let wanted: BTreeMap<_, _> = map
             .snapshots()
             .map(|(volume, id, snapshot)| ((volume.id, id), (volume, snapshot)))
-            .filter(|(key, (_, snapshot))| !snapshot.allowed_hosts.is_empty() || bases.contains(key))
+            .filter(|(key, (_, snapshot))| {
+                !snapshot.allowed_hosts.is_empty() && self.thread.runs(key.0) || bases.contains(key)
+            })
             .collect();
         self.snapshots.borrow_mut().retain(|key, presented| {
             let stays = wanted.contains_key(key);
             if !stays {
                 presented.slot.set_served(Served::Nowhere);
+            }
+            if !stays && presented.has_subsystems {
                 self.remove_subsystems(&presented.subnqn);
             }
             stays
@@ -77,21 +83,38 @@ impl Presenter {
                     blocks: snapshot.size_bytes / u64::from(volume.block_bytes),
                     ..volume_info(volume)
                 };
-                let slot = self.add_subsystems(map, &subnqn, snapshot.uuid, info, &BTreeSet::new())?;
-                subnqns
-                    .iter()
-                    .try_for_each(|subnqn| self.registry.set_write_protected(subnqn, NSID))?;
+                let has_subsystems = self.thread.runs(volume.id);
+                let slot = match has_subsystems {
+                    true => self.add_subsystems(map, &subnqn, snapshot.uuid, info, &BTreeSet::new())?,
+                    false => self.new_slot(map, &subnqn, info),
+                };
+                for subnqn in subnqns.iter().filter(|_| has_subsystems) {
+                    self.registry.set_write_protected(subnqn, NSID)?;
+                }
                 new.insert(PresentedSnapshot {
                     slot,
                     subnqn,
+                    has_subsystems,
                     size_bytes: snapshot.size_bytes,
                     hosts: Default::default(),
                     for_clones: None,
                 })
             }
         };
+        if !presented.has_subsystems {
+            presented.slot.set_served(self.remote_route(map, volume));
+            return Ok(());
+        }
+        let (first, last) = cntlids(volume.slot(self.node));
+        self.registry.set_cntlids(&subnqns[0], first, last)?;
+        // In a large cluster, a node that does not present the volume has no slot of it.
+        let has_slot = volume.presentation.includes(self.node) || !map.names_presenting_nodes();
         let hosts = [
-            snapshot.allowed_hosts.clone(),
+            if has_slot {
+                snapshot.allowed_hosts.clone()
+            } else {
+                BTreeSet::new()
+            },
             &snapshot.allowed_hosts | &self.node_nqns.borrow(),
         ];
         if presented.hosts != hosts {

@@ -1,0 +1,117 @@
+//! What the threads that use one drive share: its size, its health and its lock. Each has its own ring and queue.
+
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use metrics::Gauge;
+use tokio::sync::{Notify, watch};
+
+use super::error::{GoneReason, Health};
+use super::probe::{DriveKind, Probed};
+use super::{Drive, DriveOptions, Inner, TRANSFER_BYTES_MAX};
+use crate::DeviceInfo;
+
+/// An open drive, for [`SharedDrive::join`] on another thread. The drive stays locked while this exists.
+#[derive(Clone)]
+pub struct SharedDrive(pub(super) Arc<Shared>);
+
+pub(super) struct Shared {
+    pub(super) path: PathBuf,
+    /// In metrics and logs.
+    pub(super) name: String,
+    pub(super) options: DriveOptions,
+    pub(super) file: Arc<OwnedFd>,
+    pub(super) kind: DriveKind,
+    pub(super) direct: bool,
+    pub(super) memory_align: usize,
+    pub(super) block_bytes: u32,
+    pub(super) blocks: AtomicU64,
+    pub(super) volatile_write_cache: bool,
+    pub(super) writes: Arc<WriteSignal>,
+    pub(super) health: watch::Sender<Health>,
+    /// What `health` says, without its lock.
+    is_gone: AtomicBool,
+    gone_metric: Gauge,
+}
+
+impl SharedDrive {
+    /// Returns the drive for the calling thread, which must be in a `LocalRuntime`.
+    #[must_use]
+    pub fn join(self) -> Drive {
+        Drive(Inner::start(self.0))
+    }
+}
+
+impl Shared {
+    pub(super) fn new(path: PathBuf, probed: Probed, options: DriveOptions) -> Arc<Self> {
+        let name = options.name.clone().unwrap_or_else(|| path.display().to_string());
+        Arc::new(Self {
+            gone_metric: crate::metrics::opened(&name),
+            path,
+            name,
+            options,
+            file: Arc::new(probed.file),
+            kind: probed.kind,
+            direct: probed.direct,
+            memory_align: probed.memory_align,
+            block_bytes: probed.block_bytes,
+            blocks: AtomicU64::new(probed.blocks),
+            volatile_write_cache: probed.volatile_write_cache,
+            writes: Arc::default(),
+            health: watch::Sender::new(Health::Good),
+            is_gone: AtomicBool::new(false),
+        })
+    }
+
+    pub(super) fn info(&self) -> DeviceInfo {
+        DeviceInfo {
+            block_bytes: self.block_bytes,
+            blocks: self.blocks.load(Relaxed),
+            transfer_bytes_max: TRANSFER_BYTES_MAX,
+            volatile_write_cache: self.volatile_write_cache,
+            deallocated_reads_zero: self.kind == DriveKind::File,
+        }
+    }
+
+    pub(super) fn is_gone(&self) -> bool {
+        self.is_gone.load(Acquire)
+    }
+
+    /// From now on the drive is gone, on all threads. The first reason stays.
+    pub(super) fn condemn(&self, reason: GoneReason) {
+        if !self.is_gone.swap(true, Release) {
+            self.health.send_replace(Health::Gone(reason));
+            self.gone_metric.set(1);
+            tracing::error!(
+                drive = self.name, %reason,
+                "drive is gone; all I/O to it fails until it is reopened"
+            );
+        }
+    }
+}
+
+/// Tells when a drive has been written beyond its first MiB, which holds no data. It does not keep the drive open.
+#[derive(Default)]
+pub struct WriteSignal {
+    is_set: AtomicBool,
+    notify: Notify,
+}
+
+impl WriteSignal {
+    /// Waits until a write has been submitted since the previous call returned.
+    pub async fn written(&self) {
+        while !self.is_set.swap(false, Relaxed) {
+            self.notify.notified().await;
+        }
+    }
+
+    pub(super) fn set(&self) {
+        // Nearly always set already, and then no cache line is written.
+        if !self.is_set.load(Relaxed) && !self.is_set.swap(true, Relaxed) {
+            self.notify.notify_one();
+        }
+    }
+}

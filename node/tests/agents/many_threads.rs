@@ -1,0 +1,64 @@
+//! Agents with several data threads. Most other tests run on such agents too.
+
+use std::collections::BTreeSet;
+
+use weft_node::local_cluster::Agents;
+
+use crate::common::{
+    agents, attach, cluster_map, connect, expect_chunk, folder, on_host, run, volume_with, write_chunk,
+};
+
+const THREADS: usize = 3;
+
+/// Returns the threads on which a node serves volumes.
+fn threads_in_use(agents: &Agents, node: &str) -> BTreeSet<u64> {
+    let shown = run(agents, &format!("node show {node}"));
+    assert_eq!(shown["live"]["data_threads"], THREADS);
+    let volumes = shown["live"]["volumes"].as_object().unwrap().values();
+    volumes.map(|volume| volume["thread"].as_u64().unwrap()).collect()
+}
+
+#[test]
+fn volumes_and_their_clones_spread_over_the_threads_and_fail_over() {
+    let folder = folder();
+    let mut agents = agents(folder.path(), 0, 1024);
+    agents.set_data_threads(&[THREADS]);
+    agents.set_secure(true);
+    (0..3).for_each(|_| _ = agents.add().unwrap());
+    agents.form(3).unwrap();
+    let base = volume_with(&agents, "base", "8MiB", "2+1");
+    on_host(async { write_chunk(&connect(&agents, &base).await, 0, 1).await.unwrap() });
+    run(&agents, "snapshot create base s");
+    // Three for each node, and so one for each thread there.
+    let names = Vec::from_iter((0..3 * THREADS).map(|index| format!("clone{index}")));
+    for name in &names {
+        run(&agents, &format!("volume clone base@s {name}"));
+        agents.wait_until_served(name).unwrap();
+    }
+    let subnqns = Vec::from_iter(names.iter().map(|name| attach(&agents, name)));
+    for node in ["n1", "n2", "n3"] {
+        assert_eq!(threads_in_use(&agents, node).len(), THREADS, "{node}");
+    }
+    let map = cluster_map(&agents).unwrap();
+    assert!(
+        map.drives.values().all(|drive| drive.registrations.len() == 3),
+        "one for each agent"
+    );
+    on_host(async {
+        let mut devices = Vec::new();
+        for (subnqn, round) in subnqns.iter().zip(2..) {
+            let device = connect(&agents, subnqn).await;
+            expect_chunk(&device, 0, 1).await;
+            write_chunk(&device, 1, round).await.unwrap();
+            devices.push((device, round));
+        }
+        agents.kill(agents.owner("base").unwrap()).unwrap();
+        for (device, round) in &devices {
+            write_chunk(device, 2, *round).await.unwrap();
+            for (chunk, round) in [(0, 1), (1, *round), (2, *round)] {
+                expect_chunk(device, chunk, round).await;
+            }
+        }
+    });
+    assert_eq!(agents.panics().unwrap(), [""; 0]);
+}

@@ -1,0 +1,317 @@
+//! The difference between two versions of the cluster map, and copies of the map that follow by it.
+
+mod view;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{DriveId, IncarnationId, MapVersion, NodeId, VolumeId};
+
+use crate::ClusterMap;
+use crate::map::{Drive, Incarnation, Node, Volume};
+use crate::secrets::{Holder, SecretStatus};
+pub use view::{NodeView, ViewUpdate};
+
+/// Deltas that are kept to bring a former version up to date.
+const RECENT_MAX: usize = 1024;
+
+/// Former versions that are kept for reuse. A reader seldom holds more than one.
+const SPARES_MAX: usize = 2;
+
+/// The drives and volumes that may differ between two maps.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changed {
+    /// Added or changed.
+    pub drives: BTreeSet<DriveId>,
+    /// Added, changed or removed.
+    pub volumes: BTreeSet<VolumeId>,
+}
+
+impl Changed {
+    /// Compares all entries of two maps.
+    #[must_use]
+    pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
+        Self {
+            drives: differing(&old.drives, &new.drives).into_iter().copied().collect(),
+            volumes: differing(&old.volumes, &new.volumes)
+                .into_iter()
+                .copied()
+                .collect(),
+        }
+    }
+}
+
+fn differing<'a, K: Ord, V: PartialEq>(old: &'a BTreeMap<K, V>, new: &'a BTreeMap<K, V>) -> Vec<&'a K> {
+    let (mut keys, mut old) = (Vec::new(), old.iter().peekable());
+    for (key, value) in new {
+        while let Some((removed, _)) = old.next_if(|(known, _)| *known < key) {
+            keys.push(removed);
+        }
+        if old
+            .next_if(|(known, _)| *known == key)
+            .is_none_or(|(_, known)| known != value)
+        {
+            keys.push(key);
+        }
+    }
+    keys.extend(old.map(|(removed, _)| removed));
+    keys
+}
+
+/// New values of entries, and `None` for those that are gone.
+type Entries<K, V> = Vec<(K, Option<V>)>;
+
+fn entries<'a, K: Ord + Clone + 'a, V: Clone>(
+    keys: impl IntoIterator<Item = &'a K>,
+    new: &BTreeMap<K, V>,
+) -> Entries<K, V> {
+    keys.into_iter()
+        .map(|key| (key.clone(), new.get(key).cloned()))
+        .collect()
+}
+
+fn patched<K: Ord + Clone, V: Clone>(mut table: BTreeMap<K, V>, entries: &Entries<K, V>) -> BTreeMap<K, V> {
+    for (key, value) in entries {
+        match value {
+            Some(value) => table.insert(key.clone(), value.clone()),
+            None => table.remove(key),
+        };
+    }
+    table
+}
+
+impl ClusterMap {
+    /// Copies the map without its large tables: nodes, incarnations, drives, volumes and secrets.
+    #[must_use]
+    pub fn head(&self) -> Self {
+        Self {
+            version: self.version,
+            cluster: self.cluster.clone(),
+            nodes: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
+            drives: BTreeMap::new(),
+            pools: self.pools.clone(),
+            volumes: BTreeMap::new(),
+            level: self.level,
+            constants: self.constants,
+            policy: self.policy,
+            outdated: self.outdated.clone(),
+            security: self.security,
+            secrets: BTreeMap::new(),
+            cluster_key: self.cluster_key.clone(),
+            is_partial: self.is_partial,
+        }
+    }
+
+    /// Copies all but the volumes.
+    #[must_use]
+    pub fn without_volumes(&self) -> Self {
+        Self {
+            nodes: self.nodes.clone(),
+            incarnations: self.incarnations.clone(),
+            drives: self.drives.clone(),
+            secrets: self.secrets.clone(),
+            ..self.head()
+        }
+    }
+
+    /// Returns the volumes that differ in `newer`, or `None` if something else differs too.
+    #[must_use]
+    pub fn changed_volumes(&self, newer: &Self) -> Option<BTreeSet<VolumeId>> {
+        let head = Self {
+            version: self.version,
+            ..newer.head()
+        };
+        let is_rest_equal = head == self.head()
+            && (&self.nodes, &self.incarnations, &self.drives, &self.secrets)
+                == (&newer.nodes, &newer.incarnations, &newer.drives, &newer.secrets);
+        is_rest_equal.then(|| {
+            differing(&self.volumes, &newer.volumes)
+                .into_iter()
+                .copied()
+                .collect()
+        })
+    }
+}
+
+/// What turns one version of the map into a later one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MapDelta {
+    from: MapVersion,
+    head: ClusterMap,
+    nodes: Entries<NodeId, Node>,
+    incarnations: Entries<IncarnationId, Incarnation>,
+    drives: Entries<DriveId, Drive>,
+    volumes: Entries<VolumeId, Volume>,
+    secrets: Entries<Holder, SecretStatus>,
+}
+
+impl MapDelta {
+    /// `changed` must have every drive and volume that differs.
+    #[must_use]
+    pub fn new(old: &ClusterMap, new: &ClusterMap, changed: &Changed) -> Self {
+        Self {
+            from: old.version,
+            head: new.head(),
+            nodes: entries(differing(&old.nodes, &new.nodes), &new.nodes),
+            incarnations: entries(differing(&old.incarnations, &new.incarnations), &new.incarnations),
+            drives: entries(&changed.drives, &new.drives),
+            volumes: entries(&changed.volumes, &new.volumes),
+            secrets: entries(differing(&old.secrets, &new.secrets), &new.secrets),
+        }
+    }
+
+    /// The version that it leads to.
+    #[must_use]
+    pub fn version(&self) -> MapVersion {
+        self.head.version
+    }
+
+    fn apply(&self, map: &mut ClusterMap) {
+        let old = std::mem::take(map);
+        *map = ClusterMap {
+            nodes: patched(old.nodes, &self.nodes),
+            incarnations: patched(old.incarnations, &self.incarnations),
+            drives: patched(old.drives, &self.drives),
+            volumes: patched(old.volumes, &self.volumes),
+            secrets: patched(old.secrets, &self.secrets),
+            ..self.head.head()
+        };
+    }
+}
+
+/// A delta that does not continue the map at hand.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a delta from version {} to {} does not follow version {}", from.0, to.0, have.0)]
+pub struct Gap {
+    have: MapVersion,
+    from: MapVersion,
+    to: MapVersion,
+}
+
+/// The latest map, which readers share. The next version is made from a former one that nobody reads any more, so it
+/// costs only what has changed.
+#[derive(Debug, Default)]
+pub struct MapVersions {
+    current: Arc<ClusterMap>,
+    spares: VecDeque<Arc<ClusterMap>>,
+    /// Consecutive, and the last one leads to `current`.
+    recent: VecDeque<Arc<MapDelta>>,
+}
+
+impl MapVersions {
+    /// Starts from a whole map.
+    #[must_use]
+    pub fn new(current: Arc<ClusterMap>) -> Self {
+        Self {
+            current,
+            ..Self::default()
+        }
+    }
+
+    /// The latest map.
+    #[must_use]
+    pub fn current(&self) -> &Arc<ClusterMap> {
+        &self.current
+    }
+
+    /// Returns the deltas from `version` to the latest map, if they are still kept.
+    fn since(&self, version: MapVersion) -> Option<impl Iterator<Item = &Arc<MapDelta>>> {
+        let first = self
+            .recent
+            .binary_search_by_key(&version, |delta| delta.from)
+            .ok()?;
+        Some(self.recent.range(first..))
+    }
+
+    /// Goes on to the next version, and returns it.
+    ///
+    /// # Errors
+    /// The delta is for another version. Nothing has changed.
+    pub fn advance(&mut self, delta: MapDelta) -> Result<Arc<ClusterMap>, Gap> {
+        let (have, from, to) = (self.current.version, delta.from, delta.version());
+        if from != have || to <= have {
+            return Err(Gap { have, from, to });
+        }
+        if self.recent.len() == RECENT_MAX {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(Arc::new(delta));
+        let is_usable =
+            |spare: &Arc<ClusterMap>| Arc::strong_count(spare) == 1 && self.since(spare.version).is_some();
+        let spare = self
+            .spares
+            .iter()
+            .rposition(is_usable)
+            .and_then(|index| self.spares.remove(index));
+        let mut next = spare.unwrap_or_else(|| Arc::clone(&self.current));
+        for delta in self.since(next.version).into_iter().flatten() {
+            delta.apply(Arc::make_mut(&mut next));
+        }
+        if self.spares.len() == SPARES_MAX {
+            self.spares.pop_front();
+        }
+        self.spares
+            .push_back(std::mem::replace(&mut self.current, Arc::clone(&next)));
+        Ok(next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Command;
+    use crate::tests::Checked;
+
+    fn step(cluster: &mut Checked, versions: &MapVersions, command: Command) -> MapDelta {
+        let mut changed = Changed::default();
+        cluster.accept(command);
+        cluster.state.note_last_changes(&mut changed);
+        MapDelta::new(versions.current(), &cluster.state.map, &changed)
+    }
+
+    #[test]
+    fn copies_are_reused_once_they_are_free_and_never_change_under_a_reader() {
+        let (mut cluster, volume, _) = Checked::serving();
+        let mut versions = MapVersions::new(Arc::new(cluster.state.map.clone()));
+        let (mut held, mut addresses) = (Vec::new(), BTreeSet::new());
+        for round in 1..=60 {
+            let size_bytes = cluster.state.map.volumes[&volume].size_bytes + 4096;
+            let command = match round {
+                20 => Command::MarkDead {
+                    incarnation: IncarnationId(2),
+                },
+                60 => Command::DeleteVolume { volume },
+                _ => Command::ResizeVolume { volume, size_bytes },
+            };
+            let delta = step(&mut cluster, &versions, command);
+            assert_eq!(delta.volumes.len(), usize::from(round != 20));
+            let map = versions.advance(delta).unwrap();
+            assert_eq!(*map, cluster.state.map);
+            if round < 10 {
+                held.push((map, cluster.state.map.clone()));
+            } else {
+                addresses.insert(Arc::as_ptr(&map));
+            }
+        }
+        assert!(held.iter().all(|(shared, then)| **shared == *then));
+        assert_eq!(addresses.len(), 2);
+    }
+
+    #[test]
+    fn a_delta_after_a_gap_is_refused() {
+        let (mut cluster, volume, _) = Checked::serving();
+        let mut behind = MapVersions::new(Arc::new(cluster.state.map.clone()));
+        cluster.accept(Command::MarkDead {
+            incarnation: IncarnationId(2),
+        });
+        let ahead = MapVersions::new(Arc::new(cluster.state.map.clone()));
+        let (before, delta) = (
+            Arc::clone(behind.current()),
+            step(&mut cluster, &ahead, Command::DeleteVolume { volume }),
+        );
+        assert!(behind.advance(delta).is_err());
+        assert_eq!(*behind.current(), before);
+    }
+}

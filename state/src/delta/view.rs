@@ -1,0 +1,151 @@
+//! One node's part of the map, in a cluster whose volumes name their presenting nodes: all nodes and drives, and only the
+//! volumes that the node presents or owns, with their bases and the clones of those that it owns.
+
+use std::collections::BTreeSet;
+
+use weft_proto::id::{MapVersion, NodeId, VolumeId};
+
+use super::{Entries, MapDelta, MapVersions, entries};
+use crate::ClusterMap;
+use crate::map::Volume;
+
+/// What one node has been sent. A volume stays in its view until it is deleted.
+#[derive(Debug)]
+pub struct NodeView {
+    node: NodeId,
+    /// Of the map that the node has.
+    head: ClusterMap,
+    /// Up to this version, nothing has changed that concerns the node.
+    checked: MapVersion,
+    volumes: BTreeSet<VolumeId>,
+    /// The node's volumes whose clones have been looked for.
+    bases: BTreeSet<VolumeId>,
+}
+
+/// What a node needs next.
+#[derive(Debug)]
+pub enum ViewUpdate {
+    /// Nothing that concerns it has changed.
+    None,
+    /// This leads to the latest version.
+    Delta(Box<MapDelta>),
+    /// The deltas since its version are no longer kept, so it needs a new view.
+    Outdated,
+}
+
+impl NodeView {
+    /// Returns the view of `node`, and its part of `map`.
+    #[must_use]
+    pub fn new(node: NodeId, map: &ClusterMap) -> (Self, ClusterMap) {
+        let mut view = Self {
+            node,
+            head: partial_head(map),
+            checked: map.version,
+            volumes: BTreeSet::new(),
+            bases: BTreeSet::new(),
+        };
+        let mut part = map.without_volumes();
+        for volume in map.volumes.values() {
+            view.include(map, volume);
+        }
+        let included = view.volumes.iter().filter_map(|id| map.volumes.get(id));
+        part.volumes = included.map(|volume| (volume.id, volume.clone())).collect();
+        part.is_partial = true;
+        (view, part)
+    }
+
+    /// Adds `volume` and its base if it concerns the node, and returns those that are new to it.
+    fn include(&mut self, map: &ClusterMap, volume: &Volume) -> Vec<VolumeId> {
+        // An owner serves a snapshot to other nodes only if it knows of a clone.
+        let base = volume
+            .services
+            .base
+            .and_then(|base| map.volumes.get(&base.volume));
+        let is_own = self.owns(volume) || base.is_some_and(|base| self.owns(base));
+        if !is_own && !volume.presentation.includes(self.node) {
+            return Vec::new();
+        }
+        let ids = [volume.id]
+            .into_iter()
+            .chain(volume.services.base.map(|base| base.volume));
+        ids.filter(|id| self.volumes.insert(*id)).collect()
+    }
+
+    fn owns(&self, volume: &Volume) -> bool {
+        volume.phase.owner().is_some_and(|owner| owner.node == self.node)
+    }
+
+    /// Whether the node's map has an older version than the one that was last checked.
+    #[must_use]
+    pub fn lags(&self) -> bool {
+        self.head.version < self.checked
+    }
+
+    /// Returns what the node lacks of the latest map, and takes it as sent. With `even_empty`, it is sent a new version
+    /// even if nothing else differs.
+    pub fn update(&mut self, versions: &MapVersions, even_empty: bool) -> ViewUpdate {
+        let map = &**versions.current();
+        let deltas: Vec<&MapDelta> = match versions.since(self.checked) {
+            Some(deltas) => deltas.map(|delta| &**delta).collect(),
+            None if self.checked == map.version => Vec::new(),
+            None => return ViewUpdate::Outdated,
+        };
+        self.checked = map.version;
+        let (mut volumes, mut has_new_base) = (BTreeSet::new(), false);
+        for id in keys(&deltas, |delta| &delta.volumes) {
+            let volume = map.volumes.get(id);
+            match volume {
+                Some(volume) => {
+                    volumes.extend(self.include(map, volume));
+                    volumes.extend(self.volumes.get(id));
+                }
+                None => volumes.extend(self.volumes.take(id)),
+            }
+            match volume.is_some_and(|volume| self.owns(volume) && !volume.services.snapshots.is_empty()) {
+                true => has_new_base |= self.bases.insert(*id),
+                false => _ = self.bases.remove(id),
+            }
+        }
+        if has_new_base {
+            volumes.extend(map.volumes.values().flat_map(|volume| self.include(map, volume)));
+        }
+        let delta = MapDelta {
+            from: self.head.version,
+            head: partial_head(map),
+            nodes: entries(keys(&deltas, |delta| &delta.nodes), &map.nodes),
+            incarnations: entries(keys(&deltas, |delta| &delta.incarnations), &map.incarnations),
+            drives: entries(keys(&deltas, |delta| &delta.drives), &map.drives),
+            volumes: entries(&volumes, &map.volumes),
+            secrets: entries(keys(&deltas, |delta| &delta.secrets), &map.secrets),
+        };
+        let entries = delta.nodes.len() + delta.incarnations.len() + delta.drives.len() + delta.secrets.len();
+        let former_head = ClusterMap {
+            version: map.version,
+            ..self.head.head()
+        };
+        let is_empty = entries == 0 && volumes.is_empty() && delta.head == former_head;
+        if !self.lags() || is_empty && !even_empty {
+            return ViewUpdate::None;
+        }
+        self.head = delta.head.head();
+        ViewUpdate::Delta(Box::new(delta))
+    }
+}
+
+fn partial_head(map: &ClusterMap) -> ClusterMap {
+    ClusterMap {
+        is_partial: true,
+        ..map.head()
+    }
+}
+
+fn keys<'a, K: Ord + 'a, V: 'a>(
+    deltas: &[&'a MapDelta],
+    table: impl Fn(&'a MapDelta) -> &'a Entries<K, V>,
+) -> BTreeSet<&'a K> {
+    deltas
+        .iter()
+        .flat_map(|delta| table(delta))
+        .map(|(key, _)| key)
+        .collect()
+}

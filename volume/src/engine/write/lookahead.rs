@@ -1,0 +1,95 @@
+//! Decides how many bands a volume holds before it needs them: none until its first write, and then about a second of
+//! writing, so that one command of the metadata service brings several.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use weft_proto::band::BandPurpose;
+
+use super::band_prefetch::{request_band, return_bands};
+use super::stream::Stream;
+use crate::engine::shared::Core;
+
+/// How long the unopened bands of the host stream should last.
+const AHEAD: Duration = Duration::from_secs(1);
+
+/// How long after its last opening a stream keeps more than one unopened band.
+const KEPT: Duration = Duration::from_secs(5);
+
+/// Adapts the number of unopened bands to a stream whose last band has `lasted` so long. It doubles at most, so that a
+/// short burst takes few.
+pub(super) fn note_opening(core: &Core, stream: &Stream, lasted: Duration) {
+    if stream.purpose == BandPurpose::User {
+        let by_rate = u32::try_from(AHEAD.as_micros() / lasted.as_micros().max(1)).unwrap_or(u32::MAX);
+        stream
+            .ahead
+            .update(|ahead| by_rate.min(2 * ahead).min(core.settings.bands_ahead_max).max(1));
+    }
+}
+
+/// Requests bands if half of the unopened ones are used. In a pool that is low on space an unused band costs as much as a
+/// full one, so streams request later there.
+pub(super) fn refill(core: &Rc<Core>, stream: &Stream) {
+    let is_due = stream.ready.borrow().len() as u32 <= stream.ahead.get() / 2;
+    if is_due && !core.space.is_low() && !core.write.is_dormant.get() {
+        request_band(core, stream);
+    }
+}
+
+/// Returns how many bands the next request asks for.
+pub(super) fn bands_wanted(core: &Core, stream: &Stream) -> u32 {
+    let ahead = if core.space.is_low() {
+        1
+    } else {
+        stream.ahead.get()
+    };
+    ahead.saturating_sub(stream.ready.borrow().len() as u32).max(1)
+}
+
+/// Returns all unopened bands but one to the pool.
+pub(super) fn return_surplus(core: &Rc<Core>, stream: &Stream) {
+    stream.ahead.set(1);
+    let kept = stream.ready.borrow().len().min(1);
+    let surplus = Vec::from_iter(stream.ready.borrow_mut().drain(kept..).map(|band| band.id));
+    stream.returned.update(|count| count + surplus.len() as u32);
+    core.spawn_with(|core| async move { return_bands(&core, surplus).await });
+}
+
+/// Returns the host stream's surplus once writes have stopped, or the pool is low on space.
+pub(super) fn watch_surplus(core: &Rc<Core>) {
+    if core.write.watches_surplus.replace(true) {
+        return;
+    }
+    core.spawn_with(|core| async move {
+        let stream = &core.write.host;
+        while core.is_serving() && stream.ready.borrow().len() > 1 {
+            if core.space.is_low() || core.deps.env.now() >= stream.opened_at.get().after(KEPT) {
+                return_surplus(&core, stream);
+            }
+            core.sleep(AHEAD / 4).await;
+        }
+        core.write.watches_surplus.set(false);
+    });
+}
+
+/// At the first write of an epoch, gives the host stream the band that holds the root. So that write does not wait for the
+/// metadata service. Returns whether it did.
+pub(super) fn wake_up(core: &Rc<Core>) -> bool {
+    let (host, internal) = (&core.write.host, &core.write.internal);
+    // That band may have come from the pool's reserve, which hosts do not get.
+    if !core.write.is_dormant.replace(false) || core.space.is_low() || !internal.is_idle() {
+        return false;
+    }
+    let band = internal
+        .current
+        .borrow_mut()
+        .take_if(|band| !band.writer.borrow().has_open_stripes());
+    let is_passed = band.is_some();
+    if is_passed {
+        host.current.replace(band);
+        host.opened_at.set(core.deps.env.now());
+        refill(core, host);
+        refill(core, internal);
+    }
+    is_passed
+}
