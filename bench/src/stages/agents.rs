@@ -20,7 +20,7 @@ use crate::node::{Agents, Node};
 use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
-/// Of the volume, with `--quick`.
+/// The size of the volume with `--quick`.
 const VOLUME_BYTES: u64 = 384 << 20;
 
 /// An agent's queue holds 127 commands, so deeper loads take two.
@@ -65,7 +65,7 @@ struct Cluster {
     /// With one connection, and with two.
     hosts: [Host; 2],
     volume_bytes: u64,
-    /// Of the control threads, and of all windows, since they were last taken.
+    /// CPU time of the control threads, and the length of all windows, since the last reset.
     control_time: Duration,
     window_time: Duration,
 }
