@@ -8,7 +8,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use tokio::runtime::LocalRuntime;
 use weft_buffer::Bytes;
 
 use crate::fixture::agents;
@@ -136,20 +135,9 @@ fn whole_agents(
 
 /// Creates a volume, and connects to its owner.
 pub(super) fn host_of_a_volume(node: &Node, agents: &dyn Agents, payload: &Bytes) -> anyhow::Result<Host> {
-    let map = LocalRuntime::new()?.block_on(async {
-        let client = agents.metadata_client();
-        let map = agents::create_volumes(node, &client, agents, 1).await?;
-        agents::wait_until_served(&client, map, 1).await
-    })?;
-    let volume = map
-        .volumes
-        .values()
-        .next()
-        .context("the new volume is not in the cluster map")?;
-    let mut host = Host::to_target(agents.nvme_address(0), &volume.subnqn, 1, payload)?;
+    let subnqn = agents::serve_one_volume(node, agents, agents::VOLUME_BYTES)?;
+    let mut host = Host::to_target(agents.nvme_address(0), &subnqn, 1, payload)?;
     host.idle = Idle::Sleep;
-    // The owner starts to serve shortly after the volume's phase is committed.
-    std::thread::sleep(agents::WARM_UP);
     Ok(host)
 }
 

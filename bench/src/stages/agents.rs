@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use rustix::fs::FallocateFlags;
-use tokio::runtime::LocalRuntime;
 use weft_buffer::Bytes;
 
 use crate::fixture::agents::{self, NODES};
@@ -189,20 +188,10 @@ impl Cluster {
             }
         }
         agents.form(3)?;
-        let map = LocalRuntime::new()?.block_on(async {
-            let client = agents.metadata_client();
-            let map = agents::create_volumes_of(node, &client, &*agents, 1, volume_bytes).await?;
-            agents::wait_until_served(&client, map, 1).await
-        })?;
-        let volume = map
-            .volumes
-            .values()
-            .next()
-            .context("the new volume is not in the cluster map")?;
-        std::thread::sleep(agents::WARM_UP);
+        let subnqn = agents::serve_one_volume(node, &*agents, volume_bytes)?;
         let payload: Bytes = noise(1 << 20).into();
         let connect = |connections| {
-            let mut host = Host::to_target(agents.nvme_address(0), &volume.subnqn, connections, &payload)?;
+            let mut host = Host::to_target(agents.nvme_address(0), &subnqn, connections, &payload)?;
             host.idle = Idle::Sleep;
             anyhow::Ok(host)
         };
