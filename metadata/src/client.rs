@@ -10,6 +10,7 @@
 //! Connections and background work belong to the runtime on which the client was made (an agent's control runtime);
 //! requests may come from any other, a data core's included.
 
+mod map_watch;
 mod report;
 mod security;
 mod seeds;
@@ -34,10 +35,9 @@ use tonic::transport::{Channel, Endpoint};
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
-use weft_proto::id::{ClusterId, IncarnationId, MapVersion, NodeId, VolumeId};
+use weft_proto::id::{ClusterId, IncarnationId, MapVersion, VolumeId};
 use weft_security::{Denial, Identity};
 use weft_state::command::ReplacementRequest;
-use weft_state::delta::MapVersions;
 use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
 use weft_state::health::ClusterHealth;
@@ -416,29 +416,6 @@ impl MetadataClient {
         }
     }
 
-    /// The map as it changes; version 0 until the first has come. Ends when the receiver and its clones are dropped.
-    #[must_use]
-    pub fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {
-        self.watch_as(NodeId(0))
-    }
-
-    /// Like [`Self::watch`]. In a large cluster the map is [partial](ClusterMap::is_partial), with the volumes of `node`.
-    #[must_use]
-    pub fn watch_as(&self, node: NodeId) -> watch::Receiver<Arc<ClusterMap>> {
-        let (sender, receiver) = watch::channel(Arc::new(ClusterMap::default()));
-        let client = self.clone();
-        self.spawn(async move {
-            while !sender.is_closed() {
-                tokio::select! {
-                    () = sender.closed() => return,
-                    () = client.follow(node, &sender) => {}
-                }
-                tokio::time::sleep(PAUSE).await;
-            }
-        });
-        receiver
-    }
-
     /// Keeps a session of `incarnation` with the leader, by heartbeats. The receiver turns `false` when the incarnation
     /// has been declared dead: the process must then exit. Ends when the receiver and its clones are dropped.
     ///
@@ -746,70 +723,6 @@ impl MetadataClient {
     fn lock(&self) -> MutexGuard<'_, Peers> {
         // Nothing panics while it holds the lock.
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Follows the map of one leader, until it leads no more. It may not know that: cut off from the others, it hears
-    /// of no change.
-    async fn follow(&self, node: NodeId, sender: &watch::Sender<Arc<ClusterMap>>) {
-        let Some((address, stub)) = self.pick() else {
-            return;
-        };
-        tokio::select! {
-            () = self.follow_at(&address, stub, node, sender) => {}
-            () = self.another_leads(&address) => {}
-        }
-    }
-
-    async fn follow_at(
-        &self,
-        address: &str,
-        mut stub: Stub,
-        node: NodeId,
-        sender: &watch::Sender<Arc<ClusterMap>>,
-    ) {
-        let mut versions = MapVersions::new(Arc::clone(&sender.borrow()));
-        let have = versions.current();
-        let request = grpc::WatchRequest {
-            // The deltas of the whole map do not continue a part of it.
-            have_version: if have.is_partial { 0 } else { have.version.0 },
-            accepts_deltas: true,
-            node: node.0,
-        };
-        let mut stream = match tokio::time::timeout(self.attempt, stub.watch(request)).await {
-            Ok(Ok(stream)) => stream.into_inner(),
-            Ok(Err(_)) | Err(_) => return self.failed(address),
-        };
-        loop {
-            let Ok(Some(grpc::WatchReply { result: Some(result) })) = stream.message().await else {
-                return self.failed(address);
-            };
-            let map = match result {
-                grpc::watch_reply::Result::Map(bytes) => envelope::open(Kind::MAP, &bytes)
-                    .map(Arc::new)
-                    .inspect(|map| versions = MapVersions::new(Arc::clone(map)))
-                    .map_err(|error| error.to_string()),
-                grpc::watch_reply::Result::Delta(bytes) => envelope::open(Kind::DELTA, &bytes)
-                    .map_err(|error| error.to_string())
-                    .and_then(|delta| versions.advance(delta).map_err(|gap| gap.to_string())),
-                grpc::watch_reply::Result::Redirect(redirect) => {
-                    self.redirected(address, redirect.leader_address);
-                    return;
-                }
-            };
-            let map = match map {
-                Ok(map) => map,
-                Err(error) => {
-                    tracing::error!(%error, %address, "the cluster map cannot be read");
-                    return self.failed(address);
-                }
-            };
-            self.leads(address);
-            self.learn(&map);
-            // A former leader may be behind what has been seen already.
-            if map.version > sender.borrow().version {
-                sender.send_replace(map);
-            }
-        }
     }
 }
 
