@@ -111,9 +111,12 @@ fn receive<D: Direction>(
     let mut pdus = Vec::new();
     let mut verdict = Ok(());
     while !bytes.is_empty() && verdict.is_ok() {
-        let (piece, rest) = bytes.split_at(next().clamp(1, bytes.len()));
+        let available = next().clamp(1, bytes.len());
+        let buffer = framer.socket_buffer(available);
+        let (piece, rest) = bytes.split_at(available.min(buffer.spare().len()));
+        assert!(!piece.is_empty(), "there is always room");
         bytes = rest;
-        framer.buffer(piece.len()).extend_from_slice(piece);
+        buffer.extend_from_slice(piece);
         verdict = loop {
             match framer.next_pdu() {
                 Ok(Some(pdu)) => pdus.push(pdu),

@@ -250,10 +250,10 @@ impl Socket {
         queue: &mut HostQueue<Reply<Outcome>>,
     ) -> Poll<io::Result<bool>> {
         if self.stream.poll_receive_ready(cx)?.is_ready() {
-            let received = self.stream.poll_receive(cx, queue.receive_buffer());
+            let received = self.stream.poll_receive(cx, queue.socket_buffer());
             return received.map_ok(|bytes| bytes > 0);
         }
-        if std::mem::take(&mut self.look_is_due) && self.stream.try_receive(queue.receive_buffer(), 1)? {
+        if std::mem::take(&mut self.look_is_due) && self.stream.try_receive(queue.socket_buffer(), 1)? {
             return Poll::Ready(Ok(true));
         }
         Poll::Pending

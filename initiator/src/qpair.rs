@@ -219,6 +219,11 @@ impl<T> HostQueue<T> {
         self.framer.buffer(RECEIVE_BYTES)
     }
 
+    /// The same for a caller that appends only what fits: see [`Framer::socket_buffer`].
+    pub fn socket_buffer(&mut self) -> &mut BytesMut {
+        self.framer.socket_buffer(RECEIVE_BYTES)
+    }
+
     /// Nothing has come, or nothing more.
     pub fn handle_silence(&mut self) {
         self.framer.rest();

@@ -123,8 +123,14 @@ impl Records {
         self.plaintext_bytes > 0 || self.is_ended
     }
 
-    /// Appends the plaintext of the records that `ciphertext` completes. The ciphertext must be no longer than the
-    /// buffer's room, so that at most the record that was begun earlier is left over: rustls holds no more.
+    /// Returns how much ciphertext to read for `buffer`. At most the record that was begun earlier may be left over, since
+    /// rustls holds no more. That record is read in one piece, however little room there is.
+    fn read_bytes(&self, buffer: &mut BytesMut) -> usize {
+        buffer.spare().len().max(self.position.missing).min(BATCH_BYTES)
+    }
+
+    /// Appends the plaintext of the records that `ciphertext` completes. The ciphertext must be no longer than
+    /// [`Self::read_bytes`].
     fn decrypt(&mut self, mut ciphertext: &[u8], buffer: &mut BytesMut) -> io::Result<usize> {
         self.position.advance(ciphertext);
         let mut appended = 0;
@@ -159,7 +165,7 @@ impl ByteStream for TlsStream {
     fn poll_receive(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
         CIPHERTEXT.with_borrow_mut(|scratch| {
             while !self.records.has_result() {
-                let mut ciphertext = ReadBuf::new(&mut scratch[..buffer.spare().len().min(BATCH_BYTES)]);
+                let mut ciphertext = ReadBuf::new(&mut scratch[..self.records.read_bytes(buffer)]);
                 ready!(Pin::new(&mut self.socket).poll_read(cx, &mut ciphertext))?;
                 let appended = self.records.decrypt(ciphertext.filled(), buffer)?;
                 if appended > 0 || ciphertext.filled().is_empty() {
@@ -172,7 +178,7 @@ impl ByteStream for TlsStream {
 
     fn try_receive(&mut self, buffer: &mut BytesMut, attempts: usize) -> io::Result<bool> {
         CIPHERTEXT.with_borrow_mut(|scratch| {
-            let scratch = &mut scratch[..buffer.spare().len().min(BATCH_BYTES)];
+            let scratch = &mut scratch[..self.records.read_bytes(buffer)];
             for _ in 0..attempts {
                 if self.records.has_result() {
                     break;

@@ -8,12 +8,15 @@
 //! connections share and use again once all that was lent has been dropped: who is busy allocates nothing, and who has
 //! nothing to receive ([`Framer::rest`]) holds no memory.
 //!
+//! While long PDUs arrive, [`Framer::socket_buffer`] gives each a buffer of its own, so that none is moved.
+//!
 //! A wrong data digest does not end a connection: the PDU is yielded and its data is an error, so that the command
 //! can fail with Transient Transport Error.
 //!
 //! NVMe/TCP Transport Specification, "PDU Common Header" and "Digests".
 
 mod buffers;
+mod long;
 
 use std::marker::PhantomData;
 use std::mem::size_of;
@@ -250,6 +253,10 @@ impl Direction for FromController {
 #[derive(Debug)]
 pub struct Framer<D> {
     received: BytesMut,
+    /// Whether `received` was made for one PDU, and is of no use to other connections.
+    is_private: bool,
+    /// Short PDUs since the last long one.
+    short_pdus: u8,
     limits: FramerLimits,
     direction: PhantomData<D>,
 }
@@ -266,6 +273,8 @@ impl<D: Direction> Framer<D> {
     pub fn new() -> Self {
         Self {
             received: BytesMut::new(),
+            is_private: false,
+            short_pdus: u8::MAX,
             limits: FramerLimits::default(),
             direction: PhantomData,
         }
@@ -309,9 +318,17 @@ impl<D: Direction> Framer<D> {
 
     /// Goes on in another buffer, of so many bytes, or `least`.
     fn change_buffer(&mut self, bytes: usize, least: usize) {
-        let mut next = buffers::take(bytes, least);
-        next.extend_from_slice(&self.received);
-        buffers::give(std::mem::replace(&mut self.received, next));
+        self.move_to(buffers::take(bytes, least), false);
+    }
+
+    fn move_to(&mut self, mut next: BytesMut, is_private: bool) {
+        if !self.received.is_empty() {
+            next.extend_from_slice(&self.received);
+        }
+        let former = std::mem::replace(&mut self.received, next);
+        if !std::mem::replace(&mut self.is_private, is_private) {
+            buffers::give(former);
+        }
     }
 
     /// Whether all that was received has been taken.
@@ -323,7 +340,7 @@ impl<D: Direction> Framer<D> {
     /// Leaves the buffer to others until there is something to receive again: to be called when there is not.
     pub fn rest(&mut self) {
         if self.received.is_empty() {
-            buffers::give(std::mem::take(&mut self.received));
+            self.move_to(BytesMut::new(), false);
         }
     }
 
@@ -357,6 +374,7 @@ impl<D: Direction> Framer<D> {
         if self.received.len() < frame.plen {
             return Ok(None);
         }
+        self.count_pdu(&frame);
         let hlen = usize::from(common.hlen);
         // The header is copied only where data is taken out of the buffer with it.
         let mut header = [0; PduType::HLEN_MAX];

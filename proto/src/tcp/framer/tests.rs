@@ -487,3 +487,82 @@ fn short_pdus_in_short_reads_share_their_pages() {
     held.dedup_by_key(|data| data.as_ptr().addr() / 4096);
     assert_eq!(held.len(), 2);
 }
+
+/// Receives `stream` as from a socket that holds up to `next()` bytes. Returns the data of its capsules, the number of reads,
+/// and the number of bytes that were moved from one buffer to another.
+fn receive_capsules(mut stream: &[u8], mut next: impl FnMut() -> usize) -> (Vec<Bytes>, usize, usize) {
+    let mut framer = Framer::<FromHost>::new();
+    framer.set_limits(FramerLimits {
+        capsule_bytes_max: 136 << 10,
+        ..limits(Digests::default())
+    });
+    let (mut data, mut reads, mut moved) = (Vec::new(), 0, 0);
+    while !stream.is_empty() {
+        let before = framer.received.as_ptr();
+        let buffer = framer.socket_buffer(256 << 10);
+        if buffer.as_ptr() != before {
+            moved += buffer.len();
+        }
+        let len = buffer.spare().len().min(stream.len()).min(next());
+        assert!(
+            len > 0,
+            "a read without room would look like the end of the stream"
+        );
+        buffer.extend_from_slice(stream.split_off(..len).unwrap());
+        reads += 1;
+        while let Some(FromHost::CapsuleCmd(capsule)) = framer.next_pdu().unwrap() {
+            data.push(capsule.data.unwrap());
+        }
+        if reads % 3 == 0 {
+            framer.rest();
+        }
+    }
+    (data, reads, moved)
+}
+
+fn payloads(lengths: impl IntoIterator<Item = usize>) -> Vec<Vec<u8>> {
+    let payload = |(number, len): (usize, usize)| (0..len).map(|at| ((at + number) % 251) as u8).collect();
+    lengths.into_iter().enumerate().map(payload).collect()
+}
+
+fn capsules(payloads: &[Vec<u8>]) -> Vec<u8> {
+    let capsule = |data: &Vec<u8>| {
+        let pdo = if data.is_empty() { 0 } else { 72 };
+        [header(4, 0, 72, pdo, 72 + data.len() as u32), data.clone()].concat()
+    };
+    payloads.iter().flat_map(capsule).collect()
+}
+
+#[test]
+fn long_capsules_in_a_row_are_aligned_and_not_moved() {
+    let sent = payloads([132 << 10; 40]);
+    let (data, reads, moved) = receive_capsules(&capsules(&sent), || usize::MAX);
+    assert!(data == sent);
+    // The first read does not know what comes, and takes two of them.
+    assert!(data[2..].iter().all(|data| data.as_ptr().addr() % 4096 == 0));
+    assert!(moved <= (132 << 10) + 40 * 512, "{moved} bytes moved");
+    assert!(reads <= 41, "{reads} reads");
+}
+
+#[test]
+fn short_pdus_after_a_long_one_share_their_reads_again() {
+    let sent = payloads([132 << 10; 4].into_iter().chain([0; 1000]).chain([4096; 100]));
+    let (data, reads, _) = receive_capsules(&capsules(&sent), || usize::MAX);
+    assert!(data == sent);
+    assert!(reads <= 8, "{reads} reads");
+}
+
+#[test]
+fn long_and_short_pdus_arrive_whole_however_the_stream_is_cut() {
+    let mut state = 51u64;
+    let mut below = |bound: usize| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (state >> 33) as usize % bound
+    };
+    for longest_read in [5, 600, 70_000, 400_000] {
+        let lengths = [0, 0, 4, 440, 4096, (32 << 10) - 4, 32 << 10, 68 << 10, 136 << 10];
+        let sent = payloads((0..60).map(|_| lengths[below(lengths.len())]));
+        let (data, ..) = receive_capsules(&capsules(&sent), || 1 + below(longest_read));
+        assert!(data == sent, "reads of up to {longest_read} bytes");
+    }
+}
