@@ -25,6 +25,7 @@ mod lock;
 mod operation;
 mod port;
 mod probe;
+mod registered;
 mod ring;
 mod shared;
 mod smart;
@@ -397,7 +398,7 @@ impl BlockDevice for Drive {
             Err(error) => return Io::ready(Err(error)),
         };
         let action = Action::Read {
-            buffer: AlignedBuf::new(len),
+            buffer: self.0.port.read_buffer(len),
             done: 0,
         };
         let asked = Asked::Read { start: range.start };

@@ -15,6 +15,8 @@ use rustix::io::{Errno, ReadWriteFlags};
 use rustix::ioctl::{Opcode, Setter, ioctl, opcode as ioctl_opcode};
 use weft_buffer::{AlignedBuf, Bytes, List};
 
+use super::registered::ReadBuffer;
+
 /// IOV_MAX of Linux: the most segments of one system call.
 const SEGMENTS_MAX: usize = 1024;
 
@@ -34,7 +36,7 @@ pub(super) struct Operation {
 /// What is asked.
 pub(super) enum Action {
     Read {
-        buffer: AlignedBuf,
+        buffer: ReadBuffer,
         /// Bytes that are there already.
         done: usize,
     },
@@ -103,11 +105,15 @@ impl Operation {
         let file = types::Fd(self.file.as_fd().as_raw_fd());
         match &mut self.action {
             Action::Read { buffer, done } => {
-                let rest = &mut buffer[*done..];
-                let len = length(rest.len());
-                opcode::Read::new(file, rest.as_mut_ptr(), len)
-                    .offset(self.offset)
-                    .build()
+                let (memory, index) = buffer.memory();
+                let rest = &mut memory[*done..];
+                let (start, len) = (rest.as_mut_ptr(), length(rest.len()));
+                match index {
+                    Some(index) => opcode::ReadFixed::new(file, start, len, index)
+                        .offset(self.offset)
+                        .build(),
+                    None => opcode::Read::new(file, start, len).offset(self.offset).build(),
+                }
             }
             Action::Write { pieces, durable } => {
                 let flags = write_flags(*durable).bits().cast_signed();
@@ -147,7 +153,7 @@ impl Operation {
         let (file, offset) = (self.file.as_fd(), self.offset);
         match &mut self.action {
             Action::Read { buffer, done } => {
-                let rest = IoSliceMut::new(&mut buffer[*done..]);
+                let rest = IoSliceMut::new(&mut buffer.memory().0[*done..]);
                 rustix::io::preadv(file, &mut [rest], offset)
             }
             Action::Write { pieces, durable } => {
@@ -369,7 +375,7 @@ mod tests {
     #[test]
     fn a_read_past_the_end_of_the_file_says_so() {
         let file = Rc::new(tempfile::tempfile().unwrap());
-        let buffer = AlignedBuf::new(8192);
+        let buffer = ReadBuffer::Ordinary(AlignedBuf::new(8192));
         let mut operation = Operation::new(file, 0, Action::Read { buffer, done: 0 });
         assert_eq!(operation.advance(Ok(4096), 4096), Step::Again);
         let result = operation.run();

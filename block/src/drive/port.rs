@@ -16,10 +16,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::Notify;
-use weft_buffer::Bytes;
+use weft_buffer::{AlignedBuf, Bytes};
 
 use super::error::{Asked, GoneReason, interpret};
 use super::operation::{Operation, Step};
+use super::registered::ReadBuffer;
 use super::ring::Ring;
 use super::shared::Shared;
 use super::threads::Threads;
@@ -126,6 +127,12 @@ impl Port {
             }
             idle.await;
         }
+    }
+
+    /// Returns memory for a read of `len` bytes.
+    pub(super) fn read_buffer(&self, len: usize) -> ReadBuffer {
+        let registered = self.ring.as_ref().and_then(|ring| ring.buffers.take(len));
+        registered.unwrap_or_else(|| ReadBuffer::Ordinary(AlignedBuf::new(len)))
     }
 
     pub(super) fn uses_threads(&self) -> bool {

@@ -29,6 +29,7 @@ use tokio::io::unix::AsyncFd;
 
 use super::operation::{IoVec, Operation};
 use super::port::Ticket;
+use super::registered::Registered;
 use crate::polling::note_answer;
 
 /// Entries of the submission queue: what one turn submits with one system call. More are submitted with
@@ -41,6 +42,7 @@ const COMPLETION_ENTRIES: u32 = 4096;
 /// See the module.
 pub(super) struct Ring {
     ring: RefCell<IoUring>,
+    pub(super) buffers: Rc<Registered>,
     slots: RefCell<Slots>,
     /// Slots whose entry did not fit into the submission queue yet.
     backlog: RefCell<VecDeque<usize>>,
@@ -100,8 +102,10 @@ impl Ring {
         {
             return Ok(ring);
         }
+        let ring = build()?;
         let ring = Rc::new(Self {
-            ring: RefCell::new(build()?),
+            buffers: Registered::with(&ring),
+            ring: RefCell::new(ring),
             slots: RefCell::default(),
             backlog: RefCell::default(),
             driver: RefCell::default(),

@@ -337,6 +337,38 @@ fn more_operations_than_the_ring_has_entries_are_all_done() {
 }
 
 #[test]
+#[ignore = "needs io_uring, and root to lock memory"]
+fn a_registered_buffer_is_used_again_only_when_its_data_has_been_dropped() {
+    run(async {
+        let folder = folder();
+        let path = folder.path().join("drive");
+        create_file(&path, 16 * MIB).unwrap();
+        let drive = open(&path, Engine::Auto).await;
+        let is_registered = |len| drive.0.port.read_buffer(len).memory().1.is_some();
+        assert!(is_registered(4096) && is_registered(128 << 10) && !is_registered(132 << 10));
+        for lba in 0..250 {
+            drive
+                .write(Lba(lba), &block(lba as u8), Durability::Cached)
+                .await
+                .unwrap();
+        }
+        for count in [1, 3] {
+            // More reads than there are registered buffers.
+            let held = join_all((0..200).map(|lba| drive.read(range(lba, count)))).await;
+            assert!(!is_registered(count as usize * 4096));
+            for (lba, data) in (0..).zip(held) {
+                let expected = (lba..lba + count).flat_map(|lba| [lba as u8; 4096]);
+                assert!(
+                    data.unwrap() == Vec::from_iter(expected),
+                    "{count} blocks at {lba}"
+                );
+            }
+            assert!(is_registered(count as usize * 4096));
+        }
+    });
+}
+
+#[test]
 #[ignore = "needs io_uring"]
 fn two_drives_of_a_thread_share_its_ring() {
     run(async {
