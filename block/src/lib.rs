@@ -69,7 +69,7 @@ pub use io::Io;
 
 use std::rc::Rc;
 
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, List};
 use weft_proto::units::{Lba, LbaRange};
 
 /// A shared handle to any device.
@@ -168,6 +168,12 @@ pub trait BlockDevice {
 
     /// Reads `range`; the answer has exactly its bytes.
     fn read(&self, range: LbaRange) -> Io<Bytes>;
+
+    /// As [`Self::read`], in one or more segments. A device that reads from several places then need not copy.
+    fn read_segments(&self, range: LbaRange) -> Io<List<Bytes>> {
+        let read = self.read(range);
+        Io::running(async move { Ok([read.await?].into()) })
+    }
 
     /// Writes `data` (whole blocks in total, cut anywhere) at `start`.
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()>;

@@ -66,6 +66,9 @@ const CASES: &[(&str, Case)] = &[
     ("the_largest_transfer_works", |d| {
         Box::pin(the_largest_transfer_works(d))
     }),
+    ("segments_hold_what_a_read_returns", |d| {
+        Box::pin(segments_hold_what_a_read_returns(d))
+    }),
     ("many_small_segments_are_one_write", |d| {
         Box::pin(many_small_segments_are_one_write(d))
     }),
@@ -320,6 +323,24 @@ async fn the_largest_transfer_works(d: Blocks) {
     let data = d.pattern(count, 3);
     d.write(1, &data).await;
     assert!(d.read(1, count).await == data);
+}
+
+async fn segments_hold_what_a_read_returns(d: Blocks) {
+    let count = d.transfer_max.min(d.blocks);
+    let check = async || {
+        let segments = d.device.read_segments(range(0, count)).await.expect("read");
+        let joined: Vec<u8> = segments.iter().flat_map(|segment| segment.to_vec()).collect();
+        assert!(d.read(0, count).await == joined);
+    };
+    d.write(0, &d.pattern(count, 4)).await;
+    check().await;
+    d.write(count / 2, &d.pattern(1, 5)).await;
+    check().await;
+    let zeroed = d.device.write_zeroes(range(0, 1), true, Durability::Cached);
+    assert_eq!(zeroed.await, Ok(()));
+    check().await;
+    let beyond = d.device.read_segments(range(d.blocks, 1)).await;
+    assert!(matches!(beyond, Err(BlockError::OutOfRange { .. })));
 }
 
 async fn many_small_segments_are_one_write(d: Blocks) {

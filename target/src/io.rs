@@ -71,6 +71,9 @@ const COMPARE_WAIT: Duration = Duration::from_secs(2);
 /// have their turn, and memory.
 pub(crate) const VERIFY_BYTES: u32 = 128 << 10;
 
+/// Longer reads are asked for in segments: a volume's longest shard has this much data.
+const CONTIGUOUS_BYTES_MAX: u64 = 128 << 10;
+
 /// The label of a command's metrics.
 fn op_of(command: &Result<NvmCommand, Status>) -> Op {
     match command {
@@ -189,13 +192,21 @@ fn start_read(request: &IoRequest, range: BlockRange) -> Result<DeviceIo, Status
     let mut parts = parts(range.lba_range(), &info);
     let (first, second) = (parts.next(), parts.next());
     Ok(match (first, second) {
-        (Some(only), None) => DeviceIo::Read(access.read(only)),
+        (Some(only), None) if bytes <= CONTIGUOUS_BYTES_MAX => DeviceIo::Read(access.read(only)),
+        (Some(only), None) => start_long_read(access, only),
         (first, second) => {
             let parts = first.into_iter().chain(second).chain(parts);
             let reads = all(parts.map(|part| access.read(part)).collect());
             DeviceIo::InParts(Io::running(async move { Ok(reads.await?.into()) }))
         }
     })
+}
+
+fn start_long_read(access: CommandDevice<'_>, range: LbaRange) -> DeviceIo {
+    match access.read_segments(range) {
+        Some(read) => DeviceIo::InParts(Io::running(async move { Ok(read.await?.into_iter().collect()) })),
+        None => DeviceIo::Read(access.read(range)),
+    }
 }
 
 fn start_write(request: &IoRequest, range: BlockRange, durability: Durability) -> Result<DeviceIo, Status> {

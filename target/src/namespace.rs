@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Extended, Io, Response};
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, List};
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
@@ -278,6 +278,14 @@ impl CommandDevice<'_> {
         match self.access() {
             Access::Reserved(admission) => admission.read(range),
             Access::Plain(device) => device.read(range),
+        }
+    }
+
+    /// `None` for a drive, which reads into one buffer anyway.
+    pub(crate) fn read_segments(&self, range: LbaRange) -> Option<Io<List<Bytes>>> {
+        match self.access() {
+            Access::Reserved(_) => None,
+            Access::Plain(device) => Some(device.read_segments(range)),
         }
     }
 

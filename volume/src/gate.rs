@@ -16,7 +16,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::LocalBoxFuture;
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Extended, Io, Response};
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, List};
 use weft_proto::id::HostId;
 use weft_proto::nvme::reservation::table::{Access, Notice, ReservationTable};
 use weft_proto::units::{Lba, LbaRange};
@@ -218,6 +218,25 @@ impl Entrance {
     fn host(&self) -> HostId {
         self.caller.0.get()
     }
+
+    #[inline]
+    fn read_if_allowed<T: 'static>(&self, read: impl FnOnce(&Device) -> Io<T>) -> Io<T> {
+        if self.gate.table.borrow().registrants().is_empty() {
+            return read(&self.gate.device);
+        }
+        let (gate, host) = (Rc::clone(&self.gate), self.host());
+        if !gate.allows(host, Access::Read) {
+            return gate.conflict();
+        }
+        let reading = read(&gate.device);
+        Io::running(async move {
+            let data = reading.await?;
+            // A host that was preempted meanwhile must not see what was written since.
+            gate.allows(host, Access::Read)
+                .then_some(data)
+                .ok_or(BlockError::ReservationConflict)
+        })
+    }
 }
 
 impl BlockDevice for Entrance {
@@ -226,21 +245,11 @@ impl BlockDevice for Entrance {
     }
 
     fn read(&self, range: LbaRange) -> Io<Bytes> {
-        if self.gate.table.borrow().registrants().is_empty() {
-            return self.gate.device.read(range);
-        }
-        let (gate, host) = (Rc::clone(&self.gate), self.host());
-        if !gate.allows(host, Access::Read) {
-            return gate.conflict();
-        }
-        let reading = gate.device.read(range);
-        Io::running(async move {
-            let data = reading.await?;
-            // A host that was preempted meanwhile must not see what was written since.
-            gate.allows(host, Access::Read)
-                .then_some(data)
-                .ok_or(BlockError::ReservationConflict)
-        })
+        self.read_if_allowed(|device| device.read(range))
+    }
+
+    fn read_segments(&self, range: LbaRange) -> Io<List<Bytes>> {
+        self.read_if_allowed(|device| device.read_segments(range))
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {

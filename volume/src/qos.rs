@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use weft_block::reply::Oneshot;
 use weft_block::{BlockDevice, Device, DeviceInfo, Durability, Io};
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, List};
 use weft_proto::units::{Lba, LbaRange};
 
 use crate::seams::{Env, Timestamp};
@@ -253,6 +253,21 @@ impl Throttle {
             && !shared.is_pumping.get()
     }
 
+    #[inline]
+    fn submit_read<T: 'static>(
+        &self,
+        range: LbaRange,
+        read: impl FnOnce(&Device) -> Io<T> + 'static,
+    ) -> Io<T> {
+        if self.is_open() {
+            return read(&self.0.device);
+        }
+        match self.info().check_read(range) {
+            Ok(bytes) => self.submit(bytes as u64, read),
+            Err(error) => Io::ready(Err(error)),
+        }
+    }
+
     fn submit<T: 'static>(&self, bytes: u64, command: impl FnOnce(&Device) -> Io<T> + 'static) -> Io<T> {
         let shared = &self.0;
         shared
@@ -293,16 +308,11 @@ impl BlockDevice for Throttle {
     }
 
     fn read(&self, range: LbaRange) -> Io<Bytes> {
-        if self.is_open() {
-            return self.0.device.read(range);
-        }
-        let info = self.info();
-        if let Err(error) = info.check_read(range) {
-            return Io::ready(Err(error));
-        }
-        self.submit(range.count * u64::from(info.block_bytes), move |device| {
-            device.read(range)
-        })
+        self.submit_read(range, move |device| device.read(range))
+    }
+
+    fn read_segments(&self, range: LbaRange) -> Io<List<Bytes>> {
+        self.submit_read(range, move |device| device.read_segments(range))
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {

@@ -12,10 +12,26 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use super::read::BlockRead;
 use super::write::Part;
 use super::{Engine, lease, read, write};
+use crate::seams::Timestamp;
 use crate::sync::started;
 
 /// Largest read or write. A stripe header lists 128 blocks, so larger commands span several stripes.
 pub const TRANSFER_BYTES_MAX: u32 = 1 << 20;
+
+impl Engine {
+    /// Checks a host's read, and returns when it arrived. `None` if the range is empty.
+    #[inline]
+    fn admit_read(&self, range: LbaRange) -> Result<Option<Timestamp>, BlockError> {
+        if self.info().check_read(range)? == 0 {
+            return Ok(None);
+        }
+        if !self.0.takes_commands() {
+            return Err(BlockError::NotReady);
+        }
+        self.0.write.note_host_read();
+        Ok(Some(self.0.deps.env.recent()))
+    }
+}
 
 impl BlockDevice for Engine {
     fn info(&self) -> DeviceInfo {
@@ -30,17 +46,11 @@ impl BlockDevice for Engine {
 
     fn read(&self, range: LbaRange) -> Io<Bytes> {
         let core = Rc::clone(&self.0);
-        if let Err(error) = self.info().check_read(range) {
-            return Io::ready(Err(error));
-        }
-        if range.count == 0 {
-            return Io::ready(Ok(Bytes::new()));
-        }
-        if !core.takes_commands() {
-            return Io::ready(Err(BlockError::NotReady));
-        }
-        core.write.note_host_read();
-        let arrived = core.deps.env.recent();
+        let arrived = match self.admit_read(range) {
+            Ok(Some(arrived)) => arrived,
+            Ok(None) => return Io::ready(Ok(Bytes::new())),
+            Err(error) => return Io::ready(Err(error)),
+        };
         if range.count == 1
             && let Some(io) = BlockRead::start(&core, range.start, arrived)
         {
@@ -48,6 +58,19 @@ impl BlockDevice for Engine {
         }
         started(async move {
             let result = read::read_range(&core, range).await;
+            read::complete_host_read(&core, range, result, arrived).await
+        })
+    }
+
+    fn read_segments(&self, range: LbaRange) -> Io<List<Bytes>> {
+        let core = Rc::clone(&self.0);
+        let arrived = match self.admit_read(range) {
+            Ok(Some(arrived)) => arrived,
+            Ok(None) => return Io::ready(Ok(List::new())),
+            Err(error) => return Io::ready(Err(error)),
+        };
+        started(async move {
+            let result = read::read_segments(&core, range).await;
             read::complete_host_read(&core, range, result, arrived).await
         })
     }

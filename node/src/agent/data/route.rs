@@ -458,6 +458,13 @@ impl BlockDevice for RoutedDevice {
         self.0.submit(move |device| device.read(range))
     }
 
+    fn read_segments(&self, range: LbaRange) -> Io<List<Bytes>> {
+        if let Err(error) = self.info().check_read(range) {
+            return Io::ready(Err(error));
+        }
+        self.0.submit(move |device| device.read_segments(range))
+    }
+
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         if let Err(error) = self.info().check_write(start, data) {
             return Io::ready(Err(error));
@@ -528,6 +535,10 @@ impl BlockDevice for OwnedDevice {
 
     fn read(&self, range: LbaRange) -> Io<Bytes> {
         self.submit(|device| device.read(range))
+    }
+
+    fn read_segments(&self, range: LbaRange) -> Io<List<Bytes>> {
+        self.submit(|device| device.read_segments(range))
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {

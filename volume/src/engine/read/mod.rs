@@ -18,7 +18,6 @@ use std::rc::Rc;
 
 use futures_util::future::select;
 use weft_block::BlockError;
-use weft_buffer::Bytes;
 use weft_proto::units::{BLOCK_BYTES, LbaRange};
 
 use crate::engine::lease;
@@ -28,7 +27,9 @@ use crate::seams::Timestamp;
 
 pub(super) use column::read_rows;
 pub(super) use coverage::Coverage;
-pub(super) use range::{lookup_view, read_entry, read_mapped, read_range, read_unmapped, read_view};
+pub(super) use range::{
+    lookup_view, read_entry, read_mapped, read_range, read_segments, read_unmapped, read_view,
+};
 pub(super) use scan::{ScanOptions, ScannedStripe, entry_of, parse_header, scan_all_headers, scan_band};
 pub(super) use single_block::BlockRead;
 
@@ -50,12 +51,12 @@ impl ReadState {
 }
 
 /// Completes a host read once the lease is valid.
-pub(crate) async fn complete_host_read(
+pub(crate) async fn complete_host_read<T>(
     core: &Rc<Core>,
     range: LbaRange,
-    result: Result<Bytes, VolumeError>,
+    result: Result<T, VolumeError>,
     arrived: Timestamp,
-) -> Result<Bytes, BlockError> {
+) -> Result<T, BlockError> {
     // Errors wait for the lease too: without it, a successor may have reused the chunk that could not be read.
     let result = lease::wait_until_valid(core).await.and(result);
     if result.is_ok() {

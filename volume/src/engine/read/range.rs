@@ -28,6 +28,10 @@ use crate::format::checksum::block_crc;
 use crate::map::{HOST_LBA_END, MapError, Mapping};
 use crate::sync::all;
 
+/// Mean length of the extents that [`read_segments`] does not copy. Shorter ones lie in receive buffers that they share, and
+/// would keep all of those until the host has taken its data.
+const SEGMENT_BLOCKS_MIN: usize = 8;
+
 /// Uncompressed blocks that one drive read covers: consecutive LBAs on consecutive rows of one column.
 struct Extent {
     lba: Lba,
@@ -59,6 +63,22 @@ pub(crate) fn read_range(
     range: LbaRange,
 ) -> impl Future<Output = Result<Bytes, VolumeError>> {
     read_view(core, None, range)
+}
+
+/// As [`read_range`], but long extents are returned as the drives sent them.
+pub(crate) async fn read_segments(core: &Rc<Core>, range: LbaRange) -> Result<List<Bytes>, VolumeError> {
+    if core.map().has_base() {
+        return Ok([Box::pin(base::read_through(core, None, range)).await?].into());
+    }
+    let mappings = lookup_view(core, None, range).await?;
+    let is_plain =
+        |mapping: &Mapping| matches!(mapping, Mapping::Data(entry) if !entry.packing.is_compressed());
+    let extents = group_into_extents(range.start, &mappings);
+    if !mappings.iter().all(is_plain) || extents.len() * SEGMENT_BLOCKS_MIN > mappings.len() {
+        return Ok([read_mapped(core, range.start, &mappings).await?].into());
+    }
+    let read = read_extents(core, extents).await;
+    read.into_iter().map(|(_, bytes)| bytes).collect()
 }
 
 /// Reads `range` of a snapshot, or for `None` of the volume.
@@ -95,11 +115,7 @@ pub(crate) async fn read_mapped(
     {
         return read_extent(core, only).await;
     }
-    let reads = extents.into_iter().map(|extent| {
-        let core = Rc::clone(core);
-        PooledFuture::new(async move { (extent.lba, read_extent(&core, &extent).await) })
-    });
-    let read = all(reads).await;
+    let read = read_extents(core, extents).await;
     let mut bytes = AlignedBuf::new(mappings.len() * BLOCK_BYTES);
     let mut filled = 0;
     for (lba, extent) in read {
@@ -110,6 +126,15 @@ pub(crate) async fn read_mapped(
     }
     bytes[filled..].fill(0);
     Ok(bytes.freeze())
+}
+
+/// Reads `extents` concurrently, and returns each result with its first block.
+async fn read_extents(core: &Rc<Core>, extents: List<Extent>) -> List<(Lba, Result<Bytes, VolumeError>)> {
+    let reads = extents.into_iter().map(|extent| {
+        let core = Rc::clone(core);
+        PooledFuture::new(async move { (extent.lba, read_extent(&core, &extent).await) })
+    });
+    all(reads).await
 }
 
 /// Returns the error for a block that has a lost record.

@@ -30,6 +30,35 @@ fn every_block_reads_with_any_m_drives_dead() {
 }
 
 #[test]
+fn a_long_read_returns_its_shards_as_segments_also_with_drives_dead() {
+    let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
+    let fills = Vec::from_iter(1..=256);
+    fixture.write(0, &fills).unwrap();
+    let segments = |fixture: &Fixture| {
+        let range = LbaRange {
+            start: Lba(0),
+            count: 256,
+        };
+        let segments = fixture.run(fixture.engine.read_segments(range)).unwrap();
+        let blocks = segments.iter().flat_map(|segment| segment.chunks(BLOCK_BYTES));
+        assert!(
+            blocks
+                .map(<[u8]>::to_vec)
+                .eq(fixture.model.values().map(|fill| block(*fill).to_vec()))
+        );
+        segments.len()
+    };
+    assert_eq!(segments(&fixture), 8);
+    fixture.set_health(1, Health::Dead);
+    fixture.set_health(4, Health::Dead);
+    assert_eq!(segments(&fixture), 8);
+    assert!(fixture.engine.stats().reconstructed > 0);
+    // Short extents are copied into one.
+    fixture.write_all(&Vec::from_iter((0..256).step_by(4).map(|lba| (lba, lba + 1000))));
+    assert_eq!(segments(&fixture), 1);
+}
+
+#[test]
 fn a_drive_that_fails_in_the_middle_of_writes_costs_no_write() {
     for health in [Health::Dead, Health::Stalled] {
         let mut fixture = Fixture::new(6, 256, GEOMETRY, 32 * MIB);
