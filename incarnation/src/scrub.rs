@@ -21,7 +21,7 @@ use weft_volume::seams::Timestamp;
 
 use crate::ownership::Ownership;
 use crate::time::within;
-use pass::Pass;
+use pass::{Pass, Starts};
 
 /// Longest time between two checks of the engines for errors and damaged bands.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -61,6 +61,7 @@ enum Reason {
 struct Scrubber {
     ownership: Rc<Ownership>,
     volumes: BTreeMap<VolumeId, VolumeScrub>,
+    starts: Starts,
     next_record_at: Timestamp,
 }
 
@@ -71,6 +72,7 @@ pub async fn run(ownership: Rc<Ownership>) {
     let mut scrubber = Scrubber {
         ownership,
         volumes: BTreeMap::new(),
+        starts: Starts::default(),
         next_record_at: env.now().after(RECORD_INTERVAL),
     };
     loop {
@@ -132,7 +134,9 @@ impl Scrubber {
     /// Brings the volumes and their passes in line with the engines and the map.
     fn follow(&mut self, map: &ClusterMap) {
         let (now, mut before) = (self.now(), std::mem::take(&mut self.volumes));
-        for (id, engine) in self.ownership.engines() {
+        let engines = self.ownership.engines();
+        let (period, count) = (map.policy.scrub_period_seconds, engines.len());
+        for (id, engine) in engines {
             let epoch = engine.epoch();
             let known = before.remove(&id).filter(|volume| volume.engine.epoch() == epoch);
             let mut volume = known.unwrap_or_else(|| VolumeScrub {
@@ -152,7 +156,7 @@ impl Scrubber {
                     let bands = volume.engine.band_usage().into_iter().map(|usage| usage.band);
                     let sizes =
                         bands.map(|band| (band.id, band.chunk_size.bytes() * u64::from(band.geometry.n())));
-                    Pass::resume(now, &pass, sizes)
+                    Pass::resume(self.starts.take(now, pass.by, period, count), &pass, sizes)
                 });
             }
             self.volumes.insert(id, volume);

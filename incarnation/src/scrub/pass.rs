@@ -20,6 +20,43 @@ const RATE_MIN: f64 = MIB as f64;
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
+/// Time between the starts of two periodic passes on a node. Each is paced by itself, so the passes of many small volumes
+/// would otherwise run at full speed together.
+const START_GAP: Duration = Duration::from_secs(2);
+
+/// Share of the period by which the starts of all volumes may be delayed.
+const START_SHARE_OF_PERIOD: f64 = 0.01;
+
+/// Spaces the starts of a node's periodic passes.
+#[derive(Default)]
+pub(super) struct Starts {
+    next: Option<Timestamp>,
+}
+
+impl Starts {
+    /// Returns when a pass starts, on a node that owns `volumes`.
+    pub(super) fn take(
+        &mut self,
+        now: Timestamp,
+        by: Origin,
+        period_seconds: u64,
+        volumes: usize,
+    ) -> Timestamp {
+        if by == Origin::Operator {
+            return now;
+        }
+        let share = period_seconds as f64 * START_SHARE_OF_PERIOD;
+        // Volumes may have come one by one, or the period may have been shortened.
+        let start = self
+            .next
+            .unwrap_or(now)
+            .clamp(now, now.after(Duration::from_secs_f64(share)));
+        let gap = Duration::from_secs_f64(share / volumes.max(1) as f64);
+        self.next = Some(start.after(gap.min(START_GAP)));
+        start
+    }
+}
+
 /// The part of a pass that one epoch performs.
 pub(super) struct Pass {
     pub(super) number: u64,
@@ -40,9 +77,9 @@ pub(super) struct Pass {
 }
 
 impl Pass {
-    /// Resumes `pass` after its cursor. `bands` are the volume's bands and their sizes.
+    /// Resumes `pass` after its cursor, at `start`. `bands` are the volume's bands and their sizes.
     pub(super) fn resume(
-        now: Timestamp,
+        start: Timestamp,
         pass: &ScrubPass,
         bands: impl IntoIterator<Item = (BandId, u64)>,
     ) -> Self {
@@ -59,9 +96,9 @@ impl Pass {
             ahead,
             verified: BTreeSet::new(),
             deferred: Vec::new(),
-            retry_at: now,
+            retry_at: start,
             retry_delay: RETRY_MIN,
-            resumed_at: now,
+            resumed_at: start,
             read_bytes: 0,
         }
     }
@@ -180,6 +217,25 @@ mod tests {
         assert!((WEEK / 3..WEEK / 2).contains(&seconds), "{seconds} s");
         assert_eq!(pass.progress.verified_bytes, 10_000 * BAND_BYTES);
         assert_eq!(pass.progress.remaining_bytes, 0);
+    }
+
+    #[test]
+    fn periodic_passes_start_apart_but_within_a_hundredth_of_the_period() {
+        let now = Timestamp(0);
+        for (period, volumes, seconds) in [
+            (WEEK, 700, 2 * 699),
+            (WEEK, 100_000, WEEK / 100 - 1),
+            (60, 700, 0),
+        ] {
+            let mut starts = Starts::default();
+            let last = (0..volumes)
+                .map(|_| starts.take(now, Origin::Automatic, period, volumes))
+                .max();
+            assert_eq!(last.unwrap().since(now).as_secs(), seconds);
+            assert_eq!(starts.take(now, Origin::Operator, period, volumes), now);
+            let shortened = starts.take(now, Origin::Automatic, 100, volumes);
+            assert!(shortened.since(now) <= Duration::from_secs(1));
+        }
     }
 
     #[test]
