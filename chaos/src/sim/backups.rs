@@ -56,10 +56,10 @@ impl Cluster {
                 .drives
                 .values()
                 .filter(|found| found.home == DriveHome::Node(node));
-            let on_record = own.flat_map(|found| found.registrations.keys());
-            let on_record = on_record.filter_map(|id| Some(map.incarnations.get(id)?.host_id));
+            let committed = own.flat_map(|found| found.registrations.keys());
+            let committed = committed.filter_map(|id| Some(map.incarnations.get(id)?.host_id));
             if map.registers_on_demand() {
-                registered = &registered & &on_record.collect();
+                registered = &registered & &committed.collect();
             }
         });
         let mut expected = self.backups.expected.borrow_mut();

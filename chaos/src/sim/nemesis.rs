@@ -5,6 +5,7 @@
 //! it is over.
 
 mod deposed;
+mod late_write;
 mod operator;
 mod rollback;
 mod stranded;
@@ -103,6 +104,7 @@ impl Nemesis {
         }
         self.schedule_deletions(&operator, &client);
         self.schedule_interventions(&operator, &client);
+        self.schedule_late_write(&operator, &client);
         self.schedule_backups();
         self.schedule_stranding();
         self.schedule_deposition(host);

@@ -78,6 +78,8 @@ pub(super) struct Plan {
     pub(super) threads: usize,
     /// Whether agents register with drives on demand, as in a large cluster.
     pub(super) on_demand: bool,
+    /// Whether a drive hangs with writes in it, and is drained meanwhile.
+    pub(super) drains_hung_drive: bool,
 }
 
 /// Blocks that one task of a host with several paths has for itself in each volume.
@@ -114,7 +116,7 @@ impl Plan {
                 [Fault::Messages, Fault::Many, Fault::Partition, Fault::OneWay].into();
             faults.retain(|fault| !unbounded.contains(fault));
         }
-        Self {
+        let mut plan = Self {
             nodes,
             geometry: Geometry { k, m },
             volumes: rng.between(1, 2) as u16,
@@ -163,7 +165,14 @@ impl Plan {
             shares: rng.chance(1, 3),
             threads: rng.between(1, 2) as usize,
             on_demand: rng.chance(1, 3),
+            drains_hung_drive: rng.chance(1, 6) && is_intact && nodes > u32::from(k + m),
+        };
+        if plan.drains_hung_drive {
+            (plan.volumes, plan.threads, plan.length) = (2, 2, Duration::from_secs(17));
+            // Most other faults would end the writer's incarnation.
+            (plan.fault_count, plan.interventions, plan.strands, plan.deposes) = (0, 0, false, false);
         }
+        plan
     }
 
     /// Each volume takes a few bands and adds to the pool's reserve, so the smallest drives hold three volumes.

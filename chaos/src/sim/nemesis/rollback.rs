@@ -1,5 +1,5 @@
-//! Up to m drives come back as older versions of themselves, as after the restore of an image, and the owner of a volume
-//! may crash before or after that.
+//! Up to m drives come back as older versions of themselves, as after the restore of an image. The owner of a volume
+//! may crash before or after that, or another agent may, whose drive then has the only shards of some stripes.
 //!
 //! An image is restored only once a later write mark has been recorded. A younger one cannot be noticed, and is the same
 //! as lost writes.
@@ -48,8 +48,9 @@ impl Nemesis {
         let nodes = self.cluster.plan.rolled_back.iter().copied().map(NodeId);
         let restored: Vec<NodeId> = nodes.filter(|node| self.restore(*node)).collect();
         let first = *restored.first()?;
-        match self.between(0, 2) {
+        match self.between(0, 4) {
             0 => self.crash_owner(),
+            3 | 4 => self.crash_bystander(),
             1 => {
                 let (nemesis, world) = (Rc::clone(self), self.cluster.world());
                 let at = world.now().after(self.some_time(0, 2_000));
@@ -93,6 +94,17 @@ impl Nemesis {
         {
             cluster.end_agent(owner.node, owner.process.id, Some((20, 4_000)));
             cluster.note_hurt(owner.node);
+        }
+    }
+
+    /// Stops an agent that owns nothing, for longer than the outdated drives take to return. No scrub can repair them
+    /// meanwhile, and its columns must not be rebuilt from them.
+    fn crash_bystander(&self) {
+        let cluster = &self.cluster;
+        let mut agents = cluster.nodes().into_iter().filter_map(|node| cluster.agent(node));
+        if let Some(bystander) = agents.find(|agent| agent.engines.borrow().is_empty()) {
+            cluster.end_agent(bystander.node, bystander.process.id, Some((4_000, 8_000)));
+            cluster.note_hurt(bystander.node);
         }
     }
 }
