@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use serde::Serialize;
 use weft_block::{BlockDevice as _, Durability};
 use weft_buffer::Bytes;
-use weft_initiator::{ConnectOptions, HostIdentity, Multipath, MultipathOptions};
+use weft_initiator::{ConnectOptions, Controller, HostIdentity, Multipath, MultipathOptions};
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::{Lba, LbaRange};
@@ -18,6 +18,9 @@ use crate::load::payload::noise;
 use crate::load::standard::{LOADS, Standard};
 use crate::measure::latency::Latencies;
 use crate::measure::pairs::Window;
+
+/// How long a node has to learn that the host is allowed. One that takes longer is probably down.
+const PATH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The volume to measure, and for how long.
 #[derive(Clone, Debug)]
@@ -66,6 +69,12 @@ impl VolumeBench {
             self.subnqn.clone(),
             host,
         );
+        join_all(
+            self.addresses
+                .iter()
+                .map(|address| wait_for_path(&connect, *address)),
+        )
+        .await;
         let volume = Multipath::connect(MultipathOptions::new(connect, self.addresses.clone(), 1)).await;
         let volume = volume.with_context(|| format!("no node of {:?} accepts this host", self.addresses))?;
         let largest = volume.info().bytes().min(volume.info().transfer_bytes_max.into());
@@ -89,6 +98,21 @@ impl VolumeBench {
         }
         Ok(())
     }
+}
+
+/// Waits until the node at `address` accepts the host. Without the owner's path, the first load would measure forwarding.
+async fn wait_for_path(connect: &ConnectOptions, address: SocketAddr) {
+    let mut options = connect.clone();
+    options.address = address;
+    let accepted = async {
+        loop {
+            match Controller::connect(options.clone()).await {
+                Ok(controller) => return controller.disconnect().await,
+                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        }
+    };
+    let _ = tokio::time::timeout(PATH_TIMEOUT, accepted).await;
 }
 
 async fn run_load(volume: &Multipath, load: Standard, duration: Duration) -> anyhow::Result<Window> {

@@ -7,6 +7,7 @@ mod api;
 mod backup;
 mod bad_days;
 mod bad_input;
+mod bench_volume;
 mod changed_drives;
 mod common;
 mod compression;
