@@ -26,9 +26,11 @@ fn line(cells: [&str; 14]) -> String {
     )
 }
 
-/// Formats a number, with `k` for thousands.
+/// Formats a number, with `k` for thousands and `-` for one that was not measured.
 fn figure(value: f64) -> String {
-    if value >= 1000.0 {
+    if value.is_nan() {
+        "-".to_owned()
+    } else if value >= 1000.0 {
         format!("{:.1} k", value / 1000.0)
     } else {
         format!("{value:.2}")

@@ -66,6 +66,8 @@ fn a_row_without_a_baseline_has_no_ratio() {
     assert_eq!((row.value, row.spread), (1.5, [1.5, 1.5]));
     assert!(!Row::counted(heading(Goal::ValueAtMost(1.0)), 1.5, 0.0).pass);
     assert!(Row::counted(heading(Goal::RatioAtMost(1.25)), 2.5, 2.0).pass);
+    let line = Row::counted(heading(Goal::ValueAtMost(2.0)), 1.5, Window::none().value).line();
+    assert!(line.contains("1.50          - %"), "{line}");
 }
 
 #[test]
