@@ -212,7 +212,7 @@ impl<T> QueuePair<T> {
                 | State::Authenticating
                 | State::Ready,
                 FromHost::IcReq(_) | FromHost::CapsuleCmd(_) | FromHost::H2CData(_),
-            ) => self.out_of_sequence(),
+            ) => self.out_of_sequence("a PDU that the queue's state does not allow"),
         }
         None
     }
@@ -402,7 +402,7 @@ impl<T> QueuePair<T> {
     ) -> Option<Request<T>> {
         let sqe: &Sqe = transmute_ref!(&capsule.sqe.0);
         if !FabricsCommand::is_fabrics(sqe) || sqe.nsid.get() as u8 != fctype::CONNECT {
-            self.out_of_sequence();
+            self.out_of_sequence("a command before Connect");
             return None;
         }
         let cid = sqe.cid.get();
@@ -442,7 +442,7 @@ impl<T> QueuePair<T> {
         };
         let cid = sqe.cid.get();
         if !self.inflight.insert(cid) {
-            self.out_of_sequence();
+            self.out_of_sequence("a command identifier that is in use");
             return None;
         }
         self.sqhd = (self.sqhd + 1) % self.entries;
@@ -459,10 +459,12 @@ impl<T> QueuePair<T> {
     ) -> Option<Request<T>> {
         let sqe: &Sqe = transmute_ref!(&capsule.sqe.0);
         let cid = sqe.cid.get();
-        if self.inflight.len() >= usize::from(self.entries) || !self.inflight.insert(cid) {
-            // More commands than the queue has entries, or one identifier for two of them: completions could not be
-            // told apart any more.
-            self.out_of_sequence();
+        if self.inflight.len() >= usize::from(self.entries) {
+            self.out_of_sequence("more commands than the queue has entries");
+            return None;
+        }
+        if !self.inflight.insert(cid) {
+            self.out_of_sequence("a command identifier that is in use");
             return None;
         }
         self.sqhd = (self.sqhd + 1) % self.entries;
@@ -552,8 +554,7 @@ impl<T> QueuePair<T> {
         }
         if receiving.received < receiving.length {
             if pdu.last {
-                // The end of the R2T's data before all of it has come.
-                self.out_of_sequence();
+                self.out_of_sequence("the end of an R2T's data before all of it");
             }
             return None;
         }
@@ -694,7 +695,9 @@ impl<T> QueuePair<T> {
         });
     }
 
-    fn out_of_sequence(&mut self) {
+    #[cold]
+    fn out_of_sequence(&mut self, received: &'static str) {
+        tracing::warn!(received, "the host broke the order of PDUs");
         self.terminate(TermReason::new(FatalErrorStatus::PDU_SEQUENCE_ERROR), &[]);
     }
 
@@ -739,6 +742,7 @@ impl Default for CidSet {
     }
 }
 
+// Counting with `usize::from(bool)` here is miscompiled by rustc 1.95: see `.ci/miscompiled`.
 impl CidSet {
     fn len(&self) -> usize {
         self.len
@@ -752,7 +756,9 @@ impl CidSet {
         let (word, bit) = Self::at(cid);
         let new = self.bits[word] & bit == 0;
         self.bits[word] |= bit;
-        self.len += usize::from(new);
+        if new {
+            self.len += 1;
+        }
         new
     }
 
@@ -760,7 +766,9 @@ impl CidSet {
         let (word, bit) = Self::at(cid);
         let known = self.bits[word] & bit != 0;
         self.bits[word] &= !bit;
-        self.len -= usize::from(known);
+        if known {
+            self.len -= 1;
+        }
         known
     }
 }
