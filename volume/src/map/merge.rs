@@ -52,6 +52,8 @@ struct Cursor {
     /// The leaf at hand, and the slot that is next.
     leaf: Option<(Leaf, usize)>,
     current: Option<Item>,
+    /// No record is left. Asking `leaves` again would offer to yield for each record of the other inputs.
+    has_ended: bool,
 }
 
 impl Cursor {
@@ -60,6 +62,7 @@ impl Cursor {
             leaves: Leaves::new(pages, run),
             leaf: None,
             current: None,
+            has_ended: false,
         }
     }
 
@@ -74,7 +77,10 @@ impl Cursor {
                 }
                 _ => match self.leaves.next().await? {
                     Some(leaf) => self.leaf = Some((leaf, 0)),
-                    None => break,
+                    None => {
+                        self.has_ended = true;
+                        break;
+                    }
                 },
             }
         }
@@ -169,7 +175,7 @@ impl Merge {
         let mut read = 0;
         loop {
             for (cursor, run) in self.cursors.iter_mut().zip(&self.inputs) {
-                if cursor.current.is_none() {
+                if cursor.current.is_none() && !cursor.has_ended {
                     self.unread = Some(*run);
                     read += cursor.fill().await?;
                 }

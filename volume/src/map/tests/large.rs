@@ -122,6 +122,26 @@ fn a_range_is_looked_up_with_one_read_per_leaf() {
     assert!(map.lookup_cached(Lba(3333)).is_some());
 }
 
+#[test]
+fn a_merge_offers_to_yield_per_leaf_after_one_input_has_ended() {
+    let store = MemoryStore::new(50);
+    let map = filled(&store, 64);
+    for lba in [2, 5, 8] {
+        assert!(map.insert(Lba(lba), entry(lba, COUNT + lba)));
+    }
+    assert!(map.freeze());
+    run(map.write_frozen()).unwrap();
+    store.yield_offers.set(0);
+    run(merge_all(&map, sequence(0))).unwrap();
+    let (offers, leaves) = (store.yield_offers.get(), COUNT / LEAF_RECORDS as u64);
+    assert!(
+        (leaves..3 * leaves).contains(&offers),
+        "{offers} offers for {leaves} leaves"
+    );
+    assert_eq!(map.stats().run_records, COUNT + 3);
+    run(check(&map, 0..COUNT));
+}
+
 /// A map that caches what it writes, with its first `records` frozen.
 fn frozen(store: &Rc<MemoryStore>, cache_pages: usize, records: u64) -> Rc<PageMap> {
     let settings = MapSettings {

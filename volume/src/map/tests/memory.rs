@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use weft_block::BlockError;
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, PooledFuture};
 use weft_proto::id::{BandId, Epoch, Sequence};
 use weft_proto::units::Lba;
 
@@ -36,6 +36,7 @@ pub(crate) struct MemoryStore {
     used: Cell<u32>,
     counter: Cell<u64>,
     pub(crate) reads: Cell<u64>,
+    pub(crate) yield_offers: Cell<u64>,
     /// Fails the appends to come, so many.
     pub(crate) fail_appends: Cell<u32>,
     /// Fails reads once there have been so many; 0 for none.
@@ -188,6 +189,11 @@ impl PageStore for Handle {
             }
         }
         .boxed_local()
+    }
+
+    fn give_way(&self) -> PooledFuture<()> {
+        self.0.yield_offers.update(|count| count + 1);
+        PooledFuture::new(async {})
     }
 }
 
