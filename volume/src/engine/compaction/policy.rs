@@ -7,7 +7,8 @@
 //! need. Otherwise it starts when the share of garbage exceeds a threshold. The threshold is highest for a busy volume
 //! in a pool with space, where waiting lets more blocks die. It is lowest for an idle volume in a pool that is low on
 //! space, where its garbage may be what another volume needs. Compaction runs beside host I/O, in internal stripes,
-//! which may use the pool's reserve.
+//! which may use the pool's reserve. In a pool that is low on space, a busy volume also empties its cheap bands before a
+//! request is refused.
 //!
 //! On a busy volume, regular checkpoints free the emptied bands and reveal the blocks that a TRIM killed. On an idle
 //! volume, compaction publishes a checkpoint for that purpose.
@@ -32,6 +33,11 @@ const GAIN_MIN: f64 = 0.1;
 
 /// Smallest share of a band worth reclaiming while there is space.
 const GAIN_MIN_BACKGROUND: f64 = 0.25;
+
+/// Smallest share of a band that a busy volume reclaims ahead of a refusal: one block moved for each one gained. Costlier
+/// bands wait, since space that is kept free raises the cost of all compaction. Sequential writes of whole agents
+/// in a half-full pool gain about a half.
+const GAIN_MIN_AHEAD: f64 = 0.5;
 
 /// One band in this many may be emptied and not yet freed. A checkpoint frees them all and lists every band, so a
 /// larger batch means fewer checkpoints. But the relocated blocks use the pool's reserve (`weft_state::reserve` depends
@@ -304,10 +310,15 @@ fn find_garbage(core: &Core) -> Option<Garbage> {
     if is_hidden && may_merge {
         return Some(Garbage::Hidden);
     }
-    (garbage > most)
-        .then(|| choose_batch(core, victims))
-        .filter(|bands| !bands.is_empty())
-        .map(Garbage::In)
+    let gain_min = if garbage > most {
+        GAIN_MIN_BACKGROUND
+    } else if core.space.is_low() && garbage > core.settings.garbage_max.wanted * capacity {
+        GAIN_MIN_AHEAD
+    } else {
+        return None;
+    };
+    let bands = choose_batch(core, victims, gain_min);
+    (!bands.is_empty()).then_some(Garbage::In(bands))
 }
 
 /// Frees bands until the volume holds less than when the pool refused, the host stream has been granted a band, or
@@ -465,9 +476,9 @@ fn best_victim(core: &Core, victims: Vec<Victim>, gain_min: f64) -> Option<Rc<Ba
 }
 
 /// Chooses the victims to empty in one batch while there is space, best first. Their live blocks fill at most one band.
-fn choose_batch(core: &Core, victims: Vec<Victim>) -> Vec<Rc<BandState>> {
+fn choose_batch(core: &Core, victims: Vec<Victim>, gain_min: f64) -> Vec<Rc<BandState>> {
     let count_max = victims.len().div_ceil(BANDS_PER_PASS);
-    let mut scored = score_victims(core, victims, GAIN_MIN_BACKGROUND);
+    let mut scored = score_victims(core, victims, gain_min);
     scored.sort_unstable_by(|(a, _), (b, _)| b.total_cmp(a));
     let mut moved = 0;
     let fits = |(_, victim): &(f64, Victim)| {

@@ -305,8 +305,34 @@ fn a_tight_pool_makes_a_volume_give_up_garbage_that_it_would_keep() {
     fixture.engine.set_tight(true);
     fixture.world.run_for(std::time::Duration::from_secs(2)).unwrap();
     let busy = fixture.engine.stats();
-    assert_eq!(busy.compacted_blocks, 0, "while hosts fill bands: {busy:?}");
+    // A band of merged runs is nearly dead, so its last map blocks may move.
+    let host_blocks = |stats: &Stats| stats.compacted_blocks - busy.map.moved_blocks as u64;
+    assert_eq!(host_blocks(&busy), 0, "while hosts fill bands: {busy:?}");
     is_given_up(&mut fixture, &kept);
+    assert!(host_blocks(&fixture.engine.stats()) > 1_024);
+}
+
+#[test]
+fn a_busy_volume_empties_only_its_cheap_bands_when_the_pool_runs_low() {
+    let mut settings = tight();
+    settings.map.runs_max = 1;
+    let mut fixture = Fixture::with(6, 128, GEOMETRY, 256 * MIB, settings);
+    // Seven blocks in eight die in the first half of the bands, and one in three in the second.
+    let dying = (0..16_384).filter(|lba| if *lba < 8_192 { lba % 8 != 0 } else { lba % 3 == 0 });
+    for (round, lbas) in (1..).zip(Vec::from_iter((0..16_384).chain(dying)).chunks(128)) {
+        fixture.write_all(&Vec::from_iter(lbas.iter().map(|lba| (*lba, round))));
+    }
+    let kept = garbage_that_is_kept(&mut fixture);
+    fixture.engine.set_tight(true);
+    fixture.world.run_for(std::time::Duration::from_secs(2)).unwrap();
+    let busy = fixture.engine.stats();
+    assert!(
+        busy.allocated_bytes + 24 * MIB <= kept.allocated_bytes,
+        "{kept:?} {busy:?}"
+    );
+    assert!(busy.compacted_blocks < 2_048, "{busy:?}");
+    fixture.fail_over();
+    fixture.check_all();
 }
 
 /// What an abandoned stripe held keeps `closed_through` back. Hosts get no space for it before a checkpoint frees
