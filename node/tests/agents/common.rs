@@ -53,7 +53,9 @@ fn agents_with(
     fabric: FabricConfig,
 ) -> Agents {
     let options = Options {
-        program: PathBuf::from(env!("CARGO_BIN_EXE_weft")),
+        // For a run with optimised agents.
+        program: std::env::var_os("WEFT_TEST_PROGRAM")
+            .map_or(env!("CARGO_BIN_EXE_weft").into(), PathBuf::from),
         keep: false,
         drives: 1,
         drive_bytes: drive_mib << 20,
@@ -113,14 +115,36 @@ pub(crate) fn volume(agents: &Agents, name: &str, size: &str) -> Nqn {
 
 /// Like [`volume`], with the given erasure code.
 pub(crate) fn volume_with(agents: &Agents, name: &str, size: &str, ec: &str) -> Nqn {
-    agents
-        .weft_ok(&["volume", "create", name, "--size", size, "--ec", ec])
-        .unwrap();
-    let attached = agents
-        .weft_json(&["volume", "attach", name, "--host", HOSTNQN])
-        .unwrap();
+    run_setup(
+        agents,
+        &[
+            "volume",
+            "create",
+            name,
+            "--size",
+            size,
+            "--ec",
+            ec,
+            "--if-not-exists",
+        ],
+    );
+    let attached = run_setup(agents, &["volume", "attach", name, "--host", HOSTNQN]);
     agents.wait_until_served(name).unwrap();
     attached["subnqn"].as_str().unwrap().parse().unwrap()
+}
+
+/// Runs an idempotent command and returns its JSON. Agents that are short of CPU may answer later than `weft` waits, so
+/// the command is repeated while no leader is reachable.
+fn run_setup(agents: &Agents, arguments: &[&str]) -> serde_json::Value {
+    const UNREACHABLE: i32 = 5;
+    let started = std::time::Instant::now();
+    loop {
+        let output = agents.weft(&[&["--json"], arguments].concat()).unwrap();
+        if output.status.code() != Some(UNREACHABLE) || started.elapsed() > IO_TIMEOUT {
+            assert!(output.status.success(), "weft {arguments:?}: {output:?}");
+            return serde_json::from_slice(&output.stdout).unwrap();
+        }
+    }
 }
 
 /// Sum of a metric over all agents that respond.
