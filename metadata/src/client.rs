@@ -11,12 +11,13 @@
 //! requests may come from any other, a data core's included.
 
 mod map_watch;
+mod peers;
 mod report;
 mod security;
 mod seeds;
 mod session;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -35,7 +36,7 @@ use tonic::transport::{Channel, Endpoint};
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
-use weft_proto::id::{ClusterId, IncarnationId, MapVersion, VolumeId};
+use weft_proto::id::{ClusterId, IncarnationId, VolumeId};
 use weft_security::{Denial, Identity};
 use weft_state::command::ReplacementRequest;
 use weft_state::events::Event;
@@ -44,6 +45,7 @@ use weft_state::health::ClusterHealth;
 use weft_state::propose::BandRequest;
 use weft_state::{BandPage, ClusterMap, Command, Level, Refusal, Reply};
 
+use self::peers::Peers;
 use crate::access::denial_reason;
 use crate::actor::Claim;
 use crate::belonging::{self, For};
@@ -142,28 +144,10 @@ pub struct MetadataClient {
     identity: Identity,
 }
 
-#[derive(Debug, Default)]
-struct Peers {
-    /// Control addresses, in the order in which they are asked.
-    addresses: Vec<String>,
-    /// Those of the nodes, by the latest map that was seen, and its version.
-    nodes: BTreeSet<String>,
-    version: Option<MapVersion>,
-    /// The highest level that was seen. It never falls.
-    level: Level,
-    /// For which requests are, once that is known.
-    cluster: Option<ClusterId>,
-    /// Who is held to lead.
-    leader: Option<String>,
-    channels: BTreeMap<String, Channel>,
-    /// Of the address that is asked next.
-    next: usize,
-}
-
 /// What one attempt brought.
 enum Attempt<T> {
     Answered(T),
-    Redirected(String),
+    Redirected(grpc::Redirect),
 }
 
 impl MetadataClient {
@@ -172,10 +156,9 @@ impl MetadataClient {
     #[must_use]
     pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
-            peers: Arc::new(Mutex::new(Peers {
-                addresses: addresses.into_iter().map(Into::into).collect(),
-                ..Peers::default()
-            })),
+            peers: Arc::new(Mutex::new(Peers::new(
+                addresses.into_iter().map(Into::into).collect(),
+            ))),
             home: Handle::try_current().ok(),
             deadline: DEADLINE,
             attempt: ATTEMPT,
@@ -454,31 +437,13 @@ impl MetadataClient {
 
     /// Learns the members' addresses, and forgets those of nodes that are gone or have moved.
     pub fn learn(&self, map: &ClusterMap) {
-        let mut peers = self.lock();
-        // A former leader may be behind what has been seen already.
-        if map.nodes.is_empty() || Some(map.version) < peers.version {
-            return;
-        }
-        peers.version = Some(map.version);
-        peers.level = peers.level.max(map.level);
-        peers.cluster = peers.cluster.or(map
-            .cluster
-            .as_ref()
-            .map(|cluster| weft_state::map::Cluster::group_id(cluster.id, cluster.generation)));
-        let nodes = map
-            .nodes
-            .values()
-            .map(|node| node.control_address.clone())
-            .collect();
-        let former = std::mem::replace(&mut peers.nodes, nodes);
-        let Peers { addresses, nodes, .. } = &mut *peers;
-        // Those given at the beginning stay: they may be right where the map is old.
-        addresses.retain(|address| nodes.contains(address) || !former.contains(address));
-        for address in nodes.iter() {
-            if !addresses.contains(address) {
-                addresses.push(address.clone());
-            }
-        }
+        self.lock().learn(map);
+    }
+
+    /// Control addresses of the voters, as far as they are known.
+    #[must_use]
+    pub fn voters(&self) -> BTreeSet<String> {
+        self.lock().voters.clone()
     }
 
     /// The address of the leader, as far as it is known.
@@ -547,9 +512,8 @@ impl MetadataClient {
         )
     }
 
-    /// Asks whoever is held to lead, and then everybody in turn, until somebody answers or the deadline has passed. Who
-    /// is silent is not waited for once somebody else is known to lead: a leader that is cut off would cost a takeover
-    /// seconds.
+    /// Asks the presumed leader, and then searches for one, until there is an answer or the deadline has passed. It stops
+    /// waiting for a silent node once another is known to lead: a leader that is cut off would cost a takeover seconds.
     async fn ask<T, F>(&self, mut call: impl FnMut(Stub) -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<Attempt<T>, tonic::Status>>,
@@ -570,7 +534,7 @@ impl MetadataClient {
             if left.is_zero() {
                 return Err(ClientError::Unavailable { last });
             }
-            if let Some((address, route)) = self.pick_route() {
+            if let Some((address, route)) = self.pick_route(&BTreeSet::new()) {
                 let asked = tokio::time::timeout(left.min(self.attempt), call(route));
                 let outcome = tokio::select! {
                     biased;
@@ -637,57 +601,31 @@ impl MetadataClient {
     }
 
     fn pick(&self) -> Option<(String, Stub)> {
-        self.pick_route().map(|(address, route)| (address, stub(route)))
+        self.pick_route(&BTreeSet::new())
+            .map(|(address, route)| (address, stub(route)))
     }
 
-    fn pick_route(&self) -> Option<(String, Route)> {
+    /// Returns the node to ask next, other than those in `pending`.
+    fn pick_route(&self, pending: &BTreeSet<String>) -> Option<(String, Route)> {
         let mut peers = self.lock();
-        let address = match &peers.leader {
-            Some(leader) => leader.clone(),
-            None => {
-                let count = peers.addresses.len();
-                let address = peers.addresses.get(peers.next % count.max(1))?.clone();
-                peers.next = (peers.next + 1) % count;
-                address
-            }
-        };
-        let channel = match peers.channels.get(&address) {
-            Some(channel) => channel.clone(),
-            None => {
-                let _at_home = self.home.as_ref().map(Handle::enter);
-                let channel = connect(&address, &self.identity)?;
-                peers.channels.insert(address.clone(), channel.clone());
-                channel
-            }
-        };
+        let address = peers.next_address(Instant::now(), pending)?;
+        let channel = peers.channel(&address, || {
+            let _at_home = self.home.as_ref().map(Handle::enter);
+            connect(&address, &self.identity)
+        })?;
         Some((address, InterceptedService::new(channel, For(peers.cluster))))
     }
 
-    /// Whether somebody else is known to lead, and can be asked at once.
-    fn redirected(&self, asked: &str, to: String) -> bool {
-        let mut peers = self.lock();
-        if to.is_empty() || to == asked {
-            peers.leader = None;
-            return false;
-        }
-        let is_news = peers.leader.as_deref() != Some(&to);
-        if !peers.addresses.contains(&to) {
-            peers.addresses.push(to.clone());
-        }
-        peers.leader = Some(to);
-        is_news
+    /// Returns whether another node is known to lead, and can be asked at once.
+    fn redirected(&self, asked: &str, redirect: grpc::Redirect) -> bool {
+        self.lock().redirected(asked, redirect)
     }
 
     /// A member has shown that it leads.
     fn leads(&self, address: &str) {
-        {
-            let mut peers = self.lock();
-            if peers.leader.as_deref() == Some(address) {
-                return;
-            }
-            peers.leader = Some(address.to_owned());
+        if self.lock().confirm(address) {
+            self.news.notify_waiters();
         }
-        self.news.notify_waiters();
     }
 
     /// Waits until somebody else than `address` is held to lead.
@@ -702,12 +640,7 @@ impl MetadataClient {
     }
 
     fn failed(&self, address: &str) {
-        let mut peers = self.lock();
-        if peers.leader.as_deref() == Some(address) {
-            peers.leader = None;
-        }
-        // A connection that hangs is not used again.
-        peers.channels.remove(address);
+        self.lock().failed(address);
     }
 
     /// Asks there no more, until a map has it again. Not if that is the last address.
@@ -746,7 +679,7 @@ pub(crate) fn connect(address: &str, identity: &Identity) -> Option<Channel> {
 fn attempt<T>(result: Option<Result<T, grpc::Redirect>>) -> Result<Attempt<T>, tonic::Status> {
     match result {
         Some(Ok(answer)) => Ok(Attempt::Answered(answer)),
-        Some(Err(redirect)) => Ok(Attempt::Redirected(redirect.leader_address)),
+        Some(Err(redirect)) => Ok(Attempt::Redirected(redirect)),
         None => Err(tonic::Status::internal("an empty answer")),
     }
 }

@@ -79,7 +79,7 @@ impl MetadataClient {
                     .map_err(|error| error.to_string())
                     .and_then(|delta| versions.advance(delta).map_err(|gap| gap.to_string())),
                 grpc::watch_reply::Result::Redirect(redirect) => {
-                    self.redirected(address, redirect.leader_address);
+                    self.redirected(address, redirect);
                     return;
                 }
             };

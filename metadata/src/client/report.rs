@@ -51,7 +51,7 @@ impl MetadataClient {
             let Some(redirect) = redirect else {
                 return Ok(());
             };
-            if !(self.redirected(&address, redirect.leader_address) && std::mem::take(&mut may_follow)) {
+            if !(self.redirected(&address, redirect) && std::mem::take(&mut may_follow)) {
                 return Err(format!("{address} does not lead"));
             }
         }

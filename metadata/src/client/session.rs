@@ -1,5 +1,6 @@
 //! An incarnation's session with the leader: heartbeats, by which it counts as alive, and the search for who leads.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use weft_proto::id::IncarnationId;
 use weft_state::Level;
 use weft_state::leader::HEARTBEAT;
 
-use super::{MetadataClient, PAUSE};
+use super::{MetadataClient, PAUSE, Stub, stub};
 
 /// Until a leader counts as gone for a session, and until a session counts as not begun. Both together stay below the
 /// second that a new leader gives sessions to come: else a leader that hangs would take live agents with it.
@@ -21,7 +22,7 @@ const SESSION_ATTEMPT: Duration = Duration::from_millis(300);
 const _: () = assert!(
     SESSION_SILENCE.as_millis() + SESSION_ATTEMPT.as_millis() < weft_state::leader::SILENCE.as_millis()
 );
-/// Pauses in which a session that looks for its leader asks everybody.
+/// Pauses in which a session that looks for its leader asks every candidate.
 const SEARCH: usize = 6;
 const _: () = assert!(
     SESSION_SILENCE.as_millis() + SEARCH as u128 * PAUSE.as_millis()
@@ -39,19 +40,28 @@ pub(super) struct Session {
 }
 
 impl MetadataClient {
-    /// Begins a session with whoever leads. While nobody is held to, who is silent is not waited for: the next ones are asked
-    /// a moment later, since several servers may have failed at once, and a new leader waits for a second.
+    /// Begins a session with the leader. It does not wait for a silent node, but asks the next one after a pause: several
+    /// servers may have failed at once, and a new leader waits for a second. Each node gets one attempt at a time, so that
+    /// a slow leader does not get more work.
     pub(super) async fn begin_session(&self, incarnation: IncarnationId) -> Session {
         let mut attempts = FuturesUnordered::new();
+        let mut pending = BTreeSet::new();
         loop {
             for _ in 0..self.breadth() {
-                attempts.push(self.try_session(incarnation));
+                if let Some((address, route)) = self.pick_route(&pending) {
+                    pending.insert(address.clone());
+                    attempts.push(async move {
+                        let session = self.try_session(address.clone(), stub(route), incarnation).await;
+                        session.ok_or(address)
+                    });
+                }
             }
             let mut pause = pin!(tokio::time::sleep(PAUSE));
             loop {
                 tokio::select! {
-                    Some(begun) = attempts.next() => if let Some(session) = begun {
-                        return session;
+                    Some(begun) = attempts.next() => match begun {
+                        Ok(session) => return session,
+                        Err(address) => _ = pending.remove(&address),
                     },
                     () = &mut pause => break,
                 }
@@ -59,19 +69,23 @@ impl MetadataClient {
         }
     }
 
-    /// How many members are asked at once for a session. Only voters know who leads, and there may be many others: all
-    /// have been asked after [`SEARCH`] pauses, well within the second that a new leader gives sessions to come.
+    /// How many nodes are asked at once for a session. All candidates have been asked after [`SEARCH`] pauses, well within
+    /// the second that a new leader gives sessions to come.
     fn breadth(&self) -> usize {
         let peers = self.lock();
         match peers.leader {
             Some(_) => 1,
-            None => peers.addresses.len().div_ceil(SEARCH).max(1),
+            None => peers.candidates().div_ceil(SEARCH).max(1),
         }
     }
 
     /// Asks one member for a session; it has begun with the first answer.
-    async fn try_session(&self, incarnation: IncarnationId) -> Option<Session> {
-        let (address, mut stub) = self.pick()?;
+    async fn try_session(
+        &self,
+        address: String,
+        mut stub: Stub,
+        incarnation: IncarnationId,
+    ) -> Option<Session> {
         let (beats, received) = tokio::sync::mpsc::channel(4);
         let heartbeat = grpc::Heartbeat {
             incarnation: incarnation.0,
@@ -89,7 +103,14 @@ impl MetadataClient {
             self.failed(&address);
             return None;
         };
+        let names_voters = reply
+            .as_ref()
+            .is_some_and(|reply| !reply.voter_addresses.is_empty());
         let is_live = self.heard(&address, reply)?.live;
+        if !names_voters {
+            // A leader of an earlier release would not report a change of the voters either.
+            self.lock().voters.clear();
+        }
         Some(Session {
             address,
             heartbeat,
@@ -102,13 +123,17 @@ impl MetadataClient {
     /// What a member has answered to a heartbeat, if that member leads.
     fn heard(&self, address: &str, reply: Option<grpc::HeartbeatReply>) -> Option<grpc::HeartbeatAck> {
         use grpc::heartbeat_reply::Result::{Ack, Redirect};
-        match reply.and_then(|reply| reply.result) {
+        let reply = reply.unwrap_or_default();
+        match reply.result {
             Some(Ack(ack)) => {
+                if !reply.voter_addresses.is_empty() {
+                    self.lock().voters = reply.voter_addresses.into_iter().collect();
+                }
                 self.leads(address);
                 Some(ack)
             }
             Some(Redirect(redirect)) => {
-                self.redirected(address, redirect.leader_address);
+                self.redirected(address, redirect);
                 None
             }
             None => {

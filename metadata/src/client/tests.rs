@@ -76,6 +76,33 @@ async fn a_session_has_asked_every_member_of_a_large_cluster_before_a_new_leader
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_session_that_knows_the_voters_connects_to_them_alone() {
+    let mut members = Vec::new();
+    for _ in 0..50 {
+        members.push(silent().await);
+    }
+    let client = MetadataClient::new(members.iter().map(|(_, address)| address));
+    let voters = members.split_off(45);
+    client.lock().voters = voters.iter().map(|(_, address)| address.clone()).collect();
+    let begun = client.begin_session(IncarnationId(1));
+    let left = weft_state::leader::SILENCE - SESSION_SILENCE;
+    assert!(tokio::time::timeout(left, begun).await.is_err(), "all are silent");
+    tokio::time::resume();
+    for (voter, address) in &voters {
+        tokio::time::timeout(PATIENCE, voter.accept())
+            .await
+            .unwrap_or_else(|_| panic!("{address} was not asked"))
+            .unwrap();
+    }
+    for (member, address) in members {
+        assert!(
+            member.into_std().unwrap().accept().is_err(),
+            "{address} was asked"
+        );
+    }
+}
+
 #[test]
 fn a_node_that_is_gone_is_not_asked_any_more() {
     let mut state = ClusterState::default();

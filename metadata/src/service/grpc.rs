@@ -201,7 +201,24 @@ impl ClientService {
                 .or(redirected.fallback)
                 .or(hearsay)
                 .unwrap_or_default(),
+            voter_addresses: match self.voter_addresses() {
+                // This node is not in the Raft group, but its agent has a session.
+                none if none.is_empty() => self
+                    .guide
+                    .get()
+                    .into_iter()
+                    .flat_map(MetadataClient::voters)
+                    .collect(),
+                voters => voters,
+            },
         }
+    }
+
+    /// Returns the control addresses of the voters; during a change, of the old and the new ones.
+    fn voter_addresses(&self) -> Vec<String> {
+        let stored = Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config);
+        let voters = stored.membership().voter_ids();
+        voters.filter_map(|voter| self.address_of(Some(voter))).collect()
     }
 
     /// Whom this node's agent holds to lead, for a stranger. Agents are told nothing second-hand: they know every node,
@@ -497,6 +514,7 @@ impl grpc::metadata_server::Metadata for ClientService {
             origin: Origin::of(&request),
             beats: request.into_inner(),
             incarnation: None,
+            voters: Vec::new(),
             ended: false,
         };
         let replies = futures_util::stream::unfold(session, |mut session| async move {
@@ -512,6 +530,8 @@ struct Session {
     origin: Origin,
     beats: Streaming<grpc::Heartbeat>,
     incarnation: Option<IncarnationId>,
+    /// The addresses that were last sent to the agent.
+    voters: Vec<String>,
     ended: bool,
 }
 
@@ -557,8 +577,21 @@ impl Session {
                     })
                 }
             };
-            return Some(Ok(grpc::HeartbeatReply { result: Some(result) }));
+            return Some(Ok(grpc::HeartbeatReply {
+                result: Some(result),
+                voter_addresses: self.changed_voters(),
+            }));
         }
+    }
+
+    /// Returns the voters' addresses, or none if the agent has them already.
+    fn changed_voters(&mut self) -> Vec<String> {
+        let voters = self.service.voter_addresses();
+        if self.ended || voters == self.voters {
+            return Vec::new();
+        }
+        self.voters.clone_from(&voters);
+        voters
     }
 }
 

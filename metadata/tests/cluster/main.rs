@@ -10,6 +10,7 @@
 
 mod elections;
 mod healing;
+mod leader_search;
 mod outdated;
 mod slow_disk;
 

@@ -1,0 +1,173 @@
+//! What a client knows of its cluster's nodes, and which of them it asks next.
+//!
+//! `docs/design/scale.md`, "The search for a leader".
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use weft_proto::grpc::metadata as grpc;
+use weft_proto::id::{ClusterId, MapVersion};
+use weft_state::map::Cluster;
+use weft_state::{ClusterMap, Level};
+
+/// Up to this many addresses, all are asked in turn. It costs no more than asking five voters and one other node.
+const SMALL_CLUSTER: usize = 6;
+/// Between two requests to nodes that are not known to vote, in case the known voters have been replaced.
+const NON_VOTER_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Shared by the clones of a client.
+#[derive(Debug, Default)]
+pub(super) struct Peers {
+    /// Control addresses, in the order in which they are asked.
+    pub(super) addresses: Vec<String>,
+    /// Those of the nodes, by the latest map that was seen, and its version.
+    nodes: BTreeSet<String>,
+    version: Option<MapVersion>,
+    /// Those of the voters; empty while they are unknown.
+    pub(super) voters: BTreeSet<String>,
+    /// The highest level that was seen. It never falls.
+    pub(super) level: Level,
+    /// The cluster that requests are for, once that is known.
+    pub(super) cluster: Option<ClusterId>,
+    /// The presumed leader.
+    pub(super) leader: Option<String>,
+    /// Whether the leader itself has replied, and was not only named in a redirect.
+    is_confirmed: bool,
+    channels: BTreeMap<String, Channel>,
+    /// Indices of `addresses` at which the search continues.
+    next_candidate: usize,
+    next_non_voter: usize,
+    /// `None` until a search begins.
+    non_voter_due: Option<Instant>,
+}
+
+impl Peers {
+    pub(super) fn new(addresses: Vec<String>) -> Self {
+        Self {
+            addresses,
+            ..Self::default()
+        }
+    }
+
+    /// Learns the nodes' addresses, and forgets those of nodes that are gone or have moved.
+    pub(super) fn learn(&mut self, map: &ClusterMap) {
+        // A former leader may be behind what has been seen already.
+        if map.nodes.is_empty() || Some(map.version) < self.version {
+            return;
+        }
+        self.version = Some(map.version);
+        self.level = self.level.max(map.level);
+        let group = |cluster: &Cluster| Cluster::group_id(cluster.id, cluster.generation);
+        self.cluster = self.cluster.or(map.cluster.as_ref().map(group));
+        let nodes = map.nodes.values().map(|node| node.control_address.clone());
+        let former = std::mem::replace(&mut self.nodes, nodes.collect());
+        // Those given at the beginning stay: they may be right where the map is old.
+        self.addresses
+            .retain(|address| self.nodes.contains(address) || !former.contains(address));
+        let known = BTreeSet::from_iter(&self.addresses);
+        let new = Vec::from_iter(self.nodes.iter().filter(|node| !known.contains(node)).cloned());
+        self.addresses.extend(new);
+    }
+
+    /// Whether a search asks all addresses in turn, and not only the voters.
+    fn asks_all(&self) -> bool {
+        self.addresses.len() <= SMALL_CLUSTER
+            || !self.addresses.iter().any(|known| self.voters.contains(known))
+    }
+
+    /// Returns how many addresses a search asks in turn.
+    pub(super) fn candidates(&self) -> usize {
+        if self.asks_all() {
+            self.addresses.len()
+        } else {
+            self.voters.len()
+        }
+    }
+
+    /// Returns the leader, or else the next address of the search. Skips those in `pending`.
+    pub(super) fn next_address(&mut self, now: Instant, pending: &BTreeSet<String>) -> Option<String> {
+        if let Some(leader) = self.leader.as_ref().filter(|leader| !pending.contains(*leader)) {
+            return Some(leader.clone());
+        }
+        let asks_all = self.asks_all();
+        let advance = |cursor: &mut usize, wants_candidate: bool| {
+            let count = self.addresses.len();
+            let index = (*cursor..*cursor + count)
+                .map(|index| index % count)
+                .find(|index| {
+                    let address = &self.addresses[*index];
+                    (asks_all || self.voters.contains(address)) == wants_candidate
+                        && !pending.contains(address)
+                })?;
+            *cursor = (index + 1) % count;
+            Some(self.addresses[index].clone())
+        };
+        let due = self.non_voter_due.get_or_insert(now + NON_VOTER_INTERVAL);
+        if now >= *due
+            && let Some(address) = advance(&mut self.next_non_voter, false)
+        {
+            *due = now + NON_VOTER_INTERVAL;
+            return Some(address);
+        }
+        advance(&mut self.next_candidate, true)
+    }
+
+    /// Returns the channel to `address`. Before it makes a new one, it closes those that a search does not need again.
+    pub(super) fn channel(
+        &mut self,
+        address: &str,
+        connect: impl FnOnce() -> Option<Channel>,
+    ) -> Option<Channel> {
+        if let Some(channel) = self.channels.get(address) {
+            return Some(channel.clone());
+        }
+        if !self.asks_all() {
+            self.channels
+                .retain(|known, _| self.voters.contains(known) || self.leader.as_ref() == Some(known));
+        }
+        let channel = connect()?;
+        self.channels.insert(address.to_owned(), channel.clone());
+        Some(channel)
+    }
+
+    /// Notes the redirect of `asked`. Returns whether it names a new leader, which can be asked at once.
+    pub(super) fn redirected(&mut self, asked: &str, redirect: grpc::Redirect) -> bool {
+        // Its sender may be out of date, so it removes none. Only a leader replaces the list.
+        self.voters.extend(redirect.voter_addresses);
+        let to = redirect.leader_address;
+        if to.is_empty() || to == asked {
+            self.leader.take_if(|leader| leader == asked);
+            return false;
+        }
+        if !self.addresses.contains(&to) {
+            self.addresses.push(to.clone());
+        }
+        let is_new = self.leader.as_ref() != Some(&to);
+        if is_new {
+            (self.leader, self.is_confirmed) = (Some(to), false);
+        }
+        is_new
+    }
+
+    /// Notes that `address` has replied as the leader. Returns whether it had not done so before.
+    pub(super) fn confirm(&mut self, address: &str) -> bool {
+        self.non_voter_due = None;
+        if self.is_confirmed && self.leader.as_deref() == Some(address) {
+            return false;
+        }
+        (self.leader, self.is_confirmed) = (Some(address.to_owned()), true);
+        true
+    }
+
+    /// Notes that a request to `address` has failed or timed out.
+    pub(super) fn failed(&mut self, address: &str) {
+        self.leader.take_if(|leader| leader == address);
+        // A connection that hangs is not used again.
+        self.channels.remove(address);
+    }
+}
+
+#[cfg(test)]
+mod tests;
