@@ -1,12 +1,14 @@
 //! Clusters too large for a full mesh: agents register with drives on demand, and volumes name their presenting nodes.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
 use weft_block::Device;
 use weft_node::local_cluster::Agents;
-use weft_state::Command;
 use weft_state::constants::Constant;
+use weft_state::map::NodeState;
+use weft_state::{ClusterMap, Command};
 
 use crate::common::{
     HOSTNQN, agents, cluster_map, connect_by, expect_chunk, folder, on_host, run, write_chunk,
@@ -103,6 +105,43 @@ fn serves_and_heals(agents: &mut Agents, ec: &str) {
     assert_eq!(agents.panics().unwrap(), [""; 0]);
 }
 
+/// Stops the leader without closing its connections, so that every agent has to search for the next one.
+fn outlives_a_silent_leader(agents: &mut Agents) {
+    let leader = agents.leader().unwrap();
+    let address = &agents.control_addresses()[leader];
+    let before = cluster_map(agents).unwrap();
+    let up = |map: &ClusterMap| {
+        let nodes = map.nodes.values().filter(|node| node.state == NodeState::Up);
+        BTreeMap::from_iter(nodes.map(|node| (node.control_address.clone(), node.incarnation)))
+    };
+    let mut others = up(&before);
+    others.remove(address);
+    agents.pause(leader).unwrap();
+    let has_settled = |agents: &Agents| {
+        let up = cluster_map(agents).map(|map| up(&map)).unwrap_or_default();
+        !up.contains_key(address) && others.keys().all(|other| up.contains_key(other))
+    };
+    agents
+        .wait_until("only the former leader is down", has_settled)
+        .unwrap();
+    agents.kill(leader).unwrap();
+    run(agents, "volume create later --size 16MiB --ec 4+2");
+    on_host(async {
+        let (device, _) = attach(agents, "later").await;
+        write_chunk(&device, 0, 1).await.unwrap();
+        expect_chunk(&device, 0, 1).await;
+    });
+    // Not asserted: a slow machine alone can make an agent miss its heartbeats.
+    let after = up(&cluster_map(agents).unwrap());
+    let restarted = others.iter().filter(|(node, id)| after.get(*node) != Some(id));
+    eprintln!(
+        "{} of {} agents were declared dead with the leader",
+        restarted.count(),
+        others.len()
+    );
+    assert_eq!(agents.panics().unwrap(), [""; 0]);
+}
+
 /// Returns the fewest drives that an agent is registered with, and the mean.
 fn registrations(agents: &Agents) -> (usize, usize) {
     let map = cluster_map(agents).unwrap();
@@ -146,4 +185,5 @@ fn a_cluster_of_48_agents_serves_and_heals() {
     eprintln!("of 48 drives, an agent is registered with {fewest} at least, and {mean} on average");
     assert!(mean < 40);
     serves_and_heals(&mut agents, "4+2");
+    outlives_a_silent_leader(&mut agents);
 }
