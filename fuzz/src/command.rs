@@ -118,6 +118,7 @@ fn nvm(nsid: u32, command: NvmCommand) -> Option<Sqe> {
             deallocate: true,
         } => submit::deallocate(nsid, ranges),
         NvmCommand::Verify { range } => submit::verify(nsid, range.start, range.count),
+        NvmCommand::Copy { destination, ranges } => submit::copy(nsid, destination, ranges),
         NvmCommand::Reservation(command) => return reservation(nsid, command),
         NvmCommand::DatasetManagement { .. } => return None,
     })

@@ -60,7 +60,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     assert!(LayerTable::parse(&section, 3).is_ok());
     let text = format!("# keys\n{}\n{}=\n", "5a".repeat(32), "A".repeat(43));
     let block: Vec<u8> = text.bytes().cycle().take(4096).collect();
-    let compressed = Compression::ALL.map(|codec| compress(codec, &block).map(Vec::from));
+    let compressed = Compression::ALL.map(|codec| compress(codec, &block).map(|bytes| bytes.to_vec()));
     let mut seeds = vec![[&[3], &section[..]].concat(), text.into_bytes(), vec![0x80; 32]];
     seeds.extend(compressed.into_iter().flatten());
     seeds
