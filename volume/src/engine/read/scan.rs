@@ -195,6 +195,10 @@ pub(crate) async fn scan_band(
 ) -> Result<(BTreeMap<StripeNumber, ScannedStripe>, Vec<DriveId>), VolumeError> {
     let Scan { stripes, cursors } = scan_unchanged(core, band, options).await?;
     let missing = cursors.iter().filter(|cursor| cursor.missing);
+    // The metadata service would otherwise mask the bug, since it counts the unread drives too.
+    if planted(Bug::RecoverFromTooFew) && missing.clone().count() > usize::from(band.geometry.m) {
+        return Ok((stripes, Vec::new()));
+    }
     let unread = missing.filter_map(|cursor| Some(band.chunk(cursor.column)?.drive));
     match hiding_columns(&cursors, &stripes) {
         unseen if unseen > band.geometry.m => Err(band.too_many_missing(unseen)),
