@@ -50,6 +50,7 @@ pub struct Agents {
     pub list: Vec<Agent>,
     released: bool,
     is_secure: bool,
+    drive_directories: Vec<PathBuf>,
     encryption: EncryptionConfig,
     api: Option<ApiConfig>,
     /// The numbers of data threads that new agents get in turn.
@@ -115,6 +116,7 @@ impl Agents {
             list: Vec::new(),
             released: false,
             is_secure: false,
+            drive_directories: Vec::new(),
             encryption: EncryptionConfig::default(),
             api: None,
             thread_counts: Vec::new(),
@@ -188,7 +190,7 @@ impl Agents {
             },
             join: Default::default(),
             metrics_security: Default::default(),
-            drive_directories: Vec::new(),
+            drive_directories: self.drive_directories.clone(),
             limits: Default::default(),
             guests: Default::default(),
             encryption: self.encryption.clone(),
@@ -339,6 +341,11 @@ impl Agents {
     /// Sets whether [`Agents::form`] makes a secure cluster.
     pub fn set_secure(&mut self, is_secure: bool) {
         self.is_secure = is_secure;
+    }
+
+    /// Lets the agents that are added from now on accept drive files under `directory` in a secure cluster.
+    pub fn add_drive_directory(&mut self, directory: &Path) {
+        self.drive_directories.push(directory.to_owned());
     }
 
     /// Sets where the agents that are added from now on get their cluster keys.

@@ -97,6 +97,7 @@ impl Cluster {
         let mut agents = Agents::new(directory, options)?;
         agents.set_data_threads(&[2, 1]);
         agents.set_secure(true);
+        agents.add_drive_directory(directory);
         agents.set_transport(settings.transport);
         for _ in 0..NODES {
             agents.add()?;
