@@ -57,18 +57,23 @@ async fn the_map_is_not_followed_at_a_silent_leader_once_another_one_is_known() 
         .unwrap();
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_session_has_asked_every_member_of_a_large_cluster_before_a_new_leader_gives_it_up() {
+/// Returns 50 silent members, and a client that knows them.
+async fn large_cluster() -> (Vec<(TcpListener, String)>, MetadataClient) {
     let mut members = Vec::new();
     for _ in 0..50 {
         members.push(silent().await);
     }
     let client = MetadataClient::new(members.iter().map(|(_, address)| address));
+    (members, client)
+}
+
+/// Asserts that a session connects to all `members` before a new leader would declare it dead.
+async fn assert_session_asks(client: &MetadataClient, members: &[(TcpListener, String)]) {
     let begun = client.begin_session(IncarnationId(1));
     let left = weft_state::leader::SILENCE - SESSION_SILENCE;
     assert!(tokio::time::timeout(left, begun).await.is_err(), "all are silent");
     tokio::time::resume();
-    for (member, address) in &members {
+    for (member, address) in members {
         tokio::time::timeout(PATIENCE, member.accept())
             .await
             .unwrap_or_else(|_| panic!("{address} was not asked"))
@@ -77,24 +82,17 @@ async fn a_session_has_asked_every_member_of_a_large_cluster_before_a_new_leader
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_session_has_asked_every_member_of_a_large_cluster_before_a_new_leader_gives_it_up() {
+    let (members, client) = large_cluster().await;
+    assert_session_asks(&client, &members).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_session_that_knows_the_voters_connects_to_them_alone() {
-    let mut members = Vec::new();
-    for _ in 0..50 {
-        members.push(silent().await);
-    }
-    let client = MetadataClient::new(members.iter().map(|(_, address)| address));
+    let (mut members, client) = large_cluster().await;
     let voters = members.split_off(45);
     client.lock().voters = voters.iter().map(|(_, address)| address.clone()).collect();
-    let begun = client.begin_session(IncarnationId(1));
-    let left = weft_state::leader::SILENCE - SESSION_SILENCE;
-    assert!(tokio::time::timeout(left, begun).await.is_err(), "all are silent");
-    tokio::time::resume();
-    for (voter, address) in &voters {
-        tokio::time::timeout(PATIENCE, voter.accept())
-            .await
-            .unwrap_or_else(|_| panic!("{address} was not asked"))
-            .unwrap();
-    }
+    assert_session_asks(&client, &voters).await;
     for (member, address) in members {
         assert!(
             member.into_std().unwrap().accept().is_err(),
