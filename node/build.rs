@@ -4,30 +4,17 @@
 use std::path::Path;
 use std::process::Command;
 
-/// The crates that the program is made of, besides this one.
-const CRATES: &str = "api auth backup bench block buffer client csi encryption erasure host incarnation initiator metadata \
-    placement proto redfish security state target transfer transport volume";
-
-/// Returns what the program is made of, seen from this crate's directory.
-fn sources() -> Vec<String> {
-    let others = [
-        "../Cargo.lock",
-        "../console",
-        "../csi/proto",
-        "../proto/proto",
-        "../packaging/agent.toml",
-        "src",
-    ];
-    let crates = CRATES.split_whitespace().map(|name| format!("../{name}/src"));
-    crates.chain(others.map(str::to_owned)).collect()
-}
+/// The sources of the binary, relative to this crate. Uncommitted changes in them make the build `-dirty`.
+const SOURCES: &str = "src common agent adapter cli ../Cargo.lock ../Cargo.toml ../cluster ../management ../storage \
+    ../csi/proto ../csi/src ../initiator/src ../metadata/src ../placement/src ../proto/proto ../proto/src \
+    ../target/src ../testing/bench/src ../packaging/agent.toml";
 
 fn main() {
     println!(
         "cargo::rustc-env=WEFT_COMMIT={}",
         commit().unwrap_or_else(|| "unknown".to_owned())
     );
-    sources().iter().for_each(|path| watch(path));
+    SOURCES.split_whitespace().for_each(watch);
     // A commit or a checkout changes these.
     for name in ["HEAD", "logs/HEAD"] {
         if let Some(path) = git(&["rev-parse", "--git-path", name]) {
@@ -46,9 +33,8 @@ fn watch(path: &str) {
 fn commit() -> Option<String> {
     let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
     let status = ["--no-optional-locks", "status", "--porcelain", "--"];
-    let sources = sources();
     let clean = git(&Vec::from_iter(
-        status.into_iter().chain(sources.iter().map(String::as_str)),
+        status.into_iter().chain(SOURCES.split_whitespace()),
     ))?
     .is_empty();
     Some(if clean { commit } else { format!("{commit}-dirty") })

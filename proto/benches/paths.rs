@@ -1,7 +1,7 @@
-//! Hot paths of the wire formats: bytes to PDUs and back. See `benches/harness.rs`.
+//! Hot paths of the wire formats: bytes to PDUs and back. See `testing/bench/harness.rs`.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
-#[path = "../../benches/harness.rs"]
+#[path = "../../testing/bench/harness.rs"]
 mod harness;
 
 use std::hint::black_box;

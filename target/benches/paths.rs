@@ -1,8 +1,8 @@
 //! Hot paths of a target, without sockets: a command as the framer gives it, through the queue pair and a drive under
-//! reservations, to the bytes of its answer. See `benches/harness.rs`.
+//! reservations, to the bytes of its answer. See `testing/bench/harness.rs`.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
-#[path = "../../benches/harness.rs"]
+#[path = "../../testing/bench/harness.rs"]
 mod harness;
 
 use std::hint::black_box;

@@ -1,5 +1,5 @@
 //! Doors for the fuzzer, which exist only in its builds (`--cfg fuzzing`): the log's records and everything that comes
-//! in an envelope. `fuzz/` at the top of the repository uses them; each function panics on a finding.
+//! in an envelope. `testing/fuzz` uses them; each function panics on a finding.
 
 mod healing;
 pub(crate) mod judge;

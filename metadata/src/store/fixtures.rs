@@ -1,4 +1,4 @@
-//! Raft logs and snapshots that earlier releases wrote (`fixtures/README.md`) replay to the state that they had then.
+//! Raft logs and snapshots that earlier releases wrote (`testing/fixtures/README.md`) replay to the state that they had then.
 
 use std::fs::{self, File};
 
@@ -20,7 +20,7 @@ impl Fixture {
     fn unpack(level: u32) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let archive = format!(
-            "{}/../fixtures/level-{level}/raft.tar.gz",
+            "{}/../testing/fixtures/level-{level}/raft.tar.gz",
             env!("CARGO_MANIFEST_DIR")
         );
         let archive = flate2::read::GzDecoder::new(File::open(archive).unwrap());

@@ -1,5 +1,5 @@
-//! Records what a `weft` binary stores, as the archives in `fixtures/`. It drives the binary from outside, so it works
-//! with any release. `fixtures/README.md` says when and how to run it.
+//! Records what a `weft` binary stores, as the archives in `testing/fixtures/`. It drives the binary from outside, so it works
+//! with any release. `testing/fixtures/README.md` says when and how to run it.
 
 mod cluster;
 #[path = "../../tests/agents/fixtures/contents.rs"]
@@ -17,13 +17,13 @@ use flate2::write::GzEncoder;
 struct Args {
     /// The binary whose stored data is recorded.
     weft: PathBuf,
-    /// The level of the clusters that it creates. The archives go into `fixtures/level-LEVEL`.
+    /// The level of the clusters that it creates. The archives go into `testing/fixtures/level-LEVEL`.
     level: u8,
 }
 
 fn main() -> anyhow::Result<()> {
     let Args { weft, level } = Args::parse();
-    let output = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../fixtures/level-{level}"));
+    let output = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../testing/fixtures/level-{level}"));
     anyhow::ensure!(
         !output.exists(),
         "{} exists, and a released fixture never changes",

@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn images_of_version_1_are_read_and_written_as_they_were() {
         let json: serde_json::Value =
-            serde_json::from_str(include_str!("../../../fixtures/adapter-1/images.json")).unwrap();
+            serde_json::from_str(include_str!("../../../testing/fixtures/adapter-1/images.json")).unwrap();
         let images: Images = serde_json::from_value(json.clone()).unwrap();
         assert_eq!(serde_json::to_value(&images).unwrap(), json);
         assert!(

@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn the_local_node_and_connected_ones_stay_and_all_others_get_their_turn() {
         let state: State =
-            serde_json::from_str(include_str!("../../../fixtures/adapter-1/adapter.json")).unwrap();
+            serde_json::from_str(include_str!("../../../testing/fixtures/adapter-1/adapter.json")).unwrap();
         let addresses: Vec<SocketAddr> = (1..=20).map(|port| ([127, 0, 0, 1], port).into()).collect();
         let record = Record {
             local: Some(addresses[7]),

@@ -196,7 +196,7 @@ mod tests {
     fn a_data_directory_of_format_1_opens_and_a_newer_one_is_refused() {
         let (directory, text) = (
             tempfile::tempdir().unwrap(),
-            include_str!("../../../fixtures/adapter-1/adapter.json"),
+            include_str!("../../../testing/fixtures/adapter-1/adapter.json"),
         );
         let read = |text: &str, name| {
             std::fs::write(directory.path().join(FILE), text).unwrap();

@@ -1,4 +1,4 @@
-//! Drives and data directories that earlier releases wrote (`fixtures/README.md`) open, whole.
+//! Drives and data directories that earlier releases wrote (`testing/fixtures/README.md`) open, whole.
 
 mod contents;
 
@@ -25,7 +25,7 @@ struct Restored {
 impl Restored {
     fn start(directory: &Path, level: u32, change: impl FnOnce(&Path)) -> Self {
         let archive = format!(
-            "{}/../fixtures/level-{level}/cluster.tar.gz",
+            "{}/../testing/fixtures/level-{level}/cluster.tar.gz",
             env!("CARGO_MANIFEST_DIR")
         );
         let archive = flate2::read::GzDecoder::new(File::open(archive).unwrap());

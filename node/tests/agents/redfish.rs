@@ -1,4 +1,4 @@
-//! Redfish on real agents. `integration/test_redfish.py` has DMTF's validator and client.
+//! Redfish on real agents. `testing/integration/test_redfish.py` has DMTF's validator and client.
 
 use base64::Engine as _;
 use serde_json::{Value, json};

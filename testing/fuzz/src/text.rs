@@ -1,0 +1,70 @@
+//! Text that an operator types: sizes, rates, durations, names and NQNs.
+
+use weft_proto::id::ClusterId;
+use weft_proto::nqn::{Nqn, is_unprintable};
+use weft_proto::units::MIB;
+use weft_state::names::NAME_BYTES_MAX;
+
+// The client's own source files. Its crate needs the metadata service, which the fuzzer's builds leave out.
+#[path = "../../../management/client/src/parse.rs"]
+pub mod parse;
+#[path = "../../../management/client/src/view.rs"]
+pub mod view;
+
+/// Gives the text to every parser. A value must parse again from its plain form, and an error must be printable.
+pub fn run(data: &[u8]) {
+    let text = String::from_utf8_lossy(data);
+    let results = [
+        parse::size(&text).map(|bytes| {
+            assert!(bytes > 0 && bytes.is_multiple_of(MIB));
+            assert_eq!(parse::size(&bytes.to_string()), Ok(bytes));
+            assert_eq!(parse::size(&text.to_ascii_uppercase()), Ok(bytes));
+        }),
+        parse::rate(&text).map(|mib| assert_eq!(parse::rate(&format!("{mib}MiB/s")), Ok(mib))),
+        parse::duration(&text)
+            .map(|time| assert_eq!(parse::duration(&format!("{}s", time.as_secs())), Ok(time))),
+        parse::volume_geometry(&text)
+            .map(|code| assert_eq!(parse::volume_geometry(&code.to_string()), Ok(code))),
+        parse::nqn(&text).map(|nqn| assert_eq!(parse::nqn(&nqn.to_string()), Ok(nqn))),
+        parse::name("name", &text, NAME_BYTES_MAX).map(|()| derive_nqns(&text)),
+    ];
+    for error in results.into_iter().filter_map(Result::err) {
+        assert!(!error.contains(is_unprintable), "{error:?}");
+    }
+    if let Ok(stored) = text.parse::<Nqn>() {
+        let shown = stored.to_string();
+        assert!(
+            !shown.contains(is_unprintable) && shown.trim() == shown,
+            "{shown:?}"
+        );
+    }
+}
+
+fn derive_nqns(name: &str) {
+    let cluster = ClusterId([1; 16]);
+    for nqn in [
+        view::owner_subnqn(&view::volume_subnqn(cluster, name)),
+        view::guest_nqn(cluster, name),
+        view::node_host_nqn(cluster, name),
+    ] {
+        assert_eq!(parse::nqn(nqn.as_str()), Ok(nqn));
+    }
+}
+
+/// One valid text of each kind.
+#[must_use]
+pub fn seeds() -> Vec<Vec<u8>> {
+    let longest = "x".repeat(NAME_BYTES_MAX);
+    [
+        "1.5TiB",
+        "100 Gi",
+        "64MiB/s",
+        "1h 30m",
+        "1.5d",
+        "vm_1",
+        &longest,
+        "nqn.2014-08.org.example:host\r\n",
+    ]
+    .map(Vec::from)
+    .into()
+}
