@@ -1,4 +1,4 @@
-//! `weft volume salvage` on real agents. `storage/volume/tests/salvage.rs` covers the engine's cases.
+//! `weft volume salvage` on real agents. `storage/volume/tests/engine/salvage.rs` covers the engine's cases.
 
 use std::rc::Rc;
 

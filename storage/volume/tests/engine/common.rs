@@ -1,7 +1,7 @@
 //! What the model and the crash tests share: a fabric in one simulated world, a host on it, and the questions asked
 //! after each bad day.
 
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses a part")]
+#![allow(unreachable_pub, reason = "test code")]
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;

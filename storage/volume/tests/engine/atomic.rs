@@ -1,19 +1,16 @@
 //! What NAWUPF promises of a volume of 512-byte blocks: a write within an aligned 4 KiB is whole or absent after a power failure,
 //! although the drives tear writes at every 512 bytes.
 
-#![allow(clippy::unwrap_used, reason = "test code")]
-
-mod common;
-
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use common::{Fabric, Owner, Spec, seeds};
 use weft_block::{BlockDevice as _, Durability};
 use weft_proto::units::{Lba, LbaRange};
 use weft_volume::sub_block::SubBlock;
 use weft_volume::testing::world::{InFlight, Stopped};
+
+use crate::common::{Fabric, Owner, Spec, seeds};
 
 /// First sector and count of each write, all in the second 4 KiB.
 const WRITES: [(usize, usize); 5] = [(8, 8), (8, 8), (9, 6), (8, 3), (8, 8)];

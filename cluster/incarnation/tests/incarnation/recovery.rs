@@ -1,8 +1,6 @@
 //! The metadata is erased after each write to a drive, during checkpoints, rebuilds, a takeover and a hand-over. Up to m
 //! drives are lost with it. The volume is recovered from the rest, and the checker judges what it returns.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;

@@ -7,17 +7,16 @@
 //! `WEFT_SEEDS=0..100` runs each script with more seeds; `WEFT_ALL_POINTS=1` takes all effects of the longest scripts
 //! as well; `WEFT_TRACE=1` prints every effect.
 
-mod common;
-
 use std::time::Duration;
 
-use common::{Fabric, Host, Owner, Spec, seeds};
 use futures_util::future::{LocalBoxFuture, join, join_all, join3};
 use weft_proto::id::DriveId;
 use weft_volume::settings::GarbageMax;
 use weft_volume::testing::drive::Health;
 use weft_volume::testing::rng::Rng;
 use weft_volume::testing::world::{InFlight, Stopped};
+
+use crate::common::{Fabric, Host, Owner, Spec, seeds};
 
 type Script = fn(Host) -> LocalBoxFuture<'static, ()>;
 
@@ -545,7 +544,7 @@ fn move_away(fabric: &Fabric) -> Result<Owner, Stopped> {
     let epoch = owner.host.engine.epoch();
     fabric
         .world
-        .hand_over(common::VOLUME, epoch, quiesced.last, &quiesced.unsettled)
+        .hand_over(crate::common::VOLUME, epoch, quiesced.last, &quiesced.unsettled)
         .expect("the epoch is its own");
     Ok(fabric.try_open()?.expect("what was handed over opens"))
 }

@@ -1,7 +1,5 @@
 //! Grants that the engine never hears of are given back, and no others.
 
-#![allow(clippy::unwrap_used, reason = "test code")]
-
 use std::time::Duration;
 
 use weft_block::{BlockDevice as _, Durability};

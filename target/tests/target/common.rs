@@ -1,8 +1,7 @@
 //! A host written by hand: PDUs are byte arrays from the specifications, so that the target and its tests cannot
 //! agree on the same mistake.
 
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
-#![allow(clippy::unwrap_used, reason = "test code")]
+#![allow(unreachable_pub, reason = "test code")]
 
 use std::net::SocketAddr;
 use std::rc::Rc;

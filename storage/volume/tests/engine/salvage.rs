@@ -1,7 +1,5 @@
 //! A volume that has lost more than m drives is salvaged: each block reads as it was written, or is listed and fails.
 
-#![allow(clippy::unwrap_used, reason = "test code")]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;

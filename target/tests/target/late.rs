@@ -1,22 +1,18 @@
 //! Commands that waited in a socket for longer than their host did: a host repeats them elsewhere, so they must have no
 //! effect any more.
 
-#![allow(clippy::unwrap_used, reason = "test code")]
-
-mod common;
-mod transports;
-
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use common::*;
-use transports::{Host, on_each_transport, via};
 use weft_block::faulty::{Fault, Faults, Faulty, Ops};
 use weft_block::memory::MemoryDrive;
 use weft_proto::nvme::log::AnaState;
 use weft_target::arrival::Arrival;
 use weft_target::{NamespaceConfig, Source};
+
+use crate::common::*;
+use crate::transports::{Host, on_each_transport, via};
 
 /// A host with this keep-alive timeout.
 async fn host(target: &Target, kato_ms: u32) -> Host {

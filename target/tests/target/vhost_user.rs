@@ -1,9 +1,5 @@
 //! A virtio disk from outside. The front end and its guest are written by hand, from the specifications.
 
-#![allow(clippy::unwrap_used, reason = "test code")]
-
-mod common;
-
 use std::fs::File;
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
@@ -11,7 +7,6 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt as _;
 use std::rc::Rc;
 
-use common::{run, until};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
@@ -25,6 +20,8 @@ use weft_block::memory::MemoryDrive;
 use weft_proto::units::{Lba, LbaRange};
 use weft_target::Files;
 use weft_target::vhost_user::Server;
+
+use crate::common::{run, until};
 
 const PAGE: u64 = 4096;
 const MEMORY_BYTES: u64 = 64 * PAGE;

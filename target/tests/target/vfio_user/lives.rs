@@ -10,8 +10,8 @@ use weft_proto::id::HostId;
 use weft_target::vfio_user::unconnected::Unconnected;
 use weft_target::vfio_user::{Attachment, Doorbells};
 
-use crate::guest::{CC, CC_ENABLE, CSTS, DATA_AT, Guest, MIB, Queue, entry, set};
-use crate::{Server, namespace, nqn, registry};
+use super::guest::{CC, CC_ENABLE, CSTS, DATA_AT, Guest, MIB, Queue, entry, set};
+use super::{Server, namespace, nqn, registry};
 
 thread_local! {
     /// Of the device of the server on this thread.
@@ -51,15 +51,15 @@ fn a_write_that_is_held_across_a_reset_keeps_the_next_life_waiting_and_is_not_an
         }
         match reset {
             "controller" => guest.set_register(CC, CC_ENABLE & !1),
-            "function" => guest.write(crate::guest::CONFIG, 0x60, &[0x10, 0xa8]),
+            "function" => guest.write(super::guest::CONFIG, 0x60, &[0x10, 0xa8]),
             _ => drop(guest.request(13, &[], &[]).unwrap()),
         }
         assert_eq!(guest.register(CSTS) & 1, 0, "a reset is over at once");
-        guest.write(crate::guest::CONFIG, 4, &[6, 4]);
+        guest.write(super::guest::CONFIG, 4, &[6, 4]);
         guest.poke(0x1000, &[0; 0x2000]);
         guest.set_register(0x24, 31 << 16 | 31);
-        guest.write(crate::guest::BAR0, 0x28, &0x1000u64.to_le_bytes());
-        guest.write(crate::guest::BAR0, 0x30, &0x2000u64.to_le_bytes());
+        guest.write(super::guest::BAR0, 0x28, &0x1000u64.to_le_bytes());
+        guest.write(super::guest::BAR0, 0x30, &0x2000u64.to_le_bytes());
         guest.set_register(CC, CC_ENABLE);
         // However often it is asked: the old write could still land on top of a new one.
         for _ in 0..50 {
@@ -321,5 +321,5 @@ fn a_client_that_never_negotiates_does_not_keep_the_guest_out() {
         .set_read_timeout(Some(weft_target::qpair::CONNECT_TIMEOUT * 12))
         .unwrap();
     assert_eq!(std::io::Read::read(&mut silent, &mut [0]).unwrap(), 0);
-    crate::assert_serves(&server.path());
+    super::assert_serves(&server.path());
 }

@@ -1,7 +1,5 @@
 //! What the program that is shipped must not contain.
 
-#![allow(clippy::unwrap_used, reason = "test code")]
-
 use std::process::Command;
 
 /// The word that `weft_proto::deliberate` leaves in every program with its switch.

@@ -56,7 +56,7 @@ fn a_few_seeds_do_what_a_run_is_for_and_nothing_is_wrong() {
     assert_eq!(missing, [], "every kind of fault happens in a hundred seeds");
 }
 
-/// `cargo test --release -p weft-chaos --features deliberate-bugs --test sim`. All of them, over more seeds:
+/// `cargo test --release -p weft-chaos --features deliberate-bugs --test faults`. All of them, over more seeds:
 /// `sim --bug all`.
 #[cfg(feature = "deliberate-bugs")]
 #[test]

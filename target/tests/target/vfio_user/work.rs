@@ -1,7 +1,7 @@
 //! What well-behaved guests do.
 
-use crate::guest::{BAR0, CC, CC_ENABLE, CONFIG, DATA_AT, Guest, MIB, entry, set};
-use crate::{Server, namespace, nqn};
+use super::guest::{BAR0, CC, CC_ENABLE, CONFIG, DATA_AT, Guest, MIB, entry, set};
+use super::{Server, namespace, nqn};
 use weft_block::memory::MemoryDrive;
 
 pub fn pattern(seed: u8, bytes: usize) -> Vec<u8> {
@@ -297,7 +297,7 @@ fn a_line_interrupts_where_no_vectors_are_used() {
     let server = Server::start();
     let mut guest = Guest::connect(&server.path());
     guest.negotiate().unwrap();
-    guest.map(0, crate::guest::MEMORY_BYTES, 0).unwrap();
+    guest.map(0, super::guest::MEMORY_BYTES, 0).unwrap();
     let line = rustix::event::eventfd(0, rustix::event::EventfdFlags::NONBLOCK).unwrap();
     let connect = [20u32, 0x24, 0, 0, 1].map(u32::to_le_bytes).concat();
     guest
@@ -323,7 +323,7 @@ fn a_guest_that_polls_may_have_its_doorbells_in_memory() {
     let server = Server::start();
     let mut guest = Guest::connect(&server.path());
     guest.negotiate().unwrap();
-    guest.map(0, crate::guest::MEMORY_BYTES, 0).unwrap();
+    guest.map(0, super::guest::MEMORY_BYTES, 0).unwrap();
     guest.write(CONFIG, 4, &[6, 0]);
     let mut admin = guest.enable();
     let mut config = entry(0x7c, 0);

@@ -1,6 +1,6 @@
 //! Runs a test of the hand-written host once on each transport that agents use between them.
 
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
+#![allow(unreachable_pub, reason = "test code")]
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};

@@ -2,11 +2,8 @@
 //! taken, and the volume is closed, killed and opened again. `WEFT_SEEDS=7` or `WEFT_SEEDS=0..1000` runs other seeds;
 //! `WEFT_TRACE=1` prints every effect.
 
-mod common;
-
 use std::time::Duration;
 
-use common::{Fabric, Host, Spec, VOLUME, random_operation, seeds};
 use weft_block::{BlockDevice as _, BlockError, Durability};
 use weft_buffer::Bytes;
 use weft_proto::compression::Compression;
@@ -16,10 +13,12 @@ use weft_volume::testing::drive::Health;
 use weft_volume::testing::rng::Rng;
 use weft_volume::testing::world::InFlight;
 
+use crate::common::{Fabric, Host, Spec, VOLUME, random_operation, seeds};
+
 /// `workers` tasks, each with `operations` random operations one after the other.
 fn workload(
     fabric: &Fabric,
-    owner: &common::Owner,
+    owner: &crate::common::Owner,
     rng: &mut Rng,
     workers: u64,
     operations: u64,
@@ -293,7 +292,7 @@ fn damage_on_one_drive_is_read_around_and_survives_a_takeover() {
 
 /// Gives every block new bytes, so that the next damage is not the second one to a stripe; map blocks move with a
 /// checkpoint.
-fn rewrite_all(fabric: &Fabric, owner: &common::Owner) {
+fn rewrite_all(fabric: &Fabric, owner: &crate::common::Owner) {
     let host = owner.host.clone();
     let blocks = fabric.spec.blocks;
     fabric.run(owner, async move {

@@ -2,16 +2,11 @@
 //! taken, deleted and reverted to, bands are relocated and rebuilt, a clone is flattened, and drives and owners die.
 //! Every third seed is encrypted. `WEFT_SEEDS=0..1000` runs other seeds.
 
-#![allow(clippy::unwrap_used, reason = "test code")]
-
-mod common;
-
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use common::{Fabric, Spec, VOLUME, seeds};
 use futures_util::future::{LocalBoxFuture, join_all};
 use weft_block::{BlockDevice as _, BlockError, Device, Durability, Io};
 use weft_buffer::Bytes;
@@ -27,6 +22,8 @@ use weft_volume::testing::drive::Health;
 use weft_volume::testing::monitor::assert_clean;
 use weft_volume::testing::rng::Rng;
 use weft_volume::testing::world::{InFlight, Stopped};
+
+use crate::common::{Fabric, Spec, VOLUME, seeds};
 
 const BLOCKS: u64 = 256;
 const HOSTS: u64 = 4;

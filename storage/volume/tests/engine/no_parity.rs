@@ -1,12 +1,9 @@
 //! Volumes without parity (k+0): damage is an error for the blocks concerned and for no others, and I/O waits for a
 //! drive that is offline.
 
-mod common;
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use common::{Fabric, Owner, Spec};
 use weft_block::{BlockDevice, BlockError, Durability};
 use weft_buffer::Bytes;
 use weft_proto::id::DriveId;
@@ -14,6 +11,8 @@ use weft_proto::units::{Lba, LbaRange};
 use weft_volume::settings::GarbageMax;
 use weft_volume::testing::drive::{Health, SimDrive};
 use weft_volume::testing::world::InFlight;
+
+use crate::common::{Fabric, Owner, Spec};
 
 const BLOCKS: u64 = 2048;
 

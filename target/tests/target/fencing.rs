@@ -1,19 +1,12 @@
 //! Reservations, Preempt and Abort, ghost writes: what has to hold when hosts die and come back.
 
-#![allow(clippy::unwrap_used, reason = "test code")]
-
-mod common;
-mod transports;
-
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use common::*;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
-use transports::{on_each_transport, via};
 use weft_block::faulty::{Fault, Faulty, Ops};
 use weft_block::memory::MemoryDrive;
 use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Io};
@@ -24,6 +17,9 @@ use weft_proto::units::{Lba, LbaRange};
 use weft_target::reservation::ReservedNamespace;
 use weft_target::reservation::table::Refused;
 use weft_target::{NamespaceConfig, Source};
+
+use crate::common::*;
+use crate::transports::{on_each_transport, via};
 
 const ALL_REGISTRANTS: ReservationType = ReservationType::WriteExclusiveAllRegistrants;
 const VICTIM: HostId = HostId([0xbb; 16]);

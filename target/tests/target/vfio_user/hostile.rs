@@ -2,10 +2,10 @@
 
 use std::os::fd::AsFd;
 
-use crate::guest::{
+use super::guest::{
     BAR0, CC, CC_ENABLE, CONFIG, DATA_AT, Guest, MEMORY_BYTES, MIB, Queue, entry, memory_file, set,
 };
-use crate::{Server, assert_serves};
+use super::{Server, assert_serves};
 
 const DATA_TRANSFER_ERROR: u16 = 0x004;
 const INVALID_FIELD: u16 = 0x002;

@@ -1,0 +1,7 @@
+//! Placement through its public interface.
+
+#![allow(clippy::unwrap_used, reason = "test code")]
+
+mod bands;
+mod depth;
+mod properties;

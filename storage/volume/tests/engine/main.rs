@@ -1,0 +1,12 @@
+//! The volume engine in a simulated world.
+
+#![allow(clippy::unwrap_used, reason = "test code")]
+
+mod atomic;
+mod common;
+mod crash;
+mod model;
+mod no_parity;
+mod salvage;
+mod snapshots;
+mod strays;

@@ -1,0 +1,12 @@
+//! The target as hosts and guests see it.
+
+#![allow(clippy::unwrap_used, reason = "test code")]
+
+mod admission;
+mod common;
+mod fencing;
+mod late;
+mod transports;
+mod vfio_user;
+mod vhost_user;
+mod wire;
