@@ -16,7 +16,7 @@
 //!
 //! - Raft: [`raft`] keeps its promises without its messages;
 //! - the agent around these: [`agent`], [`client`], [`reach`], [`association`] and [`route`] do in the same order and
-//!   with the same times what `node/src/agent` does over tokio, gRPC and NVMe/TCP: an agent's start, its session, the
+//!   with the same times what `node/agent/src` does over tokio, gRPC and NVMe/TCP: an agent's start, its session, the
 //!   way of a host's command;
 //! - drives, wires, clocks and hosts: [`drive`], [`network`], [`connection`], [`process`], [`host`], [`multipath`], on
 //!   [`weft_volume::testing`].

@@ -1,7 +1,7 @@
 //! One life of an agent: starts its incarnation, brings its server's drive into service, follows the map. What the
 //! incarnation does then is the real thing, `weft-incarnation`.
 //!
-//! A counterpart of `node/src/agent/data.rs` and `control/incarnation.rs`.
+//! A counterpart of `node/agent/src/data.rs` and `control/incarnation.rs`.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! All agents stop at once, in the middle of whatever they do, and the metadata is lost or goes back to a backup.
 //!
 //! A backup must be noticed, or else be harmless, which the checker judges. The metadata is then worked out from the
-//! drives by the product's code, with up to m of them gone. This module stands in for `node/src/recover`.
+//! drives by the product's code, with up to m of them gone. This module stands in for `node/agent/src/recover`.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

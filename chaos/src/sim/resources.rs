@@ -1,4 +1,4 @@
-//! Bases of clones and keys of volumes: a counterpart of `node/src/agent/data/resources.rs`.
+//! Bases of clones and keys of volumes: a counterpart of `node/agent/src/data/resources.rs`.
 
 use std::rc::{Rc, Weak};
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Executes the decisions of [`weft_incarnation::forwarding`] with simulated time and connections, as
-//! `node/src/agent/data/route.rs` does with tokio and the initiator.
+//! `node/agent/src/data/route.rs` does with tokio and the initiator.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

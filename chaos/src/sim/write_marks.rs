@@ -1,4 +1,4 @@
-//! Keeps the write mark of a server's drive. A counterpart of `node/src/agent/drives/upkeep.rs`.
+//! Keeps the write mark of a server's drive. A counterpart of `node/agent/src/drives/upkeep.rs`.
 
 use std::rc::Rc;
 

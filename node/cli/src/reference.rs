@@ -90,7 +90,7 @@ fn the_rest_api_has_every_command_but_those_about_this_machine() {
 
 fn check(name: &str, generated: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../docs/operating")
+        .join("../../docs/operating")
         .join(name);
     if std::env::var_os("WEFT_BLESS").is_some_and(|value| value == "1") {
         fs::write(&path, generated).unwrap();
@@ -107,7 +107,7 @@ fn command_reference() -> String {
     weft.build();
     let mut page = format!(
         "# Command reference\n\n\
-         Generated from `node/src/args.rs` and its modules by `{REGENERATE}`; do not edit.\n\
+         Generated from `node/cli/src/args.rs` and its modules by `{REGENERATE}`; do not edit.\n\
          `weft COMMAND --help` prints the same descriptions, and `weft --version` the version and the commit.\n\n\
          ## Global options\n\n\
          Every command accepts these.\n"

@@ -572,7 +572,7 @@ mod tests {
 
     #[test]
     fn the_documented_file_has_every_key_and_no_other() {
-        let page = include_str!("../../docs/operating/configuration.md");
+        let page = include_str!("../../../docs/operating/configuration.md");
         let (_, example) = page.split_once("```toml\n").unwrap();
         let (example, _) = example.split_once("```").unwrap();
         let mut config = Config::parse(example).unwrap();
