@@ -71,7 +71,7 @@ def _translated() -> Iterator[None]:
 class WeftDriver(driver.VolumeDriver):
     """Weft volumes, attached over NVMe/TCP."""
 
-    VERSION = "0.1.0"
+    VERSION = "0.2.0"
     CI_WIKI_NAME = "Weft"
 
     def __init__(self, *args: Any, **options: Any) -> None:
