@@ -1,22 +1,19 @@
 //! Connects `weft bench` and its hidden subcommands to the `weft-bench` crate.
 
-#[cfg(test)]
-mod allocations;
-
 use std::net::SocketAddr;
 use std::path::Path;
 use std::rc::Rc;
 
+use weft_agent::TokioEnv;
 use weft_bench::{MapOptions, Node, Stage};
+use weft_cli::{BenchArgs, BenchMapArgs, BenchStage};
 use weft_client::VolumeSpec;
+use weft_common::affinity;
+use weft_common::metrics::Recorder;
 use weft_state::Command;
 
-use crate::agent::data::env::TokioEnv;
-use crate::args::{BenchArgs, BenchMapArgs, BenchStage};
 use crate::config::{EngineConfig, FabricConfig};
 use crate::local_cluster::{Agents, Options};
-use crate::metrics::Recorder;
-use crate::{affinity, cli};
 
 /// Runs `weft bench` and returns its exit code.
 pub(crate) fn run(args: &BenchArgs, json: bool) -> u8 {
@@ -70,8 +67,8 @@ fn node() -> Node {
         commit: env!("WEFT_COMMIT"),
         cache_mib: engine.cache_mib,
         log_budget_mib: engine.log_budget_mib,
-        print: cli::output::print_all,
-        enter_data_thread: crate::metrics::enter_data_thread,
+        print: weft_cli::print_all,
+        enter_data_thread: weft_common::metrics::enter_data_thread,
         install_recorder: || _ = Recorder::install(),
         env: || Rc::new(TokioEnv::new()),
         allowed_cpus: affinity::allowed,

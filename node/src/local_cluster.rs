@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-
 use weft_client::CredentialStore;
 use weft_metadata::client::MetadataClient;
 use weft_metadata::service::voters_among;

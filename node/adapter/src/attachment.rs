@@ -13,6 +13,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use weft_block::BlockDevice as _;
+use weft_common::config::GuestsConfig;
+use weft_common::guest_socket::{self, SocketFile};
+use weft_common::identify::{MODEL, NSID, serial};
+use weft_common::secrets::chap_keys;
 use weft_incarnation::forwarding::COMMAND_QUIESCE;
 use weft_initiator::{ConnectOptions, HostIdentity, Keyring, Multipath, MultipathOptions, PathState};
 use weft_proto::nvme::log::AnaState;
@@ -27,10 +31,6 @@ use weft_target::{
 use super::control::{AttachmentStatus, PathStatus};
 use super::paths;
 use super::record::{Protocol, Record};
-use crate::agent::data::guests::socket::{self, SocketFile};
-use crate::agent::data::secrets::chap_keys;
-use crate::agent::data::{MODEL, NSID, serial};
-use crate::config::GuestsConfig;
 
 /// Keep-alive timeout of the paths.
 const KATO: Duration = Duration::from_secs(2);
@@ -86,7 +86,7 @@ pub(super) async fn listen(
     sockets: &GuestsConfig,
 ) -> anyhow::Result<(UnixListener, SocketFile)> {
     let (path, sockets) = (path.to_owned(), sockets.clone());
-    tokio::task::spawn_blocking(move || socket::bind(&path, &sockets, false)).await?
+    tokio::task::spawn_blocking(move || guest_socket::bind(&path, &sockets, false)).await?
 }
 
 impl Attachment {

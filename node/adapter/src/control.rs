@@ -19,59 +19,79 @@ const MESSAGE_BYTES_MAX: u32 = 256 << 20;
 /// The first message on a connection. The reply is a [`Reply`], except to [`Self::TakeOver`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Request {
+pub enum Request {
+    /// Changes nothing.
     Status,
     /// For a socket that has this volume already, it renews the secrets and the addresses.
     Attach(Box<Record>),
+    /// Removes an attachment.
     Detach {
+        /// The attachment's socket.
         socket: PathBuf,
     },
     /// Starts a successor.
     Upgrade,
     /// From a successor that reads images up to this version.
     TakeOver {
+        /// The newest version of images that the successor reads.
         version: u32,
     },
 }
 
 /// The state after a request, or why it was refused.
-pub(crate) type Reply = Result<Status, String>;
+pub type Reply = Result<Status, String>;
 
 /// What `weft adapter status` prints.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Status {
-    pub(crate) name: String,
-    pub(crate) id: HostId,
-    pub(crate) version: String,
-    pub(crate) process: u32,
+pub struct Status {
+    /// The adapter's name in host NQNs and messages.
+    pub name: String,
+    /// The adapter's identifier.
+    pub id: HostId,
+    /// The release and commit of the running process.
+    pub version: String,
+    /// The process ID.
+    pub process: u32,
     /// Why the last upgrade has failed.
-    pub(crate) upgrade_error: Option<String>,
-    pub(crate) attachments: Vec<AttachmentStatus>,
+    pub upgrade_error: Option<String>,
+    /// The attachments, ordered by socket.
+    pub attachments: Vec<AttachmentStatus>,
 }
 
+/// The state of one attachment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct AttachmentStatus {
-    pub(crate) volume: String,
-    pub(crate) uuid: [u8; 16],
-    pub(crate) socket: PathBuf,
-    pub(crate) protocol: Protocol,
-    pub(crate) host: Nqn,
+pub struct AttachmentStatus {
+    /// The volume's name.
+    pub volume: String,
+    /// The volume's UUID.
+    pub uuid: [u8; 16],
+    /// The socket to which the guest connects.
+    pub socket: PathBuf,
+    /// The protocol on that socket.
+    pub protocol: Protocol,
+    /// The host NQN with which the adapter connects.
+    pub host: Nqn,
     /// The socket exists.
-    pub(crate) listening: bool,
-    pub(crate) guest_connected: bool,
+    pub listening: bool,
+    /// Whether a virtual machine is connected.
+    pub guest_connected: bool,
     /// Commands that have no answer yet.
-    pub(crate) outstanding: usize,
+    pub outstanding: usize,
     /// Commands that were sent again, since the adapter started.
     pub(crate) retries: u64,
-    pub(crate) paths: Vec<PathStatus>,
+    /// The paths to the volume.
+    pub paths: Vec<PathStatus>,
 }
 
+/// The state of one path to a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct PathStatus {
-    pub(crate) address: SocketAddr,
-    pub(crate) usable: bool,
+pub struct PathStatus {
+    /// The agent's NVMe/TCP address.
+    pub address: SocketAddr,
+    /// Whether the path takes commands.
+    pub usable: bool,
     /// Its access state, or why it is not connected.
-    pub(crate) state: String,
+    pub state: String,
 }
 
 pub(super) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
@@ -86,11 +106,13 @@ pub(super) fn room(length: u32) -> io::Result<Vec<u8>> {
         .ok_or_else(|| io::Error::other("this is not an adapter's control socket"))
 }
 
-pub(crate) async fn send(stream: &mut UnixStream, message: &impl Serialize) -> io::Result<()> {
+/// Sends one message.
+pub async fn send(stream: &mut UnixStream, message: &impl Serialize) -> io::Result<()> {
     stream.write_all(&encode(message)?).await
 }
 
-pub(crate) async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
+/// Receives one message.
+pub async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
     let mut json = room(stream.read_u32_le().await?)?;
     stream.read_exact(&mut json).await?;
     Ok(serde_json::from_slice(&json)?)

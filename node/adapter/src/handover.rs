@@ -29,14 +29,14 @@ use rustix::net::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+use weft_common::config::GuestsConfig;
+use weft_common::guest_socket::SocketFile;
 use weft_target::Files;
 
 use super::Adapter;
 use super::attachment::{Attachment, Image};
 use super::control::{self, Request};
 use super::record::{Identity, State};
-use crate::agent::data::guests::socket::SocketFile;
-use crate::config::GuestsConfig;
 
 /// The version of the images. A release reads those of all earlier ones.
 const VERSION: u32 = 1;
@@ -110,7 +110,7 @@ pub(super) async fn give(adapter: &Adapter, stream: tokio::net::UnixStream, vers
     if let Ok(successor) = given {
         tracing::info!(successor, "guests passed on; adapter exiting");
         // The service would otherwise end with this process.
-        crate::systemd::notify(&format!("MAINPID={successor}"));
+        weft_common::systemd::notify(&format!("MAINPID={successor}"));
         // No destructor may run: the sockets are the successor's.
         std::process::exit(0);
     }

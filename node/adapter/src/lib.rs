@@ -2,17 +2,18 @@
 //! paths. So guests outlive agents (`docs/design/adapter.md`).
 //!
 //! - [`control`]: the requests of the command line; [`record`]: what is kept across restarts;
-//! - [`attachment`]: one socket; [`paths`]: which nodes it connects to;
-//! - [`handover`]: passing all guests on to another process; [`metrics`].
+//! - `attachment`: one socket; `paths`: which nodes it connects to;
+//! - `handover`: passing all guests on to another process; `metrics`.
 //!
 //! Everything runs on one thread.
 
 mod attachment;
-pub(crate) mod control;
+pub mod control;
 mod handover;
-pub(crate) mod metrics;
+mod metrics;
+mod options;
 mod paths;
-pub(crate) mod record;
+pub mod record;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,16 +24,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use futures_util::future::LocalBoxFuture;
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 use weft_block::polling::{SPAN_DEFAULT, keep_awake};
+use weft_common::config::{Account, GuestsConfig};
+use weft_common::guest_socket::{self, SocketFile};
+use weft_common::signals::Signals;
 
-use crate::agent::data::guests::socket::{self, SocketFile};
-use crate::args::adapter::AdapterArgs;
-use crate::config::{Account, GuestsConfig};
-use crate::signals::Signals;
 use attachment::Attachment;
 use control::{Request, Status};
+pub use metrics::METRICS;
+pub use options::Options;
 use record::{DataDir, Identity, Record, State};
 
 /// Most attachments of an adapter. Each takes a few dozen file descriptors.
@@ -60,28 +63,32 @@ struct Adapter {
 }
 
 /// Runs the adapter until it is shut down or has passed its guests on. Returns the exit code.
-pub(crate) async fn main(args: AdapterArgs) -> u8 {
+// Not inlined: the caller's crate would compile the adapter again, optimised for size.
+#[inline(never)]
+pub fn main(options: Options) -> LocalBoxFuture<'static, u8> {
     tracing::info!(
-        version = crate::VERSION,
+        version = weft_common::version(),
         process = std::process::id(),
         "adapter starting"
     );
-    let Err(error) = run(args).await else { return 0 };
-    let _ = writeln!(std::io::stderr(), "weft adapter: {error:#}");
-    1
+    Box::pin(async {
+        let Err(error) = run(options).await else { return 0 };
+        let _ = writeln!(std::io::stderr(), "weft adapter: {error:#}");
+        1
+    })
 }
 
-async fn run(args: AdapterArgs) -> anyhow::Result<()> {
-    crate::agent::raise_file_limit();
+async fn run(options: Options) -> anyhow::Result<()> {
+    weft_common::process::raise_file_limit();
     // The data directory holds secrets.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let sockets = GuestsConfig {
-        socket_owner: args.socket_owner.clone().map(Account::Name),
-        socket_group: args.socket_group.clone().map(Account::Name),
-        socket_mode: args.socket_mode.clone(),
+        socket_owner: options.socket_owner.clone().map(Account::Name),
+        socket_group: options.socket_group.clone().map(Account::Name),
+        socket_mode: options.socket_mode.clone(),
         ..GuestsConfig::default()
     };
-    let mode = &args.socket_mode;
+    let mode = &options.socket_mode;
     sockets
         .mode()
         .ok()
@@ -89,11 +96,11 @@ async fn run(args: AdapterArgs) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     metrics::install();
     let program = std::env::current_exe().context("find the running program")?;
-    let (data_dir, changed) = (DataDir::open(&args.data_dir)?, Rc::default());
-    let control_path = std::path::absolute(&args.control.adapter_socket)?;
+    let (data_dir, changed) = (DataDir::open(&options.data_dir)?, Rc::default());
+    let control_path = std::path::absolute(&options.control_socket)?;
     let running = UnixStream::connect(&control_path).await.ok();
     let (identity, attachments, control, _control_file) = match running {
-        Some(_) if !args.take_over => {
+        Some(_) if !options.take_over => {
             bail!(
                 "an adapter is running at {}; replace it with `weft adapter upgrade`, or with --take-over",
                 control_path.display()
@@ -108,7 +115,7 @@ async fn run(args: AdapterArgs) -> anyhow::Result<()> {
                 identity,
                 attachments,
                 ..
-            } = data_dir.lock_and_read(args.name.as_deref())?;
+            } = data_dir.lock_and_read(options.name.as_deref())?;
             let (control, file) = listen_for_control(&control_path)?;
             let restart = |record| Attachment::restart(record, &sockets, &changed);
             (
@@ -141,17 +148,17 @@ async fn run(args: AdapterArgs) -> anyhow::Result<()> {
         ensure!(!adapter.attachments.borrow().is_empty(), error);
         tracing::error!("cannot store the attachments: {error:#}");
     }
-    if let Some(address) = args.metrics_listen {
+    if let Some(address) = options.metrics_listen {
         tokio::task::spawn_local(metrics::serve(address, Rc::clone(&adapter)));
     }
     tracing::info!(name = adapter.identity.name, control = %control_path.display(), "adapter ready");
-    crate::systemd::notify("READY=1");
-    tokio::spawn(crate::systemd::feed_watchdog(|| async { true }));
+    weft_common::systemd::notify("READY=1");
+    tokio::spawn(weft_common::systemd::feed_watchdog(|| async { true }));
     tokio::select! {
         failed = adapter.serve_control() => failed?,
         () = adapter.save_changes() => {}
         signal = signals.next() => tracing::info!(by = signal, "shutdown requested; adapter exiting"),
-        () = end_of_input(), if args.exit_with_stdin => {}
+        () = end_of_input(), if options.exit_with_stdin => {}
     }
     Ok(())
 }
@@ -160,7 +167,7 @@ fn listen_for_control(path: &Path) -> anyhow::Result<(UnixListener, SocketFile)>
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
     }
-    socket::bind(path, &GuestsConfig::default(), false)
+    guest_socket::bind(path, &GuestsConfig::default(), false)
 }
 
 async fn end_of_input() {
@@ -234,7 +241,7 @@ impl Adapter {
         Status {
             name: self.identity.name.clone(),
             id: self.identity.id,
-            version: crate::VERSION.to_owned(),
+            version: weft_common::version().to_owned(),
             process: std::process::id(),
             upgrade_error: self.upgrade_error.borrow().clone(),
             attachments: self.all().iter().map(|attachment| attachment.status()).collect(),

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use axum::Router;
 use metrics::gauge;
+use weft_common::listener::{BoundedListener, Limits};
+use weft_common::metrics::{Recorder, describe};
 
 use super::Adapter;
-use crate::listener::{BoundedListener, Limits};
-use crate::metrics::{Recorder, describe};
 
 weft_proto::metrics! {
     ATTACHMENTS = "weft_adapter_attachments", Gauge, "", [],

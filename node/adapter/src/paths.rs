@@ -52,7 +52,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::adapter::record::State;
+    use crate::record::State;
 
     #[test]
     fn the_local_node_and_connected_ones_stay_and_all_others_get_their_turn() {

@@ -8,12 +8,11 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
 use weft_block::DeviceInfo;
+use weft_common::state_file;
 use weft_initiator::qpair::TRANSFER_BYTES_MAX;
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_state::secrets::SecretSet;
-
-use crate::agent::state_file;
 
 const FILE: &str = "adapter.json";
 const FORMAT: u32 = 1;
@@ -24,13 +23,16 @@ const NAME_BYTES_MAX: usize = 64;
 /// How a guest finds its volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Protocol {
+pub enum Protocol {
+    /// An emulated NVMe controller.
     VfioUser,
+    /// A virtio disk.
     VhostUser,
 }
 
 impl Protocol {
-    pub(crate) fn label(self) -> &'static str {
+    /// Returns the protocol's name for messages.
+    pub fn label(self) -> &'static str {
         match self {
             Self::VfioUser => "vfio-user",
             Self::VhostUser => "vhost-user",
@@ -40,23 +42,33 @@ impl Protocol {
 
 /// One attachment. It is all that the adapter knows of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
-    pub(crate) socket: PathBuf,
-    pub(crate) protocol: Protocol,
-    pub(crate) map_doorbells: bool,
+pub struct Record {
+    /// The socket to which the guest connects.
+    pub socket: PathBuf,
+    /// The protocol on that socket.
+    pub protocol: Protocol,
+    /// Whether an NVMe guest gets its doorbells as shared memory.
+    pub map_doorbells: bool,
     /// The volume's name when it was attached.
-    pub(crate) volume: String,
-    pub(crate) uuid: [u8; 16],
-    pub(crate) subnqn: Nqn,
-    pub(crate) size_bytes: u64,
-    pub(crate) block_bytes: u32,
-    pub(crate) host: Nqn,
-    pub(crate) hostid: HostId,
-    pub(crate) secrets: SecretSet,
+    pub volume: String,
+    /// The volume's UUID.
+    pub uuid: [u8; 16],
+    /// The volume's subsystem NQN.
+    pub subnqn: Nqn,
+    /// The volume's last known size.
+    pub size_bytes: u64,
+    /// The volume's logical block size.
+    pub block_bytes: u32,
+    /// The host NQN with which the adapter connects.
+    pub host: Nqn,
+    /// The Host Identifier with which the adapter connects.
+    pub hostid: HostId,
+    /// The host's secrets, if it has any.
+    pub secrets: SecretSet,
     /// Of all nodes that present the volume.
-    pub(crate) addresses: Vec<SocketAddr>,
+    pub addresses: Vec<SocketAddr>,
     /// The one of them on this server.
-    pub(crate) local: Option<SocketAddr>,
+    pub local: Option<SocketAddr>,
 }
 
 impl Record {

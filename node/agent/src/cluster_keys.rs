@@ -10,9 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use rustix::fs::{MemfdFlags, memfd_create};
+use weft_common::config::EncryptionConfig;
 use weft_encryption::{ClusterKey, KEY_TEXT_BYTES_MAX};
-
-use crate::config::EncryptionConfig;
 
 /// Time after which the command is killed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,7 +130,8 @@ fn read_limited(source: impl std::io::Read) -> anyhow::Result<Vec<u8>> {
     Ok(text)
 }
 
-pub(crate) fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
+/// Reads a file of cluster keys.
+pub fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
     read_limited(std::fs::File::open(file)?)
 }
 

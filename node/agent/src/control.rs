@@ -12,7 +12,7 @@ mod key_store;
 mod management;
 mod membership;
 mod recovery;
-pub(crate) mod rescue;
+pub mod rescue;
 
 use std::net::TcpListener;
 use std::rc::Rc;
@@ -24,6 +24,10 @@ use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tonic::service::Routes;
+use weft_common::config::Config;
+use weft_common::process::raise_file_limit;
+use weft_common::signals::{SIGTERM, Signals};
+use weft_common::systemd;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_metadata::service::{self, MetadataService};
 use weft_proto::grpc::admin::admin_server::AdminServer;
@@ -42,9 +46,6 @@ use super::cluster_keys::ClusterKeys;
 use super::data::thread::DataThread;
 use super::data::{DataPlane, DataThreadState, persisted_guests};
 use super::drives::erasing::Erasures;
-use crate::config::Config;
-use crate::signals::{SIGTERM, Signals};
-use crate::systemd;
 use admin::{AdminError, AdminRequest, AdminService};
 use identity::{DataDir, NodeIdentity};
 use incarnation::IncarnationStart;
@@ -116,24 +117,10 @@ async fn pin_thread<S: 'static>(thread: &DataThread<S>, config: &Config, index: 
     let Some(first) = config.fabric.data_cpu else {
         return Ok(());
     };
-    let pinned = thread.call(move |_| async move { crate::affinity::pin(first.saturating_add(index)) });
+    let pinned = thread.call(move |_| async move { weft_common::affinity::pin(first.saturating_add(index)) });
     pinned
         .await?
         .with_context(|| format!("fabric.data_cpu = {first}"))
-}
-
-/// Raises the soft limit on open files to the hard limit. A host opens one socket per CPU on each path of each volume,
-/// so the usual default of 1024 is enough for only about sixty volumes.
-pub(crate) fn raise_file_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: limit.maximum,
-        ..limit
-    };
-    if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, "cannot raise the open file limit; host connections may be refused");
-    }
 }
 
 fn shutdown_by(cause: &str) -> ExitReason {
@@ -370,7 +357,8 @@ impl ControlPlane {
         // The previous server, if any, finishes its requests in flight and closes its clone of the listener.
         self.server = Some(stop);
         tokio::spawn(async move {
-            let ended = crate::listener::serve_grpc(listener, routes, security, stopped.map(drop)).await;
+            let ended =
+                weft_common::listener::serve_grpc(listener, routes, security, stopped.map(drop)).await;
             if let Err(error) = ended {
                 tracing::error!(%error, "gRPC server failed; control_listen is no longer served");
             }

@@ -2,6 +2,8 @@
 //!
 //! Each data thread has a [`Shard`]. The first also has the [`DataPlane`], which listens and looks after the drives.
 
+#[cfg(test)]
+mod allocations;
 pub(crate) mod env;
 pub(crate) mod guests;
 mod host_authentication;
@@ -31,6 +33,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::sync::watch;
+use weft_common::config::{EngineConfig, FabricConfig};
 use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
 use weft_incarnation::reach::ReservationKey;
 use weft_incarnation::threads::Thread;
@@ -46,11 +49,9 @@ use super::drives::remote::SharedRemote;
 use super::drives::remote_transport::RemoteTransport;
 use super::drives::survey::SurveyedExternal;
 use super::drives::upkeep::Upkeep;
-use crate::config::{EngineConfig, FabricConfig};
 use guests::Guests;
 use metadata::GrpcMetadata;
 use network::Network;
-pub(crate) use presenter::{MODEL, NSID, serial};
 pub(crate) use report::Sample;
 use report::Sampler;
 use shard::{Shard, ShardOptions};
@@ -100,7 +101,7 @@ pub(crate) struct DataPlaneOptions {
     pub(crate) discovery: TcpListener,
     pub(crate) engine: EngineConfig,
     pub(crate) limits: weft_target::Limits,
-    pub(crate) guests: crate::config::GuestsConfig,
+    pub(crate) guests: weft_common::config::GuestsConfig,
     /// Keep-alive timeout of associations with remote drives.
     pub(crate) keep_alive: Duration,
     /// The transport and the addresses for other nodes.

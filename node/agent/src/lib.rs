@@ -1,7 +1,7 @@
 //! The agent of one server. It starts, waits for `weft init` or `weft join`, and then serves until it is shut down, or
 //! until it is fenced and restarts as a new incarnation.
 //!
-//! [`control`] is the control plane, [`data`] the data plane, and [`drives`] the drive handling of both.
+//! `control` is the control plane, `data` the data plane, and `drives` the drive handling of both.
 //!
 //! ```text
 //!  control runtime                                                data thread
@@ -11,28 +11,29 @@
 //!  metrics                          └─ cluster map (watch) ─────► DataPlane
 //! ```
 
-pub(crate) mod cluster_keys;
+pub mod cluster_keys;
 mod control;
-pub(crate) mod data;
+mod data;
 mod drives;
-pub(crate) mod state_file;
+pub mod metrics;
+pub mod recover;
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
+use weft_common::config::Config;
 use weft_metadata::service::Exclusion;
 
-use crate::config::Config;
 use control::ExitReason;
-pub(crate) use control::{raise_file_limit, rescue};
-pub(crate) use drives::smart::METRICS as SMART_METRICS;
+pub use control::rescue;
+pub use data::env::TokioEnv;
 
 /// Runs the agent until it is shut down. Returns the exit code.
-pub(crate) fn main(config: &Path, exit_with_stdin: bool) -> u8 {
+pub fn main(config: &Path, exit_with_stdin: bool) -> u8 {
     // Logged first, so that the log of a missing agent shows whether its process started at all.
     tracing::info!(
-        version = crate::VERSION,
+        version = weft_common::version(),
         process = std::process::id(),
         "agent starting"
     );

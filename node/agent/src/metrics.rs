@@ -2,9 +2,6 @@
 
 mod access;
 mod health;
-mod latency;
-mod recorder;
-mod sum;
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::OnceLock;
@@ -13,15 +10,13 @@ use anyhow::Context as _;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
-use weft_proto::metric::{Kind, Metric};
+use weft_common::config::MetricsSecurity;
+use weft_common::listener::{BoundedListener, Limits};
+use weft_common::metrics::{Recorder, describe};
+use weft_proto::metric::Metric;
 use weft_security::Identity;
 
-use crate::config::MetricsSecurity;
-use crate::listener::{BoundedListener, Limits};
-
 pub(crate) use health::Snapshot;
-pub(crate) use recorder::Recorder;
-pub(crate) use recorder::enter_data_thread;
 
 weft_proto::metrics! {
     BUILD_INFO = "weft_agent_build_info", Gauge, "", ["version"],
@@ -30,10 +25,6 @@ weft_proto::metrics! {
         "Cluster level, which decides the features and formats in use. `weft upgrade finish` raises it.";
     MAX_LEVEL = "weft_agent_max_level", Gauge, "", [],
         "Highest cluster level that this agent's release supports.";
-    pub(crate) CONNECTIONS_CLOSED = "weft_agent_connections_closed_total", Counter, "connections",
-        ["listener", "reason"],
-        "Connections to the control, metrics or management (api) port that this agent closed, by reason: idle (no request for too \
-         long), evicted (to make room for a new one), refused (at the limit, with all others in use).";
     pub(crate) HOST_ERRORS = "weft_agent_host_errors_total", Counter, "commands", [],
         "Host commands to volumes that failed with an error that a retry on another path cannot avoid. \
          Reservation conflicts are not counted.";
@@ -68,7 +59,7 @@ fn render(recorder: &Recorder) -> String {
         + &snapshot.render()
 }
 
-/// Every metric that an agent or an adapter can export, by name.
+/// Every metric that an agent can export.
 #[must_use]
 pub fn list() -> Vec<Metric> {
     let tables = [
@@ -79,30 +70,13 @@ pub fn list() -> Vec<Metric> {
         weft_security::denials::METRICS,
         weft_target::metrics::METRICS,
         weft_volume::metrics::METRICS,
-        crate::agent::data::network::METRICS,
-        crate::adapter::metrics::METRICS,
-        crate::agent::SMART_METRICS,
+        crate::data::network::METRICS,
+        weft_common::metrics::METRICS,
+        crate::drives::smart::METRICS,
         health::METRICS,
         METRICS,
     ];
-    let mut metrics = tables.concat();
-    metrics.sort_by_key(|metric| metric.name);
-    metrics
-}
-
-/// Gives a metric its description. Counters begin at 0 and not with their first event, which an alert on an increase would
-/// miss otherwise; those with labels do as soon as the labels' values are known.
-pub(crate) fn describe(metric: &Metric) {
-    match metric.kind {
-        Kind::Counter => {
-            metrics::describe_counter!(metric.name, metric.help);
-            if metric.labels.is_empty() {
-                metrics::counter!(metric.name).increment(0);
-            }
-        }
-        Kind::Gauge => metrics::describe_gauge!(metric.name, metric.help),
-        Kind::Histogram => metrics::describe_histogram!(metric.name, metric.help),
-    }
+    tables.concat()
 }
 
 /// Serves `/metrics`, with a description of every metric.
@@ -123,7 +97,7 @@ pub(crate) fn serve(
     let recorder = Recorder::install();
     list().iter().for_each(describe);
     weft_security::denials::register();
-    metrics::gauge!(BUILD_INFO, "version" => crate::VERSION).set(1);
+    metrics::gauge!(BUILD_INFO, "version" => weft_common::version()).set(1);
     metrics::gauge!(MAX_LEVEL).set(weft_state::Level::MAX.0);
     let scrape = move || async move {
         // Not on the thread that answers Raft's heartbeats.
@@ -139,30 +113,11 @@ pub(crate) fn serve(
     if security == MetricsSecurity::None {
         tokio::spawn(axum::serve(listener, routes).into_future());
     } else {
-        tokio::spawn(crate::listener::http::serve(
+        tokio::spawn(weft_common::listener::http::serve(
             listener,
             access::Port(identity.clone()),
             routes,
         ));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_metric_has_a_name_of_its_own_for_its_kind_and_a_sentence() {
-        let metrics = list();
-        assert!(metrics.is_sorted_by(|one, next| one.name < next.name));
-        for metric in metrics {
-            assert!(metric.name.starts_with("weft_"), "{}", metric.name);
-            let total = metric.name.ends_with("_total");
-            assert_eq!(total, metric.kind == Kind::Counter, "{}", metric.name);
-            let is_latency = metric.name.ends_with("_seconds");
-            assert!(is_latency || metric.kind != Kind::Histogram, "{}", metric.name);
-            assert!(metric.help.ends_with('.'), "{}", metric.name);
-        }
-    }
 }

@@ -5,7 +5,7 @@
 
 pub(crate) mod protocol;
 mod remote;
-pub(crate) mod secrets;
+pub mod secrets;
 mod survey;
 
 use std::path::Path;
@@ -20,7 +20,7 @@ use weft_state::map::Phase;
 use weft_state::security::TrustList;
 
 use protocol::{Progress, Step};
-pub(crate) use survey::Site;
+pub use survey::Site;
 
 /// How long an agent may take to restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,25 +35,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a recovery has stopped.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
+    /// The recovery is not possible as asked.
     #[error("{0}")]
     Refused(String),
+    /// An agent does not reply.
     #[error("{0}")]
     Unreachable(String),
+    /// A request to the cluster has failed.
     #[error(transparent)]
     Client(#[from] weft_client::Error),
 }
 
 impl Site {
     /// Returns the address of an agent whose cluster works, if there is one.
-    pub(crate) fn working_agent(&self) -> Option<&str> {
+    pub fn working_agent(&self) -> Option<&str> {
         let working = self.agents.iter().find(|(_, report)| report.is_working);
         working.map(|(agent, _)| agent.address.as_str())
     }
 
     /// Joins the agents that an interrupted recovery has prepared to the generation that it has begun at `working`.
     /// Returns their names.
-    pub(crate) async fn join_prepared(&self, working: &str) -> Result<Vec<String>, Error> {
+    pub async fn join_prepared(&self, working: &str) -> Result<Vec<String>, Error> {
         let maps = self
             .agents
             .iter()
@@ -74,7 +77,7 @@ impl Site {
     }
 
     /// Takes all agents out of service. Returns whether any was serving, so that the drives have to be scanned again.
-    pub(crate) async fn stop_agents(&mut self) -> Result<bool, Error> {
+    pub async fn stop_agents(&mut self) -> Result<bool, Error> {
         let stops = self
             .agents
             .iter()
@@ -103,11 +106,7 @@ impl Site {
 
     /// Begins the new generation with the state of `plan`, and joins all agents to it. They must be stopped.
     /// With `administrator`, a name and a file for its credential, the generation is secure and has a new authority.
-    pub(crate) async fn restore(
-        &self,
-        plan: &Plan,
-        administrator: Option<(&str, &Path)>,
-    ) -> Result<Client, Error> {
+    pub async fn restore(&self, plan: &Plan, administrator: Option<(&str, &Path)>) -> Result<Client, Error> {
         let cluster = || Box::new(plan.cluster.clone());
         let prepare = Step::Prepare {
             cluster: cluster(),
@@ -154,7 +153,7 @@ impl Site {
 }
 
 /// Waits until every volume is served. Returns the names of those that are not.
-pub(crate) async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
+pub async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
     let (mut fewest, mut deadline) = (usize::MAX, Instant::now());
     loop {
         let map = client.map().await?;

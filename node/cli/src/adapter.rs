@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio::net::UnixStream;
+use weft_adapter::control::{self, AttachmentStatus, Reply, Request, Status};
+use weft_adapter::record::{Protocol, Record};
 use weft_client::qemu::{self, Drive};
 use weft_client::{AdapterSpec, ErrorKind, validate};
 
@@ -13,9 +15,7 @@ use super::attach::{print_warnings, qemu_text};
 use super::exit::Exit;
 use super::output::table;
 use super::{Failure, Result, Session};
-use crate::adapter::control::{self, AttachmentStatus, Reply, Request, Status};
-use crate::adapter::record::{Protocol, Record};
-use crate::args::adapter::AdapterCommand;
+use crate::args::adapter::{AdapterArgs, AdapterCommand};
 use crate::args::{AttachArgs, AttachmentArgs};
 
 /// How long an adapter may take for a request, and for an upgrade.
@@ -94,6 +94,22 @@ fn other_volume(known: &AttachmentStatus, remedy: &str) -> Failure {
             known.volume
         ),
     )
+}
+
+impl AdapterArgs {
+    pub(crate) fn into_options(self) -> weft_adapter::Options {
+        weft_adapter::Options {
+            control_socket: self.control.adapter_socket,
+            data_dir: self.data_dir,
+            name: self.name,
+            take_over: self.take_over,
+            socket_owner: self.socket_owner,
+            socket_group: self.socket_group,
+            socket_mode: self.socket_mode,
+            metrics_listen: self.metrics_listen,
+            exit_with_stdin: self.exit_with_stdin,
+        }
+    }
 }
 
 impl Session {

@@ -23,7 +23,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::cli::exit::Exit;
+use crate::exit::Exit;
 pub(crate) use adapter::VmCommand;
 pub(crate) use cluster::{ClusterCommand, EventsArgs, SettingsArgs};
 pub(crate) use config::ConfigCommand;
@@ -53,7 +53,7 @@ pub(crate) const ENVIRONMENT: [(&str, &str); 4] = [
 
 /// Software-defined storage for hyperconverged clusters.
 #[derive(Debug, Parser)]
-#[command(name = "weft", version = crate::VERSION, propagate_version = true, max_term_width = 110)]
+#[command(name = "weft", version = weft_common::version(), propagate_version = true, max_term_width = 110)]
 #[command(after_help = help_footer())]
 pub(crate) struct Cli {
     /// Control addresses of one or more agents, separated by commas. The leader need not be among them.
@@ -281,34 +281,34 @@ pub(crate) enum MetricsCommand {
 
 /// `weft demo …`
 #[derive(Clone, Debug, Args)]
-pub(crate) struct DemoArgs {
+pub struct DemoArgs {
     /// Data to write: a file, or a directory whose files are concatenated. Default: the largest file of the Rust
     /// toolchain.
     #[arg(long, value_name = "PATH")]
-    pub(crate) input: Option<PathBuf>,
+    pub input: Option<PathBuf>,
     /// Initial number of nodes, 7 to 16. The demo adds one more.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(7..=16))]
-    pub(crate) nodes: u32,
+    pub nodes: u32,
     /// Drives per node, 1 to 8.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=8))]
-    pub(crate) drives: u32,
+    pub drives: u32,
     /// Size of each sparse drive file.
     #[arg(long, value_name = "SIZE", default_value = "2GiB", value_parser = parse_size)]
-    pub(crate) drive_size: u64,
+    pub drive_size: u64,
     /// A new or empty directory for the cluster's files. Default: a temporary directory, removed at the end.
     #[arg(long)]
-    pub(crate) dir: Option<PathBuf>,
+    pub dir: Option<PathBuf>,
     /// Leave the cluster running, and print how to connect a real host.
     #[arg(long)]
-    pub(crate) keep: bool,
+    pub keep: bool,
 }
 
 /// `weft bench …`
 #[derive(Clone, Debug, Args)]
-pub(crate) struct BenchArgs {
+pub struct BenchArgs {
     /// The stage to measure. Default: all stages.
     #[arg(ignore_case = true)]
-    pub(crate) stage: Option<BenchStage>,
+    pub stage: Option<BenchStage>,
     /// For `volume`: its name.
     #[arg(required_if_eq("stage", "volume"))]
     pub(crate) volume: Option<String>,
@@ -317,10 +317,10 @@ pub(crate) struct BenchArgs {
     pub(crate) overwrite: bool,
     /// Measure for a shorter time: about a minute for all stages, with wider confidence intervals.
     #[arg(long)]
-    pub(crate) quick: bool,
+    pub quick: bool,
     /// Compare with another `weft` binary instead of the baselines, in interleaved runs. Of the stages, only `agents` can.
     #[arg(long, value_name = "BINARY")]
-    pub(crate) against: Option<PathBuf>,
+    pub against: Option<PathBuf>,
 }
 
 impl BenchArgs {
@@ -336,18 +336,18 @@ impl BenchArgs {
 
 /// `weft bench-map …`
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct BenchMapArgs {
+pub struct BenchMapArgs {
     /// Number of blocks to map.
-    pub(crate) blocks: u64,
+    pub blocks: u64,
     /// Size of the page-map cache in MiB.
-    pub(crate) cache_mib: usize,
+    pub cache_mib: usize,
     /// Number of blocks changed between checkpoints.
-    pub(crate) checkpoint_blocks: u64,
+    pub checkpoint_blocks: u64,
 }
 
 /// A stage of the data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum BenchStage {
+pub enum BenchStage {
     /// Six whole agents with a large volume, fresh and 75 % full: the figures that count.
     Agents,
     /// Two data threads with a volume each, beside one.
@@ -408,9 +408,9 @@ mod tests {
 
     #[test]
     fn the_version_names_the_commit_and_the_help_lists_the_exit_codes() {
+        weft_common::set_version("1.2.3 (abcdef)");
         let mut weft = <Cli as clap::CommandFactory>::command();
-        let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("WEFT_COMMIT"));
-        assert_eq!(weft.render_version(), format!("weft {version} ({commit})\n"));
+        assert_eq!(weft.render_version(), "weft 1.2.3 (abcdef)\n");
         let help = weft.render_long_help().to_string();
         assert!(
             help.contains("Exit codes:") && help.contains("5  No agent"),

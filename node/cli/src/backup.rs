@@ -16,7 +16,7 @@ impl RepositoryArgs {
     fn backups(self) -> Result<Backups> {
         let read = |file: &std::path::Path| {
             let keys =
-                crate::agent::cluster_keys::read(file).and_then(|text| Ok(ClusterKey::parse_all(&text)?));
+                weft_agent::cluster_keys::read(file).and_then(|text| Ok(ClusterKey::parse_all(&text)?));
             keys.map_err(|error| {
                 Failure::Error(
                     Exit::Failed,

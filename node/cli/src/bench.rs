@@ -18,7 +18,7 @@ impl Session {
         // Nobody can guess it, should this process be killed before it has detached the host.
         let host = format!("nqn.2026-11.io.weft:bench:{:032x}", rand::random::<u128>());
         let host = parse::nqn(&host).map_err(anyhow::Error::msg)?;
-        let mut signals = crate::signals::Signals::listen()?;
+        let mut signals = weft_common::signals::Signals::listen()?;
         let attached = self.client.attach_host(name, &host).await?;
         let bench = VolumeBench {
             subnqn: attached.subnqn,

@@ -1,10 +1,11 @@
 //! `weft config`.
 
+use weft_common::config::preflight::{self, Checked};
+
 use super::exit::Exit;
 use super::output::table;
 use super::{Failure, Result, Session};
 use crate::args::ConfigCommand;
-use crate::config::preflight::{self, Checked};
 
 impl Session {
     pub(super) fn config(&self, command: ConfigCommand) -> Result<()> {

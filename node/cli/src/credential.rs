@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use weft_client::{CredentialStore, RoleSpec, format_duration, unix_now};
+use weft_common::config::Config;
 use weft_security::Credential;
 use weft_state::security::Subject;
 
@@ -12,7 +13,6 @@ use super::exit::Exit;
 use super::output::or_dash;
 use super::{Failure, Result, Session};
 use crate::args::{CredentialCommand, RoleName, TokenCommand};
-use crate::config::Config;
 
 /// Stores an administrator's credential where later commands find it.
 pub(super) fn store(directory: &Path, credential: &Credential) -> Result<PathBuf> {
@@ -114,7 +114,7 @@ impl Session {
                 let failed = |exit, error: anyhow::Error| Failure::Error(exit, format!("{error:#}"));
                 let config = Config::load(&config).map_err(|error| failed(Exit::Failed, error))?;
                 let directory = CredentialStore::prepare_directory()?;
-                let credential = crate::agent::rescue::request(&config.data_dir, &name).await;
+                let credential = weft_agent::rescue::request(&config.data_dir, &name).await;
                 let path = store(
                     &directory,
                     &credential.map_err(|error| failed(Exit::Refused, error))?,

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use weft_common::signals::Signals;
 use weft_csi::Driver;
 
 use super::mount::host_name;
 use super::{Result, Session};
 use crate::args::host::{CsiArgs, Services};
-use crate::signals::Signals;
 
 impl Session {
     pub(super) async fn csi(&self, args: CsiArgs) -> Result<()> {
@@ -28,7 +28,7 @@ impl Session {
             .transpose()?;
         let driver = Driver {
             name: args.driver_name,
-            version: crate::VERSION.to_owned(),
+            version: weft_common::version().to_owned(),
             controller: (args.services != Services::Node).then(|| self.client.clone()),
             node: host.map(|host| (args.node_name.unwrap_or_else(host_name), host)),
         };

@@ -4,13 +4,18 @@ use weft_client::ErrorKind;
 
 /// An exit code. The values are a released interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exit {
+pub enum Exit {
+    /// The command has succeeded.
     Success = 0,
+    /// A failure without a code of its own.
     Failed = 1,
     /// Also the code with which clap exits.
     Usage = 2,
+    /// The named object does not exist.
     NotFound = 3,
+    /// The request was refused, or did not finish in time.
     Refused = 4,
+    /// No agent or no leader is reachable.
     Unreachable = 5,
     /// As a shell reports a process that SIGINT has ended.
     Interrupted = 130,
@@ -43,7 +48,8 @@ impl Exit {
         (Self::Interrupted, "A signal ended a wait; the work continues"),
     ];
 
-    pub(crate) const fn code(self) -> u8 {
+    /// Returns the number with which the process exits.
+    pub const fn code(self) -> u8 {
         self as u8
     }
 }

@@ -1,9 +1,10 @@
-//! The client commands. Each takes its parsed arguments, calls [`weft_client`], and prints the result.
+//! The command line of `weft`. Each client command takes its parsed arguments, calls [`weft_client`], and prints the result.
 //!
-//! To add a noun, add its variant to [`Command`], a module here with an `impl Session` block, and an arm to
-//! [`Session::run`]. Then regenerate the command reference (see `reference.rs`).
+//! To add a noun, add its variant to `Command`, a module here with an `impl Session` block, and an arm to
+//! `Session::run`. Then regenerate the command reference (see `reference.rs`).
 
 mod adapter;
+mod args;
 mod attach;
 mod backup;
 mod bench;
@@ -14,14 +15,16 @@ mod csi;
 mod drain;
 mod drive;
 mod events;
-pub(crate) mod exit;
+mod exit;
 mod health;
 mod image;
+mod invocation;
 mod key;
 mod manuals;
+pub mod metrics;
 mod mount;
 mod node;
-pub(crate) mod output;
+mod output;
 mod pool;
 mod rebuild;
 mod recover;
@@ -46,11 +49,14 @@ use weft_client::{Client, CredentialStore, InitSpec};
 use weft_security::BootstrapSecret;
 
 use crate::args::{Cli, Command, MetricsCommand};
-use exit::Exit;
+pub use args::{BenchArgs, BenchMapArgs, BenchStage, DemoArgs};
+pub use exit::Exit;
+pub use invocation::{ClientCommand, Invocation};
 use output::Output;
+pub use output::print_all;
 
 /// Runs one client command and returns the process's exit code.
-pub(crate) async fn run(cli: Cli) -> u8 {
+async fn run(cli: Cli) -> u8 {
     let output = Output { json: cli.json };
     let result = match (Session::new(&cli, output), cli.command) {
         (Ok(session), Command::Recover(args)) => {
@@ -169,7 +175,7 @@ impl Session {
             Command::FuseExport { file } => Ok(weft_host::export::run(&file).await?),
             Command::Setup(args) => self.setup(args),
             Command::Openapi => {
-                output::print_all(&format!("{:#}\n", weft_api::openapi_document()));
+                print_all(&format!("{:#}\n", weft_api::openapi_document()));
                 Ok(())
             }
             Command::Completions { shell } => {
@@ -208,19 +214,5 @@ impl Session {
                 unreachable!("main runs these itself")
             }
         }
-    }
-
-    fn list_metrics(&self) {
-        let rows = crate::metrics::list();
-        self.output
-            .rows(&["NAME", "KIND", "UNIT", "LABELS", "MEANING"], &rows, |metric| {
-                vec![
-                    metric.name.to_owned(),
-                    metric.kind.to_string(),
-                    metric.unit.to_owned(),
-                    metric.labels.join(","),
-                    metric.help.to_owned(),
-                ]
-            });
     }
 }

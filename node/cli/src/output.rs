@@ -59,7 +59,7 @@ pub(super) fn is_closed() -> bool {
 
 /// Writes to standard output. A closed pipe is ignored. Any other error exits the process, so that truncated output is
 /// never reported as success.
-pub(crate) fn print_all(text: &str) {
+pub fn print_all(text: &str) {
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {

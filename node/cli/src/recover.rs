@@ -4,7 +4,9 @@ use std::io::IsTerminal as _;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
-use weft_client::{CredentialStore, FIRST_ADMINISTRATOR};
+use weft_agent::recover::secrets::GivenSecrets;
+use weft_agent::recover::{self, Site};
+use weft_client::{CredentialStore, FIRST_ADMINISTRATOR, view};
 use weft_incarnation::recovery::{Choices, Finding, Plan, Verdict};
 use weft_state::secrets::Kind;
 
@@ -13,9 +15,6 @@ use super::output::{Output, or_dash, table};
 use super::secret::read_secret;
 use super::{Failure, Result};
 use crate::args::RecoverArgs;
-use crate::recover::secrets::GivenSecrets;
-use crate::recover::{self, Site};
-use crate::view;
 
 impl From<recover::Error> for Failure {
     fn from(error: recover::Error) -> Self {

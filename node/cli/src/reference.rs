@@ -9,7 +9,7 @@ use clap::{Arg, Command, CommandFactory as _};
 use super::exit::Exit;
 use crate::args::{Cli, ENVIRONMENT};
 
-const REGENERATE: &str = "WEFT_BLESS=1 cargo test -p weft-node --lib reference";
+const REGENERATE: &str = "WEFT_BLESS=1 cargo test -p weft-cli --lib reference";
 
 #[test]
 fn the_command_reference_is_current() {
@@ -41,7 +41,7 @@ fn the_command_reference_has_visible_commands_only_and_no_commit() {
         "exit-with-stdin",
         "weft help",
         "`false`",
-        crate::VERSION,
+        weft_common::version(),
     ] {
         assert!(!page.contains(unexpected), "{unexpected} is in:\n{page}");
     }

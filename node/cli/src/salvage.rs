@@ -3,6 +3,7 @@
 use std::io::IsTerminal as _;
 
 use weft_client::{PendingSalvage, SalvageReport, format_bytes, format_count, format_names};
+use weft_common::signals::Signals;
 use weft_state::map::Volume;
 use weft_state::salvage::Loss;
 
@@ -11,7 +12,6 @@ use super::output::table;
 use super::wait::Wait;
 use super::{Failure, Result, Session};
 use crate::args::SalvageArgs;
-use crate::signals::Signals;
 
 impl Session {
     pub(super) async fn salvage(&self, args: SalvageArgs) -> Result<()> {

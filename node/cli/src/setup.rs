@@ -9,10 +9,10 @@ use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::json;
+use weft_common::config::{DEFAULT_API_PORT, DEFAULT_CONTROL_PORT, preflight};
 
 use super::{Result, Session};
 use crate::args::setup::SetupArgs;
-use crate::config::{DEFAULT_API_PORT, DEFAULT_CONTROL_PORT, preflight};
 
 /// The commented configuration, which the package also installs as an example.
 const TEMPLATE: &str = include_str!("../../../packaging/agent.toml");
@@ -22,7 +22,7 @@ const SERVICE_CONFIG: &str = "/etc/weft/agent.toml";
 
 /// Returns one data thread for every eight CPUs, which leaves most of a server to its workloads.
 fn data_threads() -> usize {
-    (crate::affinity::allowed().len() / 8).clamp(1, 8)
+    (weft_common::affinity::allowed().len() / 8).clamp(1, 8)
 }
 
 /// Returns [`TEMPLATE`] with the values of `args` in place of its examples.
@@ -103,7 +103,7 @@ fn write(args: &SetupArgs, text: &str) -> anyhow::Result<()> {
         .with_context(|| format!("cannot write {}; run this with sudo", file.display()))?;
     new.write_all(text.as_bytes())?;
     // The error would name the temporary file first.
-    crate::config::Config::parse(text)?;
+    weft_common::config::Config::parse(text)?;
     let problems = preflight::check(new.path())?.warnings;
     ensure!(
         problems.is_empty() || args.allow_missing,
@@ -165,7 +165,7 @@ mod tests {
 
     use super::*;
     use crate::args::{Cli, Command};
-    use crate::config::Config;
+    use weft_common::config::Config;
 
     #[test]
     fn the_template_is_valid_as_it_is_and_with_each_example_in_use() {

@@ -3,12 +3,12 @@
 use console::Term;
 use serde::Serialize;
 use weft_client::{ClusterStatus, DriveInfo, NodeInfo, VolumeInfo, format_bytes};
+use weft_common::signals::Signals;
 use weft_state::report::IoRates;
 
 use super::output::{self, or_dash, table};
 use super::{Result, Session};
 use crate::args::setup::TopArgs;
-use crate::signals::Signals;
 
 /// One update.
 #[derive(Serialize)]

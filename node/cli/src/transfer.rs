@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::json;
 use weft_client::{Error, ErrorKind, Reference, format_bytes, validate};
+use weft_common::signals::Signals;
 use weft_transfer::Observer;
 use weft_transfer::export::{Export, Sink};
 use weft_transfer::import::{BATCH_CHUNKS, Image, Import, Source};
@@ -16,7 +17,6 @@ use super::exit::Exit;
 use super::image::{self, ImageReader, ImageWriter};
 use super::{Failure, Result, Session};
 use crate::args::services::{ExportArgs, ImportArgs};
-use crate::signals::Signals;
 
 /// Interval between two lines of progress where there is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);

@@ -7,11 +7,11 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 use weft_client::{format_bytes, format_duration};
+use weft_common::signals::Signals;
 
 use super::exit::Exit;
 use super::output::Output;
 use super::{Failure, Result};
-use crate::signals::Signals;
 
 /// Interval between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

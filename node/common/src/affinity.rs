@@ -4,7 +4,7 @@ use anyhow::{Context as _, ensure};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// Returns the CPUs that the calling thread may use, in ascending order.
-pub(crate) fn allowed() -> Vec<usize> {
+pub fn allowed() -> Vec<usize> {
     let set = sched_getaffinity(None).unwrap_or_default();
     (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()
 }
@@ -13,7 +13,7 @@ pub(crate) fn allowed() -> Vec<usize> {
 ///
 /// # Errors
 /// The CPU does not exist, or this process may not use it.
-pub(crate) fn pin(cpu: usize) -> anyhow::Result<()> {
+pub fn pin(cpu: usize) -> anyhow::Result<()> {
     let refusal = || format!("cannot run on processor {cpu}; choose one of {:?}", allowed());
     ensure!(cpu < CpuSet::MAX_CPU, refusal());
     let mut set = CpuSet::new();

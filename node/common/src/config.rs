@@ -3,14 +3,14 @@
 //! Unknown keys are refused with the nearest known name. Every key is documented on its field, and
 //! `docs/operating/configuration.md` shows a complete file.
 
-pub(crate) mod addresses;
+pub mod addresses;
 mod api;
 mod encryption;
 pub mod fabric;
 mod guests;
 mod limits;
 mod paths;
-pub(crate) mod preflight;
+pub mod preflight;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -25,7 +25,7 @@ const CONFINED_NAME_BYTES_MAX: usize = 80;
 const BACKLOG: i32 = 128;
 
 /// The file of a socket that this process listens on. Dropping it removes the file.
-pub(crate) struct SocketFile {
+pub struct SocketFile {
     directory: OwnedFd,
     name: OsString,
 }
@@ -39,7 +39,7 @@ impl Drop for SocketFile {
 }
 
 /// Listens at `path`, replacing a stale socket file. If `is_confined`, only under the configured directories.
-pub(crate) fn bind(
+pub fn bind(
     path: &Path,
     config: &GuestsConfig,
     is_confined: bool,
@@ -104,8 +104,14 @@ pub(crate) fn bind(
 }
 
 impl SocketFile {
+    /// Removes the file on a blocking thread, because its file system may hang.
+    pub async fn remove(self) {
+        // This fails only when the runtime shuts down.
+        let _ = tokio::task::spawn_blocking(move || drop(self)).await;
+    }
+
     /// Takes the file of a socket that another process has bound over.
-    pub(crate) fn adopt(path: &Path) -> Option<Self> {
+    pub fn adopt(path: &Path) -> Option<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Some(Self {
             directory: fs::open(path.parent()?, flags, Mode::empty()).ok()?,

@@ -6,7 +6,7 @@
 mod call;
 mod caller;
 mod grpc;
-pub(crate) mod http;
+pub mod http;
 #[cfg(test)]
 mod tests;
 
@@ -24,8 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep};
 
 use crate::metrics::CONNECTIONS_CLOSED;
-
-pub(crate) use grpc::serve_grpc;
+pub use grpc::serve_grpc;
 
 /// Pause after an accept that failed, so that a shortage is not retried in a loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -35,7 +34,7 @@ const GRACE: Duration = Duration::from_millis(100);
 
 /// The limits of one listener.
 #[derive(Clone, Copy)]
-pub(crate) struct Limits {
+pub struct Limits {
     /// The label in metrics.
     name: &'static str,
     /// The listener may take one file descriptor in this many, and `connections_max` at most.
@@ -61,7 +60,7 @@ impl Limits {
     };
 
     /// The idle time is above Prometheus' default scrape interval of a minute.
-    pub(crate) const METRICS: Self = Self {
+    pub const METRICS: Self = Self {
         name: "metrics",
         descriptor_share: 32,
         connections_max: 64,
@@ -70,7 +69,7 @@ impl Limits {
     };
 
     /// A browser opens up to six connections.
-    pub(crate) const API: Self = Self {
+    pub const API: Self = Self {
         name: "api",
         descriptor_share: 64,
         connections_max: 256,
@@ -114,14 +113,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// A TCP listener with [`Limits`].
-pub(crate) struct BoundedListener {
+pub struct BoundedListener {
     listener: TcpListener,
     limits: Limits,
     table: Table,
 }
 
 impl BoundedListener {
-    pub(crate) fn new(listener: TcpListener, limits: Limits) -> Self {
+    /// Applies `limits` to the connections of `listener`.
+    pub fn new(listener: TcpListener, limits: Limits) -> Self {
         for reason in ["idle", "evicted", "refused"] {
             limits.count(reason, 0);
         }
@@ -238,7 +238,7 @@ impl axum::serve::Listener for BoundedListener {
 }
 
 /// An accepted connection. Its reads and writes fail once it has been evicted, or idle for too long.
-pub(crate) struct Connection {
+pub struct Connection {
     stream: TcpStream,
     addresses: Addresses,
     limits: Limits,

@@ -10,15 +10,15 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 const SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 /// The name that [`Signals::next`] returns for SIGTERM.
-pub(crate) const SIGTERM: &str = "SIGTERM";
+pub const SIGTERM: &str = "SIGTERM";
 
 /// A signal arrived before the work finished.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted by {0}")]
-pub(crate) struct Interrupted(&'static str);
+pub struct Interrupted(&'static str);
 
 /// Handlers for SIGTERM and SIGINT. Once they are installed, neither signal terminates the process by itself.
-pub(crate) struct Signals {
+pub struct Signals {
     terminate: Signal,
     interrupt: Signal,
 }
@@ -28,7 +28,7 @@ impl Signals {
     ///
     /// # Errors
     /// A handler cannot be installed.
-    pub(crate) fn listen() -> anyhow::Result<Self> {
+    pub fn listen() -> anyhow::Result<Self> {
         let listen = |kind| signal(kind).context("install the signal handlers");
         Ok(Self {
             terminate: listen(SignalKind::terminate())?,
@@ -37,7 +37,7 @@ impl Signals {
     }
 
     /// Waits for the next signal and returns its name.
-    pub(crate) async fn next(&mut self) -> &'static str {
+    pub async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => SIGTERM,
             _ = self.interrupt.recv() => "SIGINT",
@@ -48,10 +48,7 @@ impl Signals {
     ///
     /// # Errors
     /// The error of `work`, or [`Interrupted`].
-    pub(crate) async fn interrupt<T>(
-        &mut self,
-        work: impl Future<Output = anyhow::Result<T>>,
-    ) -> anyhow::Result<T> {
+    pub async fn interrupt<T>(&mut self, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
         let outcome = tokio::select! {
             biased;
             name = self.next() => return Err(Interrupted(name).into()),

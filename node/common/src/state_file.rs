@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 ///
 /// # Errors
 /// The file exists but cannot be read or parsed.
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
+pub fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
     let context = || format!("read {}", path.display());
     match fs::read(path) {
         Ok(bytes) => serde_json::from_slice(&bytes).with_context(context),
@@ -24,7 +24,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>
 ///
 /// # Errors
 /// The file cannot be written, synced or renamed.
-pub(crate) fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+pub fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");
     let replace = || -> std::io::Result<()> {

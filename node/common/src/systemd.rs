@@ -6,7 +6,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
 /// Sends an assignment such as `READY=1`. The variables stay set, because the agent may execute itself again.
-pub(crate) fn notify(state: &str) {
+pub fn notify(state: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
         return;
     };
@@ -29,7 +29,7 @@ pub(crate) fn notify(state: &str) {
 ///
 /// `WATCHDOG_PID` is not compared: an adapter's successor inherits that of its predecessor, and systemd ignores any
 /// process but the main one.
-pub(crate) async fn feed_watchdog<F: Future<Output = bool>>(is_alive: impl Fn() -> F) {
+pub async fn feed_watchdog<F: Future<Output = bool>>(is_alive: impl Fn() -> F) {
     let micros = std::env::var("WATCHDOG_USEC")
         .ok()
         .and_then(|text| text.parse().ok());

@@ -12,7 +12,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use weft_block::Device;
 use weft_block::memory::MemoryDrive;
-use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
 use weft_target::reservation::ReservedNamespace;
@@ -390,10 +389,6 @@ impl Identity {
             hostid: [id; 16],
             ..Self::default()
         }
-    }
-
-    pub fn id(&self) -> HostId {
-        HostId(self.hostid)
     }
 
     /// A connection with its queue connected.

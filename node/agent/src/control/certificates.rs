@@ -14,8 +14,8 @@ use weft_state::{ClusterMap, Command};
 
 use super::inspector::Inspector;
 use super::key_store::KeyStore;
-use crate::agent::data::DataThreadState;
-use crate::agent::data::thread::DataThread;
+use crate::data::DataThreadState;
+use crate::data::thread::DataThread;
 
 /// Interval of the checks that no change of the map announces.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

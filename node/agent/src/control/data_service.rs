@@ -21,9 +21,9 @@ use weft_state::security::Role;
 use weft_volume::engine::{Engine, TRANSFER_BYTES_MAX};
 use weft_volume::error::VolumeError;
 
-use crate::agent::cluster_keys::ClusterKeys;
-use crate::agent::data::DataThreadState;
-use crate::agent::data::thread::DataThread;
+use crate::cluster_keys::ClusterKeys;
+use crate::data::DataThreadState;
+use crate::data::thread::DataThread;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 

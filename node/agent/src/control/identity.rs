@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
+use weft_common::state_file;
 use weft_proto::id::{ClusterId, NodeId};
-
-use crate::agent::state_file;
 
 /// The node's identity in its cluster. It outlives incarnations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

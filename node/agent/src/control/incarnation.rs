@@ -18,8 +18,8 @@ use weft_state::command::{NewNode, Refusal, Reply};
 use weft_state::map::{Cluster, ClusterMap, NodeState};
 
 use super::METADATA_DIR;
-use crate::agent::data::thread::DataThread;
-use crate::agent::data::{DataPlane, DataPlaneOptions, DataThreadState, random_reservation_key};
+use crate::data::thread::DataThread;
+use crate::data::{DataPlane, DataPlaneOptions, DataThreadState, random_reservation_key};
 
 /// Pause between two attempts at a step of the startup.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -34,13 +34,13 @@ pub(super) struct IncarnationStart {
     pub(super) data_dir: std::path::PathBuf,
     pub(super) nvme: TcpListener,
     pub(super) discovery: TcpListener,
-    pub(super) engine: crate::config::EngineConfig,
-    pub(super) fabric: crate::config::FabricConfig,
-    pub(super) limits: crate::config::LimitsConfig,
-    pub(super) guests: crate::config::GuestsConfig,
+    pub(super) engine: weft_common::config::EngineConfig,
+    pub(super) fabric: weft_common::config::FabricConfig,
+    pub(super) limits: weft_common::config::LimitsConfig,
+    pub(super) guests: weft_common::config::GuestsConfig,
     pub(super) data: DataThread<DataThreadState>,
     pub(super) security: weft_security::Identity,
-    pub(super) cluster_keys: Arc<crate::agent::cluster_keys::ClusterKeys>,
+    pub(super) cluster_keys: Arc<crate::cluster_keys::ClusterKeys>,
     pub(super) shared_map: super::certificates::SharedMap,
 }
 

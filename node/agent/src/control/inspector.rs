@@ -17,8 +17,8 @@ use weft_state::health::assess_agent;
 use weft_state::report::REPORT_LIFETIME;
 use weft_state::{ClusterMap, Level};
 
-use crate::agent::data::thread::{DataThread, DataThreadStopped};
-use crate::agent::data::{DataThreadState, Sample, persisted_guests};
+use crate::data::thread::{DataThread, DataThreadStopped};
+use crate::data::{DataThreadState, Sample, persisted_guests};
 use crate::metrics::Snapshot;
 
 /// Collects the agent's live state. Cheap to clone.
@@ -144,7 +144,7 @@ impl Inspector {
     /// The agent is shutting down.
     pub(crate) async fn inspect(&self) -> Result<Value, DataThreadStopped> {
         let mut tree = self.cluster_state().await?;
-        tree["version"] = json!(crate::VERSION);
+        tree["version"] = json!(weft_common::version());
         tree["max_level"] = json!(Level::MAX);
         tree["stopping"] = json!(self.control().stopping);
         if let Some(obstacle) = &self.control().security_obstacle {

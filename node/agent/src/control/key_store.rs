@@ -5,11 +5,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use weft_common::state_file;
 use weft_security::{Credential, Identity, Key, files};
 use weft_state::security::TrustList;
 
 use super::METADATA_DIR;
-use crate::agent::state_file;
 
 /// The private key, and after it the certificates once there are any.
 const CREDENTIAL_FILE: &str = "node.pem";

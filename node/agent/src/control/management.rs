@@ -12,14 +12,13 @@ use axum::middleware::map_request;
 use rustls::ServerConfig;
 use weft_api::{Authenticator, OpenBackups, Remote};
 use weft_client::{Client, Error, ErrorKind};
+use weft_common::config::{ApiConfig, Config, RepositoryConfig};
+use weft_common::listener::http::{self, HttpPeer, Policy};
+use weft_common::listener::{BoundedListener, Limits};
 use weft_encryption::ClusterKey;
 use weft_security::Identity;
 use weft_state::security::Phase;
 use weft_transfer::backup::Backups;
-
-use crate::config::{ApiConfig, Config, RepositoryConfig};
-use crate::listener::http::{self, HttpPeer, Policy};
-use crate::listener::{BoundedListener, Limits};
 
 /// A configured certificate is read again after this time, so that a renewal needs no restart.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -113,8 +112,7 @@ async fn add_remote(ConnectInfo(peer): ConnectInfo<HttpPeer>, mut request: Reque
 fn opener(repository: RepositoryConfig) -> OpenBackups {
     let open = move || {
         let keys = repository.key_file.as_ref().map(|file| {
-            let keys =
-                crate::agent::cluster_keys::read(file).and_then(|text| Ok(ClusterKey::parse_all(&text)?));
+            let keys = crate::cluster_keys::read(file).and_then(|text| Ok(ClusterKey::parse_all(&text)?));
             keys.with_context(|| format!("api.repository.key_file = {file:?}"))
         });
         anyhow::Ok(Backups {

@@ -16,7 +16,7 @@ use weft_state::security::PublicKey;
 
 use super::identity::NodeIdentity;
 use super::{ControlPlane, LEADER_TIMEOUT, METADATA_DIR, Membership, propose};
-use crate::agent::data::random_reservation_key;
+use crate::data::random_reservation_key;
 
 /// The ID of the node that creates a cluster.
 pub(super) const FIRST_NODE: NodeId = NodeId(1);
@@ -27,7 +27,7 @@ const DEFAULT_POOL: &str = "default";
 impl ControlPlane {
     /// Creates a new cluster.
     pub(super) async fn init(&mut self, request: InitRequest) -> anyhow::Result<InitReply> {
-        crate::config::check_name("cluster name", &request.cluster_name)?;
+        weft_common::config::check_name("cluster name", &request.cluster_name)?;
         ensure!(
             matches!(request.voters, 1 | 3 | 5),
             "voters is {}, expected 1, 3 or 5",

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
 use weft_block::BlockError;
+use weft_common::state_file;
 use weft_metadata::service::MetadataService;
 use weft_proto::grpc::admin::{RecoverReply, RecoverRequest};
 use weft_proto::id::NodeId;
@@ -20,9 +21,8 @@ use super::admin::{AdminError, ReplySender};
 use super::identity::{DataDir, NodeIdentity};
 use super::membership::FIRST_NODE;
 use super::{ControlPlane, METADATA_DIR, Membership, admin_error};
-use crate::agent::data::DataThreadState;
-use crate::agent::data::thread::DataThread;
-use crate::agent::state_file;
+use crate::data::DataThreadState;
+use crate::data::thread::DataThread;
 use crate::recover::protocol::{AgentReport, Progress, SCAN_MIB_MAX, Step};
 
 /// The file that keeps the agent out of service while a recovery is under way.
@@ -278,7 +278,7 @@ impl ControlPlane {
             Some(_) => Vec::new(),
         };
         Ok(AgentReport {
-            version: crate::VERSION.to_owned(),
+            version: weft_common::version().to_owned(),
             node: CatalogNode {
                 id: NodeId(0),
                 name: node.name,

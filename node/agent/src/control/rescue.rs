@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
+use weft_common::state_file;
 use weft_metadata::service::{Issuer, ServiceError};
 use weft_security::{Credential, Key, files};
 use weft_state::security::{PublicKey, TrustList};
 
 use super::key_store::KeyStore;
-use crate::agent::state_file;
 
 const REQUEST_FILE: &str = "rescue-request.json";
 const REPLY_FILE: &str = "rescue-reply.json";
@@ -68,7 +68,7 @@ pub(super) async fn answer_request(store: &KeyStore, issuer: Option<Issuer>) -> 
 }
 
 /// The command's part: asks the agent that runs on `data_dir` for an administrator's credential called `name`.
-pub(crate) async fn request(data_dir: &Path, name: &str) -> anyhow::Result<Credential> {
+pub async fn request(data_dir: &Path, name: &str) -> anyhow::Result<Credential> {
     let (store, key) = (KeyStore::new(data_dir), Key::generate());
     let (request_path, reply_path) = (store.path(REQUEST_FILE), store.path(REPLY_FILE));
     fs::read_dir(store.path("")).with_context(|| {

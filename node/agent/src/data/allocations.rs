@@ -28,8 +28,8 @@ use weft_target::vfio_user::{self, Attachment, Doorbells};
 use weft_target::{Source, serve};
 use weft_volume::settings::Settings;
 
-use crate::agent::data::env::TokioEnv;
-use crate::agent::data::route::{Served, Slot};
+use crate::data::env::TokioEnv;
+use crate::data::route::{Served, Slot};
 
 const BLOCKS: u64 = MIB / BLOCK_BYTES as u64;
 const ROUNDS_MAX: usize = 300;

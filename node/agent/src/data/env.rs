@@ -18,7 +18,7 @@ use super::time_slice::TimeSlice;
 use super::timer_table::TimerTable;
 
 /// The environment of one data thread. Tasks are spawned on that thread's runtime.
-pub(crate) struct TokioEnv {
+pub struct TokioEnv {
     origin: Instant,
     timers: TimerTable,
     slice: Rc<TimeSlice>,
@@ -27,9 +27,15 @@ pub(crate) struct TokioEnv {
     panicked: Rc<Notify>,
 }
 
+impl Default for TokioEnv {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl TokioEnv {
     /// Creates an environment whose timestamps count from now.
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self::with_origin(Instant::now())
     }
 

@@ -2,12 +2,10 @@
 //!
 //! An attachment is persisted in the data directory ([`persisted_guests`]) until it is detached. After an agent
 //! restart, its socket returns as soon as this node presents the volume. A virtual machine monitor cannot reconnect a
-//! running guest's controller, so the guest has to be restarted too. [`crate::adapter`] serves guests that outlive the agent.
+//! running guest's controller, so the guest has to be restarted too. `weft adapter` serves guests that outlive the agent.
 //!
 //! A guest's host NQN derives from the volume, so a node has at most one guest per volume. Its host ID, by which
 //! reservations know it, also derives from the node.
-
-pub(crate) mod socket;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,6 +19,9 @@ use anyhow::{Context as _, bail, ensure};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
+use weft_client::view;
+use weft_common::config::GuestsConfig;
+use weft_common::guest_socket::{self, SocketFile};
 use weft_proto::id::{ClusterId, HostId, NodeId};
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
@@ -31,9 +32,6 @@ use super::persisted_guests::{self, PersistedGuest, PersistedGuests};
 use super::shard::Shard;
 use super::shards::Shards;
 use super::thread::DataThread;
-use crate::config::GuestsConfig;
-use crate::view;
-use socket::SocketFile;
 
 /// How long an attach request waits for the volume and its guest to appear in this node's cluster map.
 const PRESENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -400,14 +398,6 @@ impl PlacedAttachment {
     }
 }
 
-impl SocketFile {
-    /// Removes the file on a blocking thread, because its file system may hang.
-    async fn remove(self) {
-        // This fails only when the runtime shuts down.
-        let _ = tokio::task::spawn_blocking(move || drop(self)).await;
-    }
-}
-
 /// Binds a socket at `path`, retrying until that succeeds. After a reboot, its directory may be created later than the
 /// agent starts.
 async fn listen_with_retry(
@@ -438,5 +428,5 @@ async fn listen(
 ) -> anyhow::Result<(UnixListener, SocketFile)> {
     let (path, config) = (path.to_owned(), config.clone());
     // On a blocking thread, because the path may be on a file system that hangs.
-    tokio::task::spawn_blocking(move || socket::bind(&path, &config, confined)).await?
+    tokio::task::spawn_blocking(move || guest_socket::bind(&path, &config, confined)).await?
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use weft_auth::{ChapSecret, Group, Keys};
+use weft_client::view;
 use weft_initiator::Keyring;
 use weft_proto::nqn::Nqn;
 use weft_security::{Denial, denials};
@@ -12,7 +13,6 @@ use weft_state::secrets::Holder;
 use weft_target::authenticate::{Authenticator, Denied, Requirement};
 
 use super::secrets::{Lookup, SecretCache};
-use crate::view;
 
 /// The authenticator of this node's NVMe target.
 pub(super) struct HostAuthentication(pub(super) Arc<SecretCache>);

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::sync::watch;
+use weft_common::config::FabricConfig;
 use weft_initiator::dial::Dialer;
 use weft_metadata::client::MetadataClient;
 use weft_proto::id::{IncarnationId, NodeId};
@@ -24,7 +25,6 @@ use weft_state::map::NodeState;
 use weft_state::security::Phase;
 use weft_state::{ClusterMap, Command, Level};
 
-use crate::config::FabricConfig;
 use dial::MemberDialer;
 pub(super) use gate::Gate;
 use plan::{Plan, Plans};

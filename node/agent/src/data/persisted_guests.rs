@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-
-use crate::agent::state_file;
+use weft_common::state_file;
 
 /// The file's name in the data directory.
 pub(crate) const FILE: &str = "guests.json";

@@ -14,6 +14,8 @@ use std::sync::Arc;
 
 use metrics::gauge;
 use weft_block::{Device, DeviceInfo};
+use weft_client::view;
+use weft_common::identify::{MODEL, NSID, serial};
 use weft_incarnation::metadata::Metadata;
 use weft_incarnation::ownership::Observer;
 use weft_incarnation::published::Published;
@@ -38,10 +40,9 @@ use weft_volume::qos::{Limits, Scheduler, Throttle};
 use weft_volume::seams::Env;
 use weft_volume::sub_block::{self, SUB_BLOCK_BYTES, SubBlock};
 
-use crate::agent::data::route::{Served, Slot};
-use crate::agent::data::shards::Shards;
+use crate::data::route::{Served, Slot};
+use crate::data::shards::Shards;
 use crate::metrics::{OPENING_VOLUMES, SILENCED_VOLUMES};
-use crate::view;
 pub(super) use drives::drive_subnqn_for;
 
 /// Controller IDs of each slot of a subsystem. Nodes present the same subsystems, so their ranges must not overlap.
@@ -53,12 +54,6 @@ const _: () = assert!(NODES_MAX as u32 * CNTLIDS_PER_SLOT as u32 <= 0xfff0);
 pub(super) fn cntlids(slot: u16) -> (u16, u16) {
     (slot * CNTLIDS_PER_SLOT + 1, (slot + 1) * CNTLIDS_PER_SLOT - 1)
 }
-
-/// NSID of the one namespace of every subsystem we present.
-pub(crate) const NSID: u32 = 1;
-
-/// The model number of volumes.
-pub(crate) const MODEL: &str = "Weft volume";
 
 /// The device parameters of a volume. The size follows the cluster map.
 fn volume_info(volume: &Volume) -> DeviceInfo {
@@ -616,9 +611,4 @@ fn discovery_records(map: &ClusterMap, cluster: ClusterId) -> Vec<DiscoveryRecor
         }
     }
     records
-}
-
-/// The first 20 hexadecimal digits of a UUID: as many as a serial number holds.
-pub(crate) fn serial(uuid: [u8; 16]) -> String {
-    uuid.iter().take(10).map(|byte| format!("{byte:02x}")).collect()
 }

@@ -22,7 +22,7 @@ use weft_volume::map::Changes;
 use weft_volume::seams::{Base, Cipher};
 
 use super::presenter::Presenter;
-use crate::agent::cluster_keys::ClusterKeys;
+use crate::cluster_keys::ClusterKeys;
 
 /// Time for the base's owner to list one page.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);

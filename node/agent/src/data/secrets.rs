@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use weft_auth::{Group, Keys, TlsPsk};
+use weft_common::secrets::chap_keys;
 use weft_initiator::Keyring;
 use weft_metadata::client::MetadataClient;
 use weft_proto::nqn::Nqn;
@@ -125,20 +126,6 @@ impl SecretCache {
             Lookup::Valid(keys) => Some(keys),
         })
     }
-}
-
-/// Returns the DH-HMAC-CHAP secrets of `set`, unless it has no host secret or a malformed one.
-pub(crate) fn chap_keys(set: &SecretSet) -> Option<Keys> {
-    let parse = |kind| {
-        set.get(&kind)
-            .map(|secret| secret.expose().parse())
-            .transpose()
-            .ok()
-    };
-    Some(Keys {
-        host: parse(Kind::Host)??,
-        controller: parse(Kind::Controller)?,
-    })
 }
 
 #[cfg(test)]

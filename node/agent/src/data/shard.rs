@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use weft_common::config::{EngineConfig, LimitsConfig};
 use weft_incarnation::fabric::Fabric;
 use weft_incarnation::forwarding::COMMAND_QUIESCE;
 use weft_incarnation::ownership::{Ownership, Parts};
@@ -32,9 +33,8 @@ use super::report::VolumeSampler;
 use super::resources::NodeResources;
 use super::secrets::SecretCache;
 use super::shards::Shards;
-use crate::agent::cluster_keys::ClusterKeys;
-use crate::agent::drives::remote_transport::RemoteTransport;
-use crate::config::{EngineConfig, LimitsConfig};
+use crate::cluster_keys::ClusterKeys;
+use crate::drives::remote_transport::RemoteTransport;
 pub(crate) use drives::RemoteDriveSpec;
 
 /// Minimum uptime before a task panic ends the incarnation. The cause of a panic may move with its volume, and would

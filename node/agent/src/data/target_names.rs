@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::task::JoinSet;
+use weft_client::view;
+use weft_common::config::addresses::lookup;
 use weft_incarnation::reach::Reach as _;
 use weft_proto::id::DriveId;
 use weft_state::map::DriveHome;
 use weft_state::{ClusterMap, Level};
 
 use super::DataPlane;
-use crate::config::addresses::lookup;
-use crate::view;
 
 /// Time that an address gets to connect before its name is resolved again. Several connect timeouts; a guess.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);

@@ -84,7 +84,7 @@ impl<S: 'static> DataThread<S> {
                 format!("weft-data-{index}")
             })
             .spawn(move || {
-                crate::metrics::enter_data_thread(index);
+                weft_common::metrics::enter_data_thread(index);
                 let runtime = match LocalRuntime::new() {
                     Ok(runtime) => runtime,
                     Err(error) => return drop(started.send(Err(error))),

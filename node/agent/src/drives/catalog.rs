@@ -10,7 +10,7 @@ use weft_state::recovery::Catalog;
 use weft_state::{ClusterMap, Level};
 
 use super::local::LocalDrive;
-use crate::agent::data::DataPlane;
+use crate::data::DataPlane;
 
 /// The least time between two changes of a label. A burst of new volumes then costs one write.
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);

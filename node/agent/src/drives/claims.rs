@@ -17,7 +17,7 @@ use weft_state::{Command, Level};
 use weft_volume::seams::Lease as _;
 
 use super::local::LocalDrive;
-use crate::agent::data::DataPlane;
+use crate::data::DataPlane;
 
 /// Pause before a request to the metadata service is repeated.
 const RETRY: Duration = Duration::from_millis(100);

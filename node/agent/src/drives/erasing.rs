@@ -13,6 +13,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use weft_block::drive::DriveError;
 use weft_block::label::{self, LabelError};
+use weft_client::view;
+use weft_common::config::DriveConfig;
 use weft_metadata::client::MetadataClient;
 use weft_proto::grpc::admin::{EraseDriveReply, EraseDriveRequest};
 use weft_proto::id::{DriveId, NodeId};
@@ -20,10 +22,8 @@ use weft_state::map::{ClusterMap, Drive, DriveHome, DriveState};
 
 use super::local::{LocalDrive, metric_name};
 use super::locations::Locations;
-use crate::agent::control::ControlPlane;
-use crate::agent::data::DataThreadState;
-use crate::config::DriveConfig;
-use crate::view;
+use crate::control::ControlPlane;
+use crate::data::DataThreadState;
 
 /// How long a request waits for the end of the erasure before it reports progress. Other admin requests are queued
 /// meanwhile.

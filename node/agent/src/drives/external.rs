@@ -11,6 +11,8 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use weft_block::label::{self, Label, LabelError};
 use weft_block::{BlockError, Device, Durability};
 use weft_buffer::Bytes;
+use weft_client::view;
+use weft_common::secrets::chap_keys;
 use weft_incarnation::local_drive::RESERVATION;
 use weft_initiator::{ConnectError, ConnectOptions, Controller, HostIdentity, Keyring, ReservationError};
 use weft_metadata::client::MetadataClient;
@@ -29,9 +31,7 @@ use weft_state::secrets::{Held, Holder};
 
 use super::claims::describe_home;
 use super::local::{ensure_label, foreign_data};
-use crate::agent::data::random_reservation_key;
-use crate::agent::data::secrets::chap_keys;
-use crate::view;
+use crate::data::random_reservation_key;
 
 /// Reservation registrants assumed for an external target. Targets do not report their limit, and some allow only 16.
 const REGISTRANTS_MAX: u32 = 16;
@@ -57,7 +57,7 @@ pub(crate) async fn verify_and_label(
         box_name,
     } = source;
     let name = format!("target {address}, subsystem {subnqn}, namespace {nsid}");
-    let (stored, address) = crate::agent::data::target_names::first_address(&address, map).await?;
+    let (stored, address) = crate::data::target_names::first_address(&address, map).await?;
     let subnqn: Nqn = subnqn.parse().with_context(|| format!("subsystem `{subnqn}`"))?;
     let target = Target {
         address,

@@ -7,7 +7,7 @@ use weft_proto::units::{MIB, format_bytes};
 use weft_state::Level;
 use weft_state::command::DriveCommand;
 
-use crate::agent::data::DataPlane;
+use crate::data::DataPlane;
 
 impl DataPlane {
     /// Extends drive `id` if its device has grown. Does nothing if this agent does not reach it.

@@ -8,7 +8,7 @@ use weft_proto::id::DriveId;
 use weft_state::map::{DriveHome, DriveState};
 use weft_state::report::LeftOutDevice;
 
-use crate::agent::data::DataPlane;
+use crate::data::DataPlane;
 
 /// The devices of this server that were opened and refused, by path.
 #[derive(Default)]

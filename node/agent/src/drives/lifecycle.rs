@@ -11,6 +11,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use tokio::sync::watch;
 use weft_block::drive::Health;
 use weft_block::label::Overwrite;
+use weft_client::view;
 use weft_incarnation::local_drive::{self, LocalReach};
 use weft_incarnation::reach::ReservationKey;
 use weft_metadata::client::ClientError;
@@ -26,8 +27,7 @@ use super::claims::{ServedElsewhere, describe_home, discard_table};
 use super::local::{LocalDrive, short_name};
 use super::locations::Locations;
 use super::persisted_drives;
-use crate::agent::data::DataPlane;
-use crate::view;
+use crate::data::DataPlane;
 
 /// First and longest pause before a fence that failed, or was not committed, is tried again.
 const FENCE_RETRY_MIN: Duration = Duration::from_millis(100);

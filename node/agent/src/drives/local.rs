@@ -11,11 +11,10 @@ use weft_block::drive::{Drive, DriveOptions, Health};
 use weft_block::label::{
     self, AuthenticationKey, ForeignData, Found, Label, LabelError, Overwrite, write_mark,
 };
+use weft_common::config::DriveConfig;
 use weft_proto::band::DriveClass;
 use weft_proto::id::{DriveId, DriveUuid, NodeId};
 use weft_state::map::Cluster;
-
-use crate::config::DriveConfig;
 
 /// Maximum length of a drive name in the cluster.
 const DRIVE_NAME_BYTES_MAX: usize = 64;

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use weft_common::state_file;
 use weft_proto::id::{DriveUuid, NodeId};
 use weft_state::map::{ClusterMap, Drive, DriveHome, DriveState};
 
 use super::local::{cluster_name, short_name};
-use crate::agent::state_file;
 
 /// The file's name in the data directory.
 const FILE: &str = "drive-locations.json";

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-use crate::agent::state_file;
-use crate::config::DriveConfig;
+use weft_common::config::DriveConfig;
+use weft_common::state_file;
 
 /// The file's name in the data directory.
 pub(crate) const FILE: &str = "drives.json";

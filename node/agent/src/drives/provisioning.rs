@@ -9,6 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Error, bail, ensure};
 use futures_util::future::join_all;
 use weft_block::drive::DriveError;
+use weft_client::view;
+use weft_common::config::DriveConfig;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_proto::band::DriveClass;
 use weft_proto::grpc::admin::{AddDriveReply, AddDriveRequest, add_drive_request};
@@ -21,10 +23,8 @@ use weft_state::security::Phase;
 use super::claims::{ServedElsewhere, describe_home, expect_movable};
 use super::local::{LocalDrive, cluster_name, metric_name, overwrite, short_name};
 use super::{external, persisted_drives};
-use crate::agent::control::{ControlPlane, LEADER_TIMEOUT};
-use crate::agent::data::DataThreadState;
-use crate::config::DriveConfig;
-use crate::view;
+use crate::control::{ControlPlane, LEADER_TIMEOUT};
+use crate::data::DataThreadState;
 
 /// Reservation registrants that a local drive supports: many more than a cluster has agents.
 const REGISTRANTS_MAX: u32 = 1000;

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weft_client::view;
 use weft_incarnation::fabric::Confirmation;
 use weft_initiator::{ConnectOptions, HostIdentity};
 use weft_proto::id::DriveId;
@@ -13,9 +14,8 @@ use weft_state::secrets::Holder;
 use weft_state::{ClusterMap, Level};
 
 use super::remote_transport::{ExternalDrive, RemoteTransport};
-use crate::agent::data::DataPlane;
-use crate::agent::data::shard::RemoteDriveSpec;
-use crate::view;
+use crate::data::DataPlane;
+use crate::data::shard::RemoteDriveSpec;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 

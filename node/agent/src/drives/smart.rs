@@ -8,7 +8,7 @@ use weft_proto::id::DriveId;
 use weft_proto::nvme::log::SmartLog;
 
 use super::local::LocalDrive;
-use crate::agent::data::DataPlane;
+use crate::data::DataPlane;
 
 weft_proto::metrics! {
     TEMPERATURE = "weft_drive_temperature_celsius", Gauge, "celsius", ["drive"],

@@ -8,6 +8,9 @@ use anyhow::{Context as _, bail};
 use weft_block::Device;
 use weft_block::label::marks::{self, Slot};
 use weft_block::label::{self, Label};
+use weft_client::view;
+use weft_common::config::DriveConfig;
+use weft_common::secrets::chap_keys;
 use weft_initiator::{Controller, Keyring};
 use weft_proto::band::GrantMark;
 use weft_proto::id::{DriveId, DriveUuid};
@@ -19,12 +22,9 @@ use super::catalog::catalog_in;
 use super::external::{self, Target};
 use super::local::{LocalDrive, cluster_name, short_name};
 use super::persisted_drives;
-use crate::agent::control::ControlPlane;
-use crate::agent::data::DataThreadState;
-use crate::agent::data::secrets::chap_keys;
-use crate::config::DriveConfig;
+use crate::control::ControlPlane;
+use crate::data::DataThreadState;
 use crate::recover::protocol::{DriveReport, LabelReport};
-use crate::view;
 
 /// An external drive that is open for reading.
 pub(crate) struct SurveyedExternal {

@@ -20,7 +20,7 @@ use weft_volume::seams::{Drives as _, Env};
 use super::left_out::LeftOut;
 use super::local::LocalDrive;
 use super::remote_transport::RemoteTransport;
-use crate::agent::data::DataPlane;
+use crate::data::DataPlane;
 
 /// Interval between two checks of a local drive's size, and between two visits of an external drive.
 const LOCAL_INTERVAL: Duration = Duration::from_secs(2);

@@ -8,10 +8,9 @@ use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
+use weft_common::listener::http::{HttpPeer, Policy, node_tls};
 use weft_security::{Denial, Identity, denials};
 use weft_state::security::Role;
-
-use crate::listener::http::{HttpPeer, Policy, node_tls};
 
 /// Requires TLS with the node's certificate.
 pub(super) struct Port(pub(super) Identity);

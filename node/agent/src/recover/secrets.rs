@@ -11,10 +11,11 @@ use super::Error;
 
 /// Secrets by the name of a drive. Those under `None` are for every target that had such a secret.
 #[derive(Default)]
-pub(crate) struct GivenSecrets(BTreeMap<Option<String>, SecretSet>);
+pub struct GivenSecrets(BTreeMap<Option<String>, SecretSet>);
 
 impl GivenSecrets {
-    pub(crate) fn insert(&mut self, drive: Option<&str>, kind: Kind, secret: Secret) {
+    /// Adds a secret for the named drive, or without a name for all.
+    pub fn insert(&mut self, drive: Option<&str>, kind: Kind, secret: Secret) {
         self.0
             .entry(drive.map(str::to_owned))
             .or_default()

@@ -18,7 +18,7 @@ use super::Error;
 use super::protocol::{AgentReport, LabelReport, SCAN_MIB_MAX, Step};
 use super::remote::{Agent, RemoteDrive};
 use super::secrets::GivenSecrets;
-use crate::agent::data::env::TokioEnv;
+use crate::data::env::TokioEnv;
 
 /// A drive of the cluster that an agent can read.
 struct Drive {
@@ -30,15 +30,15 @@ struct Drive {
 }
 
 /// The agents that take part, the first of which begins the new generation, and their drives.
-pub(crate) struct Site {
+pub struct Site {
     pub(super) agents: Vec<(Agent, AgentReport)>,
     drives: Vec<Drive>,
     /// The operator's credentials and bootstrap secret.
     pub(super) client: weft_client::Client,
     /// Agents and drives that cannot take part, and why.
-    pub(crate) skipped: Vec<String>,
+    pub skipped: Vec<String>,
     /// The operator's secrets for external drives.
-    pub(crate) given_secrets: GivenSecrets,
+    pub given_secrets: GivenSecrets,
     /// Those with which a target was opened.
     pub(super) proven_secrets: BTreeMap<Holder, SecretSet>,
 }
@@ -56,12 +56,12 @@ impl AgentReport {
 
 pub(super) async fn survey_agent(agent: Agent) -> Result<(Agent, AgentReport), Error> {
     let report: AgentReport = agent.perform(&Step::Survey).await?;
-    if report.version != crate::VERSION {
+    if report.version != weft_common::version() {
         return Err(Error::Refused(format!(
             "agent {} runs {} and this command is {}; use one release for all",
             agent.address,
             report.version,
-            crate::VERSION
+            weft_common::version()
         )));
     }
     Ok((agent, report))
@@ -69,13 +69,13 @@ pub(super) async fn survey_agent(agent: Agent) -> Result<(Agent, AgentReport), E
 
 impl Site {
     /// Whether the cluster was secure, by its agents or its drives.
-    pub(crate) fn was_secure(&self) -> bool {
+    pub fn was_secure(&self) -> bool {
         let has_certificate = self.agents.iter().any(|(_, report)| report.is_secure);
         has_certificate || self.catalog().is_some_and(|catalog| catalog.is_secure)
     }
 
     /// Surveys the agents at `addresses`, which must all respond, and the others that they know of.
-    pub(crate) async fn find(client: &weft_client::Client, addresses: &[String]) -> Result<Self, Error> {
+    pub async fn find(client: &weft_client::Client, addresses: &[String]) -> Result<Self, Error> {
         let identity = client.identity_for_any_agent();
         let agents = addresses
             .iter()
@@ -176,7 +176,7 @@ impl Site {
     }
 
     /// Lists the agents' drives, and has the first agent open the external ones.
-    pub(crate) async fn open_drives(&mut self) -> Result<(), Error> {
+    pub async fn open_drives(&mut self) -> Result<(), Error> {
         self.drives.clear();
         let mut skipped = BTreeSet::new();
         for (agent, report) in &self.agents {
@@ -242,12 +242,12 @@ impl Site {
     }
 
     /// Returns the drives that take part.
-    pub(crate) fn drive_uuids(&self) -> BTreeSet<weft_proto::id::DriveUuid> {
+    pub fn drive_uuids(&self) -> BTreeSet<weft_proto::id::DriveUuid> {
         self.drives.iter().map(|drive| drive.label.uuid).collect()
     }
 
     /// Returns the names of the agents that take part.
-    pub(crate) fn node_names(&self) -> Vec<String> {
+    pub fn node_names(&self) -> Vec<String> {
         self.agents
             .iter()
             .map(|(_, report)| report.node.name.clone())
@@ -255,7 +255,7 @@ impl Site {
     }
 
     /// Scans all drives at once, and works out the metadata.
-    pub(crate) async fn plan(&self, choices: &Choices, bar: &ProgressBar) -> Result<Plan, Error> {
+    pub async fn plan(&self, choices: &Choices, bar: &ProgressBar) -> Result<Plan, Error> {
         let first = &self
             .drives
             .first()

@@ -24,7 +24,7 @@ pub(crate) fn resolve(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
 }
 
 /// As [`resolve`], on a blocking thread.
-pub(crate) async fn lookup(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
+pub async fn lookup(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
     }

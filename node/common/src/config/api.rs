@@ -64,7 +64,7 @@ impl ApiConfig {
     }
 
     /// Reads the configured certificate, if there is one.
-    pub(crate) fn load_certificate(&self) -> anyhow::Result<Option<Arc<ServerConfig>>> {
+    pub fn load_certificate(&self) -> anyhow::Result<Option<Arc<ServerConfig>>> {
         let Some((certificate, key)) = self.certificate_file.as_ref().zip(self.key_file.as_ref()) else {
             return Ok(None);
         };

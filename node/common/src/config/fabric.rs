@@ -45,7 +45,7 @@ impl Transport {
 
 impl FabricConfig {
     /// What this node tells the others.
-    pub(crate) fn endpoints(&self) -> FabricEndpoints {
+    pub fn endpoints(&self) -> FabricEndpoints {
         let addresses = match self.advertise.is_empty() {
             true => &self.listen,
             false => &self.advertise,

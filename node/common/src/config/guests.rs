@@ -49,7 +49,7 @@ impl GuestsConfig {
     ];
 
     /// The permission bits.
-    pub(crate) fn mode(&self) -> anyhow::Result<u32> {
+    pub fn mode(&self) -> anyhow::Result<u32> {
         let mode = u32::from_str_radix(&self.socket_mode, 8).ok();
         mode.filter(|mode| *mode <= 0o777).with_context(|| {
             format!(

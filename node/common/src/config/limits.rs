@@ -46,7 +46,7 @@ impl Default for LimitsConfig {
 
 impl LimitsConfig {
     /// The most I/O queues that a controller can be allowed.
-    pub(crate) const IO_QUEUES_MAX: u16 = 1024;
+    pub const IO_QUEUES_MAX: u16 = 1024;
 
     pub(super) const KEYS: &[&str] = &[
         "host_connections",
@@ -97,7 +97,7 @@ impl LimitsConfig {
     }
 
     /// The limits for this node's target.
-    pub(crate) fn limits(&self) -> Limits {
+    pub fn limits(&self) -> Limits {
         let mut limits = Limits::default();
         limits.host_connections = self.host_connections;
         limits.host_controllers = self.host_controllers;

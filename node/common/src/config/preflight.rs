@@ -14,21 +14,23 @@ use super::{Config, paths};
 
 /// A valid configuration.
 #[derive(Debug, Serialize)]
-pub(crate) struct Checked {
+pub struct Checked {
     /// With defaults, resolved names and absolute paths.
-    pub(crate) config: Config,
-    pub(crate) control_address: String,
-    pub(crate) nvme_address: String,
+    pub config: Config,
+    /// The control address that the agent would advertise.
+    pub control_address: String,
+    /// The NVMe/TCP address that it would advertise.
+    pub nvme_address: String,
     /// What may keep an agent on this machine from starting or from serving all its drives. These are not errors,
     /// because a file may be checked before its server is prepared, or on another machine.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// Checks the configuration in `file`.
 ///
 /// # Errors
 /// As [`Config::load`], or two listeners have the same address.
-pub(crate) fn check(file: &Path) -> anyhow::Result<Checked> {
+pub fn check(file: &Path) -> anyhow::Result<Checked> {
     let (config, mut warnings) = Config::load_with_warnings(file)?;
     let listeners = config.listeners();
     for (index, (key, address)) in listeners.iter().enumerate() {

@@ -24,7 +24,7 @@ use super::{BoundedListener, Limits, Table, lock};
 const PING_AFTER: Duration = Duration::from_secs(30);
 
 /// Serves `routes` on the control port until `stop` completes and the calls in progress have ended.
-pub(crate) async fn serve_grpc(
+pub async fn serve_grpc(
     listener: TcpListener,
     routes: Routes,
     identity: Identity,

@@ -39,7 +39,7 @@ pub(crate) const ALPN: &[u8] = b"http/1.1";
 const NO_CERTIFICATE: &str = "this agent has no certificate until it is in a secure cluster";
 
 /// How one port treats TLS.
-pub(crate) trait Policy: Send + Sync + 'static {
+pub trait Policy: Send + Sync + 'static {
     /// The port's label in the counter of refusals.
     const PORT: &str;
 
@@ -51,16 +51,17 @@ pub(crate) trait Policy: Send + Sync + 'static {
 }
 
 /// Returns the settings that present the node's certificate, if it has one.
-pub(crate) fn node_tls(identity: &Identity) -> Option<Arc<ServerConfig>> {
+pub fn node_tls(identity: &Identity) -> Option<Arc<ServerConfig>> {
     (!identity.credentials().is_empty()).then(|| identity.server_config(&[ALPN]))
 }
 
 /// The other end of a connection. Each request has it as [`ConnectInfo`].
 #[derive(Clone)]
-pub(crate) struct HttpPeer {
-    pub(crate) address: SocketAddr,
+pub struct HttpPeer {
+    /// The client's address.
+    pub address: SocketAddr,
     /// The certificates whose key it has proved. Nobody has judged them.
-    pub(crate) chain: Arc<[CertificateDer<'static>]>,
+    pub chain: Arc<[CertificateDer<'static>]>,
     usage: SharedUsage,
 }
 
@@ -100,7 +101,7 @@ impl Listener for Accepted {
 }
 
 /// Serves `routes` for ever.
-pub(crate) async fn serve(listener: BoundedListener, policy: impl Policy, routes: Router) {
+pub async fn serve(listener: BoundedListener, policy: impl Policy, routes: Router) {
     let ((sender, accepted), policy) = (mpsc::channel(1), Arc::new(policy));
     let accept = async {
         // The listener bounds their number.

@@ -15,7 +15,7 @@ use super::latency::Latency;
 use super::sum::{Amount, Count};
 
 /// See the module.
-pub(crate) struct Recorder {
+pub struct Recorder {
     exporter: PrometheusRecorder,
     /// Locked to look a series up, not to record in it.
     series: Mutex<Series>,
@@ -42,7 +42,7 @@ fn own_part<T: Default>(parts: &mut ByThread<T>) -> Arc<T> {
 }
 
 /// Has the calling thread record in the parts of the data thread `index`, through the handles that it looks up from now on.
-pub(crate) fn enter_data_thread(index: usize) {
+pub fn enter_data_thread(index: usize) {
     DATA_THREAD.set(index);
 }
 
@@ -63,7 +63,7 @@ impl Recorder {
     }
 
     /// The one of this process. Handles that were looked up before the first call record nothing.
-    pub(crate) fn install() -> &'static Self {
+    pub fn install() -> &'static Self {
         static RECORDER: LazyLock<Recorder> = LazyLock::new(Recorder::new);
         // An error says that it is installed already.
         let _ = metrics::set_global_recorder(&*RECORDER);
@@ -71,7 +71,7 @@ impl Recorder {
     }
 
     /// Everything, in Prometheus' text format.
-    pub(crate) fn render(&self) -> String {
+    pub fn render(&self) -> String {
         // A copy, so that the data thread never waits for the text.
         let Series {
             counters,

@@ -10,7 +10,7 @@ use weft_state::Level;
 use weft_state::report::{AgentStatus, REPORT_INTERVAL};
 
 use super::Inspector;
-use crate::agent::data::thread::DataThreadStopped;
+use crate::data::thread::DataThreadStopped;
 
 /// Interval at which the reporter checks whether the data plane has started. The leader misses its report until then.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -61,7 +61,7 @@ impl Inspector {
     fn agent_status(&self) -> AgentStatus {
         let control = self.control();
         AgentStatus {
-            version: crate::VERSION.to_owned(),
+            version: weft_common::version().to_owned(),
             max_level: Level::MAX,
             data_dir_free_bytes: control.data_dir_free_bytes,
             raft_error: match &control.monitor {

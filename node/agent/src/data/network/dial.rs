@@ -14,13 +14,13 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use weft_block::stream::Stream;
+use weft_common::config::fabric::Transport;
 use weft_initiator::dial::{Dialer, Link, connect_tcp};
 use weft_security::{Identity, server_name};
 use weft_transport::{ALPN_QUIC, ALPN_TCP, ALPN_TLS, quic, tls};
 
 use super::ASSOCIATIONS;
 use super::plan::{Plan, Plans};
-use crate::config::fabric::Transport;
 
 /// Time that the first address has before the second one is tried too. Below the time for which a forwarded command
 /// waits for its route.

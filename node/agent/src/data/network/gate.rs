@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::watch;
+use weft_client::view;
 use weft_incarnation::published::Published;
 use weft_proto::id::{ClusterId, DriveUuid, NodeId};
 use weft_proto::nqn::Nqn;
@@ -19,9 +20,8 @@ use weft_state::security::Phase;
 use weft_target::accept::{AssociationHandle, Authorizer, ConnectNames, Redirect, serve_moved};
 use weft_transport::PeerCertificates;
 
-use crate::agent::data::host_tls::HostConnection;
-use crate::agent::data::shards::Shards;
-use crate::view;
+use crate::data::host_tls::HostConnection;
+use crate::data::shards::Shards;
 
 /// The label of these refusals in logs and metrics.
 const PORT: &str = "fabric";
@@ -51,7 +51,7 @@ pub(super) enum Party {
 }
 
 /// The gate of one shard.
-pub(in crate::agent::data) struct Gate {
+pub(in crate::data) struct Gate {
     cluster: ClusterId,
     security: Identity,
     map: watch::Receiver<Arc<ClusterMap>>,
@@ -63,7 +63,7 @@ pub(in crate::agent::data) struct Gate {
 
 impl Gate {
     /// `followed` is the version of `map` that the shard's subsystems correspond to.
-    pub(in crate::agent::data) fn start(
+    pub(in crate::data) fn start(
         cluster: ClusterId,
         security: Identity,
         map: watch::Receiver<Arc<ClusterMap>>,

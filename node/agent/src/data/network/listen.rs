@@ -9,15 +9,15 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures_util::future::LocalBoxFuture;
 use tokio::net::{TcpListener, TcpStream};
+use weft_common::config::fabric::Transport;
 use weft_security::Denial;
 use weft_target::accept::{Accepted, Acceptor, serve_stream, serve_with};
 use weft_transport::{ALPN_QUIC, ALPN_TCP, ALPN_TLS, hello, quic, tls};
 
 use super::Network;
 use super::gate::{Gate, Party, deny};
-use crate::agent::data::host_tls::HostAcceptor;
-use crate::agent::data::shard::Shard;
-use crate::config::fabric::Transport;
+use crate::data::host_tls::HostAcceptor;
+use crate::data::shard::Shard;
 
 /// Interval at which a fabric address is tried again that this machine does not have.
 const BIND_RETRY: Duration = Duration::from_secs(2);
@@ -38,7 +38,7 @@ impl Network {
     ///
     /// # Errors
     /// An address is in use, or this machine has none of the fabric addresses.
-    pub(in crate::agent::data) async fn serve(
+    pub(in crate::data) async fn serve(
         self: &Rc<Self>,
         shard: &Rc<Shard>,
         nvme: TcpListener,

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use weft_common::config::fabric::Transport;
 use weft_proto::id::NodeId;
 use weft_state::ClusterMap;
 use weft_state::map::{Node, NodeState};
 use weft_state::security::Phase;
-
-use crate::config::fabric::Transport;
 
 /// The way to one node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use weft_client::view;
 use weft_incarnation::threads::THREADS_MAX;
 use weft_proto::id::{DriveId, DriveUuid};
 use weft_proto::nqn::Nqn;
@@ -15,10 +16,9 @@ use weft_target::reservation::ReservedNamespace;
 use weft_target::{AllowedHosts, NamespaceConfig, RegistryError, Source, SubsystemConfig};
 
 use super::{NSID, Presenter, serial};
-use crate::view;
 
 /// Returns the NQN under which a peer's data thread `sender` reaches the drive of `subnqn`.
-pub(in crate::agent::data) fn drive_subnqn_for(subnqn: &Nqn, sender: usize) -> Nqn {
+pub(in crate::data) fn drive_subnqn_for(subnqn: &Nqn, sender: usize) -> Nqn {
     match sender {
         0 => subnqn.clone(),
         _ => format!("{subnqn}.{sender}")

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use weft_block::{Device, DeviceInfo};
+use weft_client::view;
 use weft_initiator::HostIdentity;
 use weft_proto::id::{HostId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
@@ -19,8 +20,7 @@ use weft_target::arrival::Arrival;
 use weft_target::{AllowedHosts, RegistryError};
 
 use super::{NSID, Presenter, cntlids, volume_info};
-use crate::agent::data::route::{Served, Slot};
-use crate::view;
+use crate::data::route::{Served, Slot};
 
 /// A snapshot that this node presents.
 pub(super) struct PresentedSnapshot {

@@ -11,8 +11,8 @@ use weft_proto::id::DriveId;
 use weft_target::reservation::{ReservedNamespace, SharedReservations};
 
 use super::Shard;
-use crate::agent::data::presenter::drive_subnqn_for;
-use crate::agent::drives::remote_transport::{ExternalDrive, RemoteTransport};
+use crate::data::presenter::drive_subnqn_for;
+use crate::drives::remote_transport::{ExternalDrive, RemoteTransport};
 
 /// How the first thread reaches a drive of another node, or an external one.
 #[derive(Clone)]

@@ -1,0 +1,101 @@
+//! Parses the command line into what the process is to run.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use clap::Parser as _;
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+
+use crate::args::{Cli, Command};
+use crate::{BenchArgs, BenchMapArgs, DemoArgs, Exit};
+
+/// What the command line asks this process to run.
+#[derive(Debug)]
+pub enum Invocation {
+    /// `weft agent`.
+    Agent {
+        /// The configuration file.
+        config: PathBuf,
+        /// Whether to exit when standard input closes.
+        exit_with_stdin: bool,
+    },
+    /// `weft adapter` without a subcommand.
+    Adapter(weft_adapter::Options),
+    /// `weft demo`.
+    Demo {
+        /// Its arguments.
+        args: DemoArgs,
+        /// Whether to print JSON.
+        json: bool,
+    },
+    /// `weft bench`, except for a volume of a running cluster.
+    Bench {
+        /// Its arguments.
+        args: BenchArgs,
+        /// Whether to print JSON.
+        json: bool,
+    },
+    /// `weft bench-peer`, with the addresses of the drives.
+    BenchPeer(Vec<SocketAddr>),
+    /// `weft bench-map`.
+    BenchMap(BenchMapArgs),
+    /// Any other command.
+    Client(ClientCommand),
+}
+
+impl Invocation {
+    /// Parses the process's arguments. Exits after printing the help, the version or a usage error.
+    #[must_use]
+    pub fn parse() -> Self {
+        let cli = Cli::parse();
+        let json = cli.json;
+        match cli.command {
+            Command::Agent {
+                config,
+                exit_with_stdin,
+            } => Self::Agent {
+                config,
+                exit_with_stdin,
+            },
+            Command::Adapter(args) if args.command.is_none() => Self::Adapter(args.into_options()),
+            Command::Demo(args) => Self::Demo { args, json },
+            Command::Bench(ref args) if let Some(conflict) = args.conflict() => {
+                eprintln!("weft: {conflict}");
+                std::process::exit(Exit::Usage.code().into())
+            }
+            Command::Bench(args) if args.volume.is_none() => Self::Bench { args, json },
+            Command::BenchPeer { drives } => Self::BenchPeer(drives),
+            Command::BenchMap(args) => Self::BenchMap(args),
+            _ => Self::Client(ClientCommand(Box::new(cli))),
+        }
+    }
+
+    /// Returns the log filter to use if `WEFT_LOG` is not set.
+    #[must_use]
+    pub fn default_log_filter(&self) -> &'static str {
+        match self {
+            // openraft warns ten times a second about each unreachable member and logs every step of an election. The
+            // metadata service logs leader and membership changes itself.
+            Self::Agent { .. } => "info,openraft=error",
+            Self::Adapter(_) => "info",
+            Self::Client(ClientCommand(cli)) if matches!(cli.command, Command::Csi(_)) => "info",
+            // The demo's host would warn about every path that the demo cuts on purpose.
+            Self::Demo { .. } => "error",
+            _ => "warn",
+        }
+    }
+}
+
+/// A command that this crate runs itself.
+#[derive(Debug)]
+pub struct ClientCommand(Box<Cli>);
+
+impl ClientCommand {
+    /// Runs the command on a `LocalRuntime`, and returns the process's exit code.
+    // Not inlined: the caller's crate would compile every command again.
+    #[inline(never)]
+    pub fn run(self) -> LocalBoxFuture<'static, u8> {
+        crate::run(*self.0).boxed_local()
+    }
+}

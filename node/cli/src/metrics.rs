@@ -1,0 +1,51 @@
+//! `weft metrics`.
+
+use weft_proto::metric::Metric;
+
+use super::Session;
+
+/// Every metric that an agent or an adapter can export, by name.
+#[must_use]
+pub fn list() -> Vec<Metric> {
+    let mut metrics = weft_agent::metrics::list();
+    metrics.extend_from_slice(weft_adapter::METRICS);
+    metrics.sort_by_key(|metric| metric.name);
+    metrics
+}
+
+impl Session {
+    pub(super) fn list_metrics(&self) {
+        let rows = list();
+        self.output
+            .rows(&["NAME", "KIND", "UNIT", "LABELS", "MEANING"], &rows, |metric| {
+                vec![
+                    metric.name.to_owned(),
+                    metric.kind.to_string(),
+                    metric.unit.to_owned(),
+                    metric.labels.join(","),
+                    metric.help.to_owned(),
+                ]
+            });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_proto::metric::Kind;
+
+    use super::*;
+
+    #[test]
+    fn every_metric_has_a_name_of_its_own_for_its_kind_and_a_sentence() {
+        let metrics = list();
+        assert!(metrics.is_sorted_by(|one, next| one.name < next.name));
+        for metric in metrics {
+            assert!(metric.name.starts_with("weft_"), "{}", metric.name);
+            let total = metric.name.ends_with("_total");
+            assert_eq!(total, metric.kind == Kind::Counter, "{}", metric.name);
+            let is_latency = metric.name.ends_with("_seconds");
+            assert!(is_latency || metric.kind != Kind::Histogram, "{}", metric.name);
+            assert!(metric.help.ends_with('.'), "{}", metric.name);
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! What the agent, the adapter and the command line share: the configuration, listeners, the metrics recorder, signals,
+//! systemd, state files and guests' sockets.
+
+pub mod affinity;
+pub mod config;
+pub mod guest_socket;
+pub mod identify;
+pub mod listener;
+pub mod metrics;
+pub mod process;
+pub mod secrets;
+pub mod signals;
+pub mod state_file;
+pub mod systemd;
+mod version;
+
+pub use version::{set_version, version};

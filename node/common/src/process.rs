@@ -1,0 +1,15 @@
+//! Settings of the whole process.
+
+/// Raises the soft limit on open files to the hard limit. A host opens one socket per CPU on each path of each volume,
+/// so the usual default of 1024 is enough for only about sixty volumes.
+pub fn raise_file_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit {
+        current: limit.maximum,
+        ..limit
+    };
+    if let Err(error) = setrlimit(Resource::Nofile, raised) {
+        tracing::warn!(%error, "cannot raise the open file limit; host connections may be refused");
+    }
+}
