@@ -1,8 +1,10 @@
 //! The commands for this server's adapter: `weft adapter status` and `upgrade`, and attaching volumes to it.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use clap::{Args, Subcommand};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio::net::UnixStream;
@@ -11,12 +13,63 @@ use weft_adapter::record::{Protocol, Record};
 use weft_client::qemu::{self, Drive};
 use weft_client::{AdapterSpec, ErrorKind, validate};
 
-use super::attach::{print_warnings, qemu_text};
+use super::attach::{AttachArgs, AttachmentArgs, print_warnings, qemu_text};
 use super::exit::Exit;
 use super::output::table;
 use super::{Failure, Result, Session};
-use crate::args::adapter::{AdapterArgs, AdapterCommand};
-use crate::args::{AttachArgs, AttachmentArgs};
+
+/// Where an adapter takes commands unless it is told otherwise.
+pub(crate) const CONTROL_SOCKET: &str = "/run/weft-adapter/control.sock";
+
+/// `weft adapter …`
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct AdapterArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<AdapterCommand>,
+    #[command(flatten)]
+    pub(crate) control: ControlArgs,
+    /// The directory in which it keeps its attachments.
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/weft-adapter")]
+    pub(crate) data_dir: PathBuf,
+    /// Its name in host NQNs and messages, which is fixed at its first start. Default: the host name.
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    /// Take the guests of the adapter that is running over. That one exits.
+    #[arg(long)]
+    pub(crate) take_over: bool,
+    /// The owner of guests' sockets, by name or number. Default: the adapter's user.
+    #[arg(long, value_name = "USER")]
+    pub(crate) socket_owner: Option<String>,
+    /// The group of guests' sockets, by name or number.
+    #[arg(long, value_name = "GROUP")]
+    pub(crate) socket_group: Option<String>,
+    /// The permissions of guests' sockets, in octal.
+    #[arg(long, value_name = "MODE", default_value = "0600")]
+    pub(crate) socket_mode: String,
+    /// Serve Prometheus metrics at this address.
+    #[arg(long, value_name = "IP:PORT")]
+    pub(crate) metrics_listen: Option<SocketAddr>,
+    /// Exit when standard input closes, so that the adapter does not outlive its parent process.
+    #[arg(long, hide = true)]
+    pub(crate) exit_with_stdin: bool,
+}
+
+/// Names an adapter of this server.
+#[derive(Debug, Args)]
+pub(crate) struct ControlArgs {
+    /// The adapter's control socket.
+    #[arg(long, value_name = "PATH", default_value = CONTROL_SOCKET)]
+    pub(crate) adapter_socket: PathBuf,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum AdapterCommand {
+    /// Show the attachments of this server's adapter, their guests and their paths.
+    Status(ControlArgs),
+    /// Have the adapter start the program that is installed at its path now, and pass its guests on to it.
+    Upgrade(ControlArgs),
+}
 
 /// How long an adapter may take for a request, and for an upgrade.
 const TIMEOUT: Duration = Duration::from_secs(60);

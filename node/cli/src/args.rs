@@ -1,41 +1,37 @@
-//! The command line's definitions. Their doc comments are the help texts, and the source of `docs/operating/cli.md`.
-
-pub(crate) mod adapter;
-pub(crate) mod backup;
-mod cluster;
-mod config;
-mod drive;
-mod healing;
-pub(crate) mod host;
-mod node;
-mod pool;
-mod recover;
-mod salvage;
-pub(crate) mod secret;
-mod security;
-pub(crate) mod services;
-pub(crate) mod setup;
-mod values;
-mod volume;
+//! The global options and the top-level commands. Each noun's module has its own arguments. Their doc comments are the
+//! help texts, and the source of `docs/operating/cli.md`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::exit::Exit;
-pub(crate) use adapter::VmCommand;
-pub(crate) use cluster::{ClusterCommand, EventsArgs, SettingsArgs};
-pub(crate) use config::ConfigCommand;
-pub(crate) use drive::{DriveAddArgs, DriveCommand};
-pub(crate) use healing::{DrainArgs, RebuildCommand, ScrubCommand, WaitArgs};
-pub(crate) use node::{MaintenanceCommand, NodeCommand};
-pub(crate) use pool::PoolCommand;
-pub(crate) use recover::RecoverArgs;
-pub(crate) use salvage::SalvageArgs;
-pub(crate) use security::{CredentialCommand, RoleName, SecurityCommand, TokenCommand};
-use values::{one_of, parse_address, parse_size};
-pub(crate) use volume::{AttachArgs, AttachmentArgs, VolumeCommand, VolumeSetArgs};
+use super::adapter::AdapterArgs;
+use super::attach::{HostCommand, VmCommand};
+use super::backup::BackupCommand;
+use super::bench::{BenchArgs, BenchMapArgs};
+use super::config::ConfigCommand;
+use super::credential::{CredentialCommand, TokenCommand};
+use super::csi::CsiArgs;
+use super::drive::DriveCommand;
+use super::events::EventsArgs;
+use super::exit::Exit;
+use super::key::KeyCommand;
+use super::metrics::MetricsCommand;
+use super::node::NodeCommand;
+use super::pool::PoolCommand;
+use super::rebuild::RebuildCommand;
+use super::recover::RecoverArgs;
+use super::scrub::ScrubCommand;
+use super::security::SecurityCommand;
+use super::settings::ClusterCommand;
+use super::setup::SetupArgs;
+use super::snapshot::SnapshotCommand;
+use super::top::TopArgs;
+use super::trash::TrashCommand;
+use super::upgrade::UpgradeCommand;
+use super::values::{one_of, parse_address, parse_size};
+use super::volume::VolumeCommand;
 
 /// The environment variables that `weft` reads, with their meanings.
 pub(crate) const ENVIRONMENT: [(&str, &str); 4] = [
@@ -100,11 +96,11 @@ pub(crate) enum Command {
     },
     /// Serve volumes to this server's virtual machines, in the foreground. They keep their drives when agents restart or
     /// fail.
-    Adapter(adapter::AdapterArgs),
+    Adapter(AdapterArgs),
     /// Run the driver for Kubernetes (CSI) in the foreground.
-    Csi(host::CsiArgs),
+    Csi(CsiArgs),
     /// Write this server's configuration, and start its agent as a service of systemd.
-    Setup(setup::SetupArgs),
+    Setup(SetupArgs),
     /// Check an agent's configuration file.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -152,7 +148,7 @@ pub(crate) enum Command {
     /// Show the cluster's health, capacity, I/O and recovery progress.
     Status,
     /// Show health, capacity, nodes and the busiest volumes, and keep that up to date. Ctrl-C ends it.
-    Top(setup::TopArgs),
+    Top(TopArgs),
     /// Check whether the data is safe, and say what to do if not. Exits with 0 for ok, 1 for a warning, and 2 for an
     /// error, which includes a cluster that cannot be reached.
     Health,
@@ -175,16 +171,16 @@ pub(crate) enum Command {
     Volume(VolumeCommand),
     /// Take, compare and delete snapshots of volumes.
     #[command(subcommand)]
-    Snapshot(services::SnapshotCommand),
+    Snapshot(SnapshotCommand),
     /// Back volumes up to a directory or to S3, and restore them.
     #[command(subcommand)]
-    Backup(backup::BackupCommand),
+    Backup(BackupCommand),
     /// Bring deleted volumes back, or purge them.
     #[command(subcommand)]
-    Trash(services::TrashCommand),
+    Trash(TrashCommand),
     /// Show and rotate the cluster key of encrypted volumes.
     #[command(subcommand)]
-    Key(services::KeyCommand),
+    Key(KeyCommand),
     /// Follow rebuilds, drains, re-encoding and rebalancing.
     #[command(subcommand)]
     Rebuild(RebuildCommand),
@@ -252,33 +248,6 @@ pub(crate) enum Command {
     BenchMap(BenchMapArgs),
 }
 
-/// `weft host …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum HostCommand {
-    /// List host NQNs and the volumes that each may use.
-    List,
-    /// Manage the secrets with which hosts authenticate.
-    #[command(subcommand)]
-    Secret(secret::HostSecretCommand),
-}
-
-/// `weft upgrade …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum UpgradeCommand {
-    /// Show the cluster level and each node's version.
-    Status,
-    /// Raise the cluster level once every node runs the new release. This cannot be undone: older releases no longer
-    /// start in this cluster.
-    Finish,
-}
-
-/// `weft metrics …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum MetricsCommand {
-    /// List every metric that an agent exports, with its type, unit, labels and meaning.
-    List,
-}
-
 /// `weft demo …`
 #[derive(Clone, Debug, Args)]
 pub struct DemoArgs {
@@ -301,85 +270,6 @@ pub struct DemoArgs {
     /// Leave the cluster running, and print how to connect a real host.
     #[arg(long)]
     pub keep: bool,
-}
-
-/// `weft bench …`
-#[derive(Clone, Debug, Args)]
-pub struct BenchArgs {
-    /// The stage to measure. Default: all stages.
-    #[arg(ignore_case = true)]
-    pub stage: Option<BenchStage>,
-    /// For `volume`: its name.
-    #[arg(required_if_eq("stage", "volume"))]
-    pub(crate) volume: Option<String>,
-    /// For `volume`: also run the loads that write. They destroy its contents.
-    #[arg(long, requires = "volume")]
-    pub(crate) overwrite: bool,
-    /// Measure for a shorter time: about a minute for all stages, with wider confidence intervals.
-    #[arg(long)]
-    pub quick: bool,
-    /// Compare with another `weft` binary instead of the baselines, in interleaved runs. Of the stages, only `agents` can.
-    #[arg(long, value_name = "BINARY")]
-    pub against: Option<PathBuf>,
-}
-
-impl BenchArgs {
-    /// Returns what is wrong with the arguments together, if anything is.
-    pub(crate) fn conflict(&self) -> Option<&'static str> {
-        if self.against.is_some() && self.stage.is_some_and(|stage| stage != BenchStage::Agents) {
-            return Some("--against cannot be used with a stage other than `agents`");
-        }
-        (self.volume.is_some() && self.stage != Some(BenchStage::Volume))
-            .then_some("only `weft bench volume` takes the name of a volume")
-    }
-}
-
-/// `weft bench-map …`
-#[derive(Clone, Copy, Debug, Args)]
-pub struct BenchMapArgs {
-    /// Number of blocks to map.
-    pub blocks: u64,
-    /// Size of the page-map cache in MiB.
-    pub cache_mib: usize,
-    /// Number of blocks changed between checkpoints.
-    pub checkpoint_blocks: u64,
-}
-
-/// A stage of the data path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum BenchStage {
-    /// Six whole agents with a large volume, fresh and 75 % full: the figures that count.
-    Agents,
-    /// Two data threads with a volume each, beside one.
-    Threads,
-    /// The metadata of 1,000 servers and 10 million bands, beside a tenth of that. It takes 8 GiB and five minutes, and runs only by name.
-    Scale,
-    /// A volume of a running cluster, from this machine. It only reads, unless told otherwise.
-    Volume,
-    /// An NVMe/TCP target with a memory drive.
-    Target,
-    /// A vfio-user controller with a memory drive, and 128 idle controllers.
-    VfioUser,
-    /// A drive file through io_uring.
-    Drive,
-    /// The volume engine over six memory devices.
-    Engine,
-    /// The erasure codec.
-    Erasure,
-    /// Six targets, a volume owner and a host.
-    Cluster,
-    /// Write amplification in pools that are 70, 80 and 85 % full.
-    Space,
-    /// Memory use of a page map.
-    Memory,
-    /// An agent with 100 volumes and idle hosts.
-    Idle,
-    /// Whole agents of a secure cluster over TCP, TLS and QUIC.
-    Fabric,
-    /// The volume engine with 100 snapshots, with encryption, and with compression.
-    Services,
-    /// A guest through `weft adapter`, beside one through the agent.
-    Adapter,
 }
 
 /// The end of `weft --help`: environment variables and exit codes.

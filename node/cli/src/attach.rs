@@ -1,16 +1,115 @@
 //! The commands for hosts and guests: `weft volume attach`, `weft volume detach`, `weft host` and `weft vm`.
 
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
 use weft_client::qemu::{self, Drive};
 use weft_client::{Detachment, GuestSpec, HostAttachment, Reference, libvirt, parse};
 use weft_proto::nqn;
 use weft_state::secrets::{Holder, SecretSet};
 
-use super::adapter::socket_of;
+use super::adapter::{CONTROL_SOCKET, socket_of};
 use super::exit::Exit;
 use super::output::Output;
+use super::secret::HostSecretCommand;
+use super::values::parse_address;
 use super::{Failure, Result, Session};
-use crate::args::adapter::DriveSockets;
-use crate::args::{AttachArgs, AttachmentArgs, HostCommand, VmCommand};
+
+/// `weft vm …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum VmCommand {
+    /// Print the options for QEMU 10.1 or later to use or boot from attached volumes.
+    Qemu {
+        #[command(flatten)]
+        drives: DriveSockets,
+        /// Guest memory in MiB.
+        #[arg(long, value_name = "MIB", default_value_t = weft_client::qemu::DEFAULT_MEMORY_MIB)]
+        memory_mib: u32,
+    },
+    /// Print the elements of a libvirt domain that give its guest attached volumes.
+    Libvirt(DriveSockets),
+    /// Print the QMP commands that hot-plug an attached volume into a running guest. The guest needs a free port,
+    /// created with `-device pcie-root-port,id=PORT,chassis=1`.
+    Qmp {
+        /// The volume's socket.
+        path: PathBuf,
+        /// ID of the `pcie-root-port` to plug the drive into.
+        #[arg(long)]
+        port: String,
+        /// The volume was attached with --vhost-user.
+        #[arg(long)]
+        vhost_user: bool,
+    },
+}
+
+/// A guest's drives.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct DriveSockets {
+    /// The vfio-user sockets, one for each volume, in boot order.
+    pub(crate) paths: Vec<PathBuf>,
+    /// A vhost-user socket. May be repeated; these drives come after the others.
+    #[arg(long, value_name = "PATH")]
+    pub(crate) vhost_user: Vec<PathBuf>,
+}
+
+/// `weft volume attach …` and `weft volume detach …`
+#[derive(Debug, Args)]
+#[command(group(clap::ArgGroup::new("user").args(["host", "vfio_user", "vhost_user"]).required(true)))]
+#[command(group(clap::ArgGroup::new("socket").args(["vfio_user", "vhost_user"])))]
+#[command(group(clap::ArgGroup::new("adapted").args(["adapter", "vhost_user"]).multiple(true)))]
+#[command(group(clap::ArgGroup::new("guest").multiple(true)))]
+pub(crate) struct AttachmentArgs {
+    /// Volume name, or with --host VOLUME@SNAPSHOT, which is read-only.
+    pub(crate) name: String,
+    /// The host's NQN (on Linux: /etc/nvme/hostnqn). White space around it is ignored.
+    #[arg(long, value_name = "NQN", conflicts_with = "guest")]
+    pub(crate) host: Option<String>,
+    /// Absolute path of the socket at which the virtual machine finds the volume as an NVMe drive.
+    #[arg(long, value_name = "PATH", group = "guest")]
+    pub(crate) vfio_user: Option<PathBuf>,
+    /// Absolute path of the socket at which the virtual machine finds the volume as a virtio disk, with which it can be
+    /// migrated. This server's `weft adapter` serves it.
+    #[arg(long, value_name = "PATH", group = "guest")]
+    pub(crate) vhost_user: Option<PathBuf>,
+    /// Have this server's `weft adapter` serve the vfio-user socket instead of an agent. Recommended.
+    #[arg(long, requires = "socket", group = "guest")]
+    pub(crate) adapter: bool,
+    /// The adapter's control socket.
+    #[arg(long, value_name = "PATH", default_value = CONTROL_SOCKET, requires = "adapted")]
+    pub(crate) adapter_socket: PathBuf,
+    /// Control address of the agent on the virtual machine's server. Default: the first address of --cluster, or for an
+    /// adapter the node that has an address of this server.
+    #[arg(long, value_name = "HOST:PORT", requires = "socket", group = "guest", value_parser = parse_address)]
+    pub(crate) agent: Option<String>,
+}
+
+/// `weft volume attach`
+#[derive(Debug, Args)]
+pub(crate) struct AttachArgs {
+    #[command(flatten)]
+    pub(crate) attachment: AttachmentArgs,
+    /// Map the NVMe doorbells into the guest, which saves guests other than Linux a VM exit for each command. The agent
+    /// or adapter polls the doorbells instead, which occupies one CPU core while the guest runs.
+    #[arg(long, requires = "vfio_user", conflicts_with = "vhost_user", group = "guest")]
+    pub(crate) map_doorbells: bool,
+    /// Attach even if a guest on another server has the volume. Only for cluster file systems.
+    #[arg(long, requires = "socket", group = "guest")]
+    pub(crate) shared: bool,
+    /// Attach for a guest that is about to be migrated to this server. Detach the volume on the other server afterwards.
+    #[arg(long, requires = "vhost_user", conflicts_with = "vfio_user", group = "guest")]
+    pub(crate) incoming: bool,
+}
+
+/// `weft host …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum HostCommand {
+    /// List host NQNs and the volumes that each may use.
+    List,
+    /// Manage the secrets with which hosts authenticate.
+    #[command(subcommand)]
+    Secret(HostSecretCommand),
+}
 
 /// Separates QEMU options, so that they can be pasted into a shell.
 const LINE_CONTINUATION: &str = " \\\n";

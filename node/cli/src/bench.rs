@@ -1,14 +1,94 @@
 //! `weft bench volume`.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
+use clap::Args;
 use serde_json::json;
 use weft_bench::{VolumeBench, VolumeRow};
 use weft_client::parse;
 
 use super::{Result, Session, output};
-use crate::args::BenchArgs;
+
+/// `weft bench …`
+#[derive(Clone, Debug, Args)]
+pub struct BenchArgs {
+    /// The stage to measure. Default: all stages.
+    #[arg(ignore_case = true)]
+    pub stage: Option<BenchStage>,
+    /// For `volume`: its name.
+    #[arg(required_if_eq("stage", "volume"))]
+    pub(crate) volume: Option<String>,
+    /// For `volume`: also run the loads that write. They destroy its contents.
+    #[arg(long, requires = "volume")]
+    pub(crate) overwrite: bool,
+    /// Measure for a shorter time: about a minute for all stages, with wider confidence intervals.
+    #[arg(long)]
+    pub quick: bool,
+    /// Compare with another `weft` binary instead of the baselines, in interleaved runs. Of the stages, only `agents` can.
+    #[arg(long, value_name = "BINARY")]
+    pub against: Option<PathBuf>,
+}
+
+impl BenchArgs {
+    /// Returns what is wrong with the arguments together, if anything is.
+    pub(crate) fn conflict(&self) -> Option<&'static str> {
+        if self.against.is_some() && self.stage.is_some_and(|stage| stage != BenchStage::Agents) {
+            return Some("--against cannot be used with a stage other than `agents`");
+        }
+        (self.volume.is_some() && self.stage != Some(BenchStage::Volume))
+            .then_some("only `weft bench volume` takes the name of a volume")
+    }
+}
+
+/// `weft bench-map …`
+#[derive(Clone, Copy, Debug, Args)]
+pub struct BenchMapArgs {
+    /// Number of blocks to map.
+    pub blocks: u64,
+    /// Size of the page-map cache in MiB.
+    pub cache_mib: usize,
+    /// Number of blocks changed between checkpoints.
+    pub checkpoint_blocks: u64,
+}
+
+/// A stage of the data path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum BenchStage {
+    /// Six whole agents with a large volume, fresh and 75 % full: the figures that count.
+    Agents,
+    /// Two data threads with a volume each, beside one.
+    Threads,
+    /// The metadata of 1,000 servers and 10 million bands, beside a tenth of that. It takes 8 GiB and five minutes, and runs only by name.
+    Scale,
+    /// A volume of a running cluster, from this machine. It only reads, unless told otherwise.
+    Volume,
+    /// An NVMe/TCP target with a memory drive.
+    Target,
+    /// A vfio-user controller with a memory drive, and 128 idle controllers.
+    VfioUser,
+    /// A drive file through io_uring.
+    Drive,
+    /// The volume engine over six memory devices.
+    Engine,
+    /// The erasure codec.
+    Erasure,
+    /// Six targets, a volume owner and a host.
+    Cluster,
+    /// Write amplification in pools that are 70, 80 and 85 % full.
+    Space,
+    /// Memory use of a page map.
+    Memory,
+    /// An agent with 100 volumes and idle hosts.
+    Idle,
+    /// Whole agents of a secure cluster over TCP, TLS and QUIC.
+    Fabric,
+    /// The volume engine with 100 snapshots, with encryption, and with compression.
+    Services,
+    /// A guest through `weft adapter`, beside one through the agent.
+    Adapter,
+}
 
 impl Session {
     pub(super) async fn bench_volume(&self, args: BenchArgs) -> Result<()> {

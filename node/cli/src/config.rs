@@ -1,11 +1,24 @@
 //! `weft config`.
 
+use std::path::PathBuf;
+
+use clap::Subcommand;
 use weft_common::config::preflight::{self, Checked};
 
 use super::exit::Exit;
 use super::output::table;
 use super::{Failure, Result, Session};
-use crate::args::ConfigCommand;
+
+/// `weft config …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Validate an agent's configuration without starting it, and show its paths and addresses. Exits with 1 if it is
+    /// invalid. What this machine lacks, such as a drive, is a warning.
+    Check {
+        /// The configuration file (TOML).
+        file: PathBuf,
+    },
+}
 
 impl Session {
     pub(super) fn config(&self, command: ConfigCommand) -> Result<()> {

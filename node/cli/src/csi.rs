@@ -2,12 +2,41 @@
 
 use std::path::Path;
 
+use clap::Args;
 use weft_common::signals::Signals;
 use weft_csi::Driver;
 
-use super::mount::host_name;
+use super::mount::{ConnectionArgs, host_name};
+use super::values::one_of;
 use super::{Result, Session};
-use crate::args::host::{CsiArgs, Services};
+
+/// The services of `weft csi`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Services {
+    All,
+    Controller,
+    Node,
+}
+
+/// `weft csi`
+#[derive(Debug, Args)]
+pub(crate) struct CsiArgs {
+    /// The socket to serve, as a path or as unix://PATH.
+    #[arg(long, value_name = "SOCKET", env = "CSI_ENDPOINT")]
+    pub(crate) endpoint: String,
+    /// The services to run. The controller needs --cluster and a credential. The node service needs root.
+    #[arg(long, default_value = "all")]
+    #[arg(value_parser = one_of([("all", Services::All), ("controller", Services::Controller), ("node", Services::Node)]))]
+    pub(crate) services: Services,
+    /// This node's name in Kubernetes, which becomes part of its host NQN. Default: the host name.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) node_name: Option<String>,
+    /// The name that StorageClasses give as their provisioner.
+    #[arg(long, value_name = "NAME", default_value = "csi.weft.io")]
+    pub(crate) driver_name: String,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArgs,
+}
 
 impl Session {
     pub(super) async fn csi(&self, args: CsiArgs) -> Result<()> {

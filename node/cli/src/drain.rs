@@ -1,11 +1,21 @@
 //! `out`, `in` and `drain`, for drives and for nodes.
 
+use clap::Args;
 use serde::Serialize;
 use weft_client::{DrainProgress, Marked, Target, format_count};
 
-use super::wait::{Progress, Wait};
+use super::wait::{Progress, Wait, WaitArgs};
 use super::{Result, Session};
-use crate::args::DrainArgs;
+
+/// `weft drive drain …` and `weft node drain …`
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct DrainArgs {
+    #[command(flatten)]
+    pub(crate) wait: WaitArgs,
+    /// Cancel the drain.
+    #[arg(long, conflicts_with_all = ["wait", "timeout"])]
+    pub(crate) cancel: bool,
+}
 
 /// The result of `drain`.
 #[derive(Serialize)]

@@ -1,5 +1,6 @@
 //! `weft events`.
 
+use clap::Args;
 use weft_client::EventQuery;
 use weft_state::events::{EVENTS_MAX, Event};
 
@@ -7,7 +8,19 @@ use super::exit::Exit;
 use super::output::{self, timestamp};
 use super::wait::Wait;
 use super::{Failure, Result, Session};
-use crate::args::EventsArgs;
+
+/// `weft events …`
+#[derive(Debug, Args)]
+pub(crate) struct EventsArgs {
+    /// Show only events about the volume, pool, node or drive of this name. It need not exist any more.
+    pub(crate) name: Option<String>,
+    /// Number of past events to show, 1 to 8000.
+    #[arg(long, short = 'n', value_name = "COUNT", default_value_t = 50)]
+    pub(crate) limit: usize,
+    /// Keep printing new events until interrupted. With --json, prints one object per line.
+    #[arg(long, short)]
+    pub(crate) follow: bool,
+}
 
 impl Session {
     pub(super) async fn events(&self, args: EventsArgs) -> Result<()> {

@@ -1,11 +1,26 @@
 //! `weft key`.
 
+use clap::Subcommand;
 use weft_client::{KeyStatus, format_count, format_names};
 
 use super::output::{or_dash, table};
-use super::wait::{Progress, Wait};
+use super::wait::{Progress, Wait, WaitArgs};
 use super::{Result, Session};
-use crate::args::services::KeyCommand;
+
+/// `weft key …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum KeyCommand {
+    /// Show which cluster keys the volumes need, and which each node finds.
+    Status,
+    /// Wrap the keys of all encrypted volumes with the first key of the nodes' sources. No data is rewritten.
+    Rotate {
+        /// Rotate even if some nodes are down or find no key.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+}
 
 impl Session {
     pub(super) async fn key(&self, command: KeyCommand) -> Result<()> {

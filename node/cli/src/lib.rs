@@ -1,6 +1,6 @@
 //! The command line of `weft`. Each client command takes its parsed arguments, calls [`weft_client`], and prints the result.
 //!
-//! To add a noun, add its variant to `Command`, a module here with an `impl Session` block, and an arm to
+//! To add a noun, add its variant to `Command`, a module here with its arguments and an `impl Session` block, and an arm to
 //! `Session::run`. Then regenerate the command reference (see `reference.rs`).
 
 mod adapter;
@@ -42,16 +42,19 @@ mod top;
 mod transfer;
 mod trash;
 mod upgrade;
+mod values;
 mod volume;
 mod wait;
 
 use weft_client::{Client, CredentialStore, InitSpec};
 use weft_security::BootstrapSecret;
 
-use crate::args::{Cli, Command, MetricsCommand};
-pub use args::{BenchArgs, BenchMapArgs, BenchStage, DemoArgs};
+pub use args::DemoArgs;
+use args::{Cli, Command};
+pub use bench::{BenchArgs, BenchMapArgs, BenchStage};
 pub use exit::Exit;
 pub use invocation::{ClientCommand, Invocation};
+use metrics::MetricsCommand;
 use output::Output;
 pub use output::print_all;
 

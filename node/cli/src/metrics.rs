@@ -1,8 +1,16 @@
 //! `weft metrics`.
 
+use clap::Subcommand;
 use weft_proto::metric::Metric;
 
 use super::Session;
+
+/// `weft metrics …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum MetricsCommand {
+    /// List every metric that an agent exports, with its type, unit, labels and meaning.
+    List,
+}
 
 /// Every metric that an agent or an adapter can export, by name.
 #[must_use]

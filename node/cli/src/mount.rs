@@ -3,15 +3,57 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
+use clap::Args;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use weft_client::{ErrorKind, HostAttachment, parse};
-use weft_host::{Host, Target, filesystem, mounts};
+use weft_host::{Host, Method, Target, filesystem, mounts};
 use weft_proto::nqn::Nqn;
 use weft_state::secrets::{Holder, Kind, SecretSet};
 
+use super::values::one_of;
 use super::{Result, Session};
-use crate::args::host::{ConnectionArgs, MountArgs, UnmountArgs};
+
+/// How this machine connects volumes.
+#[derive(Debug, Args)]
+pub(crate) struct ConnectionArgs {
+    /// How volumes become block devices: by the kernel's NVMe/TCP host, or by a loop device over a FUSE file, which is
+    /// slower. `auto` takes the kernel if it can.
+    #[arg(long, value_name = "METHOD", default_value = "auto")]
+    #[arg(value_parser = one_of([("auto", Method::Auto), ("kernel", Method::Kernel), ("fuse", Method::Fuse)]))]
+    pub(crate) attach: Method,
+    /// The directory for the records of connected volumes, and for FUSE files.
+    #[arg(long, value_name = "DIR", default_value = "/run/weft-host")]
+    pub(crate) state_dir: PathBuf,
+}
+
+/// `weft volume mount`
+#[derive(Debug, Args)]
+pub(crate) struct MountArgs {
+    /// Volume name.
+    pub(crate) name: String,
+    /// Where to mount it. It is created if it does not exist.
+    pub(crate) directory: PathBuf,
+    /// Create a file system of this type if the volume has none.
+    #[arg(long, value_name = "TYPE", value_parser = one_of(weft_host::filesystem::TYPES.map(|kind| (kind, kind))))]
+    pub(crate) mkfs: Option<&'static str>,
+    /// Options for mount(8), separated by commas.
+    #[arg(long, short)]
+    pub(crate) options: Vec<String>,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArgs,
+}
+
+/// `weft volume unmount`
+#[derive(Debug, Args)]
+pub(crate) struct UnmountArgs {
+    /// Volume name.
+    pub(crate) name: String,
+    /// Where it is mounted.
+    pub(crate) directory: PathBuf,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArgs,
+}
 
 impl ConnectionArgs {
     pub(super) fn host(&self) -> anyhow::Result<Host> {

@@ -2,12 +2,26 @@
 
 use std::time::Duration;
 
+use clap::Subcommand;
 use tokio::time::Instant;
 use weft_client::{RebuildStatus, format_bytes, format_duration};
 
+use super::values::parse_duration;
 use super::wait::{Progress, Wait};
 use super::{Result, Session};
-use crate::args::RebuildCommand;
+
+/// `weft rebuild …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum RebuildCommand {
+    /// Show what is left to move, and what the cluster waits for.
+    Status,
+    /// Show the progress, rate and time left until nothing is left to move. With --json, prints one object per line.
+    Watch {
+        /// End the watch after this time, such as 30m, with exit code 4. The work continues.
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        timeout: Option<Duration>,
+    },
+}
 
 /// `watch` ends once nothing has been left for this long. The leader takes a moment to notice a failure, and owners to
 /// plan their next moves.

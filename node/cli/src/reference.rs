@@ -107,7 +107,7 @@ fn command_reference() -> String {
     weft.build();
     let mut page = format!(
         "# Command reference\n\n\
-         Generated from `node/cli/src/args.rs` and its modules by `{REGENERATE}`; do not edit.\n\
+         Generated from the arguments in `node/cli/src` by `{REGENERATE}`; do not edit.\n\
          `weft COMMAND --help` prints the same descriptions, and `weft --version` the version and the commit.\n\n\
          ## Global options\n\n\
          Every command accepts these.\n"

@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal as _;
 
+use clap::Args;
 use weft_client::{PendingSalvage, SalvageReport, format_bytes, format_count, format_names};
 use weft_common::signals::Signals;
 use weft_state::map::Volume;
@@ -11,7 +12,22 @@ use super::exit::Exit;
 use super::output::table;
 use super::wait::Wait;
 use super::{Failure, Result, Session};
-use crate::args::SalvageArgs;
+
+/// `weft volume salvage …`
+#[derive(Debug, Args)]
+pub(crate) struct SalvageArgs {
+    /// Volume name.
+    pub(crate) name: String,
+    /// Print what would be lost, and change nothing.
+    #[arg(long, conflicts_with = "yes")]
+    pub(crate) dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    pub(crate) yes: bool,
+    /// State that this node, the volume's former owner, is powered off. Needed only if the command asks for it.
+    #[arg(long, value_name = "NODE")]
+    pub(crate) powered_off: Option<String>,
+}
 
 impl Session {
     pub(super) async fn salvage(&self, args: SalvageArgs) -> Result<()> {

@@ -3,13 +3,32 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use clap::Subcommand;
 use weft_client::{ScrubStatus, StartedScrub, format_bytes, format_count};
 
 use super::exit::Exit;
 use super::output::{or_dash, timestamp};
-use super::wait::{Progress, Wait};
+use super::wait::{Progress, Wait, WaitArgs};
 use super::{Failure, Result, Session};
-use crate::args::ScrubCommand;
+
+/// `weft scrub …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum ScrubCommand {
+    /// Verify volumes now. With --wait, exits with 1 if damage is found that cannot be repaired.
+    Start {
+        /// Volume names. Default: all volumes.
+        #[arg(value_name = "VOLUME")]
+        volumes: Vec<String>,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Show when each volume was last verified, what was found, and the passes in progress.
+    Status {
+        /// Volume names. Default: all volumes.
+        #[arg(value_name = "VOLUME")]
+        volumes: Vec<String>,
+    },
+}
 
 const HEADER: [&str; 6] = [
     "VOLUME",

@@ -2,15 +2,43 @@
 
 use std::time::{Duration, Instant};
 
+use clap::Subcommand;
 use serde_json::json;
-use weft_client::{CredentialStore, SecurityStatus, format_duration};
+use weft_client::parse::duration;
+use weft_client::{CredentialStore, FIRST_ADMINISTRATOR, SecurityStatus, format_duration};
 use weft_state::security::Phase;
 
 use super::credential::{expiry, store, stored_text};
 use super::exit::Exit;
 use super::output::{or_dash, table};
 use super::{Failure, Result, Session};
-use crate::args::SecurityCommand;
+
+/// `weft security …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum SecurityCommand {
+    /// Show whether certificates are required, and those of the nodes.
+    Status,
+    /// Make an open cluster secure while it serves, and store its first administrator's credential. Commands without a
+    /// credential are refused afterwards. There is no way back.
+    Enable {
+        /// The name of that credential.
+        #[arg(long, value_name = "NAME", default_value = FIRST_ADMINISTRATOR)]
+        administrator: String,
+        /// How long to wait for the nodes. They go on without this command.
+        #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
+        timeout: Duration,
+    },
+    /// Replace the certificate authority. Nodes get new certificates at once, and credentials when they are next used.
+    Rotate,
+    /// Change how long certificates last.
+    Set {
+        /// The lifetime of nodes' certificates, from 3s to 3650d. They are renewed after a third of it.
+        #[arg(long, value_name = "DURATION", value_parser = duration)]
+        node_lifetime: Duration,
+    },
+    /// Print the authority's certificate, for programs such as Prometheus.
+    Authority,
+}
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

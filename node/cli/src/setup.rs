@@ -4,15 +4,53 @@ use std::fs;
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
+use clap::Args;
 use serde_json::json;
 use weft_common::config::{DEFAULT_API_PORT, DEFAULT_CONTROL_PORT, preflight};
 
 use super::{Result, Session};
-use crate::args::setup::SetupArgs;
+
+/// `weft setup`
+#[derive(Debug, Args)]
+pub(crate) struct SetupArgs {
+    /// The address of this server at which the other servers and the hosts reach it.
+    #[arg(long, value_name = "IP")]
+    pub(crate) address: IpAddr,
+    /// An empty drive to give to the cluster, best by its path under /dev/disk/by-id. Repeat it for each drive.
+    #[arg(long, value_name = "PATH")]
+    pub(crate) drive: Vec<PathBuf>,
+    /// The node's name. Default: the host name.
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    /// The node's rack.
+    #[arg(long, default_value = "rack1")]
+    pub(crate) rack: String,
+    /// Serve the console and the REST API on port 8420 of this address, or of --address if it has no value.
+    #[arg(long, value_name = "IP")]
+    pub(crate) api: Option<Option<IpAddr>>,
+    /// The file with the cluster keys of encrypted volumes.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// Write the file even if this machine lacks a drive or the address.
+    #[arg(long)]
+    pub(crate) allow_missing: bool,
+    /// The file to write.
+    #[arg(long, value_name = "FILE", default_value = "/etc/weft/agent.toml")]
+    pub(crate) config: PathBuf,
+    /// The agent's data directory.
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/weft")]
+    pub(crate) data_dir: PathBuf,
+    /// Replace a file that exists and differs.
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// Only write the file.
+    #[arg(long)]
+    pub(crate) no_start: bool,
+}
 
 /// The commented configuration, which the package also installs as an example.
 const TEMPLATE: &str = include_str!("../../../packaging/agent.toml");

@@ -1,17 +1,137 @@
 //! `weft snapshot`, and the clones under `weft volume`.
 
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
 use serde_json::json;
 use weft_client::{
     ByteRange, Reference, ScheduleInfo, SnapshotInfo, VolumeOptions, format_bytes, format_count,
 };
+use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
 use weft_state::services::format_interval;
 
 use super::exit::Exit;
 use super::output::{self, or_dash, timestamp};
-use super::wait::{Progress, Wait};
+use super::values::{one_of, parse_duration, parse_size, parse_volume_geometry};
+use super::volume::CODECS;
+use super::wait::{Progress, Wait, WaitArgs};
 use super::{Failure, Result, Session};
-use crate::args::WaitArgs;
-use crate::args::services::{CloneArgs, NewVolumeArgs, ScheduleCommand, SnapshotCommand, SnapshotName};
+
+/// One snapshot.
+#[derive(Debug, Args)]
+pub(crate) struct SnapshotName {
+    /// Volume name, or VOLUME@SNAPSHOT.
+    pub(crate) volume: String,
+    /// Snapshot name: up to 128 letters, digits, `-`, `_` and `.`.
+    pub(crate) name: Option<String>,
+}
+
+/// `weft snapshot …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum SnapshotCommand {
+    /// Take a snapshot. It copies nothing, and holds every write that was acknowledged before.
+    Create(SnapshotName),
+    /// Take a snapshot of several volumes at one consistent point.
+    Group {
+        /// The name of the snapshot on each volume.
+        name: String,
+        /// Up to 64 volumes.
+        #[arg(required = true)]
+        volumes: Vec<String>,
+    },
+    /// List the snapshots of a volume with the data that each alone holds, or those of all volumes.
+    List {
+        /// Volume name.
+        volume: Option<String>,
+    },
+    /// Delete a snapshot. Its space returns in the background.
+    Delete {
+        #[command(flatten)]
+        snapshot: SnapshotName,
+        /// Delete it even if hosts are attached to it.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Give a detached volume the contents of a snapshot. What was written since its newest snapshot is lost.
+    Revert(SnapshotName),
+    /// List the ranges that were written or trimmed between two snapshots, without reading data.
+    Diff {
+        /// Volume name.
+        volume: String,
+        /// A snapshot.
+        from: String,
+        /// Another snapshot. Default: the volume as it is.
+        to: Option<String>,
+    },
+    /// Take snapshots periodically, and delete the oldest.
+    #[command(subcommand)]
+    Schedule(ScheduleCommand),
+}
+
+/// `weft snapshot schedule …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum ScheduleCommand {
+    /// Add a schedule, or change how many snapshots the one with this interval keeps.
+    Set {
+        /// Volume name.
+        volume: String,
+        /// The interval, such as 1h or 7d. Intervals count from midnight UTC.
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        every: Duration,
+        /// The number of its snapshots that stay, 1 to 1000.
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1000))]
+        keep: u32,
+    },
+    /// Remove a schedule. Its snapshots stay.
+    Remove {
+        /// Volume name.
+        volume: String,
+        /// Its interval.
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        every: Duration,
+    },
+    /// List the schedules of a volume, or of all volumes.
+    List {
+        /// Volume name.
+        volume: Option<String>,
+    },
+}
+
+/// What a clone or an import can be given.
+#[derive(Debug, Args)]
+pub(crate) struct NewVolumeArgs {
+    /// Size, if it is to be larger than its source; a multiple of 1 MiB.
+    #[arg(long, value_parser = parse_size)]
+    pub(crate) size: Option<u64>,
+    /// Pool name. Default: that of a clone's source, otherwise `default`.
+    #[arg(long)]
+    pub(crate) pool: Option<String>,
+    /// Erasure code, such as 4+2. Default: that of a clone's source in its pool, otherwise the pool's.
+    #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
+    pub(crate) ec: Option<Geometry>,
+    /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of its drives destroys the volume.
+    #[arg(long, requires = "ec")]
+    pub(crate) no_redundancy: bool,
+    /// Encrypt its data on the drives. A clone of an encrypted volume always is.
+    #[arg(long)]
+    pub(crate) encrypt: bool,
+    /// Compress its data. Default: as a clone's source does, otherwise the pool's.
+    #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
+    pub(crate) compression: Option<Compression>,
+}
+
+/// `weft volume clone …`
+#[derive(Debug, Args)]
+pub(crate) struct CloneArgs {
+    /// The snapshot.
+    #[arg(value_name = "VOLUME@SNAPSHOT")]
+    pub(crate) source: String,
+    /// Name of the new volume.
+    pub(crate) name: String,
+    #[command(flatten)]
+    pub(crate) new: NewVolumeArgs,
+}
 
 impl SnapshotName {
     /// Returns the names of the volume and the snapshot, in either notation.

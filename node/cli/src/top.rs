@@ -1,5 +1,8 @@
 //! `weft top`.
 
+use std::time::Duration;
+
+use clap::Args;
 use console::Term;
 use serde::Serialize;
 use weft_client::{ClusterStatus, DriveInfo, NodeInfo, VolumeInfo, format_bytes};
@@ -8,7 +11,17 @@ use weft_state::report::IoRates;
 
 use super::output::{self, or_dash, table};
 use super::{Result, Session};
-use crate::args::setup::TopArgs;
+
+/// `weft top`
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct TopArgs {
+    /// Time between two updates.
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = weft_client::parse::duration)]
+    pub(crate) interval: Duration,
+    /// End after this many updates. With --json, each is one line.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) count: Option<u64>,
+}
 
 /// One update.
 #[derive(Serialize)]

@@ -2,9 +2,10 @@
 
 use std::cell::{Cell, OnceCell};
 use std::io::IsTerminal as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::json;
 use weft_client::{Error, ErrorKind, Reference, format_bytes, validate};
@@ -15,8 +16,40 @@ use weft_transfer::import::{BATCH_CHUNKS, Image, Import, Source};
 
 use super::exit::Exit;
 use super::image::{self, ImageReader, ImageWriter};
+use super::snapshot::NewVolumeArgs;
+use super::values::one_of;
 use super::{Failure, Result, Session};
-use crate::args::services::{ExportArgs, ImportArgs};
+
+/// `weft volume import …`
+#[derive(Debug, Args)]
+pub(crate) struct ImportArgs {
+    /// A raw image or a block device, or - for standard input.
+    pub(crate) file: PathBuf,
+    /// Name of the new volume.
+    pub(crate) name: String,
+    #[command(flatten)]
+    pub(crate) new: NewVolumeArgs,
+    /// Logical block size that hosts see. Most images of operating systems need 512.
+    #[arg(long, value_name = "BYTES", default_value_t = 512)]
+    #[arg(value_parser = one_of([("512", 512_u32), ("4096", 4096)]))]
+    pub(crate) block_bytes: u32,
+    /// Import the bytes as they are, even if they look like a qcow2, VMDK or VHDX file.
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+/// `weft volume export …`
+#[derive(Debug, Args)]
+pub(crate) struct ExportArgs {
+    /// The volume or its snapshot. An attached volume is exported from a temporary snapshot.
+    #[arg(value_name = "VOLUME[@SNAPSHOT]")]
+    pub(crate) source: String,
+    /// The raw image to write, as a sparse file, or - for standard output.
+    pub(crate) file: PathBuf,
+    /// Overwrite a file or block device that exists.
+    #[arg(long)]
+    pub(crate) force: bool,
+}
 
 /// Interval between two lines of progress where there is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);

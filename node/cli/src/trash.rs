@@ -1,11 +1,31 @@
 //! `weft trash`.
 
+use clap::Subcommand;
 use serde_json::json;
 use weft_client::{TrashedVolume, format_bytes, format_names};
 
 use super::output::timestamp;
 use super::{Result, Session};
-use crate::args::services::TrashCommand;
+
+/// `weft trash …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum TrashCommand {
+    /// List the deleted volumes that can be brought back.
+    List,
+    /// Bring a volume back, with its snapshots and without hosts.
+    Restore {
+        /// Its former name, or its entry in the trash.
+        name: String,
+        /// Give it another name.
+        #[arg(long = "as", value_name = "NAME")]
+        new_name: Option<String>,
+    },
+    /// Delete a volume for good, and free its space.
+    Purge {
+        /// Its former name, or its entry in the trash.
+        name: String,
+    },
+}
 
 impl Session {
     pub(super) async fn trash(&self, command: TrashCommand) -> Result<()> {

@@ -1,10 +1,20 @@
 //! `weft upgrade`.
 
+use clap::Subcommand;
 use weft_client::{NodeVersion, UpgradeStatus};
 
 use super::output::table;
 use super::{Result, Session};
-use crate::args::UpgradeCommand;
+
+/// `weft upgrade …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Show the cluster level and each node's version.
+    Status,
+    /// Raise the cluster level once every node runs the new release. This cannot be undone: older releases no longer
+    /// start in this cluster.
+    Finish,
+}
 
 impl Session {
     pub(super) async fn upgrade(&self, command: UpgradeCommand) -> Result<()> {

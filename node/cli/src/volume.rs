@@ -1,17 +1,177 @@
 //! `weft volume`, except for `attach` and `detach`.
 
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use weft_client::{
     ChangedCompression, ChangedGeometry, ChangedQos, UnpinnedVolume, VolumeDetails, VolumeInfo, VolumeSpec,
     format_bytes, format_count,
 };
+use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
 use weft_proto::nqn::Nqn;
 
+use super::attach::{AttachArgs, AttachmentArgs};
+use super::mount::{MountArgs, UnmountArgs};
 use super::output::{or_dash, table};
-use super::wait::{Progress, Wait};
+use super::salvage::SalvageArgs;
+use super::snapshot::CloneArgs;
+use super::transfer::{ExportArgs, ImportArgs};
+use super::values::{one_of, parse_budget, parse_rate_limit, parse_size, parse_volume_geometry};
+use super::wait::{Progress, Wait, WaitArgs};
 use super::{Result, Session};
-use crate::args::services::QosArgs;
-use crate::args::{VolumeCommand, VolumeSetArgs};
+
+/// The values of `--compression`.
+pub(super) const CODECS: [(&str, Compression); 3] = [
+    ("lz4", Compression::Lz4),
+    ("zstd", Compression::Zstd),
+    ("off", Compression::Off),
+];
+
+/// The limits under `weft volume set`.
+#[derive(Debug, Args)]
+pub(crate) struct QosArgs {
+    /// Most commands per second over all paths, at least 10, or off.
+    #[arg(long, value_name = "COUNT", value_parser = parse_budget)]
+    pub(crate) max_iops: Option<u64>,
+    /// Most bytes read and written per second, such as 200MiB/s, or off.
+    #[arg(long, value_name = "RATE", value_parser = parse_rate_limit)]
+    pub(crate) max_bandwidth: Option<u64>,
+    /// For how long unused allowance is saved for a burst, from 10ms to 1h. At first 100ms.
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(crate) burst: Option<Duration>,
+    /// Share beside other busy volumes of the same owner, 1 to 10000. At first 100.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) weight: Option<u32>,
+}
+
+/// `weft volume …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum VolumeCommand {
+    /// List volumes.
+    List,
+    /// Create a thin-provisioned volume.
+    Create {
+        /// Volume name: up to 128 letters, digits, `-`, `_` and `.`.
+        name: String,
+        /// Size, such as 100GiB, 100G or 1.5TiB; a multiple of 1 MiB.
+        #[arg(long, value_parser = parse_size)]
+        size: u64,
+        /// Pool name.
+        #[arg(long, default_value = "default")]
+        pool: String,
+        /// Erasure code, such as 4+2: K data shards (1 to 16) and M parity shards (1 to 4). Default: the pool's.
+        #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
+        ec: Option<Geometry>,
+        /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of its drives destroys the volume.
+        #[arg(long, requires = "ec")]
+        no_redundancy: bool,
+        /// Logical block size that hosts see.
+        #[arg(long, value_name = "BYTES", default_value_t = 4096)]
+        #[arg(value_parser = one_of([("512", 512_u32), ("4096", 4096)]))]
+        block_bytes: u32,
+        /// Encrypt its data on the drives, with a key of its own. Every node needs the cluster key.
+        #[arg(long)]
+        encrypt: bool,
+        /// Compress its data. Default: the pool's.
+        #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
+        compression: Option<Compression>,
+        /// Succeed if the volume exists with this size, pool, block size and encryption, and with the erasure code and compression if they are given.
+        #[arg(long)]
+        if_not_exists: bool,
+    },
+    /// Create a volume that starts with the contents of a snapshot. Nothing is copied.
+    Clone(CloneArgs),
+    /// Make a clone independent of its snapshot, by copying what it still reads from there.
+    Flatten {
+        /// Volume name.
+        name: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Create a volume from a raw image, and print the SHA-256 of its contents.
+    Import(ImportArgs),
+    /// Write a volume or a snapshot to a raw image, and print the SHA-256 of its contents.
+    Export(ExportArgs),
+    /// Show a volume with its owner, its allowed and connected hosts, and `nvme connect` commands.
+    Show {
+        /// Volume name.
+        name: String,
+    },
+    /// Attach a volume to an NVMe/TCP host and print the `nvme connect` commands, or to a virtual machine and
+    /// print the QEMU options.
+    Attach(AttachArgs),
+    /// Detach a volume from a host or a virtual machine, and close its connections.
+    Detach(AttachmentArgs),
+    /// Attach a volume to this machine, connect it, and mount its file system. Needs root.
+    Mount(MountArgs),
+    /// Undo `weft volume mount`.
+    #[command(visible_alias = "umount")]
+    Unmount(UnmountArgs),
+    /// Transfer ownership of a volume to another node, and pin it there until `weft volume set --unpin`. No data is
+    /// copied.
+    Move {
+        /// Volume name.
+        name: String,
+        /// Name of the new owner.
+        #[arg(long, value_name = "NODE")]
+        to: String,
+    },
+    /// Change a volume's erasure code, compression, limits or weight, or unpin it. Hosts keep using it.
+    Set(VolumeSetArgs),
+    /// Grow a volume.
+    Resize {
+        /// Volume name.
+        name: String,
+        /// New size, such as 20GiB; a multiple of 1 MiB. Volumes cannot shrink.
+        #[arg(long, value_parser = parse_size)]
+        size: u64,
+    },
+    /// Rename a volume. Its NQN stays, and hosts and virtual machines keep using it.
+    Rename {
+        /// Volume name.
+        name: String,
+        /// New name: up to 128 letters, digits, `-`, `_` and `.`.
+        new_name: String,
+    },
+    /// Open a volume that has lost more drives than it has parity shards. Its lost blocks are listed, and read as errors
+    /// until they are written.
+    Salvage(SalvageArgs),
+    /// Delete a volume and its data. It goes to the trash if its pool has one, or as long as it has clones.
+    Delete {
+        /// Volume name.
+        name: String,
+        /// Delete the volume even if hosts or virtual machines are attached, or it has snapshots.
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+/// `weft volume set …`
+#[derive(Debug, Args)]
+#[command(group(clap::ArgGroup::new("change").args(["ec", "unpin", "compression", "max_iops", "max_bandwidth", "burst", "weight"]).required(true).multiple(true)))]
+#[command(mut_arg("wait", |wait| wait.requires("ec")))]
+pub(crate) struct VolumeSetArgs {
+    /// Volume name.
+    pub(crate) name: String,
+    /// New erasure code: K data shards (1 to 16) and M parity shards (1 to 4). The data is re-encoded in the background.
+    #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
+    pub(crate) ec: Option<Geometry>,
+    /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of its drives destroys the volume.
+    #[arg(long, requires = "ec")]
+    pub(crate) no_redundancy: bool,
+    /// Let the cluster choose the volume's owner again after `weft volume move`.
+    #[arg(long)]
+    pub(crate) unpin: bool,
+    /// Compression of later writes. Data that is stored stays as it is.
+    #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
+    pub(crate) compression: Option<Compression>,
+    #[command(flatten)]
+    pub(crate) qos: QosArgs,
+    #[command(flatten)]
+    pub(crate) wait: WaitArgs,
+}
 
 impl Session {
     pub(super) async fn volume(&self, command: VolumeCommand) -> Result<()> {

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
+use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 use weft_client::{format_bytes, format_duration};
@@ -11,7 +12,19 @@ use weft_common::signals::Signals;
 
 use super::exit::Exit;
 use super::output::Output;
+use super::values::parse_duration;
 use super::{Failure, Result};
+
+/// Whether and how long a command waits for the work that it starts.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct WaitArgs {
+    /// Show progress until the work has finished. Ctrl-C ends only the wait.
+    #[arg(long)]
+    pub(crate) wait: bool,
+    /// End the wait after this time, such as 30m, with exit code 4. The work continues.
+    #[arg(long, value_name = "DURATION", requires = "wait", value_parser = parse_duration)]
+    pub(crate) timeout: Option<Duration>,
+}
 
 /// Interval between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
