@@ -65,7 +65,7 @@ pub enum PolicySetting {
 impl PolicySetting {
     /// Returns the values that the setting accepts.
     #[must_use]
-    pub fn range(self) -> RangeInclusive<u64> {
+    pub const fn range(self) -> RangeInclusive<u64> {
         match self {
             Self::RebuildDelaySeconds | Self::CriticalRebuildDelaySeconds => 1..=30 * DAY_SECONDS,
             Self::RebuildMinMibPerSecond => 1..=1 << 20,

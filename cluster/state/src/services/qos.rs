@@ -34,6 +34,15 @@ impl Default for Qos {
 }
 
 impl Qos {
+    /// The valid values of [`Self::max_iops`] other than 0.
+    pub const IOPS: RangeInclusive<u64> = 10..=100_000_000;
+    /// The valid values of [`Self::max_bytes_per_second`] other than 0.
+    pub const BYTES_PER_SECOND: RangeInclusive<u64> = 1 << 20..=1 << 40;
+    /// The valid values of [`Self::burst_ms`].
+    pub const BURST_MS: RangeInclusive<u64> = 10..=3_600_000;
+    /// The valid values of [`Self::weight`].
+    pub const WEIGHT: RangeInclusive<u64> = 1..=10_000;
+
     /// Checks the ranges of the values.
     ///
     /// # Errors
@@ -47,7 +56,7 @@ impl Qos {
             check(
                 "IOPS limit",
                 self.max_iops,
-                10..=100_000_000,
+                Self::IOPS,
                 "from 10 to 100000000, or 0 for none",
             )?;
         }
@@ -56,12 +65,12 @@ impl Qos {
             check(
                 "bandwidth limit",
                 self.max_bytes_per_second,
-                1 << 20..=1 << 40,
+                Self::BYTES_PER_SECOND,
                 allowed,
             )?;
         }
-        check("burst", self.burst_ms, 10..=3_600_000, "from 10 ms to an hour")?;
-        check("weight", self.weight.into(), 1..=10_000, "from 1 to 10000")
+        check("burst", self.burst_ms, Self::BURST_MS, "from 10 ms to an hour")?;
+        check("weight", self.weight.into(), Self::WEIGHT, "from 1 to 10000")
     }
 }
 

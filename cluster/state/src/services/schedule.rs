@@ -11,7 +11,6 @@ use crate::map::{Phase, Volume};
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
 
 const INTERVAL_SECONDS: std::ops::RangeInclusive<u64> = 5..=366 * 86_400;
-const KEEP_MAX: u32 = 1000;
 const SCHEDULES_MAX: usize = 8;
 
 /// The end of the year 9999, up to which a time has a name.
@@ -24,6 +23,11 @@ pub struct Schedule {
     pub keep: u32,
     /// When it last asked for one, in seconds since 1970, or 0.
     pub last_at: u64,
+}
+
+impl Schedule {
+    /// The largest value of [`Self::keep`].
+    pub const KEEP_MAX: u32 = 1000;
 }
 
 /// Formats an interval in the largest unit that divides it, such as `90m` or `7d`.
@@ -44,10 +48,10 @@ impl ClusterState {
                 &format!("{} is not from 5s to 366d", format_interval(every)),
             ));
         }
-        if keep > KEEP_MAX {
+        if keep > Schedule::KEEP_MAX {
             return Err(invalid(
                 "number to keep",
-                &format!("{keep} is not from 1 to {KEEP_MAX}"),
+                &format!("{keep} is not from 1 to {}", Schedule::KEEP_MAX),
             ));
         }
         let Volume { name, services, .. } = self.volume_mut(id)?;
