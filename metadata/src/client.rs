@@ -43,7 +43,7 @@ use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
 use weft_state::health::ClusterHealth;
 use weft_state::propose::BandRequest;
-use weft_state::{BandPage, ClusterMap, Command, Level, Refusal, Reply};
+use weft_state::{BandPage, ClusterMap, Command, Feature, Level, Refusal, Reply};
 
 use self::peers::Peers;
 use crate::access::denial_reason;
@@ -354,7 +354,7 @@ impl MetadataClient {
     /// [`ClientError::Unavailable`] without a leader; [`Refusal::NeedsLevel`] if the leader's release assesses nothing.
     pub async fn health(&self) -> Result<ClusterHealth, ClientError> {
         // The map finds the leader. A follower of an older release would reject the query instead of redirecting it.
-        if self.lock().level < Level::HEALING {
+        if !self.lock().level.supports(Feature::HealthQuery) {
             self.map().await?;
         }
         match self.query(Query::Health).await? {
@@ -368,7 +368,7 @@ impl MetadataClient {
     /// # Errors
     /// [`ClientError::Unavailable`] without a leader; [`Refusal::NeedsLevel`] below level 2.
     pub async fn quarantined(&self, writer: IncarnationId) -> Result<Vec<QuarantinedChunk>, ClientError> {
-        self.require_level(Level::HEALING).await?;
+        self.require_level(Feature::QuarantineRelease.level()).await?;
         match self.query(Query::Quarantined(writer)).await? {
             Answer::Quarantined(chunks) => Ok(chunks),
             _ => Err(ClientError::Unexpected),
@@ -380,7 +380,7 @@ impl MetadataClient {
     /// # Errors
     /// [`ClientError::Unavailable`] without a leader; [`Refusal::NeedsLevel`] below level 2.
     pub async fn events(&self, after: Option<u64>, limit: u32) -> Result<Vec<Event>, ClientError> {
-        self.require_level(Level::HEALING).await?;
+        self.require_level(Feature::History.level()).await?;
         match self.query(Query::Events { after, limit }).await? {
             Answer::Events(events) => Ok(events),
             _ => Err(ClientError::Unexpected),
@@ -392,7 +392,7 @@ impl MetadataClient {
     /// # Errors
     /// [`ClientError`]; a refusal below level 4.
     pub async fn host_secrets(&self) -> Result<weft_state::secrets::Secrets, ClientError> {
-        self.require_level(Level::SECURITY).await?;
+        self.require_level(Feature::HostSecrets.level()).await?;
         match self.query(Query::HostSecrets).await? {
             Answer::HostSecrets(secrets) => Ok(secrets),
             _ => Err(ClientError::Unexpected),
@@ -483,7 +483,7 @@ impl MetadataClient {
 
     async fn query_now(&self, query: Query, without_volumes: bool) -> Result<Answer, ClientError> {
         let current = self.lock().level;
-        let may_be_unknown = query == Query::Health && current < Level::HEALING;
+        let may_be_unknown = query == Query::Health && !current.supports(Feature::HealthQuery);
         let query = envelope::seal(Kind::QUERY, &query);
         let answer = self
             .ask(|mut stub| {
@@ -505,7 +505,7 @@ impl MetadataClient {
                 }
             })
             .await?;
-        let needed = Level::HEALING;
+        let needed = Feature::HealthQuery.level();
         open(
             Kind::QUERY,
             &answer.ok_or(Refusal::NeedsLevel { needed, current })?,

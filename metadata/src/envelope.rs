@@ -15,7 +15,7 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use weft_state::Level;
+use weft_state::{Feature, Level};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -128,10 +128,10 @@ pub(crate) fn seal<T: Serialize>(kind: Kind, value: &T) -> Vec<u8> {
 
 /// Puts a value into the envelope of a cluster at `level`: for Raft's own files and messages.
 pub(crate) fn seal_at<T: Serialize>(level: Level, kind: Kind, value: &T) -> Vec<u8> {
-    let version = if level < Level::VERSIONED {
-        version::V1
-    } else {
+    let version = if level.supports(Feature::EnvelopeV2) {
         version::V2
+    } else {
+        version::V1
     };
     let mut bytes = vec![0; HEADER_BYTES];
     ciborium::into_writer(value, &mut bytes).expect("our own types serialize, and a Vec takes all of it");

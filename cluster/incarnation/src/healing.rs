@@ -28,7 +28,7 @@ use futures_util::future::select;
 use tokio::sync::Notify;
 use weft_proto::id::{DriveId, PoolId, VolumeId};
 use weft_state::map::{DriveCondition, NodeState};
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Feature};
 use weft_volume::engine::{Engine, Opening};
 use weft_volume::seams::{Env, Timestamp};
 
@@ -301,7 +301,7 @@ impl Ownership {
         if let Ok(load) = load {
             healer.cluster_hosts_active.set(load.hosts_active);
             let map = self.map();
-            if map.level >= Level::HEALING {
+            if map.supports(Feature::SelfHealing) {
                 let held = if load.has_quarantine {
                     quarantine::release(&self).await
                 } else {

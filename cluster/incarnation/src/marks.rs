@@ -20,7 +20,7 @@ use weft_proto::id::{ClusterId, DriveId, NodeId};
 use weft_state::leader::SILENCE;
 use weft_state::map::{Drive, Volume};
 use weft_state::recovery::RecoveryCommand;
-use weft_state::{ClusterMap, Command, Level, Reply};
+use weft_state::{ClusterMap, Command, Feature, Reply};
 use weft_volume::seams::{Drives as _, Env, Timestamp};
 
 use crate::fabric::{Fabric, Request};
@@ -90,7 +90,7 @@ impl Marks {
 
     /// Starts to use marks once the cluster has reached their level.
     pub(crate) fn follow(&self, map: &ClusterMap, node: NodeId) {
-        if let Some(cluster) = map.cluster.as_ref().filter(|_| map.level >= Level::RECOVERY) {
+        if let Some(cluster) = map.cluster.as_ref().filter(|_| map.supports(Feature::GrantMarks)) {
             self.writer.set(Some(Writer {
                 cluster: cluster.id,
                 generation: cluster.generation,

@@ -27,7 +27,7 @@ use weft_proto::band::ChunkAddress;
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
 use weft_state::map::{Cluster, ClusterMap, NodeState, Owner, Phase, Volume};
 use weft_state::recovery::VolumeRecord;
-use weft_state::{Command, Level, Refusal, Reply};
+use weft_state::{Command, Feature, Refusal, Reply};
 use weft_volume::engine::{Engine, Opening};
 use weft_volume::error::VolumeError;
 use weft_volume::seams::{Env, LEASE, LEASE_DRIFT, Seams};
@@ -538,7 +538,7 @@ impl Ownership {
 
 /// Returns what the roots of `volume` should say of it, or `None` while the cluster's level has no room for that.
 fn describe(map: &ClusterMap, volume: &Volume) -> Option<Description> {
-    (map.level >= Level::RECOVERY).then(|| Description {
+    (map.supports(Feature::RootDescriptions)).then(|| Description {
         name: volume.name.clone(),
         record: serde_json::to_vec(&VolumeRecord::in_map(map, volume))
             .expect("a record has only strings and numbers"),

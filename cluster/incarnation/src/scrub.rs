@@ -14,7 +14,7 @@ use weft_proto::id::{BandId, DriveId, VolumeId};
 use weft_state::healing::HealCommand;
 use weft_state::map::Origin;
 use weft_state::scrub::ScrubProgress;
-use weft_state::{ClusterMap, Command, Level};
+use weft_state::{ClusterMap, Command, Feature};
 use weft_volume::engine::{Engine, Scrubbed};
 use weft_volume::error::VolumeError;
 use weft_volume::seams::Timestamp;
@@ -77,9 +77,10 @@ pub async fn run(ownership: Rc<Ownership>) {
     };
     loop {
         let map = maps.borrow_and_update().clone();
-        let pause = match map.level >= Level::HEALING {
-            true => scrubber.step(&map).await,
-            false => POLL_INTERVAL,
+        let pause = if map.supports(Feature::Scrub) {
+            scrubber.step(&map).await
+        } else {
+            POLL_INTERVAL
         };
         // A band may take no I/O at all.
         env.give_way().await;

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use weft_proto::id::{DriveId, NodeId, VolumeId};
 use weft_state::healing::QuarantinedChunk;
 use weft_state::working_set::mix;
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Feature};
 
 /// Most data threads of an agent.
 pub const THREADS_MAX: usize = 16;
@@ -137,7 +137,7 @@ impl Thread {
             let number = assigned.entry(owner).or_default();
             let start = mix(owner.map_or(0, |node| node.0.into()), *number / count) % count;
             // Below that level other agents serve their drives to one thread only.
-            let thread = if map.level >= Level::SCALE {
+            let thread = if map.supports(Feature::DataThreads) {
                 (start + *number) % count
             } else {
                 0

@@ -11,7 +11,7 @@ use weft_proto::id::{BandId, Epoch, IncarnationId, VolumeId};
 use super::command::{BandProposal, Refusal, Reply};
 use super::layout::{BandRecord, Quarantined, VolumeLayout};
 use super::map::Pool;
-use super::{ClusterState, Level, invalid};
+use super::{ClusterState, Feature, invalid};
 
 /// Which of a volume's bands an answer lists, in the order of their numbers: large volumes have hundreds of thousands,
 /// more than one message can hold.
@@ -355,7 +355,7 @@ impl ClusterState {
             return;
         }
         let mut ticket = 0;
-        if self.map.level >= Level::HEALING {
+        if self.map.supports(Feature::QuarantineRelease) {
             ticket = self.next.quarantine;
             self.next.quarantine += 1;
             // The next identifiers are stored with the map.

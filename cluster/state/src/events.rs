@@ -26,7 +26,7 @@ use crate::healing::HealCommand;
 use crate::leader::Cause;
 use crate::map::Origin;
 use crate::salvage::SalvageCommand;
-use crate::{ClusterMap, ClusterState, Command, Level, Refusal, Reply};
+use crate::{ClusterMap, ClusterState, Command, Feature, Level, Refusal, Reply};
 
 pub use observations::{Observation, VolumeCondition};
 
@@ -284,7 +284,7 @@ impl Command {
     /// Wraps the command in a [`Record`] if the cluster's `level` has a history and there may be something to record.
     #[must_use]
     pub fn stamped(self, level: Level, stamp: Stamp) -> Self {
-        if level < Level::HEALING || self.sender().is_none() && stamp.observations.is_empty() {
+        if !level.supports(Feature::History) || self.sender().is_none() && stamp.observations.is_empty() {
             return self;
         }
         Self::Record(Box::new(Record { stamp, command: self }))
@@ -317,7 +317,7 @@ impl Draft {
 impl ClusterState {
     pub(super) fn record(&mut self, record: Record) -> Reply {
         let Record { stamp, command } = record;
-        if let Err(refusal) = self.map.require_level(Level::HEALING) {
+        if let Err(refusal) = self.map.require(Feature::History) {
             return Reply::Refused(refusal);
         }
         if matches!(command, Command::Record(_)) {
@@ -329,7 +329,7 @@ impl ClusterState {
             secrets: self.map.secrets.clone(),
             ..self.map.head()
         };
-        let trust = (command.level() >= Level::SECURITY).then(|| self.security.trust.clone());
+        let trust = (command.level().supports(Feature::Certificates)).then(|| self.security.trust.clone());
         let reply = self.apply(command);
         if matches!(reply, Reply::Refused(_) | Reply::Unchanged) {
             return reply;

@@ -41,6 +41,152 @@ impl Level {
     pub const SCALE: Self = Self(6);
     /// The highest level that this release supports.
     pub const MAX: Self = Self::SCALE;
+
+    /// Whether a cluster at this level may use `feature`.
+    #[must_use]
+    pub fn supports(self, feature: Feature) -> bool {
+        self >= feature.level()
+    }
+
+    /// Checks that a cluster at this level may use `feature`.
+    ///
+    /// # Errors
+    /// [`Refusal::NeedsLevel`], which names the command that raises the level.
+    pub fn require(self, feature: Feature) -> Result<(), Refusal> {
+        self.require_level(feature.level())
+    }
+
+    fn require_level(self, needed: Self) -> Result<(), Refusal> {
+        if self < needed {
+            return Err(Refusal::NeedsLevel {
+                needed,
+                current: self,
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Declares [`Feature`] from a table of levels and the features that each introduces.
+macro_rules! features {
+    ($($level:ident { $($(#[$doc:meta])+ $feature:ident,)+ })+) => {
+        /// A behaviour or format that a cluster has from some level on. Code asks for the feature, never for the level.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum Feature {
+            $($($(#[$doc])+ $feature,)+)+
+        }
+
+        impl Feature {
+            #[cfg(test)]
+            pub(crate) const ALL: &[Self] = &[$($(Self::$feature,)+)+];
+
+            /// The lowest level that has this feature.
+            #[must_use]
+            pub const fn level(self) -> Level {
+                match self {
+                    $($(Self::$feature)|+ => Level::$level,)+
+                }
+            }
+        }
+    };
+}
+
+features! {
+    VERSIONED {
+        /// The constants of `apply` can be changed.
+        Constants,
+        /// Raft's files and messages have version 2 of the envelope.
+        EnvelopeV2,
+    }
+    HEALING {
+        /// Drives go out and drain, and owners rebuild their data, as the cluster's policy says.
+        SelfHealing,
+        /// The leader marks the drives that agents cannot reach.
+        DriveConditions,
+        /// Quarantined chunks have tickets, with which their writer releases them.
+        QuarantineRelease,
+        /// The state remembers aborted requests for replacement chunks.
+        AbortedReplacements,
+        /// Volumes are scrubbed.
+        Scrub,
+        /// The leader moves volumes between nodes.
+        OwnerBalancing,
+        /// A volume can be pinned to a node.
+        Pins,
+        /// A volume can have an erasure code without parity.
+        NoParity,
+        /// The cluster records events.
+        History,
+        /// Every member knows the query for the cluster's health.
+        HealthQuery,
+    }
+    RECOVERY {
+        /// Grants have serial numbers, which drives record so that outdated metadata is detected.
+        GrantMarks,
+        /// Drives have write marks, so that an outdated drive is detected.
+        WriteMarks,
+        /// Drives hold the cluster's catalog, and their labels its generation.
+        Catalog,
+        /// A root describes its volume.
+        RootDescriptions,
+        /// Every agent records its incarnations in its data directory.
+        RecordedIncarnations,
+        /// A node that is up cannot be claimed from another address.
+        DuplicateNodeCheck,
+        /// Agents claim and release drives, so a drive can move to another node.
+        DriveClaims,
+        /// Drives can grow.
+        DriveGrowth,
+        /// An external target can be given by host name.
+        TargetHostNames,
+        /// Names can have more than 64 bytes.
+        LongNames,
+        /// Volumes can be renamed, so a repeated creation is recognised by its UUID.
+        Rename,
+        /// A new volume does not get the NQN of a renamed or deleted one.
+        UniqueNqns,
+        /// A host NQN with a control character or trailing white space is refused.
+        HostNqnCheck,
+        /// A volume that has lost too many drives can be salvaged.
+        Salvage,
+    }
+    SECURITY {
+        /// The cluster has a trust list, and can require certificates.
+        Certificates,
+        /// Hosts and external targets can have secrets.
+        HostSecrets,
+        /// Nodes publish endpoints for the traffic between agents.
+        FabricEndpoints,
+    }
+    SERVICES {
+        /// A volume's entry in the map has the settings of its data services.
+        DataServices,
+        /// Volumes can have snapshots.
+        Snapshots,
+        /// Volumes can be compressed.
+        Compression,
+        /// Volumes can be encrypted.
+        Encryption,
+        /// Volumes have limits and a weight.
+        Qos,
+        /// Clients read and write volumes through the control plane, for images and backups.
+        Contents,
+        /// Owners execute reservation commands, Compare and Write, and Copy.
+        SharedVolumes,
+        /// Guests can be attached through `weft adapter`.
+        Adapter,
+    }
+    SCALE {
+        /// Agents serve drives to several data threads of one peer.
+        DataThreads,
+        /// A cluster can have more nodes than there are ranges of controller IDs.
+        ManyNodes,
+        /// In a large cluster each volume names the nodes that present it.
+        PresentingNodes,
+        /// In a large cluster agents register only with the drives that they need.
+        OnDemandRegistration,
+    }
 }
 
 impl fmt::Display for Level {
@@ -140,16 +286,26 @@ impl Command {
 }
 
 impl ClusterMap {
-    /// Checks that a feature of level `needed` may be used.
+    /// Whether the cluster may use `feature`.
+    #[must_use]
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.level.supports(feature)
+    }
+
+    /// Checks that the cluster may use `feature`.
+    ///
+    /// # Errors
+    /// [`Refusal::NeedsLevel`], which names the command that raises the level.
+    pub fn require(&self, feature: Feature) -> Result<(), Refusal> {
+        self.level.require(feature)
+    }
+
+    /// Checks that a command of level `needed` may be used.
     ///
     /// # Errors
     /// [`Refusal::NeedsLevel`], which names the command that raises the level.
     pub fn require_level(&self, needed: Level) -> Result<(), Refusal> {
-        if self.level < needed {
-            let current = self.level;
-            return Err(Refusal::NeedsLevel { needed, current });
-        }
-        Ok(())
+        self.level.require_level(needed)
     }
 
     /// The command that raises the level, given the highest level that each incarnation has reported.

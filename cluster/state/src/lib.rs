@@ -74,7 +74,7 @@ use weft_proto::id::{DriveId, Epoch, VolumeId};
 
 pub use bands::BandPage;
 pub use command::{Command, Refusal, Reply};
-pub use level::Level;
+pub use level::{Feature, Level};
 pub use map::ClusterMap;
 
 use layout::{DriveChunks, VolumeLayout};

@@ -1,6 +1,6 @@
 //! The syntax of names.
 
-use crate::{Level, Refusal, invalid};
+use crate::{Feature, Level, Refusal, invalid};
 
 /// Longest name from level 3 on, in bytes. The longest NQN that is built from such a name has 215 of 223 bytes.
 pub const NAME_BYTES_MAX: usize = 128;
@@ -17,17 +17,17 @@ pub fn is_name_character(c: char) -> bool {
 /// Checks a name by the rule of `level`.
 pub(crate) fn check(level: Level, field: &str, name: &str) -> Result<(), Refusal> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_name_character) {
-        let max = if level < Level::RECOVERY {
-            SHORT_NAME_BYTES_MAX
-        } else {
+        let max = if level.supports(Feature::LongNames) {
             NAME_BYTES_MAX
+        } else {
+            SHORT_NAME_BYTES_MAX
         };
         return Err(invalid(
             field,
             &format!("1 to {max} letters, digits, `-`, `_` or `.`"),
         ));
     }
-    if level < Level::RECOVERY && name.len() > SHORT_NAME_BYTES_MAX {
+    if !level.supports(Feature::LongNames) && name.len() > SHORT_NAME_BYTES_MAX {
         let reason = format!(
             "`{name}` has more than {SHORT_NAME_BYTES_MAX} characters; run `weft upgrade finish` first"
         );

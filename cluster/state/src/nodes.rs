@@ -10,7 +10,7 @@ use super::map::{
     CLUSTER_NODES_MAX, Cluster, DriveHome, DriveState, Incarnation, IncarnationState, NODES_MAX, Node,
     NodeState, Presentation, Registration, Settings, Volume,
 };
-use super::{ClusterState, Level, invalid, names};
+use super::{ClusterState, Feature, Level, invalid, names};
 
 impl ClusterState {
     pub(super) fn init(&mut self, cluster: Cluster) -> Result<Reply, Refusal> {
@@ -78,7 +78,7 @@ impl ClusterState {
         let mut candidates = (self.next.node..).take(usize::from(NODES_MAX)).map(NodeId);
         let id = match candidates.find(|id| !places.contains(&Node::place(*id))) {
             Some(id) => id,
-            None if self.map.level >= Level::SCALE && self.map.nodes.len() < CLUSTER_NODES_MAX => {
+            None if self.map.supports(Feature::ManyNodes) && self.map.nodes.len() < CLUSTER_NODES_MAX => {
                 self.name_presenting_nodes();
                 NodeId(self.next.node)
             }
@@ -133,7 +133,7 @@ impl ClusterState {
             max_level: _,
         } = update;
         // Two copies of a server would otherwise take the node from each other, over and over.
-        if self.map.level >= Level::RECOVERY
+        if self.map.level.supports(Feature::DuplicateNodeCheck)
             && node.state == NodeState::Up
             && node.control_address != control_address
         {

@@ -22,7 +22,7 @@ use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, VolumeId};
 use super::command::{Refusal, ReplacementRequest, Reply};
 use super::layout::{BandRecord, GrantedReplacement, Replaced};
 use super::map::{Owner, Phase};
-use super::{ClusterState, Level};
+use super::{ClusterState, Feature};
 
 /// Aborted attempts that a band remembers. Owners back off after failures, so this many take half an hour and more, and
 /// no copy of a request is that late. A rule of level 2.
@@ -70,7 +70,7 @@ impl ClusterState {
         let is_earlier = |other: &Replacement| other.band == band && other.column == column;
         self.remember_aborted(id, is_earlier);
         self.give_up_replacements(id, is_earlier);
-        if self.map.level >= Level::RECOVERY {
+        if self.map.supports(Feature::GrantMarks) {
             self.next.band += 1;
             self.touched.map = true;
             self.note_grant(drive);
@@ -180,7 +180,7 @@ impl ClusterState {
 
     /// Notes the requests of the granted attempts that are about to end without an installation.
     fn remember_aborted(&mut self, id: VolumeId, ends: impl Fn(&Replacement) -> bool) {
-        if self.map.level < Level::HEALING {
+        if !self.map.supports(Feature::AbortedReplacements) {
             return;
         }
         let layout = self.layout_mut(id);

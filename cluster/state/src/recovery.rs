@@ -14,7 +14,7 @@ use weft_proto::id::DriveId;
 
 use crate::command::DriveCommand;
 use crate::events::Sender;
-use crate::{ClusterMap, ClusterState, Command, Level, Refusal, Reply, invalid};
+use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply, invalid};
 
 pub use catalog::{Catalog, CatalogDrive, CatalogNode, VolumeRecord};
 pub use restore::{RestoredCluster, RestoredVolume};
@@ -119,7 +119,7 @@ impl ClusterState {
 
     /// Returns the serial number of the latest grant, or 0 below level 3.
     pub(super) fn last_serial(&self) -> u64 {
-        if self.map.level >= Level::RECOVERY {
+        if self.map.supports(Feature::GrantMarks) {
             self.next.band - 1
         } else {
             0

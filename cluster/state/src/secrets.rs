@@ -18,7 +18,7 @@ use weft_proto::id::MapVersion;
 use weft_proto::nqn::{Nqn, escape};
 
 use crate::map::DriveHome;
-use crate::{ClusterState, Level};
+use crate::{ClusterState, Feature};
 
 /// Most hosts and targets with secrets. Derived: the catalog lists them in up to 350 bytes each, and a label has 508 KiB.
 pub const HOLDERS_MAX: usize = 1000;
@@ -259,7 +259,7 @@ pub fn the_map_describes_the_secrets(state: &ClusterState) -> Vec<String> {
         let (Some(status), Some(held)) = (state.map.secrets.get(*holder), state.secrets.get(*holder)) else {
             return false;
         };
-        state.map.level >= Level::SECURITY
+        state.map.supports(Feature::HostSecrets)
             && status.version == held.version
             && status
                 .required

@@ -37,7 +37,7 @@ use crate::command::NewVolume;
 use crate::events::Sender;
 use crate::invariants::Violation;
 use crate::map::{Phase, Volume};
-use crate::{ClusterMap, ClusterState, Command, Level, Refusal, Reply};
+use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
 
 /// The data services of one volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -379,7 +379,7 @@ pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
             violations.extend((!holds).then(|| format!("{} {what}", volume.id)));
         };
         check(
-            state.map.level >= Level::SERVICES || services.is_unused(),
+            state.map.supports(Feature::DataServices) || services.is_unused(),
             "has data services below level 5",
         );
         let is_closed = services.trashed.is_some() || services.pending_revert().is_some();

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use weft_proto::nqn::Nqn;
 
 use crate::command::NewVolume;
-use crate::{ClusterState, Level, Refusal, invalid};
+use crate::{ClusterState, Feature, Refusal, invalid};
 
 /// Room that a volume's NQN leaves for the suffix of its owner's subsystem.
 const OWNER_SUFFIX_BYTES: usize = ":owner".len();
@@ -74,7 +74,7 @@ impl ClusterState {
                     .any(|volume| volume.subnqn == *subnqn)
         };
         let mut subnqn = new.subnqn.clone();
-        if self.map.level >= Level::RECOVERY {
+        if self.map.supports(Feature::UniqueNqns) {
             let text = if is_used(&subnqn) {
                 with_suffix(new)
             } else {

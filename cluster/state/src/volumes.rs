@@ -12,14 +12,14 @@ use super::layout::VolumeLayout;
 use super::map::{Domain, Phase, Volume};
 use super::pools::check_pool_geometry;
 use super::scrub::ScrubState;
-use super::{ClusterState, Level, invalid, names};
+use super::{ClusterState, Feature, invalid, names};
 use crate::services::Services;
 
 impl ClusterState {
     pub(super) fn create_volume(&mut self, new: NewVolume) -> Result<Reply, Refusal> {
         if let Some(known) = self
             .created_by(&new)
-            .filter(|_| self.map.level >= Level::RECOVERY)
+            .filter(|_| self.map.supports(Feature::Rename))
         {
             return Ok(Reply::Volume(known));
         }
@@ -200,7 +200,7 @@ impl ClusterState {
 
     /// Released clients send what was typed. Such a name would never match a host's.
     pub(super) fn check_host(&self, host: &Nqn) -> Result<(), Refusal> {
-        if self.map.level >= Level::RECOVERY && host.to_string() != host.as_str() {
+        if self.map.supports(Feature::HostNqnCheck) && host.to_string() != host.as_str() {
             let reason = format!("`{host}` has a control character or ends with white space; remove that");
             return Err(invalid("host NQN", &reason));
         }
@@ -271,7 +271,7 @@ impl ClusterState {
     /// Volumes may do without parity from level 2 on.
     fn check_geometry(&self, geometry: Geometry) -> Result<(), Refusal> {
         let is_valid = Geometry::with_optional_parity(geometry.k, geometry.m).is_some();
-        if is_valid && self.map.level >= Level::HEALING {
+        if is_valid && self.map.supports(Feature::NoParity) {
             return Ok(());
         }
         check_pool_geometry(geometry)
@@ -305,7 +305,7 @@ impl ClusterState {
         self.touched.volumes.insert(id);
         self.will_change_volume(id);
         if let Some(volume) = self.map.volumes.remove(&id)
-            && self.map.level >= Level::RECOVERY
+            && self.map.supports(Feature::UniqueNqns)
         {
             self.retired_nqns.insert(&volume.subnqn);
         }

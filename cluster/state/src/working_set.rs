@@ -10,7 +10,7 @@ use weft_proto::band::ChunkSize;
 use weft_proto::id::{DriveId, IncarnationId, NodeId};
 
 use crate::map::{Domain, Drive, DriveCondition, DriveHome, Owner, Pool, Registration};
-use crate::{ClusterMap, ClusterState, Level};
+use crate::{ClusterMap, ClusterState, Feature};
 
 /// A drive stays in working sets while its share of free space is at least this part of its pool's.
 const FREE_SHARE_MIN: f64 = 0.9;
@@ -51,7 +51,8 @@ impl ClusterMap {
     /// Whether agents register only with the drives that they need.
     #[must_use]
     pub fn registers_on_demand(&self) -> bool {
-        self.level >= Level::SCALE && self.nodes.len() as u64 > self.constants.mesh_nodes_max
+        self.supports(Feature::OnDemandRegistration)
+            && self.nodes.len() as u64 > self.constants.mesh_nodes_max
     }
 
     /// Returns all drives in the order of `node`. New drives do not change the order of the others, except when their IDs

@@ -8,7 +8,7 @@ use weft_proto::nqn::Nqn;
 use weft_state::map::{Node, Volume};
 use weft_state::secrets::{Holder, Kind, SecretChange, SecretSet};
 use weft_state::security::Phase;
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Feature};
 
 use crate::cluster::cluster_id;
 use crate::guest::{check_no_other_guest, node_at};
@@ -87,8 +87,7 @@ impl Client {
     pub async fn allow_adapter(&self, volume: &str, spec: &AdapterSpec) -> Result<AdapterAccess> {
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
-        map.require_level(Level::SERVICES)
-            .map_err(|refusal| crate::refusal::to_error(&refusal, &map))?;
+        map.require(Feature::Adapter)?;
         let (host, hostid) = spec.host(cluster_id(&map)?, volume)?;
         let address = |node: &Node| node.nvme_address.parse::<SocketAddr>().ok();
         let own = match &spec.agent {

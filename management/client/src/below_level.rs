@@ -9,7 +9,7 @@ use weft_state::health::{self, ClusterHealth, Code, HealthStatus, Severity, Volu
 use weft_state::map::{DriveCondition, DriveHome, Phase};
 use weft_state::redundancy::{MissingDrives, VolumeHealth};
 use weft_state::report::AgentReport;
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Feature};
 
 use crate::agent::AgentState;
 use crate::health::check;
@@ -20,7 +20,8 @@ impl Client {
     /// Marks the external drives unreachable that half of the agents cannot reach. From level 2 on the leader does that.
     pub(crate) async fn observe_external_drives(&self, mut map: ClusterMap) -> ClusterMap {
         let is_external = |home: &DriveHome| matches!(home, DriveHome::ThirdParty { .. });
-        if map.level >= Level::HEALING || !view::drives(&map).any(|drive| is_external(&drive.home)) {
+        if map.supports(Feature::DriveConditions) || !view::drives(&map).any(|drive| is_external(&drive.home))
+        {
             return map;
         }
         let up = map.nodes.values().filter(|node| view::node_is_up(node));

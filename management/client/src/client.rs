@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use weft_metadata::Status;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_security::{BootstrapSecret, Identity};
-use weft_state::{ClusterMap, Command, Level, Reply};
+use weft_state::{ClusterMap, Command, Reply};
 
 use crate::agent::IN_NO_CLUSTER;
 use crate::{Error, ErrorKind, Result, events, refusal, validate};
@@ -200,12 +200,6 @@ impl Client {
             changed |= self.explain(reply.accepted().map_err(Into::into)).await? != Reply::Unchanged;
         }
         Ok(changed)
-    }
-
-    /// Checks that the cluster has reached the level of self-healing.
-    pub(crate) fn require_healing(map: &ClusterMap) -> Result<()> {
-        map.require_level(Level::HEALING)
-            .map_err(|refusal| refusal::to_error(&refusal, map))
     }
 
     /// Polls the map until `condition` holds or the timeout passes. Returns whether it holds, and the last map.

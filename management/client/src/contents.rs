@@ -10,6 +10,7 @@ use tonic::transport::Channel;
 use weft_proto::grpc::admin::data_client::DataClient;
 use weft_proto::grpc::admin::{ListChangesRequest, ReadRequest, WriteRequest};
 use weft_proto::id::{SnapshotId, VolumeId};
+use weft_state::Feature;
 
 use crate::snapshot::{Reference, snapshot_named};
 use crate::volume::volume_named;
@@ -53,7 +54,7 @@ impl Client {
     /// `Refused` below level 5.
     pub async fn contents(&self, name: &str) -> Result<Contents> {
         let (map, reference) = (self.map().await?, Reference::parse(name)?);
-        Self::require_services(&map)?;
+        map.require(Feature::Contents)?;
         let volume = volume_named(&map, reference.volume)?;
         let snapshot = reference
             .snapshot

@@ -7,9 +7,9 @@ use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::grpc::admin::{ListKeysRequest, NewVolumeKeyRequest};
-use weft_state::ClusterMap;
 use weft_state::map::Node;
 use weft_state::services::{ServiceCommand, WrappedKey};
+use weft_state::{ClusterMap, Feature};
 
 use crate::{Client, Error, ErrorKind, Result, agent, format_names, view};
 
@@ -46,7 +46,7 @@ impl Client {
     /// Has each node load its keys again, and says which are needed.
     pub async fn key_status(&self) -> Result<KeyStatus> {
         let map = self.map().await?;
-        Self::require_services(&map)?;
+        map.require(Feature::Encryption)?;
         let nodes = join_all(map.nodes.values().map(|node| self.node_keys(node))).await;
         Ok(KeyStatus {
             nodes,
@@ -115,7 +115,7 @@ impl Client {
 
     /// Has an agent draw and wrap the key of a new volume.
     pub(crate) async fn new_volume_key(&self, map: &ClusterMap, uuid: [u8; 16]) -> Result<WrappedKey> {
-        Self::require_services(map)?;
+        map.require(Feature::Encryption)?;
         let request = NewVolumeKeyRequest {
             uuid: uuid.into(),
             cluster_key: map.cluster_key.clone().unwrap_or_default(),

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_state::healing::HealCommand;
 use weft_state::map::{Drive, DriveHome, DriveState, Origin};
-use weft_state::{ClusterMap, Command, Level};
+use weft_state::{ClusterMap, Command, Feature};
 
 use crate::drain::Resolved;
 use crate::{Client, Result, Target, view};
@@ -47,16 +47,17 @@ impl Client {
     pub async fn mark_out(&self, target: Target<'_>) -> Result<Marked> {
         let map = self.observed_map().await?;
         let found = target.resolve(&map)?;
-        let commands =
-            if map.level < Level::HEALING && !found.drives.iter().any(|drive| map.in_service(drive)) {
-                found
-                    .drives
-                    .iter()
-                    .map(|drive| set_state(drive, DriveState::Failed))
-                    .collect()
-            } else {
-                vec![set_out(&found, true)]
-            };
+        let commands = if !map.supports(Feature::SelfHealing)
+            && !found.drives.iter().any(|drive| map.in_service(drive))
+        {
+            found
+                .drives
+                .iter()
+                .map(|drive| set_state(drive, DriveState::Failed))
+                .collect()
+        } else {
+            vec![set_out(&found, true)]
+        };
         Ok(Marked::new(&map, &found, self.propose_all(commands).await?))
     }
 
@@ -67,7 +68,7 @@ impl Client {
     pub async fn mark_in(&self, target: Target<'_>) -> Result<Marked> {
         let map = self.map().await?;
         let found = target.resolve(&map)?;
-        let commands = if map.level < Level::HEALING {
+        let commands = if !map.supports(Feature::SelfHealing) {
             let undo = |drive: &&Drive| {
                 let state = match drive.home {
                     _ if drive.state != DriveState::Failed => return None,

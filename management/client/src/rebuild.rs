@@ -9,7 +9,7 @@ use weft_state::health::{ClusterHealth, Code, VolumeStatus};
 use weft_state::map::{Drive, DriveHome, Volume};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::Blocked;
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Feature};
 
 use crate::{Client, Result, format_duration, format_names, view};
 
@@ -111,7 +111,9 @@ fn delay(map: &ClusterMap, awaited: &[&Drive]) -> Option<String> {
         map.policy.critical_rebuild_delay_seconds,
     );
     let start = match node.filter(|node| node.maintenance_until.is_some()) {
-        _ if map.level < Level::HEALING => "below cluster level 2 no rebuild starts by itself".to_owned(),
+        _ if !map.supports(Feature::SelfHealing) => {
+            "below cluster level 2 no rebuild starts by itself".to_owned()
+        }
         Some(node) => format!("no rebuild starts while {} is in maintenance", node.name),
         None if critical < usual && map.volumes.values().any(|volume| volume.geometry.m >= 2) => format!(
             "the rebuild starts after {} of absence, or {} if no failure is left to spare",
@@ -147,7 +149,7 @@ fn missing_reports(map: &ClusterMap, health: &ClusterHealth, has_work: bool) -> 
         return None;
     }
     let waiting = format!("waiting for a report from the owner of {}", format_names(&names));
-    if map.level >= Level::HEALING {
+    if map.supports(Feature::SelfHealing) {
         return Some(waiting);
     }
     has_work.then(|| format!("{waiting}; an owner that runs an older release rebuilds nothing"))

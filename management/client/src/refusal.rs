@@ -65,6 +65,13 @@ pub(crate) fn to_error(refusal: &Refusal, map: &ClusterMap) -> Error {
     }
 }
 
+/// For refusals that name no node or drive, such as that of [`ClusterMap::require`]. Others get IDs in place of names.
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        to_error(&refusal, &ClusterMap::default())
+    }
+}
+
 /// The hint for a node or drive that cannot be removed yet.
 fn how_to_empty(noun: &str, name: &str, works: bool) -> String {
     if works {

@@ -8,11 +8,11 @@ use weft_proto::id::VolumeId;
 use weft_state::command::Refusal;
 use weft_state::map::Volume;
 use weft_state::salvage::{Loss, Outcome, REFUSAL_FIELD, SalvageCommand, SalvageRequest, unfenced_message};
-use weft_state::{ClusterMap, Command, Level};
+use weft_state::{ClusterMap, Command, Feature};
 
 use crate::node::node_named;
 use crate::volume::volume_named;
-use crate::{Client, Error, Result, format_count, refusal, view};
+use crate::{Client, Error, Result, format_count, view};
 
 /// A request that the volume's owner has yet to answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,8 +65,7 @@ impl Client {
     pub async fn preview_salvage(&self, name: &str) -> Result<PendingSalvage> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
-        map.require_level(Level::RECOVERY)
-            .map_err(|refusal| refusal::to_error(&refusal, &map))?;
+        map.require(Feature::Salvage)?;
         let (volume, number) = (volume.id, volume.salvage.requests + 1);
         self.propose_salvage(SalvageCommand::Preview { volume, number })
             .await?;

@@ -5,7 +5,7 @@ use serde::Serialize;
 use weft_proto::id::VolumeId;
 use weft_state::map::{Origin, Phase, Volume};
 use weft_state::scrub::ScrubState;
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Feature};
 
 use crate::volume::volume_named;
 use crate::{Client, Error, Result, unix_now};
@@ -53,7 +53,7 @@ impl Client {
     /// `Refused` below level 2.
     pub async fn start_scrub(&self, names: &[String]) -> Result<Vec<StartedScrub>> {
         let first = self.map().await?;
-        Self::require_healing(&first)?;
+        first.require(Feature::Scrub)?;
         let volumes = select(&first, names)?;
         let mut map = first.clone();
         for _ in 0..=START_ATTEMPTS {

@@ -7,10 +7,10 @@ use weft_proto::nqn::Nqn;
 use weft_state::secrets::{
     Holder, Kind, Kinds, Secret, SecretChange, SecretCommand, SecretSet, SecretStatus,
 };
-use weft_state::{ClusterMap, Command, Level};
+use weft_state::{ClusterMap, Command, Feature};
 
 use crate::drive::drive_named;
-use crate::{Client, Error, ErrorKind, Result, refusal, view};
+use crate::{Client, Error, ErrorKind, Result, view};
 
 /// Which secrets a host or an external target has. It contains none of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -110,8 +110,7 @@ impl SecretSummary {
 }
 
 fn status_of<'a>(map: &'a ClusterMap, holder: &Holder) -> Result<&'a SecretStatus> {
-    map.require_level(Level::SECURITY)
-        .map_err(|refusal| refusal::to_error(&refusal, map))?;
+    map.require(Feature::HostSecrets)?;
     let missing = || Error::new(ErrorKind::NotFound, format!("{holder} has no secrets"));
     map.secrets.get(holder).ok_or_else(missing)
 }

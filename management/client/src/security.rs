@@ -8,9 +8,9 @@ use serde::Serialize;
 use weft_security::files::certificate_pem;
 use weft_security::{Credential, Key, fingerprint};
 use weft_state::security::{Phase, SecurityCommand, TrustList};
-use weft_state::{ClusterMap, Command, Level};
+use weft_state::{ClusterMap, Command, Feature};
 
-use crate::{Client, Error, Result, refusal, validate, view};
+use crate::{Client, Error, Result, validate, view};
 
 /// The default name of a cluster's first administrator.
 pub const FIRST_ADMINISTRATOR: &str = "admin";
@@ -93,8 +93,7 @@ impl Client {
         if !map.security.is_open() && self.identity().presented().is_some() {
             return Ok(None);
         }
-        map.require_level(Level::SECURITY)
-            .map_err(|refusal| refusal::to_error(&refusal, &map))?;
+        map.require(Feature::Certificates)?;
         if let Some(down) = map.nodes.values().find(|node| !view::node_is_up(node)) {
             let message = format!("node {} is down, and every node needs a certificate", down.name);
             return Err(Error::refused(message).with_hint("start its agent, or remove the node"));

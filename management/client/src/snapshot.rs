@@ -11,11 +11,11 @@ use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::map::Volume;
 use weft_state::services::{NewSnapshot, ServiceCommand, Snapshot};
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Feature};
 
 use crate::cluster::cluster_id;
 use crate::volume::volume_named;
-use crate::{Client, Detachment, Error, HostAttachment, Result, host, parse, refusal, unix_now, validate};
+use crate::{Client, Detachment, Error, HostAttachment, Result, host, parse, unix_now, validate};
 
 /// Time for the owner to say what each snapshot holds.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,12 +109,6 @@ pub struct ScheduleInfo {
 }
 
 impl Client {
-    /// Checks that the cluster has reached the level of data services.
-    pub(crate) fn require_services(map: &ClusterMap) -> Result<()> {
-        map.require_level(Level::SERVICES)
-            .map_err(|refusal| refusal::to_error(&refusal, map))
-    }
-
     /// Takes a snapshot called `name` of each of `volumes`, all at one point, and waits until they exist. An attempt that
     /// an owner gives up, because it or another has changed or is slow, is repeated.
     ///
@@ -128,7 +122,7 @@ impl Client {
     ) -> Result<Vec<SnapshotInfo>> {
         validate::name("snapshot name", name)?;
         let (map, started) = (self.map().await?, Instant::now());
-        Self::require_services(&map)?;
+        map.require(Feature::Snapshots)?;
         let ids = volumes
             .iter()
             .map(|volume| Ok(volume_named(&map, volume.as_ref())?.id));

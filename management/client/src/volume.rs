@@ -14,7 +14,7 @@ use weft_state::health::ClusterHealth;
 use weft_state::map::{Phase, Presentation, Volume};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::services::ServiceCommand;
-use weft_state::{ClusterMap, Command, Level};
+use weft_state::{ClusterMap, Command, Feature};
 
 use crate::cluster::cluster_id;
 use crate::node::node_named;
@@ -109,7 +109,7 @@ impl VolumeSpec {
         if let Some(geometry) = self.geometry {
             validate::volume_geometry(geometry, self.no_redundancy)?;
             if geometry.m == 0 {
-                Client::require_healing(map)?;
+                map.require(Feature::NoParity)?;
             }
         }
         let hosts = self.allowed_hosts.iter().map(|host| parse::nqn(host.as_str()));
@@ -127,7 +127,7 @@ impl VolumeSpec {
             // Below level 5 no pool has a default, and the field would be refused.
             compression: self
                 .compression
-                .filter(|wanted| !wanted.is_off() || map.level >= Level::SERVICES),
+                .filter(|wanted| !wanted.is_off() || map.supports(Feature::Compression)),
         })
     }
 }
@@ -343,7 +343,8 @@ impl Client {
                 )),
             );
         }
-        let (pinned, target) = (map.level >= Level::HEALING, Some(node));
+        let pinned = map.supports(Feature::Pins);
+        let target = Some(node);
         let mut commands = vec![Command::RequestMove { volume, to: target }];
         commands.extend(pinned.then_some(Command::SetPin { volume, node: target }));
         self.propose_all(commands).await?;

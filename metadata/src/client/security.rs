@@ -7,7 +7,7 @@ use weft_proto::grpc::metadata::security_client::SecurityClient;
 use weft_proto::id::NodeId;
 use weft_state::command::NewNode;
 use weft_state::security::{Grant, PublicKey, TrustList};
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Feature};
 
 use super::{ClientError, MESSAGE_BYTES_MAX, MetadataClient, attempt, open};
 use crate::envelope::{self, Kind};
@@ -25,7 +25,7 @@ impl MetadataClient {
 
     /// Begins to make an open cluster secure, with the holder of `key` as its only administrator.
     pub async fn enable_security(&self, administrator: &str, key: PublicKey) -> Result<TrustList> {
-        self.require_level(Level::SECURITY).await?;
+        self.require_level(Feature::Certificates.level()).await?;
         let administrator = administrator.to_owned();
         self.change_trust(SecurityRequest::Enable { administrator, key })
             .await

@@ -27,7 +27,7 @@ use weft_proto::id::{DriveId, VolumeId};
 use weft_state::secrets::Secrets;
 use weft_state::security::Security;
 use weft_state::subsystems::RetiredNqns;
-use weft_state::{ClusterMap, ClusterState, Level, NextIds, Touched};
+use weft_state::{ClusterMap, ClusterState, Feature, Level, NextIds, Touched};
 
 use super::{Applied, Inner};
 use crate::envelope::{self, Kind};
@@ -194,7 +194,7 @@ impl Changes {
                 map: true,
                 drives: inner.state.chunks.keys().copied().collect(),
                 volumes: inner.state.layouts.keys().copied().collect(),
-                history: inner.state.map.level >= Level::HEALING,
+                history: inner.state.map.supports(Feature::History),
                 events: inner
                     .state
                     .history

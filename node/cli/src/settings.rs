@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use weft_client::{ClusterSettings, SettingsChange, format_bytes, format_count, format_duration};
-use weft_state::Level;
+use weft_state::Feature;
 
 use super::output::table;
 use super::values::{one_of, parse_budget, parse_duration, parse_period, parse_rate, parse_rate_limit};
@@ -122,7 +122,7 @@ fn settings_text(settings: &ClusterSettings) -> String {
         text +=
             "\nWith one voter, no volume fails over and nothing can be changed while that node is down.\n";
     }
-    if settings.level < Level::HEALING {
+    if !settings.level.supports(Feature::SelfHealing) {
         text +=
             "\nThe settings of self-healing take effect, and can be changed, after `weft upgrade finish`.\n";
     }

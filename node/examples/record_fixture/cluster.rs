@@ -14,7 +14,7 @@ use weft_block::{Device, Durability};
 use weft_metadata::MetadataClient;
 use weft_node::local_cluster::Agents;
 use weft_proto::units::Lba;
-use weft_state::{Command, Level};
+use weft_state::{Command, Feature, Level};
 
 use crate::contents::{self, COMMAND_BYTES, Contents, HOSTNQN, Image, NODES};
 
@@ -154,7 +154,7 @@ async fn use_services(
 pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> anyhow::Result<()> {
     let mut agents = Agents::in_subnet(directory, contents::options(weft.to_owned()), subnet);
     // Earlier releases refuse the key in the configuration.
-    if Level(subnet[2].into()) >= Level::SERVICES {
+    if Level(subnet[2].into()).supports(Feature::Encryption) {
         let key_file = directory.join(contents::KEY_FILE);
         fs::write(&key_file, "f1".repeat(32))?;
         agents.set_key_file(&key_file);
@@ -168,7 +168,7 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
         client.propose(Command::Batch(Vec::new())).await?;
     }
     let level = client.map().await?.level;
-    if level >= Level::SECURITY {
+    if level.supports(Feature::Certificates) {
         make_secure(&agents, directory)?;
     }
     let load = Load {
@@ -208,7 +208,7 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
         volumes.push(RefCell::new(image));
     }
     let mut snapshots = Vec::new();
-    if level >= Level::SERVICES {
+    if level.supports(Feature::DataServices) {
         let clone = use_services(&agents, &load, volumes[0].get_mut(), &mut snapshots).await?;
         volumes.push(RefCell::new(clone));
     }

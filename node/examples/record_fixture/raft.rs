@@ -24,7 +24,7 @@ use weft_state::healing::HealCommand;
 use weft_state::map::{DomainLevel, DriveHome, IncarnationState, Origin, Phase, Presentation, Volume};
 use weft_state::recovery::RecoveryCommand;
 use weft_state::security::SecurityCommand;
-use weft_state::{ClusterMap, Command, Level, Reply};
+use weft_state::{ClusterMap, Command, Feature, Level, Reply};
 
 const NODES: u8 = 7;
 
@@ -254,9 +254,9 @@ impl Driver {
                 epoch,
                 bands: bands.last().map(|band| band.id).into_iter().collect(),
             },
-            (_, 89..101, _) if map.level >= Level::HEALING => self.heal(&map, volume, node).await?,
-            (_, 101..104, _) if map.level >= Level::RECOVERY => self.change(&map, volume)?,
-            (_, 104, _) if map.level >= Level::SCALE => Command::SetConstant {
+            (_, 89..101, _) if map.supports(Feature::SelfHealing) => self.heal(&map, volume, node).await?,
+            (_, 101..104, _) if map.supports(Feature::Rename) => self.change(&map, volume)?,
+            (_, 104, _) if map.supports(Feature::PresentingNodes) => Command::SetConstant {
                 constant: Constant::PresentingNodesMax,
                 value: 0,
             },
@@ -264,7 +264,9 @@ impl Driver {
                 volume: id,
                 presentation: Presentation::Nodes([node].into()),
             },
-            (_, 107..109, _) if map.level >= Level::SCALE => Command::Present { volume: id, node },
+            (_, 107..109, _) if map.supports(Feature::PresentingNodes) => {
+                Command::Present { volume: id, node }
+            }
             _ => self.grant(&map, volume, BandPurpose::User),
         };
         self.propose(command).await.map(drop)
@@ -273,7 +275,7 @@ impl Driver {
     /// Adds commands of level 4. The simulated nodes never confirm, so the cluster stays open.
     async fn begin_security(&mut self) -> anyhow::Result<()> {
         let map = self.client.map().await?;
-        if map.level >= Level::SECURITY {
+        if map.supports(Feature::Certificates) {
             self.client
                 .enable_security("admin", Key::generate().public())
                 .await?;

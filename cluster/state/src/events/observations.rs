@@ -11,7 +11,7 @@ use super::{Draft, Head};
 use crate::map::{ClusterMap, Drive, DriveState};
 use crate::redundancy::VolumeHealth;
 use crate::report::Reports;
-use crate::{ClusterState, Level};
+use crate::{ClusterState, Feature};
 
 /// A fact that the leader has seen. Recording it twice causes one event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ impl ClusterState {
         reports: &Reports,
     ) -> Vec<Observation> {
         let (map, head) = (&self.map, &self.history.head);
-        if map.level < Level::HEALING {
+        if !map.supports(Feature::History) {
             return Vec::new();
         }
         let mut found = Vec::new();

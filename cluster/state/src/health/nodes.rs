@@ -8,7 +8,7 @@ use super::RaftView;
 use super::check::{Code, Findings, Severity, format_seconds, list};
 use crate::map::{Node, NodeState};
 use crate::report::{AgentStatus, Reports};
-use crate::{ClusterMap, Level};
+use crate::{ClusterMap, Feature};
 
 /// A data directory with less free space is full: the next snapshot or log segment may not fit. Guessed.
 const DATA_DIR_FULL_BYTES: u64 = 32 * MIB;
@@ -105,7 +105,7 @@ pub(super) fn check_releases(map: &ClusterMap, reports: &Reports, found: &mut Fi
         .min()
         .flatten()
         .is_some_and(|supported| supported > map.level);
-    let heals = map.level >= Level::HEALING;
+    let heals = map.supports(Feature::SelfHealing);
     if can_rise || !heals {
         let detail = if heals {
             ""

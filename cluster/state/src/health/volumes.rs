@@ -10,7 +10,7 @@ use super::{Recovery, VolumeStatus};
 use crate::map::{DomainLevel, Drive, DriveHome, NodeState, Phase, Volume};
 use crate::redundancy::{MissingDrives, Redundancy, VolumeHealth};
 use crate::report::{AgentReport, Blocked, Reports, VolumeReport};
-use crate::{ClusterMap, ClusterState, Level};
+use crate::{ClusterMap, ClusterState, Feature};
 
 /// Returns the report of the agent that serves `volume`, and its part about the present epoch.
 pub(crate) fn owner_report<'a>(
@@ -256,7 +256,7 @@ impl Assessed<'_> {
     }
 
     fn way_to_redundancy(&self) -> String {
-        if self.map.level < Level::HEALING {
+        if !self.map.supports(Feature::SelfHealing) {
             return "bring the missing drives back, or rebuild them with `weft drive out` or `weft node out`; \
                     automatic rebuilds need `weft upgrade finish`"
                 .to_owned();

@@ -14,7 +14,7 @@ use weft_proto::id::DriveId;
 use crate::healing::HealCommand;
 use crate::map::{ClusterMap, Drive, DriveCondition, DriveHome, DriveState, NodeState, Origin, Phase};
 use crate::report::{AgentReport, Reports};
-use crate::{ClusterState, Command, Level};
+use crate::{ClusterState, Command, Feature};
 
 /// Interval at which the leader calls [`DrivePolicy::decide`].
 pub const DECISION_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ impl DrivePolicy {
         reports: &Reports,
     ) -> Vec<Command> {
         let map = &state.map;
-        if map.level < Level::HEALING {
+        if !map.supports(Feature::SelfHealing) {
             return Vec::new();
         }
         let mut commands = self.update_conditions(now, map, reports);

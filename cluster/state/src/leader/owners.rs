@@ -17,7 +17,7 @@ use crate::events::MoveCause;
 use crate::map::{ClusterMap, Drive, Phase, Volume};
 use crate::redundancy::VolumeHealth;
 use crate::report::{AgentReport, Reports};
-use crate::{Command, Level};
+use crate::{Command, Feature};
 use tracked::Tracked;
 
 /// An agent gets volumes once it has reported for this long, and a volume stays with a new owner for as long. Guessed:
@@ -93,7 +93,7 @@ impl OwnerPolicy {
     /// Does the same as [`OwnerPolicy::decide`], and says why each volume moves.
     #[must_use]
     pub fn plan(&mut self, now: Duration, map: &ClusterMap, reports: &Reports) -> Vec<Move> {
-        if map.level < Level::HEALING {
+        if !map.supports(Feature::OwnerBalancing) {
             return Vec::new();
         }
         self.track(now, map, reports);

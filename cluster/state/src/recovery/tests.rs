@@ -5,7 +5,7 @@ use weft_proto::id::{BandId, Epoch, VolumeId};
 
 use super::*;
 use crate::tests::Checked;
-use crate::{BandPage, NextIds};
+use crate::{BandPage, Level, NextIds};
 
 /// A cluster at level 3 whose volume has had a band granted on drives 1 and 2 at that level.
 fn serving() -> (Checked, VolumeId, Band) {

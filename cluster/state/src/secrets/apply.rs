@@ -9,7 +9,7 @@ use super::{
     SecretSet, SecretStatus, list,
 };
 use crate::map::DriveState;
-use crate::{ClusterState, Level, Refusal, Reply, invalid};
+use crate::{ClusterState, Feature, Refusal, Reply, invalid};
 
 /// More than either format needs, which is 103 bytes.
 const SECRET_BYTES_MAX: usize = 128;
@@ -191,7 +191,7 @@ impl ClusterState {
     /// that the map changed.
     pub(crate) fn restore_requirements(&mut self, requirements: BTreeMap<Holder, Requirement>) {
         for (holder, required) in requirements {
-            if self.map.level >= Level::SECURITY && !self.secrets.contains_key(&holder) {
+            if self.map.supports(Feature::HostSecrets) && !self.secrets.contains_key(&holder) {
                 self.store_secrets(holder, Entry::new(required));
             }
         }

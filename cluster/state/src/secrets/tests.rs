@@ -8,7 +8,7 @@ use crate::events::{Actor, Stamp};
 use crate::map::{DriveClass, DriveState};
 use crate::recovery::{Catalog, RecoveryCommand, RestoredCluster};
 use crate::tests::{Checked, geometry};
-use crate::{Command, Refusal, Reply};
+use crate::{Command, Level, Refusal, Reply};
 
 fn host() -> Holder {
     Holder::Host("nqn.host".parse().unwrap())

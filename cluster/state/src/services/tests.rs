@@ -6,6 +6,7 @@ use weft_proto::band::BandPurpose;
 
 use super::ServiceCommand as C;
 use super::*;
+use crate::Level;
 use crate::security::Role;
 use crate::tests::{Checked, geometry, new_volume};
 

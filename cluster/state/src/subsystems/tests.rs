@@ -2,7 +2,7 @@ use weft_proto::id::VolumeId;
 
 use super::*;
 use crate::tests::{Checked, geometry, new_volume};
-use crate::{Command, Reply};
+use crate::{Command, Level, Reply};
 
 fn cluster(level: Level) -> Checked {
     let mut cluster = Checked::cluster(3, 256, geometry(1, 1));

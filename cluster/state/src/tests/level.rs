@@ -174,3 +174,76 @@ fn from_level_3_on_a_node_changes_its_control_address_only_while_it_is_down() {
     });
     assert_eq!(cluster.accept(moved("second:7420")), Reply::Applied);
 }
+
+/// A feature that moved to another level would make two releases apply the same log differently.
+#[test]
+fn each_feature_keeps_its_released_level() {
+    use crate::Feature::{self, *};
+    let released: [(u32, &[Feature]); 6] = [
+        (1, &[Constants, EnvelopeV2]),
+        (
+            2,
+            &[
+                SelfHealing,
+                DriveConditions,
+                QuarantineRelease,
+                AbortedReplacements,
+                Scrub,
+                OwnerBalancing,
+                Pins,
+                NoParity,
+                History,
+                HealthQuery,
+            ],
+        ),
+        (
+            3,
+            &[
+                GrantMarks,
+                WriteMarks,
+                Catalog,
+                RootDescriptions,
+                RecordedIncarnations,
+                DuplicateNodeCheck,
+                DriveClaims,
+                DriveGrowth,
+                TargetHostNames,
+                LongNames,
+                Rename,
+                UniqueNqns,
+                HostNqnCheck,
+                Salvage,
+            ],
+        ),
+        (4, &[Certificates, HostSecrets, FabricEndpoints]),
+        (
+            5,
+            &[
+                DataServices,
+                Snapshots,
+                Compression,
+                Encryption,
+                Qos,
+                Contents,
+                SharedVolumes,
+                Adapter,
+            ],
+        ),
+        (
+            6,
+            &[DataThreads, ManyNodes, PresentingNodes, OnDemandRegistration],
+        ),
+    ];
+    for &feature in Feature::ALL {
+        let row = released.iter().find(|(_, features)| features.contains(&feature));
+        let needed = Level(row.unwrap_or_else(|| panic!("{feature:?} is not listed")).0);
+        let current = Level(needed.0 - 1);
+        assert_eq!(feature.level(), needed, "{feature:?}");
+        assert!(needed.supports(feature) && Level::MAX.supports(feature) && !current.supports(feature));
+        assert_eq!(needed.require(feature), Ok(()));
+        assert_eq!(
+            current.require(feature),
+            Err(Refusal::NeedsLevel { needed, current })
+        );
+    }
+}

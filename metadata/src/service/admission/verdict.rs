@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use weft_proto::grpc::metadata::{GreetReply, LogPosition, NodeRecord};
 use weft_proto::id::IncarnationId;
-use weft_state::Level;
 use weft_state::map::node_of;
+use weft_state::{Feature, Level};
 
 use crate::raft::types::{LogId, Vote};
 
@@ -132,7 +132,7 @@ impl Round {
         // Below this level an older release may have started incarnations without recording them.
         if let Some(recorded) = self.incarnation
             && record.incarnation > recorded.0
-            && Level(reply.level) >= Level::RECOVERY
+            && Level(reply.level).supports(Feature::RecordedIncarnations)
         {
             let later = IncarnationId(record.incarnation);
             return Some(format!(

@@ -23,7 +23,7 @@ use weft_proto::id::{IncarnationId, NodeId};
 use weft_security::Identity;
 use weft_state::map::NodeState;
 use weft_state::security::Phase;
-use weft_state::{ClusterMap, Command, Level};
+use weft_state::{ClusterMap, Command, Feature};
 
 use dial::MemberDialer;
 pub(super) use gate::Gate;
@@ -109,13 +109,14 @@ impl Network {
     /// Puts this node's endpoints into the map, as soon as the cluster's level allows.
     pub(super) async fn publish(self: Rc<Self>, client: MetadataClient, by: IncarnationId) {
         let mut map = self.map.clone();
-        if map.borrow().level < Level::SECURITY && !self.config.listen.is_empty() {
+        if !map.borrow().supports(Feature::FabricEndpoints) && !self.config.listen.is_empty() {
             tracing::warn!(
                 "fabric.listen needs cluster level {}; other nodes use nvme_listen until `weft upgrade finish`",
-                Level::SECURITY
+                Feature::FabricEndpoints.level()
             );
         }
-        let is_due = |map: &Arc<ClusterMap>| map.level >= Level::SECURITY && !self.is_published(map);
+        let is_due =
+            |map: &Arc<ClusterMap>| map.supports(Feature::FabricEndpoints) && !self.is_published(map);
         while map.wait_for(is_due).await.is_ok() {
             let endpoints = self.config.endpoints();
             if let Err(error) = client

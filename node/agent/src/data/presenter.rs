@@ -29,7 +29,7 @@ use weft_proto::nvme::log::AnaState;
 use weft_proto::units::BLOCK_BYTES;
 use weft_state::map::{NODES_MAX, Owner, Phase, Volume};
 use weft_state::report::AgentReport;
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Feature};
 use weft_target::{
     AllowedHosts, DeviceFactory, DiscoveryRecord, NamespaceConfig, Profile, Registry, RegistryError, Source,
     SubsystemConfig,
@@ -406,7 +406,7 @@ impl Presenter {
             self.registry.notify(subnqn, NSID, notice);
         }
         // Below that level another node may be too old to execute or to forward them.
-        if map.level >= Level::SERVICES {
+        if map.supports(Feature::SharedVolumes) {
             self.registry.set_profile(subnqn, NSID, Profile::SharedVolume)?;
             self.registry
                 .set_profile(&owner_subnqn, NSID, Profile::SharedVolume)?;

@@ -16,7 +16,7 @@ use weft_common::config::addresses::lookup;
 use weft_incarnation::reach::Reach as _;
 use weft_proto::id::DriveId;
 use weft_state::map::DriveHome;
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Feature};
 
 use super::DataPlane;
 
@@ -61,7 +61,7 @@ pub(crate) async fn first_address(text: &str, map: &ClusterMap) -> anyhow::Resul
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok((address.to_string(), address));
     }
-    map.require_level(Level::RECOVERY)
+    map.require(Feature::TargetHostNames)
         .with_context(|| format!("target `{text}` is given by host name"))?;
     Ok((text.to_ascii_lowercase(), lookup(text).await?[0]))
 }

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use futures_util::future::join_all;
 use weft_block::label::Label;
 use weft_state::recovery::Catalog;
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Feature, Level};
 
 use super::local::LocalDrive;
 use crate::data::DataPlane;
@@ -32,7 +32,7 @@ impl DataPlane {
             let map = receiver.borrow_and_update().clone();
             // Outdated metadata must not replace a newer catalog.
             let is_waiting = map.outdated.is_none() && !self.fabric.has_checked_metadata(&map);
-            if map.level >= Level::RECOVERY && map.outdated.is_none() && !is_waiting {
+            if map.supports(Feature::Catalog) && map.outdated.is_none() && !is_waiting {
                 let open = self.open_drives.borrow().clone();
                 let serving = open
                     .into_iter()
@@ -79,7 +79,7 @@ impl LocalDrive {
             .as_ref()
             .is_ok_and(|found| found.label.cluster_generation.is_some());
         ensure!(
-            !is_newer || level >= Level::RECOVERY,
+            !is_newer || level.supports(Feature::Catalog),
             "its label is of cluster level 3 and the metadata of level {level}, so the metadata is outdated; put the \
              newest data directories back, or stop the agents, move their data directories away and run `weft recover`"
         );

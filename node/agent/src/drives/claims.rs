@@ -13,7 +13,7 @@ use weft_metadata::client::ClientError;
 use weft_proto::id::DriveId;
 use weft_state::command::{DriveCommand, Refusal};
 use weft_state::map::{ClusterMap, Drive, DriveHome};
-use weft_state::{Command, Level};
+use weft_state::{Command, Feature};
 use weft_volume::seams::Lease as _;
 
 use super::local::LocalDrive;
@@ -75,7 +75,7 @@ pub(super) fn expect_movable(map: &ClusterMap, drive: &Drive) -> anyhow::Result<
         "this is drive {name} of {home}, where all nodes expect it; to use it here, drain and remove it first"
     );
     ensure!(
-        map.level >= Level::RECOVERY,
+        map.supports(Feature::DriveClaims),
         "this is drive {name} of {home}, where all nodes expect it; move it back, or run `weft upgrade finish` \
          and add it here with `weft drive add`"
     );
@@ -106,7 +106,7 @@ impl DataPlane {
             if from != Some(self.node) {
                 self.prepare_move(local, &map, drive, table, overwrite).await?;
             }
-            let Some(from) = from.filter(|_| map.level >= Level::RECOVERY) else {
+            let Some(from) = from.filter(|_| map.supports(Feature::DriveClaims)) else {
                 return Ok(map);
             };
             let by = self.fabric.identity().incarnation;

@@ -4,7 +4,7 @@ use anyhow::{Context as _, anyhow};
 use weft_block::label::{self, LabelError, Overwrite};
 use weft_proto::id::DriveId;
 use weft_proto::units::{MIB, format_bytes};
-use weft_state::Level;
+use weft_state::Feature;
 use weft_state::command::DriveCommand;
 
 use crate::data::DataPlane;
@@ -40,7 +40,7 @@ impl DataPlane {
             return Ok(());
         }
         let context = || format!("drive {} has grown to {}", drive.name, format_bytes(bytes));
-        map.require_level(Level::RECOVERY).with_context(context)?;
+        map.require(Feature::DriveGrowth).with_context(context)?;
         let grown = match local {
             Some(local) => local.grow(overwrite).await,
             None => {

@@ -20,7 +20,7 @@ use weft_proto::nvme::reservation::PersistChange;
 use weft_proto::units::{MIB, format_bytes};
 use weft_state::command::DriveCommand;
 use weft_state::map::{ClusterMap, Drive, DriveHome, DriveState};
-use weft_state::{Command, Level};
+use weft_state::{Command, Feature};
 use weft_target::reservation::ReservedNamespace;
 
 use super::claims::{ServedElsewhere, describe_home, discard_table};
@@ -226,7 +226,10 @@ impl DataPlane {
         let claimed = self.claim(&local, known.id, &file, overwrite).await;
         let map = claimed.inspect_err(|_| local.is_chosen.set(false))?;
         let served = self.serve_local(&local, &known, &map, file).await;
-        if served.is_err() && map.level >= Level::RECOVERY && !self.local.borrow().contains_key(&known.id) {
+        if served.is_err()
+            && map.supports(Feature::DriveClaims)
+            && !self.local.borrow().contains_key(&known.id)
+        {
             self.missing.borrow_mut().insert(known.id);
             self.set_drive_state(known.id, DriveState::Offline).await;
         }
@@ -388,7 +391,7 @@ impl DataPlane {
         let (from, by) = (self.node, self.fabric.identity().incarnation);
         let failed = state == DriveState::Failed;
         let command = match state {
-            _ if self.map.borrow().level < Level::RECOVERY => Command::SetDriveState { drive, state },
+            _ if !self.map.borrow().supports(Feature::DriveClaims) => Command::SetDriveState { drive, state },
             DriveState::Online => Command::Drive(DriveCommand::Claim { drive, from, by }),
             _ => Command::Drive(DriveCommand::Release { drive, failed, by }),
         };

@@ -11,7 +11,7 @@ use weft_initiator::{ConnectOptions, HostIdentity};
 use weft_proto::id::DriveId;
 use weft_state::map::{Drive, DriveHome};
 use weft_state::secrets::Holder;
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Feature};
 
 use super::remote_transport::{ExternalDrive, RemoteTransport};
 use crate::data::DataPlane;
@@ -59,7 +59,7 @@ impl DataPlane {
         remote[&id].follow_fences(map, id, self.fabric.identity().incarnation);
         let latest = Some((spec.options.address, spec.end_mib));
         // Below that level the other threads have no volumes, and peers no subsystems for them.
-        if let Some(shared) = shared.get_mut(&id).filter(|_| map.level >= Level::SCALE)
+        if let Some(shared) = shared.get_mut(&id).filter(|_| map.supports(Feature::DataThreads))
             && std::mem::replace(&mut shared.sent, latest) != latest
         {
             for other in self.shards.others() {

@@ -13,7 +13,7 @@ use weft_incarnation::metadata::Metadata;
 use weft_incarnation::reach::Reach as _;
 use weft_incarnation::write_marks::{self, WriteMarks};
 use weft_proto::id::{DriveId, HostId};
-use weft_state::Level;
+use weft_state::Feature;
 use weft_state::map::{ClusterMap, DriveHome, DriveState, Registration};
 use weft_volume::seams::{Drives as _, Env};
 
@@ -65,7 +65,7 @@ impl DataPlane {
     /// that a drive is outdated before they can read it.
     pub(super) async fn check_write_mark(&self, id: DriveId, local: &LocalDrive) -> WriteMarks {
         let mut marks = self.write_marks(id);
-        if self.map.borrow().level >= Level::RECOVERY
+        if self.map.borrow().supports(Feature::WriteMarks)
             && let Err(error) = marks.advance(&local.device(), unix_now()).await
         {
             tracing::warn!(drive = %id, %error, "cannot advance the drive's write mark; will retry after a write");
@@ -93,7 +93,7 @@ impl DataPlane {
                 _ = health.changed() => return,
             }
             let map = self.map.borrow().clone();
-            if map.level >= Level::RECOVERY
+            if map.supports(Feature::WriteMarks)
                 && let Some(device) = local.upgrade().map(|local| local.device())
                 && let Err(error) = marks.advance(&device, unix_now()).await
             {
@@ -178,7 +178,7 @@ impl DataPlane {
             if repaired_on != connection && label::open(&device, self.cluster.id).await.is_ok() {
                 repaired_on = connection;
             }
-            if map.level >= Level::RECOVERY
+            if map.supports(Feature::WriteMarks)
                 && let Err(error) = marks.advance(&device, unix_now()).await
             {
                 tracing::debug!(drive = %id, %error, "cannot advance the write mark; will retry");

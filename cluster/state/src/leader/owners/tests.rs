@@ -4,6 +4,7 @@ use weft_proto::id::Epoch;
 
 use super::tracked::{FOLLOW_AFTER, FOLLOW_INTERVAL, OPERATOR_HOLD};
 use super::*;
+use crate::Level;
 use crate::map::{Node, Owner, Presentation};
 use crate::report::VolumeReport;
 use crate::tests::{Checked, geometry};
