@@ -2,11 +2,8 @@
 
 use serde::Serialize;
 use weft_proto::compression::Compression;
-use weft_state::services::ServiceCommand;
 
-use crate::pool::pool_named;
-use crate::volume::volume_named;
-use crate::{Client, Result};
+use crate::{Client, PoolChange, Result, VolumeChange};
 
 /// A volume's compression after a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -25,9 +22,11 @@ impl Client {
         name: &str,
         compression: Compression,
     ) -> Result<ChangedCompression> {
-        let volume = volume_named(&self.map().await?, name)?.id;
-        self.propose(ServiceCommand::SetCompression { volume, compression }.into())
-            .await?;
+        let change = VolumeChange {
+            compression: Some(compression),
+            ..VolumeChange::default()
+        };
+        self.change_volume(name, &change).await?;
         Ok(ChangedCompression {
             volume: name.to_owned(),
             compression,
@@ -36,9 +35,10 @@ impl Client {
 
     /// Sets the compression of the volumes that are created in a pool from now on.
     pub async fn set_pool_compression(&self, pool: &str, compression: Compression) -> Result<()> {
-        let pool = pool_named(&self.map().await?, pool)?.id;
-        self.propose(ServiceCommand::SetPoolCompression { pool, compression }.into())
-            .await
-            .map(drop)
+        let change = PoolChange {
+            compression: Some(compression),
+            ..PoolChange::default()
+        };
+        self.change_pool(pool, &change).await.map(drop)
     }
 }

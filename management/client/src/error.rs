@@ -130,6 +130,12 @@ impl Error {
         )
     }
 
+    /// Appends a clause to the message.
+    pub(crate) fn with_detail(mut self, detail: &str) -> Self {
+        self.message = format!("{}; {}", self.message, escape(detail));
+        self
+    }
+
     /// Adds the way out.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {

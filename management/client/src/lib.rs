@@ -50,6 +50,7 @@ mod node;
 mod out;
 mod owners;
 pub mod parse;
+mod plan;
 mod pool;
 pub mod qemu;
 mod qos;
@@ -69,6 +70,7 @@ mod upgrade;
 pub mod validate;
 pub mod view;
 mod volume;
+mod volume_change;
 
 pub use adapter::{AdapterAccess, AdapterSpec};
 pub use agent::{AgentState, DriveConnection, IN_NO_CLUSTER, OwnedVolume};
@@ -93,8 +95,8 @@ pub use keys::{KeyStatus, NodeKeys};
 pub use maintenance::{MAINTENANCE_MAX, Maintenance, StopVerdict};
 pub use node::{NodeDetails, NodeSummary, Removed};
 pub use out::Marked;
-pub use pool::{ChangedPool, CreatedPool, DeletedPool, PoolSummary};
-pub use qos::ChangedQos;
+pub use pool::{ChangedPool, CreatedPool, DeletedPool, PoolChange, PoolSummary};
+pub use qos::{ChangedQos, QosChange};
 pub use rebuild::RebuildStatus;
 pub use reencode::{ChangedGeometry, ReencodeProgress};
 pub use salvage::{PendingSalvage, SalvageReport};
@@ -110,6 +112,7 @@ pub use volume::{
     DeletedVolume, MovedVolume, RenamedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeOptions,
     VolumeSpec, VolumeState,
 };
+pub use volume_change::{ChangedVolume, VolumeChange};
 
 #[cfg(test)]
 mod tests;

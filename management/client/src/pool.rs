@@ -1,12 +1,17 @@
 //! Pools: a default erasure code and a failure domain level.
 
+use std::time::Duration;
+
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
 use weft_state::command::NewPool;
 use weft_state::map::{DomainLevel, DriveClass, Pool};
+use weft_state::services::ServiceCommand;
 use weft_state::{ClusterMap, Command};
 
+use crate::plan::Plan;
 use crate::text::as_display;
 use crate::{Client, Error, PoolInfo, Result, existing, refusal, validate};
 
@@ -34,7 +39,40 @@ pub struct CreatedPool {
     pub existed: bool,
 }
 
-/// A pool whose default erasure code was set.
+/// The settings of a pool to change; `None` keeps a value.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PoolChange {
+    /// The erasure code of new volumes.
+    pub geometry: Option<Geometry>,
+    /// For how long the pool keeps the volumes that are deleted from now on. Zero frees their space at once.
+    pub trash_period: Option<Duration>,
+    /// The compression of new volumes.
+    pub compression: Option<Compression>,
+}
+
+impl PoolChange {
+    fn plan<'a>(&self, map: &'a ClusterMap, current: &Pool) -> Plan<'a> {
+        let pool = current.id;
+        let mut plan = Plan::new(map, format!("pool {}", current.name));
+        if let Some(geometry) = self.geometry {
+            plan.add("erasure code", Command::SetPoolGeometry { pool, geometry });
+        }
+        if let Some(period) = self.trash_period {
+            let seconds = period.as_secs();
+            plan.add("trash period", ServiceCommand::SetTrashPeriod { pool, seconds });
+        }
+        if let Some(compression) = self.compression {
+            plan.add(
+                "compression",
+                ServiceCommand::SetPoolCompression { pool, compression },
+            );
+        }
+        plan
+    }
+}
+
+/// A pool that was changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct ChangedPool {
@@ -111,15 +149,24 @@ impl Client {
     /// # Errors
     /// `Invalid` for a malformed erasure code.
     pub async fn set_pool_geometry(&self, name: &str, geometry: Geometry) -> Result<ChangedPool> {
-        validate::geometry(geometry)?;
+        let change = PoolChange {
+            geometry: Some(geometry),
+            ..PoolChange::default()
+        };
+        self.change_pool(name, &change).await
+    }
+
+    /// Changes settings of a pool. If one setting is refused, none is changed.
+    ///
+    /// # Errors
+    /// As [`Client::change_volume`].
+    pub async fn change_pool(&self, name: &str, change: &PoolChange) -> Result<ChangedPool> {
+        change.geometry.map_or(Ok(()), validate::geometry)?;
         let map = self.map().await?;
         let mut pool = pool_named(&map, name)?.clone();
+        self.execute(change.plan(&map, &pool)).await?;
+        let geometry = change.geometry.unwrap_or(pool.geometry);
         pool.geometry = geometry;
-        self.propose(Command::SetPoolGeometry {
-            pool: pool.id,
-            geometry,
-        })
-        .await?;
         let volumes = map.volumes.values().filter(|volume| volume.pool == pool.id);
         Ok(ChangedPool {
             ec: geometry,

@@ -1,10 +1,37 @@
 //! The limits and the weight of a volume.
 
 use serde::Serialize;
-use weft_state::services::{Qos, ServiceCommand};
+use weft_state::services::Qos;
 
 use crate::volume::volume_named;
-use crate::{Client, Error, Result};
+use crate::{Client, Result, VolumeChange};
+
+/// The limits to change; `None` keeps a value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QosChange {
+    /// [`Qos::max_iops`].
+    pub max_iops: Option<u64>,
+    /// [`Qos::max_bytes_per_second`].
+    pub max_bytes_per_second: Option<u64>,
+    /// [`Qos::burst_ms`].
+    pub burst_ms: Option<u64>,
+    /// [`Qos::weight`].
+    pub weight: Option<u32>,
+}
+
+impl QosChange {
+    /// Returns `qos` with the values that this change has.
+    #[must_use]
+    pub fn applied_to(&self, qos: Qos) -> Qos {
+        Qos {
+            max_iops: self.max_iops.unwrap_or(qos.max_iops),
+            max_bytes_per_second: self.max_bytes_per_second.unwrap_or(qos.max_bytes_per_second),
+            burst_ms: self.burst_ms.unwrap_or(qos.burst_ms),
+            weight: self.weight.unwrap_or(qos.weight),
+        }
+    }
+}
 
 /// A volume's limits and weight after a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -26,14 +53,18 @@ impl Client {
         name: &str,
         change: impl FnOnce(&mut Qos) + Send,
     ) -> Result<ChangedQos> {
-        let map = self.map().await?;
-        let found = volume_named(&map, name)?;
-        let (volume, mut qos) = (found.id, found.services.qos);
+        let mut qos = volume_named(&self.map().await?, name)?.services.qos;
         change(&mut qos);
-        qos.check()
-            .map_err(|refusal| Error::invalid(refusal.to_string()))?;
-        self.propose(ServiceCommand::SetQos { volume, qos }.into())
-            .await?;
+        let change = VolumeChange {
+            qos: QosChange {
+                max_iops: Some(qos.max_iops),
+                max_bytes_per_second: Some(qos.max_bytes_per_second),
+                burst_ms: Some(qos.burst_ms),
+                weight: Some(qos.weight),
+            },
+            ..VolumeChange::default()
+        };
+        self.change_volume(name, &change).await?;
         Ok(ChangedQos {
             volume: name.to_owned(),
             qos,

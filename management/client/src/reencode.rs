@@ -1,13 +1,11 @@
 //! Changing the erasure code of a volume that is in use.
 
 use serde::Serialize;
-use weft_metadata::ClientError;
 use weft_proto::band::{Band, Geometry};
-use weft_state::{Command, Refusal};
 
 use crate::text::as_display;
 use crate::volume::volume_named;
-use crate::{Client, Result, rebuild, refusal, validate};
+use crate::{Client, Result, VolumeChange, rebuild};
 
 /// A volume whose erasure code was set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -42,35 +40,24 @@ impl Client {
     /// Changes a volume's erasure code. Its owner re-encodes the data in the background. `no_redundancy` allows `K+0`.
     ///
     /// # Errors
-    /// `Invalid` as [`validate::volume_geometry`]. `Refused` if the pool has too few failure domains or too little room.
+    /// `Invalid` as [`validate::volume_geometry`](crate::validate::volume_geometry). `Refused` if the pool has too few
+    /// failure domains or too little room.
     pub async fn set_volume_geometry(
         &self,
         name: &str,
         geometry: Geometry,
         no_redundancy: bool,
     ) -> Result<ChangedGeometry> {
-        validate::volume_geometry(geometry, no_redundancy)?;
-        let map = self.map().await?;
-        let volume = volume_named(&map, name)?;
-        let command = Command::SetGeometry {
-            volume: volume.id,
-            geometry,
+        let change = VolumeChange {
+            geometry: Some(geometry),
+            no_redundancy,
+            ..VolumeChange::default()
         };
-        let result = self.metadata.propose(command).await;
-        if let Err(ClientError::Refused(Refusal::TooFewDomains { available, .. })) = result
-            && let Some(pool) = map.pools.get(&volume.pool)
-        {
-            return Err(refusal::too_few_domains_in_service(
-                geometry,
-                pool.domain,
-                available,
-            ));
-        }
-        self.explain(result).await?;
+        let changed = self.change_volume(name, &change).await?;
         Ok(ChangedGeometry {
-            volume: name.to_owned(),
+            volume: changed.volume,
             ec: geometry,
-            previous_ec: volume.geometry,
+            previous_ec: changed.previous_ec,
         })
     }
 

@@ -2,6 +2,7 @@
 
 mod healing;
 mod info;
+mod volume_change;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -353,6 +354,8 @@ fn operations_are_send(
     send(client.rename_volume("", ""));
     send(client.resize_volume("", 0));
     send(client.delete_volume("", false));
+    send(client.change_volume("", &VolumeChange::default()));
+    send(client.change_pool("", &PoolChange::default()));
     send(client.unpin_volume(""));
     send(client.set_volume_geometry("", Geometry { k: 1, m: 1 }, false));
     send(client.reencode_progress(""));

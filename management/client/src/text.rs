@@ -1,7 +1,7 @@
 //! Formatting of values for messages and for serialized results.
 
 use std::fmt::Display;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use serde::Serializer;
 pub use weft_proto::units::format_bytes;
@@ -48,9 +48,8 @@ pub fn format_count(count: impl TryInto<u64>, noun: &str) -> String {
 
 /// Returns this machine's clock in seconds since 1970, the unit of all times in the cluster's state.
 #[must_use]
-#[expect(clippy::disallowed_methods, reason = "for dates, never for intervals")]
 pub fn unix_now() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+    weft_security::unix_now()
 }
 
 /// Serializes a field as its `Display` form.

@@ -8,8 +8,7 @@ use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::services::ServiceCommand;
 
-use crate::pool::pool_named;
-use crate::{Client, Error, Result, format_names, validate, view};
+use crate::{Client, Error, PoolChange, Result, format_names, validate, view};
 
 /// A volume in the trash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -52,10 +51,11 @@ impl TrashedVolume {
 impl Client {
     /// Sets for how long a pool keeps the volumes that are deleted from now on. Zero frees their space at once.
     pub async fn set_trash_period(&self, pool: &str, period: Duration) -> Result<()> {
-        let (pool, seconds) = (pool_named(&self.map().await?, pool)?.id, period.as_secs());
-        self.propose(ServiceCommand::SetTrashPeriod { pool, seconds }.into())
-            .await
-            .map(drop)
+        let change = PoolChange {
+            trash_period: Some(period),
+            ..PoolChange::default()
+        };
+        self.change_pool(pool, &change).await.map(drop)
     }
 
     /// Lists the volumes in the trash.

@@ -19,10 +19,12 @@ use weft_state::{ClusterMap, Command, Feature};
 use crate::cluster::cluster_id;
 use crate::node::node_named;
 use crate::owners::Owners;
+use crate::plan::Plan;
 use crate::pool::pool_named;
 use crate::text::as_display;
 use crate::{
-    Client, Error, Result, TrashedVolume, VolumeInfo, connect_lines, guest, parse, refusal, validate, view,
+    Client, Error, Result, TrashedVolume, VolumeChange, VolumeInfo, connect_lines, guest, parse, refusal,
+    validate, view,
 };
 
 /// A volume to create.
@@ -332,7 +334,6 @@ impl Client {
     pub async fn move_volume(&self, name: &str, to: &str) -> Result<MovedVolume> {
         let map = self.map().await?;
         let (volume, node) = (volume_named(&map, name)?.id, node_named(&map, to)?.id);
-        // Checked here, since a refused move would not undo the pin.
         if !view::node_is_up(&map.nodes[&node]) {
             return Err(refusal::to_error(&Refusal::NodeIsDown(node), &map));
         }
@@ -345,9 +346,12 @@ impl Client {
         }
         let pinned = map.supports(Feature::Pins);
         let target = Some(node);
-        let mut commands = vec![Command::RequestMove { volume, to: target }];
-        commands.extend(pinned.then_some(Command::SetPin { volume, node: target }));
-        self.propose_all(commands).await?;
+        let mut plan = Plan::new(&map, format!("volume {name}"));
+        plan.add("owner", Command::RequestMove { volume, to: target });
+        if pinned {
+            plan.add("pin", Command::SetPin { volume, node: target });
+        }
+        self.execute(plan).await?;
         let moved_or_deleted = |map: &ClusterMap| {
             map.volume_named(name)
                 .is_none_or(|volume| matches!(volume.phase, Phase::Serving { owner } if owner.node == node))
@@ -375,18 +379,14 @@ impl Client {
 
     /// Lets the cluster choose the volume's owner again after [`Client::move_volume`].
     pub async fn unpin_volume(&self, name: &str) -> Result<UnpinnedVolume> {
-        let map = self.map().await?;
-        let Volume { id, pinned, .. } = *volume_named(&map, name)?;
-        if pinned.is_some() {
-            self.propose(Command::SetPin {
-                volume: id,
-                node: None,
-            })
-            .await?;
-        }
+        let change = VolumeChange {
+            unpin: true,
+            ..VolumeChange::default()
+        };
+        let changed = self.change_volume(name, &change).await?;
         Ok(UnpinnedVolume {
-            volume: name.to_owned(),
-            unpinned_from: pinned.map(|node| view::node_name(&map, node)),
+            volume: changed.volume,
+            unpinned_from: changed.unpinned_from,
         })
     }
 
@@ -395,9 +395,11 @@ impl Client {
     /// # Errors
     /// `Invalid` for a malformed size. `Refused` if it is below the current size or above the maximum.
     pub async fn resize_volume(&self, name: &str, size_bytes: u64) -> Result<SizedVolume> {
-        validate::volume_size(size_bytes)?;
-        let volume = volume_named(&self.map().await?, name)?.id;
-        self.propose(Command::ResizeVolume { volume, size_bytes }).await?;
+        let change = VolumeChange {
+            size_bytes: Some(size_bytes),
+            ..VolumeChange::default()
+        };
+        self.change_volume(name, &change).await?;
         Ok(SizedVolume {
             bytes: size_bytes,
             volume: name.to_owned(),
@@ -409,18 +411,15 @@ impl Client {
     /// # Errors
     /// `Invalid` for a malformed name. `Refused` if another volume has the name, or below level 3.
     pub async fn rename_volume(&self, name: &str, new_name: &str) -> Result<RenamedVolume> {
-        validate::name("volume name", new_name)?;
-        let map = self.map().await?;
-        let volume = volume_named(&map, name)?;
-        self.propose(Command::RenameVolume {
-            volume: volume.id,
-            name: new_name.to_owned(),
-        })
-        .await?;
+        let change = VolumeChange {
+            name: Some(new_name.to_owned()),
+            ..VolumeChange::default()
+        };
+        let changed = self.change_volume(name, &change).await?;
         Ok(RenamedVolume {
             volume: new_name.to_owned(),
             previous_name: name.to_owned(),
-            subnqn: volume.subnqn.clone(),
+            subnqn: changed.subnqn,
         })
     }
 

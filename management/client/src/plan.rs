@@ -1,0 +1,201 @@
+//! Changes that need several commands, of which a refusal must leave none in force.
+//!
+//! A [`Command::Batch`] is one log entry, and the leader checks the caller's rights and the cluster's level for all of
+//! it. But `apply` refuses each of its commands separately. So the commands are first applied to a copy of the map. A
+//! command whose refusal the map cannot predict is proposed alone, before the batch. Only a concurrent change or a lost
+//! leader can then interrupt a plan, and the error lists what was applied.
+
+use weft_metadata::ClientError;
+use weft_state::security::Role;
+use weft_state::{ClusterMap, ClusterState, Command, Refusal, Reply};
+
+use crate::{Client, Error, ErrorKind, Result, refusal};
+
+/// The commands that change one existing object.
+pub(crate) struct Plan<'a> {
+    map: &'a ClusterMap,
+    /// The object in messages, such as `volume db`.
+    object: String,
+    steps: Vec<Step>,
+}
+
+struct Step {
+    /// The setting in messages, such as `size`.
+    setting: &'static str,
+    command: Command,
+    outcome: Outcome,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Applied,
+    NotApplied,
+    InDoubt,
+}
+
+impl Client {
+    /// Checks all commands of `plan`, and then proposes them.
+    pub(crate) async fn execute(&self, plan: Plan<'_>) -> Result<()> {
+        let role = self.role(plan.map);
+        let propose = |command| async move {
+            match self.metadata.propose(command).await {
+                Err(ClientError::Refused(refusal)) => Ok(Reply::Refused(refusal)),
+                result => self.explain(result).await,
+            }
+        };
+        plan.execute(role.as_ref(), propose).await
+    }
+
+    /// Returns the role in the certificate with which `map` was read. A volume operator's map has only its own pools.
+    fn role(&self, map: &ClusterMap) -> Option<Role> {
+        let key = self.identity().presented()?;
+        let credentials = self.identity().credentials();
+        let presented = credentials
+            .iter()
+            .find(|credential| credential.claims().key == key)?;
+        let operator = Role::VolumeOperator(map.pools.keys().copied().collect());
+        [Role::Administrator, Role::ReadOnly, operator]
+            .into_iter()
+            .find(|role| role.label() == presented.claims().role)
+    }
+}
+
+impl<'a> Plan<'a> {
+    pub(crate) fn new(map: &'a ClusterMap, object: String) -> Self {
+        Self {
+            map,
+            object,
+            steps: Vec::new(),
+        }
+    }
+
+    /// Adds the command that changes `setting`.
+    pub(crate) fn add(&mut self, setting: &'static str, command: impl Into<Command>) {
+        self.steps.push(Step {
+            setting,
+            command: command.into(),
+            outcome: Outcome::NotApplied,
+        });
+    }
+
+    /// Checks the commands, and passes each log entry to `propose`, which returns a refusal as a reply.
+    pub(crate) async fn execute<F: Future<Output = Result<Reply>>>(
+        mut self,
+        role: Option<&Role>,
+        mut propose: impl FnMut(Command) -> F,
+    ) -> Result<()> {
+        let map = self.map;
+        let sees_all_volumes = role.map_or(map.security.is_open(), |role| *role == Role::Administrator);
+        // At most one command is unpredictable: only a caller who sees all volumes may change an erasure code.
+        let is_predictable = |step: &Step| match step.command {
+            // The map lacks the space in use.
+            Command::SetGeometry { .. } => false,
+            Command::RenameVolume { .. } => sees_all_volumes,
+            _ => true,
+        };
+        self.steps.sort_by_key(is_predictable);
+        // A single command is atomic, and the leader's verdict is enough.
+        if self.steps.len() > 1 {
+            self.check_rights(role)?;
+            self.dry_run()?;
+        }
+        for entry in self.steps.chunk_by_mut(|step, _| is_predictable(step)) {
+            let command = match &*entry {
+                [step] => step.command.clone(),
+                steps => Command::Batch(steps.iter().map(|step| step.command.clone()).collect()),
+            };
+            let reply = propose(command).await;
+            if let Err(error) = record_outcomes(map, entry, reply) {
+                return Err(self.with_outcomes(error));
+            }
+        }
+        Ok(())
+    }
+
+    /// Names the forbidden setting, ahead of any other refusal. The leader enforces the rights.
+    fn check_rights(&self, role: Option<&Role>) -> Result<()> {
+        if let Some(role) = role
+            && let Some(step) = self
+                .steps
+                .iter()
+                .find(|step| !self.map.role_may(role, &step.command))
+        {
+            let message = format!(
+                "the role {} may not propose a change to the {} of {}",
+                role.label(),
+                step.setting,
+                self.object
+            );
+            return Err(Error::denied("forbidden", &message));
+        }
+        Ok(())
+    }
+
+    /// Applies the commands to a copy of the map, so that no rule of `apply` is restated here.
+    fn dry_run(&self) -> Result<()> {
+        let mut state = ClusterState::default();
+        state.map = self.map.clone();
+        for step in &self.steps {
+            if let Reply::Refused(refusal) = state.apply(step.command.clone()) {
+                return Err(step.explain(&refusal, self.map));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds each setting's outcome to `error` if the change may be partial.
+    fn with_outcomes(&self, mut error: Error) -> Error {
+        if self.steps.len() == 1 || self.steps.iter().all(|step| step.outcome == Outcome::NotApplied) {
+            return error;
+        }
+        for (outcome, label) in [
+            (Outcome::Applied, "applied"),
+            (Outcome::InDoubt, "possibly applied"),
+            (Outcome::NotApplied, "not applied"),
+        ] {
+            let steps = self.steps.iter().filter(|step| step.outcome == outcome);
+            let settings: Vec<_> = steps.map(|step| step.setting).collect();
+            if !settings.is_empty() {
+                error = error.with_detail(&format!("{label}: {}", settings.join(", ")));
+            }
+        }
+        error
+    }
+}
+
+/// Records the reply to one log entry in its steps, and returns the first error.
+fn record_outcomes(map: &ClusterMap, steps: &mut [Step], reply: Result<Reply>) -> Result<()> {
+    let replies = match reply {
+        Ok(Reply::Batch(replies)) => replies,
+        Ok(reply) => vec![reply; steps.len()],
+        Err(error) => {
+            if error.kind() != ErrorKind::Refused {
+                steps.iter_mut().for_each(|step| step.outcome = Outcome::InDoubt);
+            }
+            return Err(error);
+        }
+    };
+    let mut result = Ok(());
+    for (step, reply) in steps.iter_mut().zip(replies) {
+        match reply {
+            Reply::Refused(refusal) => result = result.and(Err(step.explain(&refusal, map))),
+            _ => step.outcome = Outcome::Applied,
+        }
+    }
+    result
+}
+
+impl Step {
+    fn explain(&self, refusal: &Refusal, map: &ClusterMap) -> Error {
+        if let Command::SetGeometry { volume, geometry } = &self.command
+            && let Refusal::TooFewDomains { available, .. } = refusal
+            && let Some(pool) = map
+                .volumes
+                .get(volume)
+                .and_then(|volume| map.pools.get(&volume.pool))
+        {
+            return refusal::too_few_domains_in_service(*geometry, pool.domain, *available);
+        }
+        refusal::to_error(refusal, map)
+    }
+}

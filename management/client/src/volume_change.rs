@@ -1,0 +1,119 @@
+//! Changing the settings of a volume: the one operation behind every front end.
+
+use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
+use weft_proto::nqn::Nqn;
+use weft_state::map::Volume;
+use weft_state::services::{Qos, ServiceCommand};
+use weft_state::{ClusterMap, Command};
+
+use crate::plan::Plan;
+use crate::volume::volume_named;
+use crate::{Client, Error, QosChange, Result, validate, view};
+
+/// The settings of a volume to change. The default changes nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VolumeChange {
+    /// The new name. The NQN stays.
+    pub name: Option<String>,
+    /// The new size, a multiple of 1 MiB. Volumes cannot shrink.
+    pub size_bytes: Option<u64>,
+    /// The erasure code to which the owner re-encodes the data in the background.
+    pub geometry: Option<Geometry>,
+    /// Whether `geometry` may be `K+0`.
+    pub no_redundancy: bool,
+    /// The codec of later writes.
+    pub compression: Option<Compression>,
+    /// The limits and the weight.
+    pub qos: QosChange,
+    /// Whether the cluster chooses the owner again after [`Client::move_volume`].
+    pub unpin: bool,
+}
+
+/// A volume that was changed, with the values that the [`VolumeChange`] does not tell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ChangedVolume {
+    /// Its name after the change.
+    pub volume: String,
+    /// Its subsystem NQN.
+    pub subnqn: Nqn,
+    /// Its limits and weight after the change.
+    pub qos: Qos,
+    /// Its erasure code before the change.
+    pub previous_ec: Geometry,
+    /// The name of the node that the change has unpinned it from.
+    pub unpinned_from: Option<String>,
+}
+
+impl Client {
+    /// Changes settings of a volume, which hosts keep using. If one setting is refused, none is changed.
+    ///
+    /// Only a concurrent change or the loss of the leader can leave a part in force. The error then lists the settings
+    /// that were applied, possibly applied and not applied.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed value. `Refused` if the caller's role, or the cluster's level or state, forbids a
+    /// setting.
+    pub async fn change_volume(&self, name: &str, change: &VolumeChange) -> Result<ChangedVolume> {
+        change.validate()?;
+        let map = self.map().await?;
+        let volume = volume_named(&map, name)?;
+        self.execute(change.plan(&map, volume)?).await?;
+        let unpinned_from = volume.pinned.filter(|_| change.unpin);
+        Ok(ChangedVolume {
+            volume: change.name.as_deref().unwrap_or(name).to_owned(),
+            subnqn: volume.subnqn.clone(),
+            qos: change.qos.applied_to(volume.services.qos),
+            previous_ec: volume.geometry,
+            unpinned_from: unpinned_from.map(|node| view::node_name(&map, node)),
+        })
+    }
+}
+
+impl VolumeChange {
+    /// Checks the values that do not depend on the volume.
+    fn validate(&self) -> Result<()> {
+        if let Some(name) = &self.name {
+            validate::name("volume name", name)?;
+        }
+        if let Some(size_bytes) = self.size_bytes {
+            validate::volume_size(size_bytes)?;
+        }
+        if let Some(geometry) = self.geometry {
+            validate::volume_geometry(geometry, self.no_redundancy)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn plan<'a>(&self, map: &'a ClusterMap, current: &Volume) -> Result<Plan<'a>> {
+        let volume = current.id;
+        let mut plan = Plan::new(map, format!("volume {}", current.name));
+        if let Some(geometry) = self.geometry {
+            plan.add("erasure code", Command::SetGeometry { volume, geometry });
+        }
+        if self.qos != QosChange::default() {
+            let qos = self.qos.applied_to(current.services.qos);
+            qos.check()
+                .map_err(|refusal| Error::invalid(refusal.to_string()))?;
+            plan.add("limits", ServiceCommand::SetQos { volume, qos });
+        }
+        if let Some(size_bytes) = self.size_bytes {
+            plan.add("size", Command::ResizeVolume { volume, size_bytes });
+        }
+        if let Some(compression) = self.compression {
+            plan.add(
+                "compression",
+                ServiceCommand::SetCompression { volume, compression },
+            );
+        }
+        if self.unpin && current.pinned.is_some() {
+            plan.add("pin", Command::SetPin { volume, node: None });
+        }
+        if let Some(name) = self.name.clone() {
+            plan.add("name", Command::RenameVolume { volume, name });
+        }
+        Ok(plan)
+    }
+}
