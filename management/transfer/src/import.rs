@@ -2,6 +2,7 @@
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use weft_client::{CHUNK_BYTES, Client, Error, Result, VolumeOptions, VolumeSpec, format_bytes, validate};
+use weft_state::Feature;
 
 use crate::{DEPTH, Observer, is_zero};
 
@@ -76,6 +77,7 @@ impl<'a> Import<'a> {
                 "volume {partial} exists, so another import is running or was killed; if so, run `weft volume delete {partial}`"
             )));
         }
+        map.require(Feature::Contents)?;
         let mut spec = VolumeSpec::new(partial, needed);
         spec.block_bytes = image.block_bytes;
         spec.apply(options);

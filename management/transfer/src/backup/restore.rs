@@ -5,6 +5,7 @@ use weft_backup::Sink;
 use weft_client::{
     Client, Contents, Error, Reference, Result, VolumeOptions, VolumeSpec, format_bytes, validate,
 };
+use weft_state::Feature;
 
 use super::{Backups, named, of_repository, of_volume};
 use crate::Observer;
@@ -96,6 +97,7 @@ impl Backups {
                 format_bytes(backup.size_bytes)
             ));
         }
+        map.require(Feature::Contents)?;
         match map.volume_named(&partial) {
             Some(known)
                 if known.size_bytes != spec.size_bytes || known.services.key.is_some() != spec.encrypt =>
