@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use weft_client::{VolumeOptions, parse, validate};
+use weft_client::{QosChange, VolumeChange, VolumeOptions, parse, validate};
 use weft_proto::compression::Compression;
-use weft_state::services::Qos;
+use weft_state::services::{Qos, Services};
 
 use crate::request::{Result, invalid};
 
@@ -17,10 +17,7 @@ const FIXED: [&str; 5] = ["pool", "ec", "noRedundancy", "blockSize", "encrypt"];
 pub(crate) struct Parameters {
     pub(crate) options: VolumeOptions,
     pub(crate) block_bytes: Option<u32>,
-    max_iops: Option<u64>,
-    max_bytes_per_second: Option<u64>,
-    burst_ms: Option<u64>,
-    weight: Option<u32>,
+    pub(crate) qos: QosChange,
 }
 
 fn plain<T: FromStr>(value: &str, expected: &str) -> std::result::Result<T, String> {
@@ -50,8 +47,7 @@ impl Parameters {
                 .set(key, value.trim())
                 .map_err(|problem| invalid(format!("parameter `{key}`: {problem}")))?;
         }
-        let mut qos = Qos::default();
-        parameters.change(&mut qos);
+        let qos = parameters.qos.applied_to(Qos::default());
         qos.check().map_err(|refusal| invalid(refusal.to_string()))?;
         if let Some(geometry) = parameters.options.geometry {
             let checked = validate::volume_geometry(geometry, parameters.options.no_redundancy);
@@ -79,17 +75,17 @@ impl Parameters {
                     Some(found.ok_or_else(|| format!("`{value}` is not lz4, zstd or off"))?);
             }
             "maxIops" => {
-                self.max_iops = Some(if is_off {
+                self.qos.max_iops = Some(if is_off {
                     0
                 } else {
                     plain(value, "a number, or off")?
                 })
             }
             "maxBandwidth" => {
-                self.max_bytes_per_second = Some(if is_off { 0 } else { parse::rate(value)? << 20 })
+                self.qos.max_bytes_per_second = Some(if is_off { 0 } else { parse::rate(value)? << 20 })
             }
-            "burstMs" => self.burst_ms = Some(plain(value, "a number")?),
-            "weight" => self.weight = Some(plain(value, "a number")?),
+            "burstMs" => self.qos.burst_ms = Some(plain(value, "a number")?),
+            "weight" => self.qos.weight = Some(plain(value, "a number")?),
             _ => {
                 return Err(format!(
                     "it is unknown; use {}, {}",
@@ -101,11 +97,17 @@ impl Parameters {
         Ok(())
     }
 
-    /// Sets the limits that were given.
-    pub(crate) fn change(&self, qos: &mut Qos) {
-        qos.max_iops = self.max_iops.unwrap_or(qos.max_iops);
-        qos.max_bytes_per_second = self.max_bytes_per_second.unwrap_or(qos.max_bytes_per_second);
-        qos.burst_ms = self.burst_ms.unwrap_or(qos.burst_ms);
-        qos.weight = self.weight.unwrap_or(qos.weight);
+    /// Returns the mutable parameters that differ from `current`. A class that only states the defaults thus also works
+    /// in a cluster whose level lacks these features.
+    pub(crate) fn change_from(&self, current: &Services) -> VolumeChange {
+        let mut change = VolumeChange::default();
+        if self.qos.applied_to(current.qos) != current.qos {
+            change.qos = self.qos;
+        }
+        change.compression = self
+            .options
+            .compression
+            .filter(|wanted| *wanted != current.compression);
+        change
     }
 }

@@ -4,10 +4,11 @@
 //! renamed, and goes with its last snapshot.
 
 use tonic::{Code, Status};
-use weft_client::{Client, VolumeDetails, VolumeSpec, VolumeState};
-use weft_state::ClusterMap;
+use weft_client::{Client, ErrorKind, VolumeDetails, VolumeSpec, VolumeState};
 use weft_state::map::{Phase, Volume};
 use weft_state::redundancy::VolumeHealth;
+use weft_state::services::Qos;
+use weft_state::{ClusterMap, Feature};
 
 use crate::parameters::Parameters;
 use crate::proto::{self, ContentSource, CreateVolumeRequest, VolumeCondition, VolumeEntry, VolumeStatus};
@@ -66,6 +67,11 @@ pub(crate) async fn create(
             "a deleted volume {name} still has snapshots; delete them, or use another name"
         )));
     }
+    // The limits need the new volume's ID, and so a second command, which must not be refused.
+    if parameters.qos.applied_to(Qos::default()) != Qos::default() {
+        map.require(Feature::Qos)
+            .map_err(|refusal| status(refusal.into()))?;
+    }
     let existing = map.volume_named(name);
     let mut spec = match &source {
         Some((volume, snapshot)) => {
@@ -101,6 +107,16 @@ pub(crate) async fn create(
         Some((volume, snapshot)) => client.clone_volume_if_not_exists(volume, snapshot, &spec).await,
         None => client.create_volume_if_not_exists(&spec).await,
     };
+    if let Some((volume, snapshot)) = &source
+        && existing.is_none()
+        && *snapshot == names::base(name)
+        && ensured
+            .as_ref()
+            .is_err_and(|error| error.kind() != ErrorKind::Unreachable)
+    {
+        // The snapshot was taken only for the refused clone. If this fails, `collect_garbage` deletes it later.
+        let _ = client.delete_snapshot(volume, snapshot, false).await;
+    }
     ensured.map_err(|error| match (existing, status(error)) {
         (Some(_), refused) if refused.code() == Code::FailedPrecondition => {
             Status::already_exists(refused.message())
@@ -111,7 +127,11 @@ pub(crate) async fn create(
         }
         (_, other) => other,
     })?;
-    change(client, name, &parameters).await?;
+    change(client, name, &parameters).await.map_err(|error| {
+        let cause = error.message();
+        let message = format!("volume {name} exists, but may lack its limits; repeat the request: {cause}");
+        Status::new(error.code(), message)
+    })?;
     Ok(proto::Volume {
         capacity_bytes: spec.size_bytes as i64,
         volume_id: name.to_owned(),
@@ -122,26 +142,8 @@ pub(crate) async fn create(
 /// Gives a volume the limits and the compression of `parameters`.
 pub(crate) async fn change(client: &Client, id: &str, parameters: &Parameters) -> Result<()> {
     let map = client.map().await.map_err(status)?;
-    let services = &find(&map, id)?.services;
-    let mut qos = services.qos;
-    parameters.change(&mut qos);
-    if qos != services.qos {
-        client
-            .set_volume_qos(id, |qos| parameters.change(qos))
-            .await
-            .map_err(status)?;
-    }
-    if let Some(compression) = parameters
-        .options
-        .compression
-        .filter(|wanted| *wanted != services.compression)
-    {
-        client
-            .set_volume_compression(id, compression)
-            .await
-            .map_err(status)?;
-    }
-    Ok(())
+    let change = parameters.change_from(&find(&map, id)?.services);
+    client.change_volume(id, &change).await.map(drop).map_err(status)
 }
 
 pub(crate) async fn delete(client: &Client, id: &str) -> Result<()> {

@@ -18,11 +18,20 @@ use weft_state::security::LIFETIME_SECONDS;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounded<const MIN: u64, const MAX: u64, const STEP: u64 = 1>(pub(crate) u64);
 
+/// The [`Bounded`] type of a constant range.
+macro_rules! within {
+    ($range:expr) => {
+        $crate::values::Bounded<{ *$range.start() }, { *$range.end() }>
+    };
+}
+
+pub(crate) use within;
+
 /// The largest integer that every JSON parser reads exactly.
 pub(crate) const INTEGER_MAX: u64 = (1 << 53) - 1;
 
 pub(crate) type Size = Bounded<{ 1 << 20 }, { 1 << 50 }, { 1 << 20 }>;
-pub(crate) type Lifetime = Bounded<{ *LIFETIME_SECONDS.start() }, { *LIFETIME_SECONDS.end() }>;
+pub(crate) type Lifetime = within!(LIFETIME_SECONDS);
 
 impl<const MIN: u64, const MAX: u64, const STEP: u64> Bounded<MIN, MAX, STEP> {
     pub(crate) fn seconds(self) -> Duration {

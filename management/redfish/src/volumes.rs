@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::Failure;
 use weft_api::request::decode_json;
-use weft_client::{Client, VolumeSpec, VolumeState, parse, validate};
+use weft_client::{Client, VolumeChange, VolumeSpec, VolumeState, parse, validate};
 use weft_proto::compression::Compression;
 use weft_proto::id::{DriveUuid, PoolId};
 use weft_proto::units::MIB;
@@ -207,19 +207,20 @@ struct Change {
 }
 
 async fn change(call: &Call, id: &str) -> Result<Reply> {
-    let (client, change): (_, Change) = (&call.caller.client, decode_json(&call.body)?);
+    let client = &call.caller.client;
+    let given: Change = decode_json(&call.body)?;
     if split(id).1.is_some() {
         return Err(Failure::conflict("a snapshot never changes"));
     }
-    if let Some(bytes) = change.capacity_bytes {
-        client.resize_volume(id, whole_mib(bytes)?).await?;
-    }
+    let mut change = VolumeChange::default();
+    change.size_bytes = given.capacity_bytes.map(whole_mib).transpose()?;
     // A volume that is compressed already keeps its codec.
-    if let Some(wanted) = change.compressed
+    if let Some(wanted) = given.compressed
         && wanted == client.volume(id).await?.info.compression.is_off()
     {
-        client.set_volume_compression(id, codec(wanted)).await?;
+        change.compression = Some(codec(wanted));
     }
+    client.change_volume(id, &change).await?;
     describe(client, id).await.map(Reply::Resource)
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::json;
-use weft_client::{PoolSummary, format_count};
+use weft_client::{PoolChange, PoolSummary, format_count};
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
 use weft_state::map::DomainLevel;
@@ -138,9 +138,14 @@ impl Session {
         trash: Option<Duration>,
         compression: Option<Compression>,
     ) -> Result<()> {
-        let (mut result, mut text) = (json!({ "pool": pool }), String::new());
+        let mut change = PoolChange::default();
+        change.geometry = ec;
+        change.trash_period = trash;
+        change.compression = compression;
+        let changed = self.client.change_pool(pool, &change).await?;
+        let mut result = json!({ "pool": pool });
+        let mut text = String::new();
         if let Some(ec) = ec {
-            let changed = self.client.set_pool_geometry(pool, ec).await?;
             text += &format!("new volumes of pool {pool} get {ec}\n");
             if changed.volumes_unchanged > 0 {
                 text += &format!(
@@ -157,7 +162,6 @@ impl Session {
             result = json!(changed);
         }
         if let Some(period) = trash {
-            self.client.set_trash_period(pool, period).await?;
             text += &match period.as_secs() {
                 0 => format!("pool {pool} frees deleted volumes at once\n"),
                 seconds => format!(
@@ -168,7 +172,6 @@ impl Session {
             result["trash_seconds"] = json!(period.as_secs());
         }
         if let Some(compression) = compression {
-            self.client.set_pool_compression(pool, compression).await?;
             text += &format!("new volumes of pool {pool} get compression {compression}\n");
             result["compression"] = json!(compression);
         }

@@ -9,7 +9,7 @@ use weft_client::{
 };
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
-use weft_state::services::format_interval;
+use weft_state::services::{Schedule, format_interval};
 
 use super::exit::Exit;
 use super::output::{self, or_dash, timestamp};
@@ -80,7 +80,7 @@ pub(crate) enum ScheduleCommand {
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         every: Duration,
         /// The number of its snapshots that stay, 1 to 1000.
-        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1000))]
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(Schedule::KEEP_MAX)))]
         keep: u32,
     },
     /// Remove a schedule. Its snapshots stay.

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use weft_client::{
-    ChangedCompression, ChangedGeometry, ChangedQos, UnpinnedVolume, VolumeDetails, VolumeInfo, VolumeSpec,
-    format_bytes, format_count,
+    ChangedVolume, QosChange, VolumeChange, VolumeDetails, VolumeInfo, VolumeSpec, format_bytes, format_count,
 };
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
 use weft_proto::nqn::Nqn;
+use weft_state::services::Qos;
 
 use super::attach::{AttachArgs, AttachmentArgs};
 use super::mount::{MountArgs, UnmountArgs};
@@ -42,7 +42,7 @@ pub(crate) struct QosArgs {
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) burst: Option<Duration>,
     /// Share beside other busy volumes of the same owner, 1 to 10000. At first 100.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(*Qos::WEIGHT.start() as i64..=*Qos::WEIGHT.end() as i64))]
     pub(crate) weight: Option<u32>,
 }
 
@@ -270,46 +270,11 @@ impl Session {
     }
 
     async fn set_volume(&self, args: VolumeSetArgs) -> Result<()> {
-        let (client, name) = (&self.client, &args.name);
-        let mut changed = ChangedVolume::default();
-        let QosArgs {
-            max_iops,
-            max_bandwidth,
-            burst,
-            weight,
-        } = args.qos;
-        if max_iops.is_some() || max_bandwidth.is_some() || burst.is_some() || weight.is_some() {
-            let set = client.set_volume_qos(name, |qos| {
-                qos.max_iops = max_iops.unwrap_or(qos.max_iops);
-                qos.max_bytes_per_second = max_bandwidth.map_or(qos.max_bytes_per_second, |mib| mib << 20);
-                qos.burst_ms = burst.map_or(qos.burst_ms, |burst| {
-                    burst.as_millis().try_into().unwrap_or(u64::MAX)
-                });
-                qos.weight = weight.unwrap_or(qos.weight);
-            });
-            let set = set.await?;
-            self.output.note(&format!("volume {name} has {}\n", set.qos));
-            changed.qos = Some(set);
-        }
-        if let Some(compression) = args.compression {
-            changed.compression = Some(client.set_volume_compression(name, compression).await?);
-            self.output.note(&format!(
-                "later writes to volume {name} get compression {compression}\n"
-            ));
-        }
-        if let Some(ec) = args.ec {
-            let geometry = client.set_volume_geometry(name, ec, args.no_redundancy).await?;
-            self.output.note(&geometry_text(&geometry));
-            changed.geometry = Some(geometry);
-        }
-        if args.unpin {
-            let unpinned = client.unpin_volume(name).await?;
-            self.output.note(&match &unpinned.unpinned_from {
-                Some(node) => format!("volume {name} is no longer pinned to {node}\n"),
-                None => format!("volume {name} is not pinned\n"),
-            });
-            changed.pin = Some(unpinned);
-        }
+        let client = &self.client;
+        let name = &args.name;
+        let change = volume_change(&args);
+        let changed = client.change_volume(name, &change).await?;
+        self.output.note(&change_text(&change, &changed));
         if args.wait.wait {
             let work = format!("the re-encoding of volume {name}");
             let mut wait = Wait::start(self.output, &work, args.wait.timeout)?;
@@ -326,44 +291,69 @@ impl Session {
                 wait.show(Progress::bytes(progress.remaining_bytes).blocked(progress.blocked));
             }
         }
-        self.output.one(&changed.to_json(), |_| String::new());
+        self.output
+            .one(&change_json(&change, &changed), |_| String::new());
         Ok(())
     }
 }
 
-/// The results of `weft volume set`.
-#[derive(Default)]
-struct ChangedVolume {
-    geometry: Option<ChangedGeometry>,
-    pin: Option<UnpinnedVolume>,
-    qos: Option<ChangedQos>,
-    compression: Option<ChangedCompression>,
+fn volume_change(args: &VolumeSetArgs) -> VolumeChange {
+    let mut change = VolumeChange::default();
+    change.geometry = args.ec;
+    change.no_redundancy = args.no_redundancy;
+    change.compression = args.compression;
+    change.unpin = args.unpin;
+    change.qos.max_iops = args.qos.max_iops;
+    change.qos.max_bytes_per_second = args.qos.max_bandwidth.map(|mib| mib << 20);
+    change.qos.burst_ms = args
+        .qos
+        .burst
+        .map(|burst| burst.as_millis().try_into().unwrap_or(u64::MAX));
+    change.qos.weight = args.qos.weight;
+    change
 }
 
-impl ChangedVolume {
-    /// Merges the results into one object, in which the volume's name appears once.
-    fn to_json(&self) -> Map<String, Value> {
-        let objects = [
-            json!(self.geometry),
-            json!(self.pin),
-            json!(self.qos),
-            json!(self.compression),
-        ];
-        objects
-            .iter()
-            .filter_map(Value::as_object)
-            .flat_map(Map::clone)
-            .collect()
+/// Returns the result of `weft volume set`, which has only the settings that were given.
+fn change_json(change: &VolumeChange, changed: &ChangedVolume) -> Value {
+    let mut result = json!({ "volume": changed.volume });
+    if let Some(ec) = change.geometry {
+        result["ec"] = json!(ec.to_string());
+        result["previous_ec"] = json!(changed.previous_ec.to_string());
     }
+    if change.unpin {
+        result["unpinned_from"] = json!(changed.unpinned_from);
+    }
+    if change.qos != QosChange::default() {
+        result["qos"] = json!(changed.qos);
+    }
+    if let Some(compression) = change.compression {
+        result["compression"] = json!(compression);
+    }
+    result
 }
 
-fn geometry_text(changed: &ChangedGeometry) -> String {
-    let ChangedGeometry {
-        volume,
-        ec,
-        previous_ec,
-        ..
-    } = changed;
+fn change_text(change: &VolumeChange, changed: &ChangedVolume) -> String {
+    let name = &changed.volume;
+    let mut text = String::new();
+    if change.qos != QosChange::default() {
+        text += &format!("volume {name} has {}\n", changed.qos);
+    }
+    if let Some(compression) = change.compression {
+        text += &format!("later writes to volume {name} get compression {compression}\n");
+    }
+    if let Some(ec) = change.geometry {
+        text += &geometry_text(name, changed.previous_ec, ec);
+    }
+    if change.unpin {
+        text += &match &changed.unpinned_from {
+            Some(node) => format!("volume {name} is no longer pinned to {node}\n"),
+            None => format!("volume {name} is not pinned\n"),
+        };
+    }
+    text
+}
+
+fn geometry_text(volume: &str, previous_ec: Geometry, ec: Geometry) -> String {
     if ec == previous_ec {
         return format!("volume {volume} keeps its erasure code {ec}\n");
     }

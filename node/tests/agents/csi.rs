@@ -20,7 +20,7 @@ use crate::common::{self, folder, on_host, pattern, run};
 const MIB: i64 = 1 << 20;
 
 /// A driver's process, which is killed when this is dropped.
-struct Driver {
+pub(crate) struct Driver {
     child: Child,
     channel: Channel,
     folder: PathBuf,
@@ -32,7 +32,7 @@ impl Drop for Driver {
     }
 }
 
-fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+pub(crate) fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     pairs
         .iter()
         .map(|(key, value)| (key.to_string(), value.to_string()))
@@ -58,7 +58,7 @@ fn range(mib: i64) -> Option<CapacityRange> {
     })
 }
 
-fn new_volume(name: &str, mib: i64, source: &str) -> CreateVolumeRequest {
+pub(crate) fn new_volume(name: &str, mib: i64, source: &str) -> CreateVolumeRequest {
     let source = (!source.is_empty()).then(|| ContentSource {
         snapshot: source.contains('@').then(|| SnapshotSource {
             snapshot_id: source.into(),
@@ -77,12 +77,12 @@ fn new_volume(name: &str, mib: i64, source: &str) -> CreateVolumeRequest {
     }
 }
 
-fn code<T>(result: Result<T, tonic::Status>) -> Code {
+pub(crate) fn code<T>(result: Result<T, tonic::Status>) -> Code {
     result.map_or_else(|status| status.code(), |_| Code::Ok)
 }
 
 impl Driver {
-    fn start(agents: &Agents, folder: &Path, node: &str) -> Self {
+    pub(crate) fn start(agents: &Agents, folder: &Path, node: &str) -> Self {
         let folder = folder.join(node);
         fs::create_dir_all(&folder).unwrap();
         let socket = folder.join("csi.sock");
@@ -107,7 +107,7 @@ impl Driver {
         }
     }
 
-    fn controller(&self) -> ControllerClient<Channel> {
+    pub(crate) fn controller(&self) -> ControllerClient<Channel> {
         ControllerClient::new(self.channel.clone())
     }
 

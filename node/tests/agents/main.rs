@@ -52,3 +52,4 @@ mod sigterm;
 mod snapshots;
 mod transfer;
 mod trash;
+mod volume_change;

@@ -7,15 +7,14 @@ use weft_client::{
 };
 use weft_security::BootstrapSecret;
 use weft_state::events::{EVENTS_MAX, Event};
+use weft_state::healing::PolicySetting;
 
 use super::of_given_address;
 use super::security::Secrets;
 use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation};
-use crate::values::{Bounded, INTEGER_MAX, Name, Voters};
-
-const DAY: u64 = 86_400;
+use crate::values::{Bounded, INTEGER_MAX, Name, Voters, within};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -203,12 +202,12 @@ async fn events(call: Call, selection: EventSelection) -> Result<Json<EventPage>
 #[serde(deny_unknown_fields)]
 struct Change {
     voters: Option<Voters>,
-    rebuild_delay_seconds: Option<Bounded<1, { 30 * DAY }>>,
-    critical_rebuild_delay_seconds: Option<Bounded<1, { 30 * DAY }>>,
-    rebuild_min_mib_per_second: Option<Bounded<1, { 1 << 20 }>>,
-    rebuild_max_mib_per_second: Option<Bounded<0, { 1 << 20 }>>,
-    scrub_period_seconds: Option<Bounded<0, { 366 * DAY }>>,
-    drive_error_budget: Option<Bounded<0, 1_000_000>>,
+    rebuild_delay_seconds: Option<within!(PolicySetting::RebuildDelaySeconds.range())>,
+    critical_rebuild_delay_seconds: Option<within!(PolicySetting::CriticalRebuildDelaySeconds.range())>,
+    rebuild_min_mib_per_second: Option<within!(PolicySetting::RebuildMinMibPerSecond.range())>,
+    rebuild_max_mib_per_second: Option<within!(PolicySetting::RebuildMaxMibPerSecond.range())>,
+    scrub_period_seconds: Option<within!(PolicySetting::ScrubPeriodSeconds.range())>,
+    drive_error_budget: Option<within!(PolicySetting::DriveErrorBudget.range())>,
     rebalance_data: Option<bool>,
     rebalance_owners: Option<bool>,
 }

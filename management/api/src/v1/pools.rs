@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_client::PoolInfo;
+use weft_client::{PoolChange, PoolInfo};
 use weft_proto::band::Geometry;
 use weft_state::map::DomainLevel;
 
@@ -90,16 +90,11 @@ struct Change {
     trash_seconds: Option<Bounded<0, INTEGER_MAX>>,
 }
 
-async fn change(call: Call, change: Change) -> Result<Json<PoolInfo>> {
-    let (client, pool) = (call.client(), &call["pool"]);
-    if let Some(period) = change.trash_seconds {
-        client.set_trash_period(pool, period.seconds()).await?;
-    }
-    if let Some(ErasureCode(geometry)) = change.ec {
-        client.set_pool_geometry(pool, geometry).await?;
-    }
-    if let Some(Codec(compression)) = change.compression {
-        client.set_pool_compression(pool, compression).await?;
-    }
-    Ok(Json(client.pool(pool).await?.info))
+async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
+    let mut change = PoolChange::default();
+    change.geometry = given.ec.map(|ec| ec.0);
+    change.trash_period = given.trash_seconds.map(Bounded::seconds);
+    change.compression = given.compression.map(|codec| codec.0);
+    let changed = call.client().change_pool(&call["pool"], &change).await?;
+    Ok(Json(call.client().pool(&changed.pool).await?.info))
 }

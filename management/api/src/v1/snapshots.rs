@@ -189,7 +189,7 @@ struct Schedule {
     /// The interval. Intervals count from midnight UTC.
     every_seconds: Bounded<1, INTEGER_MAX>,
     /// The number of its snapshots that stay.
-    keep: Bounded<1, 1000>,
+    keep: Bounded<1, { weft_state::services::Schedule::KEEP_MAX as u64 }>,
 }
 
 async fn get(call: Call, _: Nothing) -> Result<Json<SnapshotInfo>> {

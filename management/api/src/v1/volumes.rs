@@ -2,7 +2,10 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_client::{Client, PendingSalvage, Reference, SalvageReport, VolumeInfo, VolumeOptions, VolumeSpec};
+use weft_client::{
+    Client, PendingSalvage, Reference, SalvageReport, VolumeChange, VolumeInfo, VolumeOptions, VolumeSpec,
+};
+use weft_state::services::Qos;
 
 use super::{Force, POLL_INTERVAL};
 use crate::Failure;
@@ -10,7 +13,7 @@ use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation};
 use crate::paging::Paging;
 use crate::tasks::{Task, Work};
-use crate::values::{BlockSize, Bounded, Codec, ErasureCode, Name, Size};
+use crate::values::{BlockSize, Bounded, Codec, ErasureCode, Name, Size, within};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -251,7 +254,7 @@ async fn create(call: Call, new: NewVolume) -> Result<Created<VolumeInfo>> {
     })
 }
 
-/// A field that is absent keeps its value. They are changed one after the other, and the name last.
+/// A field that is absent keeps its value. If one field is refused, none is changed.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Change {
@@ -262,44 +265,26 @@ struct Change {
     /// The codec of later writes.
     compression: Option<Codec>,
     /// Commands per second over all paths: at least 10, or 0 for any number.
-    max_iops: Option<Bounded<0, 100_000_000>>,
+    max_iops: Option<Bounded<0, { *Qos::IOPS.end() }>>,
     /// Bytes read and written per second: at least 1 MiB, or 0 for any number.
-    max_bytes_per_second: Option<Bounded<0, { 1 << 40 }>>,
+    max_bytes_per_second: Option<Bounded<0, { *Qos::BYTES_PER_SECOND.end() }>>,
     /// For how long unused allowance is saved, in milliseconds.
-    burst_ms: Option<Bounded<10, 3_600_000>>,
+    burst_ms: Option<within!(Qos::BURST_MS)>,
     /// Its share beside other busy volumes of the same owner.
-    weight: Option<Bounded<1, 10_000>>,
+    weight: Option<within!(Qos::WEIGHT)>,
 }
 
-async fn change(call: Call, change: Change) -> Result<Json<VolumeInfo>> {
-    let (client, volume) = (call.client(), &call["volume"]);
-    let limits = [
-        change.max_iops.map(|n| n.0),
-        change.max_bytes_per_second.map(|n| n.0),
-        change.burst_ms.map(|n| n.0),
-        change.weight.map(|n| n.0),
-    ];
-    if let [iops, bytes, burst, weight] = limits
-        && limits.iter().any(Option::is_some)
-    {
-        let set = client.set_volume_qos(volume, |qos| {
-            qos.max_iops = iops.unwrap_or(qos.max_iops);
-            qos.max_bytes_per_second = bytes.unwrap_or(qos.max_bytes_per_second);
-            qos.burst_ms = burst.unwrap_or(qos.burst_ms);
-            qos.weight = weight.map_or(qos.weight, |weight| weight as u32);
-        });
-        set.await?;
-    }
-    if let Some(size) = change.size_bytes {
-        client.resize_volume(volume, size.0).await?;
-    }
-    if let Some(Codec(compression)) = change.compression {
-        client.set_volume_compression(volume, compression).await?;
-    }
-    match change.name {
-        Some(Name(name)) => info(&call, &client.rename_volume(volume, &name).await?.volume).await,
-        None => info(&call, volume).await,
-    }
+async fn change(call: Call, given: Change) -> Result<Json<VolumeInfo>> {
+    let mut change = VolumeChange::default();
+    change.name = given.name.map(|name| name.0);
+    change.size_bytes = given.size_bytes.map(|size| size.0);
+    change.compression = given.compression.map(|codec| codec.0);
+    change.qos.max_iops = given.max_iops.map(|limit| limit.0);
+    change.qos.max_bytes_per_second = given.max_bytes_per_second.map(|limit| limit.0);
+    change.qos.burst_ms = given.burst_ms.map(|burst| burst.0);
+    change.qos.weight = given.weight.map(|weight| weight.0 as u32);
+    let changed = call.client().change_volume(&call["volume"], &change).await?;
+    info(&call, &changed.volume).await
 }
 
 #[derive(Deserialize, JsonSchema)]
