@@ -8,7 +8,8 @@ pub(crate) mod env;
 pub(crate) mod guests;
 mod host_authentication;
 mod host_tls;
-mod metadata;
+mod map_follower;
+pub(super) mod metadata;
 pub(crate) mod network;
 pub(super) mod persisted_guests;
 mod presenter;
@@ -17,14 +18,12 @@ mod resources;
 pub(crate) mod route;
 pub(crate) mod secrets;
 pub(super) mod shard;
-mod shards;
-pub(super) mod target_names;
+pub(super) mod shards;
 pub(super) mod thread;
 mod time_slice;
 mod timer_table;
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::RefCell;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -43,19 +42,19 @@ use weft_state::map::{Cluster, ClusterMap};
 use weft_state::security::Phase;
 
 use super::cluster_keys::ClusterKeys;
-use super::drives::lifecycle::{ActiveDrive, FailedDrive};
 use super::drives::local::{LocalDrive, OpenDrives};
-use super::drives::remote::SharedRemote;
-use super::drives::remote_transport::RemoteTransport;
+use super::drives::records::DriveRecords;
+use super::drives::remote::RemoteOptions;
+use super::drives::set::DriveSet;
 use super::drives::survey::SurveyedExternal;
-use super::drives::upkeep::Upkeep;
 use guests::Guests;
+use map_follower::MapFollower;
 use metadata::GrpcMetadata;
 use network::Network;
 pub(crate) use report::Sample;
 use report::Sampler;
 use shard::{Shard, ShardOptions};
-use shards::Shards;
+use shards::{DataThreads, Shards};
 use thread::DataThread;
 
 /// The state that the first data thread owns. Drives are opened before the data plane starts.
@@ -111,40 +110,16 @@ pub(crate) struct DataPlaneOptions {
     pub(crate) cluster_keys: Arc<ClusterKeys>,
 }
 
-/// The data plane of one incarnation. Its drive handling is in [`lifecycle`](super::drives::lifecycle).
+/// The data plane of one incarnation. It starts the components, which own their state, and is the control plane's way to
+/// them.
 pub(crate) struct DataPlane {
-    pub(super) cluster: Cluster,
-    pub(super) node: NodeId,
-    pub(super) node_name: String,
-    pub(super) client: MetadataClient,
-    pub(super) map: watch::Receiver<Arc<ClusterMap>>,
-    /// The map version that the first thread has applied, for the others.
-    followed: watch::Sender<Arc<ClusterMap>>,
-    /// That of the first thread.
-    pub(super) shard: Rc<Shard>,
-    pub(super) shards: Arc<Shards>,
-    pub(super) data_dir: PathBuf,
-    pub(super) keep_alive: Duration,
-    pub(super) fabric: Rc<Fabric>,
-    pub(super) network: Rc<Network>,
-    guests: Guests,
-    was_outdated: Cell<bool>,
-    sampler: RefCell<Sampler>,
-    pub(super) open_drives: OpenDrives,
-    /// The local drives that are in service.
-    pub(super) local: RefCell<BTreeMap<DriveId, ActiveDrive>>,
-    /// Local drives that have failed and are not yet removed from the cluster.
-    pub(super) failed: RefCell<BTreeMap<DriveId, FailedDrive>>,
-    /// Local drives that were missing at startup and are not yet in service.
-    pub(super) missing: RefCell<BTreeSet<DriveId>>,
-    /// Drives of other nodes, and external drives.
-    pub(super) remote: RefCell<BTreeMap<DriveId, Rc<RemoteTransport>>>,
-    /// What the other threads have been told of them.
-    pub(super) shared_remote: RefCell<BTreeMap<DriveId, SharedRemote>>,
-    pub(super) target_names: target_names::TargetNames,
-    pub(super) upkeep: Upkeep,
-    pub(super) secrets: Arc<secrets::SecretCache>,
-    cluster_keys: Arc<ClusterKeys>,
+    records: Rc<DriveRecords>,
+    threads: DataThreads,
+    network: Rc<Network>,
+    drives: Rc<DriveSet>,
+    guests: Rc<Guests>,
+    sampler: Sampler,
+    data_dir: PathBuf,
 }
 
 impl DataPlane {
@@ -208,70 +183,103 @@ impl DataPlane {
             });
         }
         let metadata = Rc::new(GrpcMetadata(client.clone()));
-        let upkeep = Upkeep::new(shard.env.clone(), metadata.clone());
         let guests_file = data_dir.join(persisted_guests::FILE);
         let guests = Guests::new(shards.clone(), cluster.id, node, map.clone(), guests_file, guests);
-        let data_plane = Rc::new(Self {
+        let guests = Rc::new(guests);
+        let records = Rc::new(DriveRecords {
             cluster,
             node,
-            node_name,
+            identity,
             client,
-            map,
-            followed,
-            data_dir,
-            keep_alive,
-            fabric: shard.fabric.clone(),
-            shard,
-            shards,
-            network,
-            guests,
-            was_outdated: Cell::new(false),
-            sampler: RefCell::default(),
-            open_drives: Rc::clone(&open_drives),
-            local: RefCell::default(),
-            failed: RefCell::default(),
-            missing: RefCell::default(),
-            remote: RefCell::default(),
-            shared_remote: RefCell::default(),
-            target_names: Default::default(),
-            upkeep,
-            secrets,
-            cluster_keys,
+            maps: map.clone(),
+            env: shard.env.clone(),
         });
-        let drives = open_drives.borrow().clone();
-        for drive in drives {
-            data_plane.add_local_or_skip(drive).await;
-        }
-        data_plane.report_absent_drives().await;
+        let threads = DataThreads {
+            first: shard.clone(),
+            all: shards,
+        };
+        let remote = RemoteOptions {
+            node_name,
+            keep_alive,
+            network: network.clone(),
+            secrets: secrets.clone(),
+        };
+        let drives = DriveSet::start(
+            records.clone(),
+            threads.clone(),
+            remote,
+            data_dir.clone(),
+            open_drives,
+        )
+        .await;
         // Accept connections only now, after all dead incarnations have been fenced on the local drives.
         let nvme = tokio::net::TcpListener::from_std(nvme).context("nvme_listen")?;
         let discovery = tokio::net::TcpListener::from_std(discovery).context("discovery_listen")?;
-        let hosts = host_tls::HostAcceptor::new(data_plane.secrets.clone())?;
+        let hosts = host_tls::HostAcceptor::new(secrets)?;
+        let mut follower = MapFollower {
+            node,
+            threads: threads.clone(),
+            network: network.clone(),
+            drives: drives.clone(),
+            guests: guests.clone(),
+            followed,
+            was_outdated: false,
+        };
         // A host that finds its subsystem missing does not come back, so all threads have theirs first.
-        let first = data_plane.map.borrow().clone();
-        data_plane.apply(&first);
-        data_plane
-            .shards
+        let first = records.map();
+        follower.apply(&first);
+        threads
+            .all
             .ask_others(move |shard| shard.follow_if_new(&first))
             .await;
-        data_plane
-            .network
-            .serve(&data_plane.shard, nvme, discovery, hosts)
-            .await?;
-        tokio::task::spawn_local(data_plane.clone().follow());
-        tokio::task::spawn_local(data_plane.clone().resolve_target_names());
-        tokio::task::spawn_local(data_plane.fabric.clone().keep_registrations_on_record(metadata));
-        tokio::task::spawn_local(data_plane.shard.ownership.clone().fence_on_third_parties());
-        tokio::task::spawn_local(data_plane.clone().keep_catalogs());
-        data_plane.guests.restore();
-        Ok(data_plane)
+        network.serve(&shard, nvme, discovery, hosts).await?;
+        tokio::task::spawn_local(follower.run(map));
+        tokio::task::spawn_local(shard.fabric.clone().keep_registrations_on_record(metadata));
+        tokio::task::spawn_local(shard.ownership.clone().fence_on_third_parties());
+        drives.start_tasks();
+        guests.restore();
+        Ok(Rc::new(Self {
+            sampler: Sampler::new(node, threads.clone(), drives.clone(), cluster_keys),
+            records,
+            threads,
+            network,
+            drives,
+            guests,
+            data_dir,
+        }))
+    }
+
+    /// Returns the latest map that this agent has received.
+    pub(crate) fn map(&self) -> Arc<ClusterMap> {
+        self.records.map()
+    }
+
+    pub(crate) fn client(&self) -> &MetadataClient {
+        &self.records.client
+    }
+
+    pub(crate) fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+
+    pub(crate) fn shards(&self) -> &Arc<Shards> {
+        &self.threads.all
+    }
+
+    pub(crate) fn drives(&self) -> &DriveSet {
+        &self.drives
+    }
+
+    /// Takes a sample. Call it once per report interval.
+    pub(crate) async fn sample(&self) -> Sample {
+        self.sampler.sample().await
     }
 
     /// Completes when this incarnation has been fenced, or cannot go on.
     pub(crate) async fn wait_until_fenced(&self) {
         tokio::select! {
-            () = self.fabric.wait_until_fenced() => {}
-            () = self.shards.wait_until_one_is_stuck() => {
+            () = self.threads.fabric().wait_until_fenced() => {}
+            () = self.threads.all.wait_until_one_is_stuck() => {
                 tracing::error!("a data thread does not respond; the agent restarts and its volumes fail over");
             }
         }
@@ -293,7 +301,7 @@ impl DataPlane {
 
     /// Waits until the cluster map contains `drive`.
     pub(crate) async fn wait_for_drive(&self, drive: DriveId) {
-        let mut map = self.map.clone();
+        let mut map = self.records.maps.clone();
         // The watch closes only when the agent exits.
         let _ = map.wait_for(|map| map.drives.contains_key(&drive)).await;
     }
@@ -301,69 +309,22 @@ impl DataPlane {
     /// Returns the live state as JSON.
     pub(crate) async fn inspect(&self) -> serde_json::Value {
         let mut all = [serde_json::Map::new(), serde_json::Map::new()];
-        let others = self.shards.ask_others(Shard::inspect).await;
-        for shown in others.into_iter().chain([self.shard.inspect()]) {
+        let others = self.threads.all.ask_others(Shard::inspect).await;
+        for shown in others.into_iter().chain([self.threads.first.inspect()]) {
             for (all, mut part) in all.iter_mut().zip(shown) {
                 all.extend(part.as_object_mut().map(std::mem::take).unwrap_or_default());
             }
         }
         let [volumes, connected_hosts] = all;
         serde_json::json!({
-            "incarnation": self.fabric.identity().incarnation.to_string(),
-            "data_threads": self.shards.count(),
-            "drives": self.fabric.inspect(),
+            "incarnation": self.threads.fabric().identity().incarnation.to_string(),
+            "data_threads": self.threads.all.count(),
+            "drives": self.threads.fabric().inspect(),
             "volumes": volumes,
             "fabric": self.network.inspect(),
             "guests": self.guests.inspect(),
             "connected_hosts": connected_hosts,
         })
-    }
-
-    /// Applies each new version of the cluster map, and connects to the drives that the threads ask for.
-    async fn follow(self: Rc<Self>) {
-        let mut receiver = self.map.clone();
-        receiver.mark_changed();
-        loop {
-            tokio::select! {
-                changed = receiver.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    let map = receiver.borrow_and_update().clone();
-                    if !Arc::ptr_eq(&map, &self.followed.borrow()) {
-                        self.apply(&map);
-                    }
-                }
-                () = self.fabric.wait_for_demand() => {
-                    let map = self.followed.borrow().clone();
-                    self.follow_drives(&map);
-                }
-            }
-        }
-    }
-
-    fn apply(self: &Rc<Self>, map: &Arc<ClusterMap>) {
-        if let Some(outdated) = map.outdated.as_ref().filter(|_| !self.was_outdated.replace(true)) {
-            tracing::error!(
-                drive = outdated.drive,
-                "the metadata is older than the drives, so no volume is served; {}",
-                weft_state::recovery::Outdated::REMEDY
-            );
-        }
-        self.shard.follow(map, |changed_volumes| {
-            if changed_volumes.is_none() {
-                metrics::gauge!(crate::metrics::CLUSTER_LEVEL).set(map.level.0);
-                self.network.update_plans();
-                self.fabric.want_initial_drives(map, self.node);
-                self.follow_drives(map);
-            }
-        });
-        self.followed.send_replace(map.clone());
-        self.fence_dead(map);
-        if self.guests.follow_map() {
-            let this = self.clone();
-            tokio::task::spawn_local(async move { this.guests.persist_or_warn().await });
-        }
     }
 }
 

@@ -1,9 +1,10 @@
 //! The drives that an agent uses: its own, those of other nodes, and external NVMe/TCP namespaces.
 //!
 //! - [`provisioning`]: the control plane opens drives at startup and adds them to the cluster;
-//! - [`lifecycle`]: the data plane puts them into service, fences dead incarnations and handles failure and removal;
+//! - [`set`]: the data plane's drives, of which [`lifecycle`] has the local ones and [`remote`] the others;
+//! - [`records`]: their entries in the metadata; [`local_fence`]: fences dead incarnations on local drives;
 //! - [`claims`]: tells a drive that was moved here from a copy;
-//! - [`upkeep`]: the periodic work on drives in service; [`growth`]: takes new space into use;
+//! - [`upkeep`], [`keeper`]: the periodic work on local and external drives; [`growth`]: takes new space into use;
 //! - [`smart`]: the health data of local NVMe drives;
 //! - [`left_out`]: why a device is not used;
 //! - [`local`]: an open drive of this server and its label;
@@ -21,14 +22,19 @@ mod external;
 mod external_fence;
 mod growth;
 mod in_doubt;
+mod keeper;
 mod left_out;
-pub(super) mod lifecycle;
+mod lifecycle;
 pub(super) mod local;
+mod local_fence;
 mod locations;
 mod persisted_drives;
 mod provisioning;
+pub(super) mod records;
 pub(super) mod remote;
 pub(super) mod remote_transport;
+pub(super) mod set;
 pub(super) mod smart;
 pub(super) mod survey;
-pub(super) mod upkeep;
+mod target_names;
+mod upkeep;

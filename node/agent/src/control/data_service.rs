@@ -64,7 +64,7 @@ impl DataService {
         let not_here = move || Status::unavailable(format!("volume {id} is not served here"));
         let shards = self
             .data
-            .call(async |state| Some(state.data_plane.borrow().as_ref()?.shards.clone()));
+            .call(async |state| Some(state.data_plane.borrow().as_ref()?.shards().clone()));
         let shards = shards.await.ok().flatten().ok_or_else(not_here)?;
         let done = shards
             .of_volume(id)

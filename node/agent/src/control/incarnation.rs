@@ -194,7 +194,7 @@ impl IncarnationStart {
                 let mut late = state.drives.borrow().clone();
                 late.retain(|drive| early.iter().all(|known| !Rc::ptr_eq(known, drive)));
                 for drive in late {
-                    data_plane.add_local_or_skip(drive).await;
+                    data_plane.drives().local().add_local_or_skip(drive).await;
                 }
                 tokio::task::spawn_local(async move {
                     data_plane.wait_until_fenced().await;

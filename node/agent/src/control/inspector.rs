@@ -105,7 +105,7 @@ impl Inspector {
     pub(super) async fn volumes_in(&self, pools: &BTreeSet<PoolId>) -> BTreeMap<String, String> {
         let map = self
             .data
-            .call(async |state| Some(state.data_plane.borrow().as_ref()?.map.borrow().clone()));
+            .call(async |state| Some(state.data_plane.borrow().as_ref()?.map()));
         let map = map.await.ok().flatten().unwrap_or_default();
         let own = map.volumes.values().filter(|volume| pools.contains(&volume.pool));
         own.map(|volume| (volume.id.to_string(), volume.name.clone()))

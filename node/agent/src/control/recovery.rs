@@ -249,7 +249,7 @@ impl ControlPlane {
         };
         let followed = self
             .data
-            .call(async |state| Some(state.data_plane.borrow().as_ref()?.map.borrow().clone()));
+            .call(async |state| Some(state.data_plane.borrow().as_ref()?.map()));
         let applied = membership
             .service
             .as_ref()
@@ -308,7 +308,7 @@ impl ControlPlane {
             let data_plane = state.data_plane.borrow();
             data_plane
                 .as_ref()
-                .is_some_and(|data_plane| data_plane.map.borrow().outdated.is_none())
+                .is_some_and(|data_plane| data_plane.map().outdated.is_none())
         });
         let is_serving = is_serving.await?;
         self.persist_recovery(None).await?;

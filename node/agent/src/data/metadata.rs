@@ -12,7 +12,7 @@ use weft_state::propose::BandRequest;
 use weft_state::{Command, Reply};
 
 /// Adapts a [`MetadataClient`] to the [`Metadata`] trait.
-pub(super) struct GrpcMetadata(pub(super) MetadataClient);
+pub(crate) struct GrpcMetadata(pub(crate) MetadataClient);
 
 impl GrpcMetadata {
     fn call<T, F>(&self, request: impl FnOnce(MetadataClient) -> F) -> Answer<T>

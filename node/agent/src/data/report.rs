@@ -1,6 +1,8 @@
 //! The data plane's part of the agent's report: host I/O, the usage of volumes, and the volumes that nobody serves.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,8 +13,10 @@ use weft_state::redundancy::MissingDrives;
 use weft_state::report::{AgentReport, FAILOVER_MAX, IoRates, VolumeReport};
 use weft_volume::engine::{Engine, HostIo};
 
-use super::DataPlane;
 use super::shard::Shard;
+use super::shards::DataThreads;
+use crate::cluster_keys::ClusterKeys;
+use crate::drives::set::DriveSet;
 
 /// Rates are means over this many report intervals.
 const RATE_INTERVALS: usize = 5;
@@ -36,7 +40,7 @@ pub(super) struct VolumeSampler(BTreeMap<(VolumeId, Option<Epoch>), VolumeHistor
 
 /// What the data plane remembers of its previous sample.
 #[derive(Default)]
-pub(super) struct Sampler {
+struct PreviousSample {
     unserved_since: BTreeMap<VolumeId, Instant>,
     /// The drives that were missing at the previous sample.
     missing: BTreeSet<DriveId>,
@@ -89,17 +93,40 @@ impl Shard {
     }
 }
 
-impl DataPlane {
-    /// Takes a sample. Call it once per report interval.
-    pub(crate) async fn sample(&self) -> Sample {
-        let others = self.shards.ask_others(Shard::sample).await;
-        let (mut report, mut host_io) = self.shard.sample();
+/// Samples all threads and drives.
+pub(super) struct Sampler {
+    node: NodeId,
+    threads: DataThreads,
+    drives: Rc<DriveSet>,
+    cluster_keys: Arc<ClusterKeys>,
+    previous: RefCell<PreviousSample>,
+}
+
+impl Sampler {
+    pub(super) fn new(
+        node: NodeId,
+        threads: DataThreads,
+        drives: Rc<DriveSet>,
+        cluster_keys: Arc<ClusterKeys>,
+    ) -> Self {
+        Self {
+            node,
+            threads,
+            drives,
+            cluster_keys,
+            previous: RefCell::default(),
+        }
+    }
+
+    pub(super) async fn sample(&self) -> Sample {
+        let others = self.threads.all.ask_others(Shard::sample).await;
+        let (mut report, mut host_io) = self.threads.first.sample();
         for (other, mut counters) in others {
             report.merge(other);
             host_io.append(&mut counters);
         }
-        let (now, map) = (Instant::now(), self.followed.borrow().clone());
-        let sampler = &mut *self.sampler.borrow_mut();
+        let map = self.threads.applied_map();
+        let previous = &mut *self.previous.borrow_mut();
         let needed = map.needed_keys();
         let current = map.cluster_key.as_deref().filter(|_| !needed.is_empty());
         let missing = needed
@@ -107,13 +134,12 @@ impl DataPlane {
             .chain(current)
             .filter(|id| self.cluster_keys.get(id).is_none());
         report.missing_keys = missing.map(str::to_owned).collect();
-        report.drives.left_out = self.left_out_devices();
-        report.drives.smart_warnings = self.upkeep.smart_warnings.borrow().clone();
-        report.unserved = sampler.unserved(now, &map, &report);
+        self.drives.report(&mut report);
+        report.unserved = previous.unserved(Instant::now(), &map, &report);
         // The volumes may have been assessed just before the latest map arrived.
         let missing = MissingDrives::of(&map).missing;
-        report.missing_drives = &missing & &sampler.missing;
-        sampler.missing = missing;
+        report.missing_drives = &missing & &previous.missing;
+        previous.missing = missing;
         Sample {
             node: self.node,
             map,
@@ -123,7 +149,7 @@ impl DataPlane {
     }
 }
 
-impl Sampler {
+impl PreviousSample {
     /// Returns the volumes that have not been served at any sample for [`FAILOVER_MAX`].
     fn unserved(&mut self, now: Instant, map: &ClusterMap, report: &AgentReport) -> BTreeSet<VolumeId> {
         let unserved = map.volumes.values().filter(|volume| match volume.phase {

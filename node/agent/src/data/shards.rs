@@ -1,13 +1,16 @@
 //! The ways to the [`Shard`] of each data thread, and the registry that says which of them serves a subsystem.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dashmap::DashMap;
 use futures_util::future::join_all;
+use weft_incarnation::fabric::Fabric;
 use weft_incarnation::threads::Threads;
 use weft_proto::id::VolumeId;
 use weft_proto::nqn::Nqn;
+use weft_state::ClusterMap;
 
 use super::shard::Shard;
 use super::thread::{DataThread, Inbox};
@@ -94,6 +97,33 @@ impl Shards {
                 () = &mut interval => missed + 1,
             };
             interval.await;
+        }
+    }
+}
+
+/// All data threads as the first one sees them: it calls its own shard directly.
+#[derive(Clone)]
+pub(crate) struct DataThreads {
+    pub(crate) first: Rc<Shard>,
+    pub(crate) all: Arc<Shards>,
+}
+
+impl DataThreads {
+    /// Returns the first thread's fabric, which registers and fences for all threads.
+    pub(crate) fn fabric(&self) -> &Rc<Fabric> {
+        &self.first.fabric
+    }
+
+    /// Returns the map that the first thread has applied.
+    pub(crate) fn applied_map(&self) -> Arc<ClusterMap> {
+        self.first.followed.borrow().clone()
+    }
+
+    /// Runs `work` on the first thread now, and sends it to the others.
+    pub(crate) fn on_each(&self, work: impl Fn(&Shard) + Copy + Send + 'static) {
+        work(&self.first);
+        for other in self.all.others() {
+            other.send(move |shard| work(&shard));
         }
     }
 }

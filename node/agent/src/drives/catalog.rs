@@ -6,11 +6,13 @@ use std::time::Duration;
 use anyhow::ensure;
 use futures_util::future::join_all;
 use weft_block::label::Label;
+use weft_incarnation::fabric::Fabric;
 use weft_state::recovery::Catalog;
 use weft_state::{ClusterMap, Feature, Level};
 
+use super::lifecycle::LocalDrives;
 use super::local::LocalDrive;
-use crate::data::DataPlane;
+use super::records::DriveRecords;
 
 /// The least time between two changes of a label. A burst of new volumes then costs one write.
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
@@ -24,33 +26,34 @@ pub(crate) fn catalog_in(label: &Label) -> Option<Catalog> {
     serde_json::from_slice(&label.body).ok()
 }
 
-impl DataPlane {
-    /// Writes the catalog to the local drives whenever it changes, for as long as the incarnation lives.
-    pub(crate) async fn keep_catalogs(self: Rc<Self>) {
-        let mut receiver = self.map.clone();
-        loop {
-            let map = receiver.borrow_and_update().clone();
-            // Outdated metadata must not replace a newer catalog.
-            let is_waiting = map.outdated.is_none() && !self.fabric.has_checked_metadata(&map);
-            if map.supports(Feature::Catalog) && map.outdated.is_none() && !is_waiting {
-                let open = self.open_drives.borrow().clone();
-                let serving = open
-                    .into_iter()
-                    .filter(|drive| self.serves_drive(&drive.path) && !drive.is_label_changing());
-                let writes = serving.map(|drive| {
-                    let map = map.clone();
-                    tokio::task::spawn_local(async move {
-                        if let Err(error) = drive.change_label(|label| write_catalog(label, &map)).await {
-                            tracing::warn!("cannot update the label's catalog; `weft recover` would use another drive's: {error:#}");
-                        }
-                    })
-                });
-                let _ = tokio::time::timeout(WRITE_TIMEOUT, join_all(writes)).await;
-            }
-            tokio::time::sleep(WRITE_INTERVAL).await;
-            if !is_waiting && receiver.changed().await.is_err() {
-                return;
-            }
+/// Writes the catalog to the local drives whenever it changes, for as long as the incarnation lives.
+pub(super) async fn keep_catalogs(records: Rc<DriveRecords>, fabric: Rc<Fabric>, drives: Rc<LocalDrives>) {
+    let mut receiver = records.maps.clone();
+    loop {
+        let map = receiver.borrow_and_update().clone();
+        // Outdated metadata must not replace a newer catalog.
+        let is_waiting = map.outdated.is_none() && !fabric.has_checked_metadata(&map);
+        if map.supports(Feature::Catalog) && map.outdated.is_none() && !is_waiting {
+            let serving = drives
+                .in_service()
+                .into_iter()
+                .filter(|drive| !drive.is_label_changing());
+            let writes = serving.map(|drive| {
+                let map = map.clone();
+                tokio::task::spawn_local(async move {
+                    if let Err(error) = drive.change_label(|label| write_catalog(label, &map)).await {
+                        tracing::warn!(
+                            "cannot update the label's catalog; `weft recover` would use another \
+                             drive's: {error:#}"
+                        );
+                    }
+                })
+            });
+            let _ = tokio::time::timeout(WRITE_TIMEOUT, join_all(writes)).await;
+        }
+        tokio::time::sleep(WRITE_INTERVAL).await;
+        if !is_waiting && receiver.changed().await.is_err() {
+            return;
         }
     }
 }

@@ -57,7 +57,7 @@ pub(crate) async fn verify_and_label(
         box_name,
     } = source;
     let name = format!("target {address}, subsystem {subnqn}, namespace {nsid}");
-    let (stored, address) = crate::data::target_names::first_address(&address, map).await?;
+    let (stored, address) = super::target_names::first_address(&address, map).await?;
     let subnqn: Nqn = subnqn.parse().with_context(|| format!("subsystem `{subnqn}`"))?;
     let target = Target {
         address,

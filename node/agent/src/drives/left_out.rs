@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use weft_proto::id::DriveId;
-use weft_state::map::{DriveHome, DriveState};
 use weft_state::report::LeftOutDevice;
-
-use crate::data::DataPlane;
 
 /// The devices of this server that were opened and refused, by path.
 #[derive(Default)]
@@ -28,27 +25,11 @@ impl LeftOut {
     pub(super) fn remove(&self, path: &Path) {
         self.0.borrow_mut().remove(path);
     }
-}
 
-impl DataPlane {
-    /// Returns the devices that this agent refuses to use, and forgets those that no longer matter.
-    pub(crate) fn left_out_devices(&self) -> Vec<LeftOutDevice> {
-        let map = self.map.borrow().clone();
-        let is_missing = |id: DriveId| {
-            let drive = map
-                .drives
-                .get(&id)
-                .filter(|_| !self.local.borrow().contains_key(&id));
-            drive.is_some_and(|drive| {
-                drive.home == DriveHome::Node(self.node) && drive.state != DriveState::Removed
-            })
-        };
-        let mut local = self.upkeep.left_out.0.borrow_mut();
-        local.retain(|path, device| device.drive.is_none_or(is_missing) && path.exists());
-        let remote = self.remote.borrow();
-        // One report of an external drive is enough.
-        let kept = remote.iter().filter(|(id, _)| self.is_keeper(&map, **id));
-        let external = kept.filter_map(|(id, transport)| transport.left_out(*id));
-        local.values().cloned().chain(external).collect()
+    /// Returns the devices, and forgets those that are gone or whose drive is no longer missing.
+    pub(super) fn current(&self, is_missing: impl Fn(DriveId) -> bool) -> Vec<LeftOutDevice> {
+        let mut devices = self.0.borrow_mut();
+        devices.retain(|path, device| device.drive.is_none_or(&is_missing) && path.exists());
+        devices.values().cloned().collect()
     }
 }

@@ -1,9 +1,9 @@
-//! The data plane's drive handling: puts local drives into service, fences dead incarnations on them, and reports
-//! their failures.
+//! Puts local drives into service, and takes them out when they fail, move away or are removed.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,40 +13,127 @@ use weft_block::drive::Health;
 use weft_block::label::Overwrite;
 use weft_client::view;
 use weft_incarnation::local_drive::{self, LocalReach};
-use weft_incarnation::reach::ReservationKey;
-use weft_metadata::client::ClientError;
 use weft_proto::id::DriveId;
 use weft_proto::nvme::reservation::PersistChange;
 use weft_proto::units::{MIB, format_bytes};
-use weft_state::command::DriveCommand;
+use weft_state::Feature;
 use weft_state::map::{ClusterMap, Drive, DriveHome, DriveState};
-use weft_state::{Command, Feature};
+use weft_state::report::AgentReport;
 use weft_target::reservation::ReservedNamespace;
+use weft_volume::seams::Lease as _;
 
-use super::claims::{ServedElsewhere, describe_home, discard_table};
-use super::local::{LocalDrive, short_name};
+use super::claims::{ServedElsewhere, claim, describe_home, discard_table};
+use super::growth::{Growable, grow};
+use super::left_out::LeftOut;
+use super::local::{LocalDrive, OpenDrives, short_name};
+use super::local_fence::LocalFences;
 use super::locations::Locations;
-use super::persisted_drives;
-use crate::data::DataPlane;
+use super::records::DriveRecords;
+use super::remote::RemoteDrives;
+use super::smart::SmartWarnings;
+use super::{persisted_drives, upkeep};
+use crate::data::shards::DataThreads;
 
-/// First and longest pause before a fence that failed, or was not committed, is tried again.
-const FENCE_RETRY_MIN: Duration = Duration::from_millis(100);
-const FENCE_RETRY_MAX: Duration = Duration::from_secs(5);
-
-/// A local drive that is in service.
-pub(crate) struct ActiveDrive {
-    pub(super) drive: Rc<LocalDrive>,
-    namespace: ReservedNamespace,
-}
+/// Interval at which a drive that waits for its node to release it checks the map. It is longer than that of the lease
+/// checks, so that each poll finds a new confirmation while the original serves.
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A local drive that has failed and was closed.
-pub(crate) struct FailedDrive {
+struct FailedDrive {
     path: PathBuf,
     /// The drive's name in metrics.
     name: String,
 }
 
-impl DataPlane {
+/// This server's drives, and which of them are in service.
+pub(crate) struct LocalDrives {
+    records: Rc<DriveRecords>,
+    threads: DataThreads,
+    /// A drive that has moved here was remote before.
+    remote: Rc<RemoteDrives>,
+    data_dir: PathBuf,
+    open_drives: OpenDrives,
+    /// The drives in service.
+    active: RefCell<BTreeMap<DriveId, Rc<LocalDrive>>>,
+    /// The drives that have failed and are not yet removed from the cluster.
+    failed: RefCell<BTreeMap<DriveId, FailedDrive>>,
+    /// The drives that were missing at startup and are not yet in service.
+    missing: RefCell<BTreeSet<DriveId>>,
+    fences: Rc<LocalFences>,
+    left_out: LeftOut,
+    smart: Rc<SmartWarnings>,
+}
+
+impl LocalDrives {
+    /// Puts the drives that are open into service, and reports those that are missing.
+    pub(super) async fn start(
+        records: Rc<DriveRecords>,
+        threads: DataThreads,
+        remote: Rc<RemoteDrives>,
+        data_dir: PathBuf,
+        open_drives: OpenDrives,
+    ) -> Rc<Self> {
+        let open = open_drives.borrow().clone();
+        let drives = Rc::new(Self {
+            fences: LocalFences::new(records.clone()),
+            records,
+            threads,
+            remote,
+            data_dir,
+            open_drives,
+            active: RefCell::default(),
+            failed: RefCell::default(),
+            missing: RefCell::default(),
+            left_out: LeftOut::default(),
+            smart: Rc::default(),
+        });
+        for drive in open {
+            drives.add_local_or_skip(drive).await;
+        }
+        drives.report_absent_drives().await;
+        drives
+    }
+
+    /// Whether `drive` is in service on this server.
+    pub(super) fn is_active(&self, drive: DriveId) -> bool {
+        self.active.borrow().contains_key(&drive)
+    }
+
+    /// Returns the open drives that are in service.
+    pub(super) fn in_service(&self) -> Vec<Rc<LocalDrive>> {
+        let mut open = self.open_drives.borrow().clone();
+        open.retain(|drive| self.serves_drive(&drive.path));
+        open
+    }
+
+    /// Starts fencing the incarnations that `map` shows as dead.
+    pub(crate) fn fence_dead(&self, map: &Arc<ClusterMap>) {
+        self.fences.fence_dead(map);
+    }
+
+    /// Extends drive `id` if it is in service and its device has grown.
+    pub(super) async fn grow(&self, id: DriveId, overwrite: Overwrite) -> anyhow::Result<()> {
+        let Some(local) = self.active.borrow().get(&id).cloned() else {
+            return Ok(());
+        };
+        if local.drive.refresh_size() {
+            self.threads
+                .on_each(move |shard| shard.presenter.drive_resized(id));
+        }
+        grow(&self.records, id, Growable::Local(&local), overwrite).await
+    }
+
+    /// Adds the refused devices and the SMART warnings to `report`.
+    pub(super) fn report(&self, report: &mut AgentReport) {
+        let map = self.records.map();
+        let is_expected = |drive: &Drive| {
+            drive.home == DriveHome::Node(self.records.node) && drive.state != DriveState::Removed
+        };
+        let is_missing = |id| !self.is_active(id) && map.drives.get(&id).is_some_and(is_expected);
+        report.drives.left_out = self.left_out.current(is_missing);
+        report.drives.smart_warnings = self.smart.current();
+    }
+
     /// Whether the drive at `path` is in service.
     pub(crate) fn serves_drive(&self, path: &Path) -> bool {
         self.drive_at(path).is_some()
@@ -54,26 +141,26 @@ impl DataPlane {
 
     /// Returns the drive that is in service at `path`.
     pub(super) fn drive_at(&self, path: &Path) -> Option<DriveId> {
-        let local = self.local.borrow();
+        let local = self.active.borrow();
         let mut drives = local.iter();
-        drives.find_map(|(id, local)| (local.drive.path == path && !local.drive.is_gone()).then_some(*id))
+        drives.find_map(|(id, local)| (local.path == path && !local.is_gone()).then_some(*id))
     }
 
     /// Marks offline the local drives that the map expects but that are not in service, so that no space is allocated
     /// on them and the operator sees it.
-    pub(crate) async fn report_absent_drives(&self) {
-        let map = self.map.borrow().clone();
+    async fn report_absent_drives(&self) {
+        let map = self.records.map();
         let absent = view::drives(&map).filter(|drive| {
-            drive.home == DriveHome::Node(self.node)
+            drive.home == DriveHome::Node(self.records.node)
                 && drive.state == DriveState::Online
-                && !self.local.borrow().contains_key(&drive.id)
+                && !self.is_active(drive.id)
                 // This map may not show yet that a replaced drive has been marked failed.
                 && !self.missing.borrow().contains(&drive.id)
         });
         for drive in absent {
             tracing::error!(drive = drive.name, "local drive is missing; marking it offline");
             self.missing.borrow_mut().insert(drive.id);
-            self.set_drive_state(drive.id, DriveState::Offline).await;
+            self.records.set_state(drive.id, DriveState::Offline).await;
         }
     }
 
@@ -81,8 +168,8 @@ impl DataPlane {
     /// then rebuilt without the wait for its return. It goes online again if its label turns up.
     async fn report_replaced_by(&self, successor: &LocalDrive) {
         let locations = Locations::load(&self.data_dir).await;
-        let map = self.map.borrow().clone();
-        for drive in locations.expected_at(&map, self.node, &successor.path) {
+        let map = self.records.map();
+        for drive in locations.expected_at(&map, self.records.node, &successor.path) {
             let is_this = |open: &Rc<LocalDrive>| open.uuid() == Some(drive.uuid);
             if self.open_drives.borrow().iter().any(is_this) {
                 continue;
@@ -103,10 +190,10 @@ impl DataPlane {
 
     async fn report_failed(&self, drive: DriveId, failed: FailedDrive) {
         self.failed.borrow_mut().insert(drive, failed);
-        self.set_drive_state(drive, DriveState::Failed).await;
+        self.records.set_state(drive, DriveState::Failed).await;
         // The drive may have been added again before the failure was committed.
-        if self.local.borrow().contains_key(&drive) {
-            self.set_drive_state(drive, DriveState::Online).await;
+        if self.is_active(drive) {
+            self.records.set_state(drive, DriveState::Online).await;
         }
     }
 
@@ -119,13 +206,13 @@ impl DataPlane {
         tracing::error!(drive = %drive.path.display(), "drive left out: {error:#}");
         // Its former node may have been stopped a moment ago, or be starting.
         if let Some(ServedElsewhere { drive: id, .. }) = error.downcast_ref() {
-            self.upkeep.left_out.insert(&drive.path, None, &error);
+            self.left_out.insert(&drive.path, None, &error);
             tokio::task::spawn_local(self.clone().await_release(Rc::downgrade(&drive), *id));
             return;
         }
         self.close(&drive);
         let known = {
-            let map = self.map.borrow();
+            let map = self.records.map();
             let is_this = |known: &&Drive| Some(known.uuid) == drive.uuid();
             let known = map.drives.values().rfind(is_this);
             known.map(|known| (known.id, known.state))
@@ -138,31 +225,56 @@ impl DataPlane {
             return self.report_replaced_by(&drive).await;
         }
         let locations = Locations::load(&self.data_dir).await;
-        let map = self.map.borrow().clone();
-        let expected = locations.expected_at(&map, self.node, &drive.path);
+        let map = self.records.map();
+        let expected = locations.expected_at(&map, self.records.node, &drive.path);
         let is_unserved = |id: &DriveId| {
             let is_open = |open: &Rc<LocalDrive>| open.uuid() == Some(map.drives[id].uuid);
-            map.drives[id].home == DriveHome::Node(self.node)
+            map.drives[id].home == DriveHome::Node(self.records.node)
                 && !self.open_drives.borrow().iter().any(is_open)
         };
         let own = known.map(|(id, _)| id).filter(is_unserved);
         let missing = own.or(expected.iter().map(|drive| drive.id).find(is_unserved));
-        self.upkeep.left_out.insert(&drive.path, missing, &error);
+        self.left_out.insert(&drive.path, missing, &error);
         if let Some(id) = own {
             let (path, name) = (drive.path.clone(), drive.name.clone());
             self.failed.borrow_mut().insert(id, FailedDrive { path, name });
         }
     }
 
-    pub(super) fn close(&self, drive: &Rc<LocalDrive>) {
+    /// Puts `local` into service once its former node is down or has released it. Gives up when the original responds,
+    /// which proves that `local` is a copy.
+    async fn await_release(self: Rc<Self>, local: Weak<LocalDrive>, id: DriveId) {
+        self.threads.fabric().want([id]);
+        let mut confirmed_at = self.threads.fabric().confirmed_at(id);
+        let mut confirmations = 0;
+        loop {
+            tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
+            // `weft drive add` closes it to open it again.
+            let Some(local) = local.upgrade() else { return };
+            let map = self.records.map();
+            let is_served = |drive: &Drive| map.is_home_up(drive) && !map.is_movable(drive);
+            if !map.drives.get(&id).is_some_and(is_served) {
+                return Box::pin(self.add_local_or_skip(local)).await;
+            }
+            let latest = self.threads.fabric().confirmed_at(id);
+            confirmations += u32::from(std::mem::replace(&mut confirmed_at, latest) != latest);
+            // The first may answer a check that was sent before the drive was moved.
+            if confirmations >= 2 {
+                return self.close(&local);
+            }
+        }
+    }
+
+    fn close(&self, drive: &Rc<LocalDrive>) {
         let mut open_drives = self.open_drives.borrow_mut();
         open_drives.retain(|open| !Rc::ptr_eq(open, drive));
     }
 
     /// Takes a drive out of service and closes it if it is local, so that it can be pulled or added again.
     fn release(&self, drive: DriveId) -> Option<Rc<LocalDrive>> {
-        self.remove_from_shards(drive);
-        let ActiveDrive { drive: released, .. } = self.local.borrow_mut().remove(&drive)?;
+        self.remote.remove_from_shards(drive);
+        self.fences.remove(drive);
+        let released = self.active.borrow_mut().remove(&drive)?;
         self.close(&released);
         Some(released)
     }
@@ -190,7 +302,7 @@ impl DataPlane {
         overwrite: Overwrite,
     ) -> anyhow::Result<()> {
         let uuid = local.expect_label()?;
-        let map = self.map.borrow().clone();
+        let map = self.records.map();
         let known = map
             .drives
             .values()
@@ -223,15 +335,12 @@ impl DataPlane {
             .with_context(|| format!("create {}", reservations.display()))?;
         let file = reservations.join(format!("{uuid}.reservations"));
         local.is_chosen.set(true);
-        let claimed = self.claim(&local, known.id, &file, overwrite).await;
+        let claimed = claim(&self.records, &local, known.id, &file, overwrite).await;
         let map = claimed.inspect_err(|_| local.is_chosen.set(false))?;
         let served = self.serve_local(&local, &known, &map, file).await;
-        if served.is_err()
-            && map.supports(Feature::DriveClaims)
-            && !self.local.borrow().contains_key(&known.id)
-        {
+        if served.is_err() && map.supports(Feature::DriveClaims) && !self.is_active(known.id) {
             self.missing.borrow_mut().insert(known.id);
-            self.set_drive_state(known.id, DriveState::Offline).await;
+            self.records.set_state(known.id, DriveState::Offline).await;
         }
         served
     }
@@ -255,10 +364,10 @@ impl DataPlane {
         // Other agents release quarantined chunks on the strength of this.
         namespace.set_single_path();
         tokio::task::spawn_local(namespace.finish_dropped());
-        local_drive::restore_registrations(&namespace, &self.cluster, map, known.id)
+        local_drive::restore_registrations(&namespace, &self.records.cluster, map, known.id)
             .await
             .context("restore the registrations")?;
-        local_drive::enforce(&namespace, &self.cluster, PersistChange::Set)
+        local_drive::enforce(&namespace, &self.records.cluster, PersistChange::Set)
             .await
             .context("establish the reservation")?;
         // The label gets its ID afterwards, so a crash in between repeats this step.
@@ -266,37 +375,26 @@ impl DataPlane {
             self.report_replaced_by(local).await;
         }
         Locations::record(&self.data_dir, &local.path, uuid).await;
-        local.persist_id(known.id, self.node).await?;
+        local.persist_id(known.id, self.records.node).await?;
         let label = local.label.borrow().clone()?.label;
         // An older version of a drive that has grown: its last copy lies among the chunks.
         if label.chunks_end_mib < known.end_mib {
             local.grow(Overwrite::Forced).await?;
         }
-        let marks = self.check_write_mark(known.id, local).await;
-        let identity = self.fabric.identity();
+        let marks = upkeep::check_write_mark(&self.records, known.id, local).await;
+        let identity = self.records.identity;
         let transport = Rc::new(LocalReach {
             namespace: namespace.clone(),
             host: identity.host_id,
         });
-        let in_service = ActiveDrive {
-            drive: local.clone(),
-            namespace: namespace.clone(),
-        };
-        self.local.borrow_mut().insert(known.id, in_service);
-        self.remove_from_shards(known.id);
-        let (id, confirmation) = (known.id, self.fabric.add(known.id, transport));
-        let map = self.map.borrow().clone();
-        if !self.fence_local(id, &map).await {
-            tokio::task::spawn_local(self.clone().fence_with_retry(id, map));
-        }
-        self.shard.presenter.add_drive(id, uuid, &namespace)?;
+        let id = known.id;
+        self.active.borrow_mut().insert(id, local.clone());
+        self.remote.remove_from_shards(id);
+        let confirmation = self.threads.fabric().add(id, transport);
+        self.fences.add(id, namespace.clone()).await;
+        self.threads.first.presenter.add_drive(id, uuid, &namespace)?;
         // It may have been taken out of service meanwhile.
-        for other in self
-            .shards
-            .others()
-            .iter()
-            .filter(|_| self.local.borrow().contains_key(&id))
-        {
+        for other in self.threads.all.others().iter().filter(|_| self.is_active(id)) {
             let (drive, reservations, confirmation) =
                 (local.drive.share(), namespace.share(), confirmation.clone());
             other.send(move |shard| {
@@ -310,108 +408,24 @@ impl DataPlane {
         let had_failed = self.failed.borrow_mut().remove(&known.id).is_some();
         let was_missing = self.missing.borrow_mut().remove(&known.id);
         if had_failed || was_missing || known.state != DriveState::Online {
-            self.set_drive_state(known.id, DriveState::Online).await;
+            self.records.set_state(known.id, DriveState::Online).await;
         }
         let failed = FailedDrive {
             path: local.path.clone(),
             name: local.name.clone(),
         };
-        self.upkeep.left_out.remove(&local.path);
-        self.keep_local(known.id, local, marks);
+        self.left_out.remove(&local.path);
+        let weak = Rc::downgrade(local);
+        tokio::task::spawn_local(upkeep::mark_writes(self.records.clone(), id, weak.clone(), marks));
+        tokio::task::spawn_local(upkeep::watch_size(
+            self.records.clone(),
+            self.clone(),
+            id,
+            weak.clone(),
+        ));
+        tokio::task::spawn_local(self.smart.clone().watch(id, weak));
         tokio::task::spawn_local(self.clone().watch_health(known.id, failed, local.drive.health()));
         Ok(())
-    }
-
-    /// Starts fencing dead incarnations on all local drives.
-    pub(crate) fn fence_dead(self: &Rc<Self>, map: &Arc<ClusterMap>) {
-        let local = self.local.borrow();
-        for drive in local
-            .keys()
-            .filter(|drive| map.fences_due(**drive).next().is_some())
-        {
-            tokio::task::spawn_local(self.clone().fence_with_retry(*drive, map.clone()));
-        }
-    }
-
-    /// Repeats [`Self::fence_local`] until it succeeds or the map changes, which starts another such task.
-    async fn fence_with_retry(self: Rc<Self>, drive: DriveId, map: Arc<ClusterMap>) {
-        let mut pause = FENCE_RETRY_MIN;
-        while !self.fence_local(drive, &map).await {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(FENCE_RETRY_MAX);
-            if !Arc::ptr_eq(&self.map.borrow(), &map) {
-                return;
-            }
-        }
-    }
-
-    /// Fences dead incarnations on a local drive and commits that to the metadata, which frees their chunks. Returns
-    /// whether nothing is left to do.
-    async fn fence_local(&self, drive: DriveId, map: &ClusterMap) -> bool {
-        let known = self
-            .local
-            .borrow()
-            .get(&drive)
-            .map(|local| local.namespace.clone());
-        let Some(namespace) = known else { return true };
-        let mut is_done = true;
-        let mut commands = Vec::new();
-        for dead in map.fences_due(drive) {
-            match local_drive::fence_dead(&namespace, &self.cluster, ReservationKey(dead.key)).await {
-                Ok(()) => commands.push(Command::RecordFenced {
-                    incarnation: dead.id,
-                    drives: BTreeSet::from([drive]),
-                }),
-                Err(error) => {
-                    is_done = false;
-                    tracing::error!(
-                        %drive,
-                        dead = %dead.id,
-                        %error,
-                        "cannot fence a dead incarnation on the drive; its chunks stay allocated until a retry succeeds"
-                    )
-                }
-            }
-        }
-        if !commands.is_empty()
-            && let Err(error) = self.client.propose(Command::Batch(commands)).await
-        {
-            tracing::warn!(
-                %drive,
-                %error,
-                "cannot commit the drive's fences; will retry"
-            );
-            return false;
-        }
-        is_done
-    }
-
-    /// Commits the state of a local drive. From level 3 on that has no effect on a drive that another node serves by now.
-    pub(super) async fn set_drive_state(&self, drive: DriveId, state: DriveState) {
-        let (from, by) = (self.node, self.fabric.identity().incarnation);
-        let failed = state == DriveState::Failed;
-        let command = match state {
-            _ if !self.map.borrow().supports(Feature::DriveClaims) => Command::SetDriveState { drive, state },
-            DriveState::Online => Command::Drive(DriveCommand::Claim { drive, from, by }),
-            _ => Command::Drive(DriveCommand::Release { drive, failed, by }),
-        };
-        loop {
-            match self.client.propose(command.clone()).await {
-                Ok(_) => return,
-                Err(ClientError::Refused(refusal)) => {
-                    tracing::warn!(
-                        %drive,
-                        %refusal,
-                        "metadata service refused the drive's new state; the previous state stays"
-                    );
-                    return;
-                }
-                Err(error) => {
-                    tracing::warn!(%drive, %error, "cannot commit the drive's new state; will retry");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-            }
-        }
     }
 
     /// Takes a local drive out of service when it fails. Holds no reference to the drive, and returns when it is
@@ -439,8 +453,8 @@ impl DataPlane {
     }
 
     /// Stops serving or expecting a drive that is on another server.
-    fn disown(self: &Rc<Self>, map: &ClusterMap, drive: &Drive) {
-        if self.local.borrow().contains_key(&drive.id) {
+    pub(super) fn disown(self: &Rc<Self>, map: &ClusterMap, drive: &Drive) {
+        if self.is_active(drive.id) {
             tracing::error!(
                 drive = drive.name,
                 home = describe_home(map, drive),
@@ -464,21 +478,10 @@ impl DataPlane {
         }
     }
 
-    /// Connects to remote and external drives at their current addresses, and drops the drives that were removed.
-    pub(crate) fn follow_drives(self: &Rc<Self>, map: &ClusterMap) {
-        for drive in view::drives(map) {
-            let mut announced = self.upkeep.announced_end_mib.borrow_mut();
-            announced.entry(drive.id).or_insert(drive.end_mib);
-            if drive.home != DriveHome::Node(self.node) {
-                self.disown(map, drive);
-                self.follow_remote(map, drive);
-            } else if self.remote.borrow().contains_key(&drive.id) {
-                // It has moved here, and is about to be served.
-                self.remove_from_shards(drive.id);
-            }
-        }
+    /// Drops the drives, local or remote, that `map` no longer has.
+    pub(super) fn drop_removed(self: &Rc<Self>, map: &ClusterMap) {
         let present: BTreeSet<DriveId> = view::drives(map).map(|drive| drive.id).collect();
-        for drive in self.fabric.known().difference(&present) {
+        for drive in self.threads.fabric().known().difference(&present) {
             if let Some(removed) = self.release(*drive) {
                 tokio::task::spawn_local(self.clone().forget(removed.path.clone()));
             }

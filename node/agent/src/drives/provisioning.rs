@@ -250,14 +250,16 @@ impl ControlPlane {
                 return Ok(None);
             };
             let id = match source {
-                add_drive_request::Source::Path(path) => data_plane.drive_at(Path::new(&path)),
+                add_drive_request::Source::Path(path) => {
+                    data_plane.drives().local().drive_at(Path::new(&path))
+                }
                 add_drive_request::Source::ThirdParty(_) => external,
             };
             let Some(id) = id else { return Ok(None) };
             // In a task of its own, so that a timeout does not interrupt the change of the label.
             let growing = tokio::task::spawn_local(async move {
-                let has_grown = data_plane.grow_on_request(id, overwrite(force)).await?;
-                let drive = data_plane.map.borrow().drives.get(&id).cloned();
+                let has_grown = data_plane.drives().grow_on_request(id, overwrite(force)).await?;
+                let drive = data_plane.map().drives.get(&id).cloned();
                 anyhow::Ok(drive.filter(|_| has_grown))
             });
             let grown = tokio::time::timeout(ADD_OPEN_TIMEOUT, growing).await;
@@ -298,7 +300,7 @@ impl ControlPlane {
         if added.is_err() {
             let closed = self.data.call(async move |state| {
                 let data_plane = state.data_plane.borrow().clone();
-                if !data_plane.is_some_and(|data_plane| data_plane.serves_drive(&path)) {
+                if !data_plane.is_some_and(|data_plane| data_plane.drives().local().serves_drive(&path)) {
                     state.drives.borrow_mut().retain(|drive| drive.path != path);
                 }
             });
@@ -323,7 +325,7 @@ impl ControlPlane {
                 let in_service = |path: &Path| {
                     data_plane
                         .as_ref()
-                        .is_some_and(|data_plane| data_plane.serves_drive(path))
+                        .is_some_and(|data_plane| data_plane.drives().local().serves_drive(path))
                 };
                 ensure!(
                     !in_service(&config.path),
@@ -381,7 +383,11 @@ impl ControlPlane {
                     .clone()
                     .context("the agent is starting; try again")?;
                 data_plane.wait_for_drive(wanted).await;
-                data_plane.add_local(state.drive(&path)?, overwrite(force)).await
+                data_plane
+                    .drives()
+                    .local()
+                    .add_local(state.drive(&path)?, overwrite(force))
+                    .await
             })
             .await?;
         if served.is_err() && !was_listed {
@@ -441,7 +447,7 @@ async fn open_with_retry(
     state.drives.borrow_mut().push(Rc::clone(&drive));
     let data_plane = state.data_plane.borrow().clone();
     if let Some(data_plane) = data_plane {
-        data_plane.add_local_or_skip(drive).await;
+        data_plane.drives().local().add_local_or_skip(drive).await;
     }
 }
 

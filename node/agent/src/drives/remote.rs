@@ -1,5 +1,7 @@
 //! Connects the data threads to the drives of other nodes, and to external drives.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -10,60 +12,125 @@ use weft_incarnation::fabric::Confirmation;
 use weft_initiator::{ConnectOptions, HostIdentity};
 use weft_proto::id::DriveId;
 use weft_state::map::{Drive, DriveHome};
+use weft_state::report::AgentReport;
 use weft_state::secrets::Holder;
 use weft_state::{ClusterMap, Feature};
 
+use super::keeper::keep_external;
+use super::records::DriveRecords;
 use super::remote_transport::{ExternalDrive, RemoteTransport};
-use crate::data::DataPlane;
+use super::target_names::TargetNames;
+use crate::data::network::Network;
+use crate::data::secrets::SecretCache;
 use crate::data::shard::RemoteDriveSpec;
+use crate::data::shards::DataThreads;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the threads after the first have of a remote drive.
-pub(crate) struct SharedRemote {
+/// How this node connects to drives.
+pub(crate) struct RemoteOptions {
+    pub(crate) node_name: String,
+    /// Keep-alive timeout of the associations.
+    pub(crate) keep_alive: Duration,
+    pub(crate) network: Rc<Network>,
+    pub(crate) secrets: Arc<SecretCache>,
+}
+
+struct RemoteDrive {
+    /// The first thread's transport.
+    transport: Rc<RemoteTransport>,
     confirmation: Arc<Confirmation>,
-    /// The address and the end of the drive that they were last sent.
+    /// The address and the end of the drive that the other threads were last sent.
     sent: Option<(SocketAddr, u32)>,
 }
 
-impl DataPlane {
+/// The drives of other nodes and the external drives that this incarnation uses.
+pub(super) struct RemoteDrives {
+    records: Rc<DriveRecords>,
+    threads: DataThreads,
+    options: RemoteOptions,
+    target_names: Rc<TargetNames>,
+    drives: RefCell<BTreeMap<DriveId, RemoteDrive>>,
+}
+
+impl RemoteDrives {
+    pub(super) fn new(
+        records: Rc<DriveRecords>,
+        threads: DataThreads,
+        options: RemoteOptions,
+        target_names: Rc<TargetNames>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            records,
+            threads,
+            options,
+            target_names,
+            drives: RefCell::default(),
+        })
+    }
+
+    pub(super) fn transport(&self, drive: DriveId) -> Option<Rc<RemoteTransport>> {
+        Some(self.drives.borrow().get(&drive)?.transport.clone())
+    }
+
+    /// Adds the external drives that this agent refuses to `report`. Only a drive's keeper reports it.
+    pub(super) fn report(&self, report: &mut AgentReport) {
+        let map = self.records.map();
+        let drives = self.drives.borrow();
+        let kept = drives.iter().filter(|(id, _)| self.records.is_keeper(&map, **id));
+        report
+            .drives
+            .left_out
+            .extend(kept.filter_map(|(id, drive)| drive.transport.left_out(*id)));
+    }
+
     /// Connects to a drive that is not on this server, at its current address, if this incarnation needs it.
-    pub(super) fn follow_remote(self: &Rc<Self>, map: &ClusterMap, drive: &Drive) {
+    pub(super) fn follow(&self, map: &ClusterMap, drive: &Drive) {
         let is_external = matches!(drive.home, DriveHome::ThirdParty { .. });
-        let is_needed = self.fabric.wants(map, drive.id) || is_external && self.is_keeper(map, drive.id);
+        let is_needed = self.threads.fabric().wants(map, drive.id)
+            || is_external && self.records.is_keeper(map, drive.id);
         if !is_needed {
             return;
         }
         let Some(spec) = self.remote_spec(map, drive) else {
             return;
         };
-        let (mut remote, mut shared) = (self.remote.borrow_mut(), self.shared_remote.borrow_mut());
-        let (id, options) = (drive.id, spec.options.clone());
-        if let Some(transport) = remote.get(&id) {
-            transport.follow(options, spec.nsid, spec.end_mib);
-        } else {
-            let transport = RemoteTransport::new(options, spec.nsid, spec.end_mib, spec.external.clone());
-            if is_external {
-                tokio::task::spawn_local(self.clone().keep_external(id, Rc::downgrade(&transport)));
-            }
-            remote.insert(id, Rc::clone(&transport));
-            let confirmation = self.fabric.add(id, transport);
-            shared.insert(
-                id,
-                SharedRemote {
-                    confirmation,
+        let id = drive.id;
+        let fabric = self.threads.fabric();
+        let mut drives = self.drives.borrow_mut();
+        let remote = drives
+            .entry(id)
+            .and_modify(|known| {
+                known
+                    .transport
+                    .follow(spec.options.clone(), spec.nsid, spec.end_mib)
+            })
+            .or_insert_with(|| {
+                let transport = RemoteTransport::new(
+                    spec.options.clone(),
+                    spec.nsid,
+                    spec.end_mib,
+                    spec.external.clone(),
+                );
+                if is_external {
+                    let kept = Rc::downgrade(&transport);
+                    tokio::task::spawn_local(keep_external(self.records.clone(), fabric.clone(), id, kept));
+                }
+                RemoteDrive {
+                    confirmation: fabric.add(id, transport.clone()),
+                    transport,
                     sent: None,
-                },
-            );
-        }
-        remote[&id].follow_fences(map, id, self.fabric.identity().incarnation);
+                }
+            });
+        remote
+            .transport
+            .follow_fences(map, id, self.records.identity.incarnation);
         let latest = Some((spec.options.address, spec.end_mib));
-        // Below that level the other threads have no volumes, and peers no subsystems for them.
-        if let Some(shared) = shared.get_mut(&id).filter(|_| map.supports(Feature::DataThreads))
-            && std::mem::replace(&mut shared.sent, latest) != latest
-        {
-            for other in self.shards.others() {
-                let (spec, confirmation) = (spec.clone(), Arc::clone(&shared.confirmation));
+        // Without that feature the other threads have no volumes, and peers no subsystems for them.
+        if map.supports(Feature::DataThreads) && std::mem::replace(&mut remote.sent, latest) != latest {
+            for other in self.threads.all.others() {
+                let spec = spec.clone();
+                let confirmation = Arc::clone(&remote.confirmation);
                 other.send(move |shard| shard.follow_remote(id, spec, confirmation));
             }
         }
@@ -72,7 +139,7 @@ impl DataPlane {
     fn remote_spec(&self, map: &ClusterMap, drive: &Drive) -> Option<RemoteDriveSpec> {
         let (address, subnqn, nsid, external) = match &drive.home {
             DriveHome::Node(node) => {
-                let subnqn = view::drive_subnqn(self.cluster.id, drive.uuid);
+                let subnqn = view::drive_subnqn(self.records.cluster.id, drive.uuid);
                 (&map.nodes.get(node)?.nvme_address, subnqn, 1, None)
             }
             DriveHome::ThirdParty {
@@ -82,7 +149,7 @@ impl DataPlane {
                 ..
             } => {
                 let external = ExternalDrive {
-                    cluster: self.cluster.clone(),
+                    cluster: self.records.cluster.clone(),
                     uuid: drive.uuid,
                 };
                 (address, subnqn.clone(), *nsid, Some(external))
@@ -96,13 +163,13 @@ impl DataPlane {
             return None;
         };
         let host = HostIdentity {
-            hostnqn: view::node_host_nqn(self.cluster.id, &self.node_name),
-            hostid: self.fabric.identity().host_id,
+            hostnqn: view::node_host_nqn(self.records.cluster.id, &self.options.node_name),
+            hostid: self.records.identity.host_id,
         };
         let mut options = ConnectOptions::new(address, subnqn, host);
-        options.dialer = external.is_none().then(|| self.network.dialer());
-        options.kato = self.keep_alive;
-        options.keyring = Holder::of_drive(&drive.home).map(|target| self.secrets.keyring(target));
+        options.dialer = external.is_none().then(|| self.options.network.dialer());
+        options.kato = self.options.keep_alive;
+        options.keyring = Holder::of_drive(&drive.home).map(|target| self.options.secrets.keyring(target));
         // The lease depends on Reservation Reports, which must not wait behind a rebuild's data.
         options.reservation_queue = true;
         options.connect_timeout = CONNECT_TIMEOUT;
@@ -116,11 +183,7 @@ impl DataPlane {
 
     /// Has all threads stop using and presenting a drive, local or remote.
     pub(super) fn remove_from_shards(&self, drive: DriveId) {
-        self.remote.borrow_mut().remove(&drive);
-        self.shared_remote.borrow_mut().remove(&drive);
-        self.shard.remove_drive(drive);
-        for other in self.shards.others() {
-            other.send(move |shard| shard.remove_drive(drive));
-        }
+        self.drives.borrow_mut().remove(&drive);
+        self.threads.on_each(move |shard| shard.remove_drive(drive));
     }
 }

@@ -1,5 +1,7 @@
 //! Reads the SMART data of local NVMe drives into metrics and into the agent's report.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -8,7 +10,6 @@ use weft_proto::id::DriveId;
 use weft_proto::nvme::log::SmartLog;
 
 use super::local::LocalDrive;
-use crate::data::DataPlane;
 
 weft_proto::metrics! {
     TEMPERATURE = "weft_drive_temperature_celsius", Gauge, "celsius", ["drive"],
@@ -52,9 +53,17 @@ fn findings(log: &SmartLog, former_errors: u64) -> Vec<String> {
     findings
 }
 
-impl DataPlane {
+/// What the SMART data of each local drive warns of.
+#[derive(Default)]
+pub(super) struct SmartWarnings(RefCell<BTreeMap<DriveId, String>>);
+
+impl SmartWarnings {
+    pub(super) fn current(&self) -> BTreeMap<DriveId, String> {
+        self.0.borrow().clone()
+    }
+
     /// Runs until the drive is closed, or turns out to have no SMART data.
-    pub(super) async fn watch_smart(self: Rc<Self>, id: DriveId, local: Weak<LocalDrive>) {
+    pub(super) async fn watch(self: Rc<Self>, id: DriveId, local: Weak<LocalDrive>) {
         let (mut first_errors, mut has_warned) = (None, false);
         while let Some((drive, name)) = local
             .upgrade()
@@ -74,7 +83,7 @@ impl DataPlane {
                         gauge!(metric, "drive" => name.clone()).set(value);
                     }
                     let findings = findings(&log, *first_errors.get_or_insert(errors)).join(", ");
-                    let mut warnings = self.upkeep.smart_warnings.borrow_mut();
+                    let mut warnings = self.0.borrow_mut();
                     warnings.remove(&id);
                     warnings.extend((!findings.is_empty()).then_some((id, findings)));
                 }
@@ -86,7 +95,7 @@ impl DataPlane {
             drop(drive);
             tokio::time::sleep(INTERVAL).await;
         }
-        self.upkeep.smart_warnings.borrow_mut().remove(&id);
+        self.0.borrow_mut().remove(&id);
     }
 }
 

@@ -49,7 +49,7 @@ impl Inspector {
             let started = self.data.call(async |state| {
                 let data_plane = state.data_plane.borrow();
                 let data_plane = data_plane.as_ref()?;
-                Some((data_plane.client.clone(), data_plane.data_dir.clone()))
+                Some((data_plane.client().clone(), data_plane.data_dir().to_owned()))
             });
             match started.await? {
                 Some(started) => return Ok(started),

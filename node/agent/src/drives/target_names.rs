@@ -7,18 +7,19 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::{AddrParseError, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use weft_client::view;
 use weft_common::config::addresses::lookup;
-use weft_incarnation::reach::Reach as _;
 use weft_proto::id::DriveId;
 use weft_state::map::DriveHome;
 use weft_state::{ClusterMap, Feature};
 
-use super::DataPlane;
+use super::set::DriveSet;
 
 /// Time that an address gets to connect before its name is resolved again. Several connect timeouts; a guess.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
@@ -51,6 +52,55 @@ impl TargetNames {
         let next = found[current.map_or(0, |index| (index + 1) % found.len())];
         addresses.insert(name.to_owned(), next) != Some(next)
     }
+
+    /// Keeps one task for each host name in the map.
+    pub(super) async fn resolve(
+        self: Rc<Self>,
+        mut receiver: watch::Receiver<Arc<ClusterMap>>,
+        set: Rc<DriveSet>,
+    ) {
+        let mut targets = BTreeMap::new();
+        let mut tasks = JoinSet::new();
+        loop {
+            let latest = named_targets(&receiver.borrow_and_update());
+            if latest != targets {
+                targets = latest;
+                tasks.shutdown().await;
+                for (name, drives) in targets.clone() {
+                    tasks.spawn_local(self.clone().resolve_while_disconnected(name, drives, set.clone()));
+                }
+            }
+            if receiver.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn resolve_while_disconnected(
+        self: Rc<Self>,
+        name: String,
+        drives: Vec<DriveId>,
+        set: Rc<DriveSet>,
+    ) {
+        let is_connected = || drives.iter().any(|drive| set.is_connected(*drive));
+        let mut has_warned = false;
+        loop {
+            if !is_connected() {
+                match lookup(&name).await {
+                    Ok(found) => {
+                        has_warned = false;
+                        // The last address may have connected during the lookup.
+                        if !is_connected() && self.advance(&name, &found) {
+                            set.follow_again();
+                        }
+                    }
+                    Err(_) if std::mem::replace(&mut has_warned, true) => {}
+                    Err(error) => tracing::warn!("external target is disconnected; will retry: {error:#}"),
+                }
+            }
+            tokio::time::sleep(RESOLVE_INTERVAL).await;
+        }
+    }
 }
 
 /// Resolves the address of a target that is being added. Returns the text for the map, and the address to connect to.
@@ -77,56 +127,6 @@ fn named_targets(map: &ClusterMap) -> BTreeMap<String, Vec<DriveId>> {
         }
     }
     targets
-}
-
-impl DataPlane {
-    /// Keeps one task for each host name in the map.
-    pub(super) async fn resolve_target_names(self: Rc<Self>) {
-        let (mut receiver, mut targets) = (self.map.clone(), BTreeMap::new());
-        let mut tasks = JoinSet::new();
-        loop {
-            let latest = named_targets(&receiver.borrow_and_update());
-            if latest != targets {
-                targets = latest;
-                tasks.shutdown().await;
-                for (name, drives) in targets.clone() {
-                    tasks.spawn_local(self.clone().resolve_while_disconnected(name, drives));
-                }
-            }
-            if receiver.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
-    async fn resolve_while_disconnected(self: Rc<Self>, name: String, drives: Vec<DriveId>) {
-        let is_connected = || {
-            let remote = self.remote.borrow();
-            drives.iter().any(|drive| {
-                remote
-                    .get(drive)
-                    .is_some_and(|transport| transport.device().is_some())
-            })
-        };
-        let mut has_warned = false;
-        loop {
-            if !is_connected() {
-                match lookup(&name).await {
-                    Ok(found) => {
-                        has_warned = false;
-                        // The last address may have connected during the lookup.
-                        if !is_connected() && self.target_names.advance(&name, &found) {
-                            let map = self.followed.borrow().clone();
-                            self.follow_drives(&map);
-                        }
-                    }
-                    Err(_) if std::mem::replace(&mut has_warned, true) => {}
-                    Err(error) => tracing::warn!("external target is disconnected; will retry: {error:#}"),
-                }
-            }
-            tokio::time::sleep(RESOLVE_INTERVAL).await;
-        }
-    }
 }
 
 #[cfg(test)]
