@@ -14,11 +14,11 @@
 //!
 //! # What stands in
 //!
-//! - Raft: [`raft`] keeps its promises without its messages;
-//! - the agent around these: [`agent`], [`client`], [`reach`], [`association`] and [`route`] do in the same order and
+//! - Raft: `raft` keeps its promises without its messages;
+//! - the agent around these: `agent`, `client`, `reach`, `association` and `route` do in the same order and
 //!   with the same times what `node/agent/src` does over tokio, gRPC and NVMe/TCP: an agent's start, its session, the
 //!   way of a host's command;
-//! - drives, wires, clocks and hosts: [`drive`], [`network`], [`connection`], [`process`], [`host`], [`multipath`], on
+//! - drives, wires, clocks and hosts: `drive`, `network`, `connection`, `process`, `host`, `multipath`, on
 //!   [`weft_volume::testing`].
 //!
 //! What it does not do: third-party drives; NVMe and Raft as bytes; a time of day that jumps, which nobody
@@ -26,10 +26,10 @@
 //!
 //! # What is checked
 //!
-//! [`watch`] says what is checked all the time; [`run`] checks the rest at the end: that everything is served again
+//! `watch` says what is checked all the time; [`run`] checks the rest at the end: that everything is served again
 //! once the faults are over, that every block can be read through several nodes, and that the history is linearizable.
-//! [`snapshots`], [`clones`] and [`sharing`] have checks of their own.
-//! [`recovery`] takes all metadata away before that. [`losses`] then takes drives away for good, and checks that every band becomes whole.
+//! `snapshots`, `clones` and `sharing` have checks of their own.
+//! `recovery` takes all metadata away before that. `losses` then takes drives away for good, and checks that every band becomes whole.
 
 mod agent;
 mod association;

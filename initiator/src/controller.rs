@@ -36,7 +36,7 @@ const LOG_BYTES_MAX: u32 = 4 << 20;
 /// What a controller said of itself.
 #[derive(Clone, Debug)]
 pub struct ControllerInfo {
-    /// Longest transfer of one command, in bytes: MDTS, at most [`TRANSFER_BYTES_MAX`].
+    /// Longest transfer of one command, in bytes: MDTS, at most `TRANSFER_BYTES_MAX`.
     pub transfer_bytes_max: u32,
     /// Whether a completed write can be lost with power.
     pub volatile_write_cache: bool,

@@ -3,11 +3,11 @@
 //! Every agent runs one. Voters hold the log and the state; an agent that is not chosen has an empty one and redirects,
 //! until the leader asks it to join. The first agent [`MetadataService::bootstrap`]s the group.
 //!
-//! - [`grpc`]: what clients call; [`network`]: what members call;
-//! - [`admission`]: whether this member may take part; [`addresses`]: where members that have moved are;
-//! - [`driver`]: the leader's duties; [`membership`]: who votes;
-//! - [`reports`]: what agents tell the leader; [`policies`]: what it decides from that;
-//! - [`issuer`], [`security`]: certificates; [`rights`]: what each caller may propose and read.
+//! - `grpc`: what clients call; `network`: what members call;
+//! - `admission`: whether this member may take part; `addresses`: where members that have moved are;
+//! - `driver`: the leader's duties; `membership`: who votes;
+//! - `reports`: what agents tell the leader; `policies`: what it decides from that;
+//! - `issuer`, `security`: certificates; `rights`: what each caller may propose and read.
 //!
 //! Its listener is the agent's, and authenticates callers: [`MetadataService::add_to`] puts the services beside others.
 //!

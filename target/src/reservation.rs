@@ -1,7 +1,7 @@
 //! Reservations of a namespace: the table, its file, and the namespace that enforces it.
 //!
 //! - [`table`]: the rules, as a pure state machine;
-//! - [`file`]: what survives power loss;
+//! - [`mod@file`]: what survives power loss;
 //! - [`namespace`]: a device that checks every command against the table in the same instant in which it submits
 //!   it, and knows what is in execution for whom, so that Preempt and Abort can wait for it.
 //!

@@ -2,7 +2,7 @@
 //! somebody else's incarnation has died.
 //!
 //! One task attends each drive: it registers the incarnation as soon as the drive is reachable, has that recorded by
-//! Raft, and from then on only reads the Reservation Report, every [`LEASE_CHECK`]. A registration that is missing
+//! Raft, and from then on only reads the Reservation Report, every `LEASE_CHECK`. A registration that is missing
 //! while the reservation is in force means that this incarnation has been fenced: it is never registered again, and the
 //! agent comes back as a new incarnation. `docs/design/overview.md`, "Ownership and fencing".
 //!

@@ -1,6 +1,6 @@
 //! A drive in memory, for tests, for benchmarks and for whoever needs a device without a medium.
 //!
-//! It keeps the contract to the letter. Memory is taken in pieces of [`CHUNK_BYTES`] when a block in them is written
+//! It keeps the contract to the letter. Memory is taken in pieces of `CHUNK_BYTES` when a block in them is written
 //! first, and kept until the drive is dropped: what is written over and over costs no allocation. What was never
 //! written, or was deallocated, reads as zeroes.
 //!

@@ -1,7 +1,7 @@
 //! The log-structured, erasure-coded volume engine.
 //!
 //! [`engine`] is the life of one volume: writes, reads, checkpoints, recovery, compaction. [`map`] knows where each block
-//! lies, and [`format`] what stands on drives. [`seams`] is what they need from outside, and `testing` (behind
+//! lies, and [`mod@format`] what stands on drives. [`seams`] is what they need from outside, and `testing` (behind
 //! the feature of that name) a simulated world that provides it. [`memory_directory`] stands in for the metadata
 //! service in benchmarks.
 //!

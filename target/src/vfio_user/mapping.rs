@@ -6,7 +6,7 @@
 //! that both sides poll (doorbells, event indices, phase tags) are atomics.
 //!
 //! The file behind a mapping must not shrink while it is mapped, or an access would end this process with SIGBUS;
-//! a file that is not sealed against that is accessed only by [`Mapping::try_read`] and [`Mapping::try_write`].
+//! a file that is not sealed against that is accessed only by `Mapping::try_read` and `Mapping::try_write`.
 #![expect(
     unsafe_code,
     reason = "memory that another process shares can only be mapped and accessed through raw pointers"
