@@ -9,10 +9,8 @@ use rustix::process::Signal;
 use weft_bench::testing::{Guest, GuestLoad};
 use weft_node::local_cluster::{Adapter, Agents};
 
-use crate::common::{cluster, expect_refusal, folder, run, secure_cluster};
+use crate::common::{binary, cluster, expect_refusal, folder, run, secure_cluster};
 use crate::guests::serves;
-
-const WEFT: &str = env!("CARGO_BIN_EXE_weft");
 
 fn usable_paths(agents: &Agents, adapter: &Adapter) -> usize {
     let status = adapter.status(agents).unwrap();
@@ -43,8 +41,8 @@ fn a_guest_outlives_its_agent_and_upgrades_of_its_adapter() {
         &format!("volume move v --to {}", agents.list[3].config.name),
     );
     let program = directory.path().join("weft");
-    std::fs::hard_link(WEFT, &program)
-        .or_else(|_| std::fs::copy(WEFT, &program).map(drop))
+    std::fs::hard_link(binary(), &program)
+        .or_else(|_| std::fs::copy(binary(), &program).map(drop))
         .unwrap();
     let mut adapter = Adapter::new(&agents, &program, directory.path(), "a").unwrap();
     let socket = adapter.attach(&agents, "v", "--vfio-user", 3, &[]).unwrap();
@@ -100,7 +98,7 @@ fn a_guest_outlives_its_agent_and_upgrades_of_its_adapter() {
         assert!(refusal.contains("keeps its guests"), "{refusal}");
         goes_on(&agents, "after an upgrade to a program that fails");
         std::fs::remove_file(&program).unwrap();
-        symlink(WEFT, &program).unwrap();
+        symlink(binary(), &program).unwrap();
         // An upgrade is refused while the volume fails over.
         while adapter
             .upgrade(&agents)
@@ -135,7 +133,7 @@ fn attachments_survive_a_restart_and_a_volume_has_one_guest() {
     run(&agents, "volume create v --size 16MiB --ec 2+1");
     run(&agents, "volume create w --size 16MiB --ec 2+1");
     let [mut first, second] =
-        ["a", "b"].map(|name| Adapter::new(&agents, Path::new(WEFT), directory.path(), name).unwrap());
+        ["a", "b"].map(|name| Adapter::new(&agents, &binary(), directory.path(), name).unwrap());
     let socket = first.attach(&agents, "v", "--vfio-user", 0, &[]).unwrap();
     first.attach(&agents, "v", "--vfio-user", 0, &[]).unwrap();
     first.kill(&agents).unwrap();

@@ -7,10 +7,10 @@ use std::process::{Command, Output, Stdio};
 
 use weft_node::local_cluster::Agents;
 
-use crate::common::{agents, cluster};
+use crate::common::{agents, binary, cluster};
 
 fn weft(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_weft"))
+    Command::new(binary())
         .args(arguments)
         .stdin(Stdio::null())
         .output()
@@ -235,7 +235,8 @@ fn an_agent_raises_its_limit_of_open_files() {
     .unwrap();
     let script = "ulimit -Sn 256; exec \"$0\" agent --exit-with-stdin --config \"$1\"";
     let mut agent = Command::new("sh")
-        .args(["-c", script, env!("CARGO_BIN_EXE_weft")])
+        .args(["-c", script])
+        .arg(binary())
         .arg(&config)
         .stdin(Stdio::piped())
         .stderr(Stdio::null())

@@ -22,6 +22,11 @@ pub(crate) const HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:7e570000-0000-
 /// cores.
 pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Returns the `weft` under test: the absolute path in `WEFT_TEST_PROGRAM`, or else the binary that Cargo has built.
+pub(crate) fn binary() -> PathBuf {
+    std::env::var_os("WEFT_TEST_PROGRAM").map_or(env!("CARGO_BIN_EXE_weft").into(), PathBuf::from)
+}
+
 /// A temporary directory for one cluster. `WEFT_KEEP=1` keeps it, with the agents' logs, for debugging.
 pub(crate) fn folder() -> TempDir {
     let mut folder = tempfile::tempdir().unwrap();
@@ -53,9 +58,7 @@ fn agents_with(
     fabric: FabricConfig,
 ) -> Agents {
     let options = Options {
-        // For a run with optimised agents.
-        program: std::env::var_os("WEFT_TEST_PROGRAM")
-            .map_or(env!("CARGO_BIN_EXE_weft").into(), PathBuf::from),
+        program: binary(),
         keep: false,
         drives: 1,
         drive_bytes: drive_mib << 20,

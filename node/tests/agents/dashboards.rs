@@ -11,6 +11,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_state::health::Code;
 
+use crate::common::binary;
+
 /// Labels that Prometheus adds by itself.
 const SCRAPE_LABELS: [&str; 3] = ["instance", "job", "le"];
 
@@ -134,7 +136,7 @@ fn expressions() -> Vec<(String, String)> {
 
 /// The metrics of the program under test, as it lists them itself.
 fn metrics() -> BTreeMap<String, Metric> {
-    let output = Command::new(env!("CARGO_BIN_EXE_weft"))
+    let output = Command::new(binary())
         .args(["--json", "metrics", "list"])
         .output()
         .expect("weft runs");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use weft_node::local_cluster::Agents;
 use weft_state::Level;
 
-use crate::common::{folder, on_host, run};
+use crate::common::{binary, folder, on_host, run};
 use contents::{Contents, Image, NODES};
 
 /// A recorded cluster that runs again.
@@ -50,7 +50,7 @@ impl Restored {
                 Err(error) => panic!("{error}"),
             }
         };
-        let options = contents::options(env!("CARGO_BIN_EXE_weft").into());
+        let options = contents::options(binary());
         let mut agents = Agents::in_subnet(directory, options, subnet);
         if directory.join(contents::KEY_FILE).exists() {
             agents.set_key_file(&directory.join(contents::KEY_FILE));
@@ -157,7 +157,9 @@ fn a_cluster_of_level_0_opens_and_finishes_its_upgrade_once_every_node_is_up() {
                 agents.weft_ok(&["upgrade", "finish"]).is_ok()
             })
             .unwrap();
-        assert_eq!(upgrade_status(agents)["nodes"][0]["version"], weft_node::VERSION);
+        let printed = agents.weft_ok(&["--version"]).unwrap();
+        let version = printed.trim().strip_prefix("weft ").unwrap();
+        assert_eq!(upgrade_status(agents)["nodes"][0]["version"], version);
     });
 }
 

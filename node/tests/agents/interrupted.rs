@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::common::binary;
+
 /// The signal arrives while the demo forms its cluster, when its thread is blocked on child commands.
 #[test]
 fn an_interrupted_demo_leaves_nothing_behind() {
@@ -15,7 +17,7 @@ fn an_interrupted_demo_leaves_nothing_behind() {
     fs::write(&input, vec![1; 8 << 20]).unwrap();
     let temporary = folder.path().join("tmp");
     fs::create_dir(&temporary).unwrap();
-    let mut demo = Command::new(env!("CARGO_BIN_EXE_weft"))
+    let mut demo = Command::new(binary())
         .arg("demo")
         .arg("--input")
         .arg(&input)

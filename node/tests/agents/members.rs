@@ -9,7 +9,7 @@ use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 
 use crate::common::{
-    agents, cluster, connect_by, expect_chunk, expect_no_fencing, folder, on_host, online, serves,
+    agents, binary, cluster, connect_by, expect_chunk, expect_no_fencing, folder, on_host, online, serves,
     volume_with, write_chunk,
 };
 
@@ -92,7 +92,7 @@ fn verify(agents: &Agents, subnqn: &Nqn, round: u64) {
 
 /// Runs `weft` with `--cluster seed`.
 fn weft_at(seed: &str, arguments: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
+    let mut command = Command::new(binary());
     command
         .args(["--cluster", seed])
         .args(arguments)

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 
-use crate::common::{cluster, connect, expect_chunk, folder, on_host, volume_with, write_chunk};
+use crate::common::{binary, cluster, connect, expect_chunk, folder, on_host, volume_with, write_chunk};
 use crate::external_drives::{ExternalTarget, SUBNQN};
 
 pub(crate) fn write(agents: &Agents, subnqn: &Nqn, chunks: Range<u64>, round: u64) {
@@ -75,7 +75,7 @@ pub(crate) fn wait_for_catalogs(agents: &Agents, text: &str) {
 
 /// Runs `weft recover` through the first agent alone. Returns its exit code and its JSON.
 pub(crate) fn recover(agents: &Agents, arguments: &[&str]) -> (i32, Value) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
+    let mut command = Command::new(binary());
     command.args(["--json", "--cluster", &agents.control_addresses()[0], "recover"]);
     command.env("XDG_CONFIG_HOME", agents.config_home());
     let output = command.args(arguments).output().unwrap();

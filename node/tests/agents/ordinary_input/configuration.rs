@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::common::{HOSTNQN, folder, on_host, path_options};
+use crate::common::{HOSTNQN, binary, folder, on_host, path_options};
 use crate::external_drives::{ExternalTarget, SUBNQN};
 
 /// `weft`, run in `directory`.
 fn weft(directory: &Path, line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
+    let mut command = Command::new(binary());
     command
         .current_dir(directory)
         .env("HOME", directory.join("home"))
