@@ -1,7 +1,8 @@
 //! A rolling upgrade from an older release, as `chaos --upgrade-from` runs it under the checked load.
 //!
 //! The cluster goes forward, back and forward again. The leader is replaced last each time, so either release leads
-//! followers of the other. Half-way, volumes move and fail over between the releases and a snapshot is sent.
+//! followers of the other. Half-way, volumes move and fail over between the releases and a snapshot is sent. If both
+//! releases have the same level, finishing the upgrade changes nothing, and the old release must still be admitted.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -60,14 +61,25 @@ impl<'a> Upgrade<'a> {
     /// # Errors
     /// The first step that did not behave as the manual says.
     pub fn run(&mut self) -> anyhow::Result<()> {
+        self.use_program(Release::New);
+        let old_level = self.level()?;
         for release in [Release::New, Release::Old, Release::New] {
-            self.roll(release)?;
+            self.roll(release, old_level)?;
         }
         self.say(self.agents.weft_ok(&["upgrade", "finish"])?.trim());
-        ensure!(self.agents.weft_json(&["upgrade", "status"])?["level"] == Level::MAX.0);
-        propose(self.leader_address()?, &level_1_command(), 1)?;
+        ensure!(self.level()? == Level::MAX);
+        self.propose(self.leader_address()?, &level_1_command(), 1)?;
         self.check_old_client()?;
-        self.check_old_agents_are_refused()
+        if old_level < Level::MAX {
+            self.check_old_agents_are_refused()
+        } else {
+            self.check_old_agent_is_admitted()
+        }
+    }
+
+    fn level(&self) -> anyhow::Result<Level> {
+        let mut status = self.agents.weft_json(&["upgrade", "status"])?;
+        Ok(serde_json::from_value(status["level"].take())?)
     }
 
     fn say(&self, what: &str) {
@@ -75,7 +87,7 @@ impl<'a> Upgrade<'a> {
     }
 
     /// Replaces the agents one by one, the leader last.
-    fn roll(&mut self, release: Release) -> anyhow::Result<()> {
+    fn roll(&mut self, release: Release, old_level: Level) -> anyhow::Result<()> {
         let count = self.running.len();
         for replaced in 0..count {
             let leader = self.agents.leader()?;
@@ -86,7 +98,7 @@ impl<'a> Upgrade<'a> {
             self.agents.terminate(&[node])?;
             self.start(node, release)?;
             if replaced == count / 2 {
-                self.exercise_mixed_cluster()?;
+                self.exercise_mixed_cluster(old_level)?;
             }
         }
         Ok(())
@@ -133,7 +145,7 @@ impl<'a> Upgrade<'a> {
             .with_context(|| format!("no follower of the {release:?} release"))
     }
 
-    fn exercise_mixed_cluster(&mut self) -> anyhow::Result<()> {
+    fn exercise_mixed_cluster(&mut self, old_level: Level) -> anyhow::Result<()> {
         let leading = self.running[self.agents.leader()?];
         self.say(&format!("mixed, and the {leading:?} release leads"));
         let status = self.agents.weft_json(&["upgrade", "status"])?;
@@ -141,15 +153,7 @@ impl<'a> Upgrade<'a> {
             let is_new = status["nodes"][node]["version"] == weft_node::VERSION;
             ensure!(is_new == (*release == Release::New), "wrong version in {status}");
         }
-        let finish = self.agents.weft(&["upgrade", "finish"])?;
-        ensure!(
-            finish.status.code() == Some(4),
-            "a mixed cluster was not refused: {finish:?}"
-        );
-        let refused = propose(self.leader_address()?, &level_1_command(), 1)
-            .err()
-            .context("level 1 was used at level 0")?;
-        ensure!(refused.to_string().contains("`weft upgrade finish`"), "{refused}");
+        self.check_level_stays(old_level)?;
         self.check_old_client()?;
 
         // Each release takes a volume over from the other, after a move and after a crash.
@@ -167,7 +171,7 @@ impl<'a> Upgrade<'a> {
             };
             let leader = self.leader_address()?;
             self.agents.pause(second)?;
-            propose(leader, &wish, 1)?;
+            self.propose(leader, &wish, 1)?;
             self.agents.kill(second)?;
             self.agents.wait_until("the volume is taken over", |agents| {
                 agents.owner(volume).is_ok_and(|owner| owner != second)
@@ -188,7 +192,7 @@ impl<'a> Upgrade<'a> {
         };
         let lagging = self.follower(other)?;
         self.agents.terminate(&[lagging])?;
-        propose(
+        self.propose(
             self.leader_address()?,
             &Command::Batch(Vec::new()),
             Timing::default().snapshot_entries * 2,
@@ -197,6 +201,25 @@ impl<'a> Upgrade<'a> {
         self.agents.wait_until("the snapshot is installed", |agents| {
             agents.metric(lagging, "weft_raft_snapshots_total", "installed") > Some(0.0)
         })
+    }
+
+    /// A mixed cluster keeps the old release's level. Finishing is refused, unless there is no level to raise.
+    fn check_level_stays(&self, old_level: Level) -> anyhow::Result<()> {
+        let finish = self.agents.weft(&["upgrade", "finish"])?;
+        let expected = if old_level < Level::MAX { 4 } else { 0 };
+        ensure!(
+            finish.status.code() == Some(expected),
+            "`weft upgrade finish` in a mixed cluster did not exit with {expected}: {finish:?}"
+        );
+        ensure!(self.level()? == old_level, "a mixed cluster changed its level");
+        let command = level_1_command();
+        let outcome = self.propose(self.leader_address()?, &command, 1);
+        if command.level() <= old_level {
+            return outcome;
+        }
+        let refused = outcome.err().context("level 1 was used at level 0")?;
+        ensure!(refused.to_string().contains("`weft upgrade finish`"), "{refused}");
+        Ok(())
     }
 
     fn volume_id(&self, name: &str) -> anyhow::Result<VolumeId> {
@@ -214,6 +237,18 @@ impl<'a> Upgrade<'a> {
         Ok(self.agents.control_addresses().swap_remove(self.agents.leader()?))
     }
 
+    /// Proposes a command `times` times, several at once.
+    fn propose(&self, leader: String, command: &Command, times: u64) -> anyhow::Result<()> {
+        tokio::runtime::LocalRuntime::new()?.block_on(async {
+            let client = MetadataClient::new([leader]).with_identity(self.agents.identity());
+            for first in (0..times).step_by(32) {
+                let proposals = (first..times.min(first + 32)).map(|_| client.propose(command.clone()));
+                futures_util::future::try_join_all(proposals).await?;
+            }
+            Ok(())
+        })
+    }
+
     /// The old command line keeps working, at either level.
     fn check_old_client(&mut self) -> anyhow::Result<()> {
         self.use_program(Release::Old);
@@ -228,6 +263,16 @@ impl<'a> Upgrade<'a> {
             self.agents.weft_ok(command)?;
         }
         self.use_program(Release::New);
+        Ok(())
+    }
+
+    /// Without a raise, a node can go back to the old release even after the upgrade is finished.
+    fn check_old_agent_is_admitted(&mut self) -> anyhow::Result<()> {
+        let node = self.follower(Release::New)?;
+        for release in [Release::Old, Release::New] {
+            self.agents.terminate(&[node])?;
+            self.start(node, release)?;
+        }
         Ok(())
     }
 
@@ -255,16 +300,4 @@ fn level_1_command() -> Command {
         constant: Constant::GrantsRemembered,
         value: 64,
     }
-}
-
-/// Proposes a command `times` times, several at once.
-fn propose(leader: String, command: &Command, times: u64) -> anyhow::Result<()> {
-    tokio::runtime::LocalRuntime::new()?.block_on(async {
-        let client = MetadataClient::new([leader]);
-        for first in (0..times).step_by(32) {
-            let proposals = (first..times.min(first + 32)).map(|_| client.propose(command.clone()));
-            futures_util::future::try_join_all(proposals).await?;
-        }
-        Ok(())
-    })
 }

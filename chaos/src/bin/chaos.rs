@@ -10,7 +10,7 @@
 //! `--scenario` a series of permanent losses or planned changes ([`weft_chaos::scenario`]). With `--cluster` the load runs
 //! against a cluster that exists.
 //!
-//! The program is also the agent that it starts, so that both are always of one build.
+//! Unless `--weft` names another binary, this one is also the agent that it starts.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -263,20 +263,20 @@ fn write_history(harvest: &Harvest, folder: &std::path::Path) -> std::io::Result
 /// Forms the cluster, hurts it under load, heals it, reads everything back and checks.
 fn torment(args: &Args, folder: &std::path::Path, began: Instant) -> anyhow::Result<Report> {
     let tools = tools(args, folder);
-    let agents = form(args, folder, &tools)?;
-    let volumes = create_volumes(&agents, args.upgrade_from.is_none())?;
+    let is_first_release = starts_with_first_release(args)?;
+    let agents = form(args, folder, &tools, is_first_release)?;
+    let volumes = create_volumes(&agents, !is_first_release)?;
     let watch = Arc::new(Watch::new(began)?);
     let until = Instant::now() + Duration::from_secs_f64(args.minutes * 60.0);
-    // The release that is upgraded from has no snapshots.
-    let operator = match args.upgrade_from {
-        Some(_) => None,
-        None => {
-            let (addresses, identity) = (agents.control_addresses(), agents.identity());
-            let (volumes, watch, seed) = (volumes.clone(), watch.clone(), args.seed);
-            Some(std::thread::spawn(move || {
-                snapshots::run(addresses, identity, &volumes, seed, &watch)
-            }))
-        }
+    // The first release has no snapshots.
+    let operator = if is_first_release {
+        None
+    } else {
+        let (addresses, identity) = (agents.control_addresses(), agents.identity());
+        let (volumes, watch, seed) = (volumes.clone(), watch.clone(), args.seed);
+        Some(std::thread::spawn(move || {
+            snapshots::run(addresses, identity, &volumes, seed, &watch)
+        }))
     };
     let mut nemesis = Nemesis::new(agents, &volumes, args.seed, began, until, tools);
     let nodes = nemesis.nvme_addresses();
@@ -377,7 +377,24 @@ fn program(args: &Args) -> anyhow::Result<PathBuf> {
     }
 }
 
-fn form(args: &Args, folder: &std::path::Path, tools: &Tools) -> anyhow::Result<Agents> {
+/// Whether the first release forms the cluster. It alone lacks `weft upgrade`; all later ones have level 6 or more.
+fn starts_with_first_release(args: &Args) -> anyhow::Result<bool> {
+    let Some(old) = &args.upgrade_from else {
+        return Ok(false);
+    };
+    let help = std::process::Command::new(old)
+        .args(["upgrade", "--help"])
+        .output()
+        .with_context(|| format!("run {}", old.display()))?;
+    Ok(!help.status.success())
+}
+
+fn form(
+    args: &Args,
+    folder: &std::path::Path,
+    tools: &Tools,
+    is_first_release: bool,
+) -> anyhow::Result<Agents> {
     let options = Options {
         program: program(args)?,
         keep: false,
@@ -393,16 +410,16 @@ fn form(args: &Args, folder: &std::path::Path, tools: &Tools) -> anyhow::Result<
         namespaces: tools.networks.as_ref().map(Networks::hosts).unwrap_or_default(),
     };
     let mut agents = Agents::new(folder, options)?;
-    // The release that is upgraded from has one data thread, and no key for it.
-    if args.upgrade_from.is_none() {
+    // The first release has one data thread, and no key for it.
+    if !is_first_release {
         agents.set_data_threads(&[2, 1]);
     }
     agents.set_transport(args.transport);
     for _ in 0..NODES {
         agents.add()?;
     }
-    // The release that is upgraded from has no secure clusters.
-    agents.set_secure(args.upgrade_from.is_none());
+    // The first release has no secure clusters.
+    agents.set_secure(!is_first_release);
     agents.form(VOTERS)?;
     Ok(agents)
 }
