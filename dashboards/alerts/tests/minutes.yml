@@ -550,3 +550,21 @@ tests:
         exp_alerts:
           - exp_labels: { instance: b, severity: critical }
             exp_annotations: { summary: "guests of the adapter b cannot reach their volumes", runbook: "docs/operating/alerts.md#weftguestwithoutpath" }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_task_failures{instance="b"}', values: '0 0 1 2 2' }
+      - { series: 'weft_health_check{instance="a", code="task_failed", severity="warning", subject="n1"}', values: '_ _ _ 1 1' }
+    alert_rule_test:
+      - { alertname: WeftTaskFailed, eval_time: 1m, exp_alerts: [] }
+      - alertname: WeftTaskFailed
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { instance: b, severity: warning }
+            exp_annotations: { summary: "a vital task of b has failed", runbook: "docs/operating/alerts.md#wefttaskfailed" }
+      - { alertname: WeftTaskKeepsFailing, eval_time: 3m, exp_alerts: [] }
+      - alertname: WeftTaskKeepsFailing
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { subject: n1, severity: critical }
+            exp_annotations: { summary: "the agent on n1 runs without a vital task", runbook: "docs/operating/alerts.md#wefttaskkeepsfailing" }

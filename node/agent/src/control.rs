@@ -27,7 +27,7 @@ use tonic::service::Routes;
 use weft_common::config::Config;
 use weft_common::process::raise_file_limit;
 use weft_common::signals::{SIGTERM, Signals};
-use weft_common::systemd;
+use weft_common::{supervisor, systemd};
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_metadata::service::{self, MetadataService};
 use weft_proto::grpc::admin::admin_server::AdminServer;
@@ -72,6 +72,8 @@ pub(crate) enum ExitReason {
     Shutdown,
     /// This incarnation has been fenced.
     Fenced,
+    /// A vital task has failed.
+    TaskFailed,
 }
 
 /// Starts an agent and runs it until it is shut down or fenced.
@@ -220,10 +222,13 @@ impl ControlPlane {
         }
         let data = control_plane.data.clone();
         // The watchdog is fed only while both the control runtime and the data thread run.
-        tokio::spawn(systemd::feed_watchdog(move || {
-            let data = data.clone();
-            async move { data.call(async |_| ()).await.is_ok() }
-        }));
+        supervisor::spawn(
+            "watchdog",
+            systemd::feed_watchdog(move || {
+                let data = data.clone();
+                async move { data.call(async |_| ()).await.is_ok() }
+            }),
+        );
         control_plane
             .event_loop(requests, has_ended, exit_with_stdin)
             .await
@@ -281,6 +286,7 @@ impl ControlPlane {
             () = work => bail!("the admin service stopped unexpectedly"),
             // `self` holds a sender, so this channel never closes.
             Some(ended) = ended.recv() => return ended.map(|()| ExitReason::Fenced),
+            _ = supervisor::restart_due() => return Ok(ExitReason::TaskFailed),
             name = signals.next() => if name != SIGTERM {
                 return Ok(shutdown_by(name));
             },
@@ -356,11 +362,11 @@ impl ControlPlane {
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         // The previous server, if any, finishes its requests in flight and closes its clone of the listener.
         self.server = Some(stop);
-        tokio::spawn(async move {
+        supervisor::spawn("control-listener", async move {
             let ended =
                 weft_common::listener::serve_grpc(listener, routes, security, stopped.map(drop)).await;
             if let Err(error) = ended {
-                tracing::error!(%error, "gRPC server failed; control_listen is no longer served");
+                supervisor::fail("control-listener", error);
             }
         });
         Ok(())
@@ -501,7 +507,7 @@ impl ControlPlane {
             data: self.data.clone(),
             inspector: self.inspector.clone(),
         };
-        tokio::spawn(certificates.run());
+        supervisor::spawn("certificate-renewal", certificates.run());
         let start = IncarnationStart {
             shared_map: map,
             client: membership.client.clone(),
@@ -526,7 +532,7 @@ impl ControlPlane {
             security: self.security.clone(),
         };
         let ended = self.ended.clone();
-        tokio::spawn(async move {
+        supervisor::spawn("incarnation", async move {
             // A new incarnation would fail the same way, so an error ends the agent and goes to the operator.
             let outcome = start.run(&ended).await.context("the agent cannot serve");
             let _ = ended.send(outcome).await;

@@ -33,6 +33,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::sync::watch;
 use weft_common::config::{EngineConfig, FabricConfig};
+use weft_common::supervisor;
 use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
 use weft_incarnation::reach::ReservationKey;
 use weft_incarnation::threads::Thread;
@@ -178,7 +179,7 @@ impl DataPlane {
             let (options, link, maps) = (options.clone(), shard.fabric.link(), followed.subscribe());
             other.send(move |_| {
                 let shard = Shard::start(options, thread, |env| Fabric::follower(link, env));
-                tokio::task::spawn_local(shard.clone().follow_first(maps));
+                supervisor::spawn_local("shard-map-follower", shard.clone().follow_first(maps));
                 tokio::task::spawn_local(inbox.serve(shard));
             });
         }
@@ -233,9 +234,15 @@ impl DataPlane {
             .ask_others(move |shard| shard.follow_if_new(&first))
             .await;
         network.serve(&shard, nvme, discovery, hosts).await?;
-        tokio::task::spawn_local(follower.run(map));
-        tokio::task::spawn_local(shard.fabric.clone().keep_registrations_on_record(metadata));
-        tokio::task::spawn_local(shard.ownership.clone().fence_on_third_parties());
+        supervisor::spawn_local("map-follower", follower.run(map));
+        supervisor::spawn_local(
+            "registration-recorder",
+            shard.fabric.clone().keep_registrations_on_record(metadata),
+        );
+        supervisor::spawn_local(
+            "external-fencing",
+            shard.ownership.clone().fence_on_third_parties(),
+        );
         drives.start_tasks();
         guests.restore();
         Ok(Rc::new(Self {

@@ -20,9 +20,12 @@ pub mod recover;
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::process::Command;
 
 use weft_common::config::Config;
+use weft_common::process::running_binary;
+use weft_common::supervisor;
 use weft_metadata::service::Exclusion;
 
 use control::ExitReason;
@@ -37,6 +40,7 @@ pub fn main(config: &Path, exit_with_stdin: bool) -> u8 {
         process = std::process::id(),
         "agent starting"
     );
+    supervisor::install(is_vital_thread);
     let exit = Config::load(config).and_then(|config| control::run(config, exit_with_stdin));
     match exit {
         Ok(ExitReason::Shutdown) => 0,
@@ -45,6 +49,7 @@ pub fn main(config: &Path, exit_with_stdin: bool) -> u8 {
             tracing::warn!("agent fenced; coming back as a new incarnation");
             restart("after it was fenced")
         }
+        Ok(ExitReason::TaskFailed) => restart("after a task had failed"),
         Err(error) => match error.downcast_ref() {
             Some(outdated @ Exclusion::Outdated { .. }) => {
                 tracing::warn!("{outdated}; the agent restarts");
@@ -55,9 +60,16 @@ pub fn main(config: &Path, exit_with_stdin: bool) -> u8 {
     }
 }
 
+/// Whether any panic on the named thread restarts the agent. The other threads serve management requests, which fail
+/// alone, and Raft, which restarts while the drives stay in service. Their vital tasks are supervised by name.
+fn is_vital_thread(name: &str) -> bool {
+    let is_own = name.starts_with("weft-") || name.starts_with("drive-io-");
+    is_own && !["weft-api", "weft-blocking", "weft-raft-log"].contains(&name)
+}
+
 /// Re-executes the same binary with the same arguments. Returns the exit code if that fails.
 fn restart(occasion: &str) -> u8 {
-    let error = std::process::Command::new(running_binary())
+    let error = supervisor::pass_on_failures(&mut Command::new(running_binary()))
         .args(std::env::args_os().skip(1))
         .exec();
     report_fatal(&format!(
@@ -69,11 +81,4 @@ fn restart(occasion: &str) -> u8 {
 fn report_fatal(message: &str) -> u8 {
     let _ = writeln!(std::io::stderr(), "weft agent: {message}");
     1
-}
-
-/// The path of the running binary. If an upgrade has replaced that file, this is the image that is still in memory: the
-/// new version must only run when the operator restarts the agent.
-fn running_binary() -> PathBuf {
-    let binary = std::env::current_exe().ok().filter(|binary| binary.exists());
-    binary.unwrap_or_else(|| "/proc/self/exe".into())
 }

@@ -13,6 +13,7 @@ use axum::routing::get;
 use weft_common::config::MetricsSecurity;
 use weft_common::listener::{BoundedListener, Limits};
 use weft_common::metrics::{Recorder, describe};
+use weft_common::supervisor;
 use weft_proto::metric::Metric;
 use weft_security::Identity;
 
@@ -111,13 +112,12 @@ pub(crate) fn serve(
     let routes = routes.route("/health", get("OK"));
     let listener = BoundedListener::new(listener, Limits::METRICS);
     if security == MetricsSecurity::None {
-        tokio::spawn(axum::serve(listener, routes).into_future());
+        supervisor::spawn("metrics-listener", axum::serve(listener, routes).into_future());
     } else {
-        tokio::spawn(weft_common::listener::http::serve(
-            listener,
-            access::Port(identity.clone()),
-            routes,
-        ));
+        supervisor::spawn(
+            "metrics-listener",
+            weft_common::listener::http::serve(listener, access::Port(identity.clone()), routes),
+        );
     }
     Ok(())
 }

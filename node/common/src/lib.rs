@@ -1,5 +1,5 @@
 //! What the agent, the adapter and the command line share: the configuration, listeners, the metrics recorder, signals,
-//! systemd, state files and guests' sockets.
+//! systemd, the supervision of tasks, state files and guests' sockets.
 
 pub mod affinity;
 pub mod config;
@@ -11,6 +11,7 @@ pub mod process;
 pub mod secrets;
 pub mod signals;
 pub mod state_file;
+pub mod supervisor;
 pub mod systemd;
 mod version;
 

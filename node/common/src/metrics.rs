@@ -9,6 +9,9 @@ use weft_proto::metric::{Kind, Metric};
 pub use recorder::{Recorder, enter_data_thread};
 
 weft_proto::metrics! {
+    pub(crate) TASK_FAILURES = "weft_task_failures", Gauge, "", [],
+        "Failures of vital tasks in a row in this agent or adapter, each of which restarts it. It returns to 0 \
+         after an hour of uptime.";
     pub(crate) CONNECTIONS_CLOSED = "weft_agent_connections_closed_total", Counter, "connections",
         ["listener", "reason"],
         "Connections to the control, metrics or management (api) port that this agent closed, by reason: idle (no request for too \

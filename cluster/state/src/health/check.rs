@@ -153,6 +153,7 @@ codes! {
     SecretRotating = "secret_rotating", "hosts and external targets whose former secrets are still valid";
     MixedVersions = "mixed_versions", "the agents run different versions";
     UpgradeUnfinished = "upgrade_unfinished", "the upgrade is not finished";
+    TaskFailed = "task_failed", "agents in which a vital task has failed";
 }
 
 /// Collects findings, and groups them by code and severity.

@@ -44,6 +44,12 @@ pub(super) fn check_agents(map: &ClusterMap, reports: &Reports, found: &mut Find
         let (name, Some(agent)) = (&node.name, status(node, reports)) else {
             continue;
         };
+        if let Some(failure) = &agent.failed_task {
+            let action = format!(
+                "the agent on {name} restarts within ten minutes, or restart it now; report the bug with its log"
+            );
+            found.add(Code::TaskFailed, Severity::Warning, name, failure, &action);
+        }
         if let Some(error) = &agent.raft_error {
             let action = format!(
                 "free space in the data directory of {name} or repair its disk; the agent retries by itself"

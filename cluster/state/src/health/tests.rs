@@ -66,6 +66,7 @@ impl Cluster {
                 max_level: Level::MAX,
                 data_dir_free_bytes: Some(10 << 30),
                 raft_error: None,
+                failed_task: None,
             };
             report.missing_drives = missing.missing.clone();
             for volume in map.owned_by(report.incarnation) {
@@ -331,7 +332,7 @@ fn each_fault_raises_its_check_and_no_other() {
     use Severity::{Error, Note, Warning};
     type Fault = fn(&mut Cluster);
     // Drive 6 holds no chunk.
-    let faults: [(Code, Severity, &str, Fault); 21] = [
+    let faults: [(Code, Severity, &str, Fault); 22] = [
         (Code::NodeDown, Warning, "node-6", |c| c.kill(6)),
         (Code::DriveFailed, Warning, "drive-6", |c| {
             c.drive(6).state = DriveState::Failed
@@ -372,6 +373,9 @@ fn each_fault_raises_its_check_and_no_other() {
         }),
         (Code::TooFewVoters, Warning, "1 of 3", |c| {
             c.raft.voters = [OWNER].into()
+        }),
+        (Code::TaskFailed, Warning, "node-2", |c| {
+            c.agent(2).agent.failed_task = Some("healer: panic".into())
         }),
         (Code::DataDirFull, Error, "node-2", |c| {
             c.agent(2).agent.data_dir_free_bytes = Some(0)

@@ -11,6 +11,7 @@ use std::time::Instant;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use weft_client::{IN_NO_CLUSTER, unix_now};
+use weft_common::supervisor;
 use weft_metadata::service::{MetadataService, Monitor};
 use weft_proto::id::PoolId;
 use weft_state::health::assess_agent;
@@ -85,7 +86,7 @@ impl Inspector {
     /// Notes that the node belongs to a cluster, and starts its reports and its health metrics.
     pub(super) fn set_in_cluster(&self) {
         if !std::mem::replace(&mut self.control().in_cluster, true) {
-            tokio::spawn(self.clone().report_periodically());
+            supervisor::spawn("reporter", self.clone().report_periodically());
             // Not the whole inspector, which would keep the data thread from exiting.
             let control = Arc::downgrade(&self.control);
             crate::metrics::set_snapshot_source(move || snapshot(&*control.upgrade()?));

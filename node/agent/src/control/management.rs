@@ -15,6 +15,7 @@ use weft_client::{Client, Error, ErrorKind};
 use weft_common::config::{ApiConfig, Config, RepositoryConfig};
 use weft_common::listener::http::{self, HttpPeer, Policy};
 use weft_common::listener::{BoundedListener, Limits};
+use weft_common::supervisor;
 use weft_encryption::ClusterKey;
 use weft_security::Identity;
 use weft_state::security::Phase;
@@ -79,7 +80,7 @@ pub(super) fn serve(config: &Config, identity: &Identity) -> anyhow::Result<()> 
     };
     let control = config.control_address();
     let run = move || {
-        tokio::runtime::LocalRuntime::new()?.block_on(async {
+        tokio::runtime::LocalRuntime::new()?.block_on(supervisor::supervised("api-listener", async {
             let authenticator = Arc::new(Authenticator::new(port.identity.clone(), Client::new([control])?));
             let repositories = port
                 .config
@@ -93,12 +94,12 @@ pub(super) fn serve(config: &Config, identity: &Identity) -> anyhow::Result<()> 
             let listener = BoundedListener::new(tokio::net::TcpListener::from_std(listener)?, Limits::API);
             http::serve(listener, port, routes).await;
             anyhow::Ok(())
-        })
+        }))
     };
-    let logged = || run().inspect_err(|error| tracing::error!("api_listen is not served: {error:#}"));
+    let reported = || run().inspect_err(|error| supervisor::fail("api-listener", format!("{error:#}")));
     std::thread::Builder::new()
         .name("weft-api".to_owned())
-        .spawn(logged)
+        .spawn(reported)
         .context("start the management thread")?;
     Ok(())
 }

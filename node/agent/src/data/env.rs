@@ -1,15 +1,12 @@
 //! The engine's [`Env`] (clock, timers, tasks and randomness) on tokio's `LocalRuntime`.
 
 use std::cell::RefCell;
-use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
-use tokio::sync::Notify;
 use tokio::time::Instant;
 use weft_buffer::PooledFuture;
 use weft_volume::seams::{Env, Timestamp};
@@ -23,8 +20,6 @@ pub struct TokioEnv {
     timers: TimerTable,
     slice: Rc<TimeSlice>,
     random: RefCell<SmallRng>,
-    /// Notified when a task panics.
-    panicked: Rc<Notify>,
 }
 
 impl Default for TokioEnv {
@@ -46,15 +41,7 @@ impl TokioEnv {
             timers: TimerTable::default(),
             slice: Rc::new(TimeSlice::new()),
             random: RefCell::new(SmallRng::from_os_rng()),
-            panicked: Rc::default(),
         }
-    }
-
-    /// Completes when a task has panicked. The runtime drops such a task and continues, but an engine cannot: it would
-    /// serve its volume without checkpoints, or run out of space.
-    pub(crate) fn panicked(&self) -> impl Future<Output = ()> + use<> {
-        let panicked = Rc::clone(&self.panicked);
-        async move { panicked.notified().await }
     }
 }
 
@@ -81,30 +68,11 @@ impl Env for TokioEnv {
     }
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
-        let panicked = Rc::clone(&self.panicked);
-        // Unwind safety: a panic ends the incarnation, which discards the state that the task left behind.
-        let task = AssertUnwindSafe(task).catch_unwind();
-        tokio::task::spawn_local(async move {
-            if task.await.is_err() {
-                panicked.notify_one();
-            }
-        });
+        // Any panic on a data thread restarts the agent.
+        tokio::task::spawn_local(task);
     }
 
     fn random_u64(&self) -> u64 {
         self.random.borrow_mut().next_u64()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(flavor = "local")]
-    async fn a_task_panic_is_reported() {
-        let env = TokioEnv::new();
-        env.spawn(async {}.boxed_local());
-        env.spawn(async { panic!("on purpose") }.boxed_local());
-        env.panicked().await;
     }
 }

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use weft_common::supervisor;
 use weft_proto::id::NodeId;
 use weft_state::ClusterMap;
 
@@ -32,7 +33,7 @@ impl MapFollower {
             tokio::select! {
                 changed = receiver.changed() => {
                     if changed.is_err() {
-                        return;
+                        return supervisor::fail("map-follower", "the watch of the cluster map has ended");
                     }
                     let map = receiver.borrow_and_update().clone();
                     if !Arc::ptr_eq(&map, &self.followed.borrow()) {

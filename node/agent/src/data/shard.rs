@@ -7,10 +7,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use weft_common::config::{EngineConfig, LimitsConfig};
+use weft_common::supervisor;
 use weft_incarnation::fabric::Fabric;
 use weft_incarnation::forwarding::COMMAND_QUIESCE;
 use weft_incarnation::ownership::{Ownership, Parts};
@@ -37,10 +37,6 @@ use crate::cluster_keys::ClusterKeys;
 use crate::drives::remote_transport::RemoteTransport;
 pub(crate) use drives::RemoteDriveSpec;
 
-/// Minimum uptime before a task panic ends the incarnation. The cause of a panic may move with its volume, and would
-/// otherwise restart one agent after another in a tight loop.
-const MIN_UPTIME_BEFORE_PANIC_RESTART: Duration = Duration::from_secs(600);
-
 /// What all shards of an incarnation are made from.
 #[derive(Clone)]
 pub(super) struct ShardOptions {
@@ -56,7 +52,7 @@ pub(super) struct ShardOptions {
     pub(super) secrets: Arc<SecretCache>,
     pub(super) dialer: Arc<dyn Dialer>,
     pub(super) shards: Arc<Shards>,
-    /// Of all timestamps.
+    /// The instant from which all data threads count time.
     pub(super) origin: tokio::time::Instant,
 }
 
@@ -103,11 +99,8 @@ impl Shard {
         });
         registry.set_authenticator(Rc::new(HostAuthentication(options.secrets)));
         registry.set_limits(options.limits);
-        let env = Rc::new(TokioEnv::with_origin(options.origin));
-        let panicked = env.panicked();
-        let env: Rc<dyn Env> = env;
+        let env: Rc<dyn Env> = Rc::new(TokioEnv::with_origin(options.origin));
         let fabric = fabric(env.clone());
-        tokio::task::spawn_local(restart_after_panic(panicked, fabric.clone()));
         let (thread, followed) = (Rc::new(thread), Published::new(map.borrow().clone()));
         let metadata = Rc::new(GrpcMetadata(options.client));
         let presenter = Presenter::new(PresenterParts {
@@ -140,9 +133,9 @@ impl Shard {
             bounds: options.engine.bounds(),
             thread: thread.clone(),
         });
-        tokio::task::spawn_local(ownership.clone().keep_within_bounds());
-        tokio::task::spawn_local(ownership.clone().watch_leases());
-        tokio::task::spawn_local(ownership.clone().heal());
+        supervisor::spawn_local("node-limits", ownership.clone().keep_within_bounds());
+        supervisor::spawn_local("lease-watcher", ownership.clone().watch_leases());
+        supervisor::spawn_local("healer", ownership.clone().heal());
         Rc::new(Self {
             thread,
             env,
@@ -211,17 +204,4 @@ impl Shard {
         }
         [volumes, serde_json::json!(self.presenter.connected_hosts())]
     }
-}
-
-/// Ends the incarnation after a task panic, so that complete engines take over its volumes.
-async fn restart_after_panic(panicked: impl Future<Output = ()>, fabric: Rc<Fabric>) {
-    let started = Instant::now();
-    panicked.await;
-    let delay = MIN_UPTIME_BEFORE_PANIC_RESTART.saturating_sub(started.elapsed());
-    tracing::error!(
-        ?delay,
-        "data plane task panicked; the agent restarts after the delay and its volumes fail over"
-    );
-    tokio::time::sleep(delay).await;
-    fabric.give_up();
 }

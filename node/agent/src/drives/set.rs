@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use weft_block::label::Overwrite;
 use weft_client::view;
+use weft_common::supervisor;
 use weft_incarnation::reach::Reach as _;
 use weft_proto::id::DriveId;
 use weft_state::map::{ClusterMap, DriveHome};
@@ -67,13 +68,13 @@ impl DriveSet {
             .target_names
             .clone()
             .resolve(self.records.maps.clone(), self.clone());
-        tokio::task::spawn_local(resolver);
+        supervisor::spawn_local("name-resolver", resolver);
         let writer = keep_catalogs(
             self.records.clone(),
             self.threads.fabric().clone(),
             self.local.clone(),
         );
-        tokio::task::spawn_local(writer);
+        supervisor::spawn_local("catalog-writer", writer);
     }
 
     pub(crate) fn local(&self) -> &Rc<LocalDrives> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::{MissedTickBehavior, interval, sleep};
+use weft_common::supervisor;
 use weft_metadata::client::MetadataClient;
 use weft_state::Level;
 use weft_state::report::{AgentStatus, REPORT_INTERVAL};
@@ -22,7 +23,7 @@ impl Inspector {
     /// Reports until the agent exits.
     pub(super) async fn report_periodically(self) -> Result<(), DataThreadStopped> {
         let (client, data_dir) = self.wait_for_data_plane().await?;
-        tokio::spawn(self.clone().watch_free_space(data_dir));
+        supervisor::spawn("free-space-watcher", self.clone().watch_free_space(data_dir));
         let mut tick = interval(REPORT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -64,6 +65,7 @@ impl Inspector {
             version: weft_common::version().to_owned(),
             max_level: Level::MAX,
             data_dir_free_bytes: control.data_dir_free_bytes,
+            failed_task: supervisor::failure().map(str::to_owned),
             raft_error: match &control.monitor {
                 Some(monitor) => monitor.raft_error(),
                 None => Some("its metadata service cannot start".to_owned()),

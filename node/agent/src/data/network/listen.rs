@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use futures_util::future::LocalBoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 use weft_common::config::fabric::Transport;
+use weft_common::supervisor;
 use weft_security::Denial;
 use weft_target::accept::{Accepted, Acceptor, serve_stream, serve_with};
 use weft_transport::{ALPN_QUIC, ALPN_TCP, ALPN_TLS, hello, quic, tls};
@@ -30,6 +31,15 @@ struct Port {
     serves_members: bool,
     /// The handshake of hosts, if it serves them.
     hosts: Option<Rc<HostAcceptor>>,
+}
+
+fn spawn_listener(listener: TcpListener, shard: &Shard, port: Port) {
+    let serving = serve_with(listener, Rc::clone(&shard.registry), Rc::new(port));
+    supervisor::spawn_local("nvme-listener", async {
+        if let Err(error) = serving.await {
+            supervisor::fail("nvme-listener", error);
+        }
+    });
 }
 
 impl Network {
@@ -81,7 +91,7 @@ impl Network {
                 gate: Rc::clone(&shard.gate),
                 hosts: Some(Rc::clone(&hosts)),
             };
-            tokio::task::spawn_local(serve_with(listener, Rc::clone(&shard.registry), Rc::new(port)));
+            spawn_listener(listener, shard, port);
         }
         Ok(())
     }
@@ -95,7 +105,7 @@ impl Network {
             gate: Rc::clone(&shard.gate),
             hosts: None,
         };
-        tokio::task::spawn_local(serve_with(listener, Rc::clone(&shard.registry), Rc::new(port)));
+        spawn_listener(listener, shard, port);
         Ok(())
     }
 
@@ -111,7 +121,7 @@ impl Network {
             while let Some(handshake) = listener.accept().await {
                 tokio::task::spawn_local(Self::serve_connection(Rc::clone(&shard), handshake));
             }
-            tracing::error!(%address, "the QUIC listener has failed; restart the agent");
+            supervisor::fail("quic-listener", format!("{address} is no longer served"));
         });
         Ok(())
     }

@@ -1,0 +1,171 @@
+//! Notices that a vital task has failed, so that the process restarts and does not run on without it
+//! (`docs/design/supervision.md`).
+//!
+//! Tokio drops a task that panics and continues. The panic hook here sees every panic, whichever crate has spawned the
+//! task. A panic is a failure of the process if it happens in a task started by this module, or on a vital thread.
+
+#[cfg(debug_assertions)]
+mod injection;
+
+use std::fmt::Display;
+use std::process::Command;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use tokio::sync::SetOnce;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::metrics::TASK_FAILURES;
+
+/// Passes the number of recent failures on to the process that replaces this one.
+const FAILURES_VARIABLE: &str = "WEFT_TASK_FAILURES";
+
+/// The uptime before a restart, by the number of earlier failures; a guess. The cause of a panic may move with its
+/// volume, and would otherwise restart one agent after another in a tight loop.
+const MIN_UPTIME_SECONDS: [u64; 5] = [0, 15, 60, 240, 600];
+
+/// The uptime after which earlier failures no longer count.
+const FORGET_AFTER: Duration = Duration::from_secs(3600);
+
+/// The longest description of a failure, in characters. It goes into every report to the leader.
+const DESCRIPTION_MAX: usize = 300;
+
+static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+/// The first failure. Later ones are usually its consequences.
+static FAILURE: SetOnce<String> = SetOnce::const_new();
+
+tokio::task_local! {
+    static TASK: &'static str;
+}
+
+/// Installs the panic hook. Any panic on a thread whose name `is_vital_thread` accepts is a failure.
+pub fn install(is_vital_thread: fn(&str) -> bool) {
+    LazyLock::force(&STARTED);
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print(panic);
+        let thread = std::thread::current();
+        let vital_thread = thread.name().filter(|name| is_vital_thread(name));
+        let Some(name) = TASK.try_with(|name| *name).ok().or(vital_thread) else {
+            return;
+        };
+        // Without the panic's message, which may quote data that readers of the cluster's health must not see.
+        match panic.location() {
+            Some(location) => fail(name, format_args!("panic in {location}")),
+            None => fail(name, "panic"),
+        }
+    }));
+}
+
+/// Runs `task` so that its panic is a failure under `name`. It may return.
+pub fn supervised<F: Future>(name: &'static str, task: F) -> impl Future<Output = F::Output> {
+    #[cfg(debug_assertions)]
+    let task = injection::panic_on_request(name, Box::pin(task));
+    TASK.scope(name, task)
+}
+
+/// Spawns a [`supervised`] task.
+pub fn spawn<F: Future<Output: Send> + Send + 'static>(name: &'static str, task: F) -> JoinHandle<F::Output> {
+    tokio::spawn(supervised(name, task))
+}
+
+/// Spawns a [`supervised`] task on this thread.
+pub fn spawn_local<F: Future + 'static>(name: &'static str, task: F) -> JoinHandle<F::Output> {
+    tokio::task::spawn_local(supervised(name, task))
+}
+
+/// Reports that the vital task `name` cannot go on.
+pub fn fail(name: &str, reason: impl Display) {
+    let _ = FAILURE.set(
+        format!("{name}: {reason}")
+            .chars()
+            .take(DESCRIPTION_MAX)
+            .collect(),
+    );
+}
+
+/// Returns the task that has failed in this process and the reason, if one has.
+#[must_use]
+pub fn failure() -> Option<&'static str> {
+    FAILURE.get().map(String::as_str)
+}
+
+/// Completes with the [`failure`] when the process should restart: at once, unless its predecessor has failed too.
+pub async fn restart_due() -> &'static str {
+    let publish = || metrics::gauge!(TASK_FAILURES).set(recent_failures());
+    publish();
+    let _ = timeout(FORGET_AFTER, FAILURE.wait()).await;
+    publish();
+    let failure = FAILURE.wait().await;
+    publish();
+    let delay = restart_delay(inherited_failures(), STARTED.elapsed());
+    tracing::error!(
+        failure,
+        ?delay,
+        "a vital task has failed; restarting after the delay"
+    );
+    sleep(delay).await;
+    failure
+}
+
+/// Tells the process that will replace this one how many failures it follows.
+pub fn pass_on_failures(successor: &mut Command) -> &mut Command {
+    successor.env(FAILURES_VARIABLE, recent_failures().to_string())
+}
+
+fn inherited_failures() -> u32 {
+    let inherited = std::env::var(FAILURES_VARIABLE)
+        .ok()
+        .and_then(|text| text.parse().ok());
+    inherited
+        .filter(|_| STARTED.elapsed() < FORGET_AFTER)
+        .unwrap_or(0)
+}
+
+fn recent_failures() -> u32 {
+    inherited_failures().saturating_add(FAILURE.initialized().into())
+}
+
+fn restart_delay(earlier_failures: u32, uptime: Duration) -> Duration {
+    let step = (earlier_failures as usize).min(MIN_UPTIME_SECONDS.len() - 1);
+    Duration::from_secs(MIN_UPTIME_SECONDS[step]).saturating_sub(uptime)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_repeated_failures_delay_a_restart() {
+        let delay = |failures, uptime| restart_delay(failures, Duration::from_secs(uptime)).as_secs();
+        assert_eq!(
+            [delay(0, 0), delay(1, 5), delay(1, 20), delay(u32::MAX, 100)],
+            [0, 10, 0, 500]
+        );
+    }
+
+    #[test]
+    fn a_bare_task_fails_the_process_only_on_a_vital_thread() {
+        install(|thread| thread == "vital");
+        let panic_on = |name: &str| {
+            let thread = std::thread::Builder::new().name(name.to_owned()).spawn(|| {
+                let runtime = tokio::runtime::LocalRuntime::new().unwrap();
+                runtime
+                    .block_on(runtime.spawn_local(async { panic!("a secret") }))
+                    .unwrap_err();
+            });
+            thread.unwrap().join().unwrap();
+        };
+        panic_on("requests");
+        assert_eq!(failure(), None);
+        panic_on("vital");
+        let failure = failure().unwrap();
+        assert!(
+            failure.starts_with(concat!("vital: panic in ", file!())),
+            "{failure}"
+        );
+        assert!(!failure.contains("secret"));
+    }
+}
