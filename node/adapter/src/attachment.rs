@@ -17,6 +17,7 @@ use weft_common::config::GuestsConfig;
 use weft_common::guest_socket::{self, SocketFile};
 use weft_common::identify::{MODEL, NSID, serial};
 use weft_common::secrets::chap_keys;
+use weft_common::supervisor;
 use weft_incarnation::forwarding::COMMAND_QUIESCE;
 use weft_initiator::{ConnectOptions, HostIdentity, Keyring, Multipath, MultipathOptions, PathState};
 use weft_proto::nvme::log::AnaState;
@@ -270,10 +271,28 @@ impl Attachment {
             };
             this.listener.take();
             if let Err(error) = served {
-                tracing::error!(volume = this.record().volume, %error, "cannot serve the guest's socket; detach and attach it again");
+                tracing::error!(volume = this.record().volume, %error, "cannot serve the guest's socket");
             }
         };
-        self.task.replace(Some(tokio::task::spawn_local(serve)));
+        self.task
+            .replace(Some(supervisor::spawn_local("attachment", serve)));
+    }
+
+    /// Whether its task has ended without [`Self::stop`].
+    pub(super) fn has_failed(&self) -> bool {
+        self.task.borrow().as_ref().is_some_and(|task| task.is_finished())
+    }
+
+    /// Closes the paths of an attachment that has failed, and returns a new one for its socket. Its guest is disconnected
+    /// when this one is dropped.
+    pub(super) fn replacement(&self, sockets: &GuestsConfig) -> anyhow::Result<Rc<Self>> {
+        self.multipath.set_addresses(&[]);
+        Self::restart(self.record(), sockets, &self.record_changed)
+    }
+
+    /// Whether it has a guest that cannot connect again after a restart.
+    pub(super) fn has_nvme_guest(&self) -> bool {
+        matches!(&self.server, Server::VfioUser(server, _) if server.has_client())
     }
 
     /// Disconnects its guest and removes its socket.
@@ -364,9 +383,15 @@ impl Attachment {
         }
     }
 
-    /// Whether nothing is under way, not even from before a restart.
+    /// Whether it still waits for the writes from before a restart to expire.
+    pub(super) fn is_restarting(&self) -> bool {
+        self.multipath.paths().is_empty()
+    }
+
+    /// Whether no command is in flight, not even from before a restart.
     pub(super) fn is_drained(&self) -> bool {
-        !self.multipath.paths().is_empty()
+        !self.has_failed()
+            && !self.is_restarting()
             && match &self.server {
                 Server::VfioUser(server, _) => server.is_drained(),
                 Server::VhostUser(server) => server.is_drained(),

@@ -12,10 +12,14 @@
 //!
 //! Until it has sent Serve, the predecessor can go on as if nothing had happened. Without Serve the successor touches nothing.
 
+use std::ffi::OsStr;
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -29,8 +33,10 @@ use rustix::net::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 use weft_common::config::GuestsConfig;
 use weft_common::guest_socket::SocketFile;
+use weft_common::supervisor;
 use weft_target::Files;
 
 use super::Adapter;
@@ -75,20 +81,28 @@ struct Images {
     attachments: Vec<Image>,
 }
 
-/// Starts the program that is now at this one's path, with the same options.
-pub(super) fn start_successor(adapter: &Rc<Adapter>) -> anyhow::Result<()> {
+/// Returns the path from which this binary was started, also if another file has replaced it there.
+pub(super) fn installed_binary() -> io::Result<PathBuf> {
+    let path = std::env::current_exe()?;
+    let replaced = path.as_os_str().as_bytes().strip_suffix(b" (deleted)");
+    Ok(replaced.map_or(path.as_os_str(), OsStr::from_bytes).into())
+}
+
+/// Starts `binary` with this adapter's options, to take its guests over. The returned task ends if that has failed.
+pub(super) fn start_successor(adapter: &Rc<Adapter>, binary: &Path) -> anyhow::Result<JoinHandle<()>> {
+    let binary = binary.to_owned();
     let arguments = std::env::args_os()
         .skip(1)
         .filter(|argument| argument != "--take-over");
-    let child = std::process::Command::new(&adapter.program)
+    let child = supervisor::pass_on_failures(&mut Command::new(&binary))
         .args(arguments)
         .arg("--take-over")
         .spawn();
-    let mut child = child.with_context(|| format!("cannot start {}", adapter.program.display()))?;
+    let mut child = child.with_context(|| format!("cannot start {}", binary.display()))?;
     adapter.upgrade_error.take();
     let (adapter, (ended, has_ended)) = (Rc::clone(adapter), tokio::sync::oneshot::channel());
     std::thread::spawn(move || ended.send(child.wait()));
-    tokio::task::spawn_local(async move {
+    Ok(tokio::task::spawn_local(async move {
         let status = has_ended
             .await
             .ok()
@@ -96,11 +110,10 @@ pub(super) fn start_successor(adapter: &Rc<Adapter>) -> anyhow::Result<()> {
             .map_or("unknown status".to_owned(), |status| status.to_string());
         let reason = format!(
             "{} has ended with {status}; see the adapter's log",
-            adapter.program.display()
+            binary.display()
         );
         adapter.upgrade_error.borrow_mut().get_or_insert(reason);
-    });
-    Ok(())
+    }))
 }
 
 /// Passes the guests on and exits. Returns only if that has failed, and the guests go on here.

@@ -3,7 +3,7 @@
 //!
 //! - [`control`]: the requests of the command line; [`record`]: what is kept across restarts;
 //! - `attachment`: one socket; `paths`: which nodes it connects to;
-//! - `handover`: passing all guests on to another process; `metrics`.
+//! - `handover`: passing all guests on to another process; `recovery`: what follows a panic; `metrics`.
 //!
 //! Everything runs on one thread.
 
@@ -14,6 +14,7 @@ mod metrics;
 mod options;
 mod paths;
 pub mod record;
+mod recovery;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ use weft_block::polling::{SPAN_DEFAULT, keep_awake};
 use weft_common::config::{Account, GuestsConfig};
 use weft_common::guest_socket::{self, SocketFile};
 use weft_common::signals::Signals;
+use weft_common::supervisor;
 
 use attachment::Attachment;
 use control::{Request, Status};
@@ -79,6 +81,7 @@ pub fn main(options: Options) -> LocalBoxFuture<'static, u8> {
 }
 
 async fn run(options: Options) -> anyhow::Result<()> {
+    supervisor::install(|_| true);
     weft_common::process::raise_file_limit();
     // The data directory holds secrets.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
@@ -95,7 +98,7 @@ async fn run(options: Options) -> anyhow::Result<()> {
         .with_context(|| format!("--socket-mode is {mode:?}, expected octal permissions such as 0660"))?;
     let mut signals = Signals::listen()?;
     metrics::install();
-    let program = std::env::current_exe().context("find the running program")?;
+    let program = handover::installed_binary().context("find the running program")?;
     let (data_dir, changed) = (DataDir::open(&options.data_dir)?, Rc::default());
     let control_path = std::path::absolute(&options.control_socket)?;
     let running = UnixStream::connect(&control_path).await.ok();
@@ -149,14 +152,15 @@ async fn run(options: Options) -> anyhow::Result<()> {
         tracing::error!("cannot store the attachments: {error:#}");
     }
     if let Some(address) = options.metrics_listen {
-        tokio::task::spawn_local(metrics::serve(address, Rc::clone(&adapter)));
+        supervisor::spawn_local("metrics", metrics::serve(address, Rc::clone(&adapter)));
     }
     tracing::info!(name = adapter.identity.name, control = %control_path.display(), "adapter ready");
     weft_common::systemd::notify("READY=1");
-    tokio::spawn(weft_common::systemd::feed_watchdog(|| async { true }));
+    supervisor::spawn("watchdog", weft_common::systemd::feed_watchdog(|| async { true }));
     tokio::select! {
         failed = adapter.serve_control() => failed?,
         () = adapter.save_changes() => {}
+        error = recovery::run(&adapter) => return Err(error),
         signal = signals.next() => tracing::info!(by = signal, "shutdown requested; adapter exiting"),
         () = end_of_input(), if options.exit_with_stdin => {}
     }
@@ -224,7 +228,7 @@ impl Adapter {
                 Ok(Request::Status) => Ok(()),
                 Ok(Request::Attach(record)) => self.attach(*record).await,
                 Ok(Request::Detach { socket }) => self.detach(&socket).await,
-                Ok(Request::Upgrade) => handover::start_successor(self),
+                Ok(Request::Upgrade) => handover::start_successor(self, &self.program).map(drop),
                 Ok(Request::TakeOver { version }) => {
                     let error = format!("{:#}", handover::give(self, stream, version).await);
                     tracing::error!("the guests stay with this adapter: {error}");

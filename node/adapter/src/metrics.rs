@@ -25,10 +25,15 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Call it before anything is counted.
 pub(super) fn install() {
     Recorder::install();
-    [METRICS, weft_initiator::METRICS, weft_target::metrics::METRICS]
-        .concat()
-        .iter()
-        .for_each(describe);
+    [
+        METRICS,
+        weft_common::metrics::METRICS,
+        weft_initiator::METRICS,
+        weft_target::metrics::METRICS,
+    ]
+    .concat()
+    .iter()
+    .for_each(describe);
 }
 
 /// Serves `/metrics` as soon as the address is free, which a predecessor may still have.

@@ -1,9 +1,12 @@
 //! `weft csi`.
 
 use std::path::Path;
+use std::time::Duration;
 
 use clap::Args;
+use futures_util::FutureExt as _;
 use weft_common::signals::Signals;
+use weft_common::supervisor;
 use weft_csi::Driver;
 
 use super::mount::{ConnectionArgs, host_name};
@@ -38,6 +41,9 @@ pub(crate) struct CsiArgs {
     pub(crate) connection: ConnectionArgs,
 }
 
+/// How long calls in progress may take after a task has failed; a guess. They may be waiting for that task.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
 impl Session {
     pub(super) async fn csi(&self, args: CsiArgs) -> Result<()> {
         let socket = args
@@ -62,12 +68,25 @@ impl Session {
             node: host.map(|host| (args.node_name.unwrap_or_else(host_name), host)),
         };
         let mut signals = Signals::listen()?;
+        // A panic in the blocking work on one volume fails only that call.
+        supervisor::install(|thread| thread == "main");
+        let signal = supervisor::spawn_local("signal-handler", async move { signals.next().await });
+        let failed = supervisor::restart_due().shared();
         let stop = async {
-            tracing::info!(
-                by = signals.next().await,
-                "shutdown requested; volumes stay mounted"
-            )
+            tokio::select! {
+                Ok(by) = signal => tracing::info!(by, "shutdown requested; volumes stay mounted"),
+                _ = failed.clone() => {}
+            }
         };
-        Ok(driver.serve(Path::new(socket), stop).await?)
+        tokio::select! {
+            served = driver.serve(Path::new(socket), stop) => served?,
+            () = failed.clone().then(|_| tokio::time::sleep(DRAIN_TIMEOUT)) => {}
+        }
+        match supervisor::failure() {
+            Some(failure) => {
+                Err(anyhow::anyhow!("a vital task has failed ({failure}); start the driver again").into())
+            }
+            None => Ok(()),
+        }
     }
 }
