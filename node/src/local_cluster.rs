@@ -4,6 +4,8 @@
 mod adapter;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -54,6 +56,8 @@ pub struct Agents {
     api: Option<ApiConfig>,
     /// The numbers of data threads that new agents get in turn.
     thread_counts: Vec<usize>,
+    /// Variables for all processes that are started.
+    environment: BTreeMap<String, OsString>,
 }
 
 /// What the agents are made of.
@@ -119,7 +123,13 @@ impl Agents {
             encryption: EncryptionConfig::default(),
             api: None,
             thread_counts: Vec::new(),
+            environment: BTreeMap::new(),
         }
+    }
+
+    /// Sets an environment variable for the agents, adapters and commands that are started from now on.
+    pub fn set_variable(&mut self, name: &str, value: impl Into<OsString>) {
+        self.environment.insert(name.to_owned(), value.into());
     }
 
     /// Gives the agents that are added from now on these numbers of data threads in turn, unless they use QUIC.
@@ -240,7 +250,7 @@ impl Agents {
             None => Command::new(program),
         };
         command.arg("agent").arg("--config").arg(&agent.config_path);
-        command.stdout(Stdio::null()).stderr(log);
+        command.envs(&self.environment).stdout(Stdio::null()).stderr(log);
         if keep {
             command.stdin(Stdio::null());
         } else {
@@ -409,6 +419,7 @@ impl Agents {
             .arg(self.control_addresses().join(","))
             .args(arguments)
             .env("XDG_CONFIG_HOME", self.config_home())
+            .envs(&self.environment)
             .env_remove("WEFT_CREDENTIAL")
             .stdin(Stdio::null());
         command

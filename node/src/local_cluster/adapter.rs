@@ -67,6 +67,7 @@ impl Adapter {
             .append(true)
             .open(self.path("log"))?;
         let child = command
+            .envs(&agents.environment)
             .stdin(self.input.0.try_clone()?)
             .stdout(Stdio::null())
             .stderr(log)

@@ -50,6 +50,8 @@ mod shared_volumes;
 mod shipped;
 mod sigterm;
 mod snapshots;
+#[cfg(debug_assertions)]
+mod supervision;
 mod transfer;
 mod trash;
 mod volume_change;
