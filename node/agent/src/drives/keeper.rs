@@ -9,6 +9,7 @@ use weft_incarnation::fabric::Fabric;
 use weft_incarnation::reach::Reach as _;
 use weft_incarnation::write_marks;
 use weft_proto::id::{DriveId, HostId};
+use weft_security::unix_now;
 use weft_state::Feature;
 use weft_state::map::{ClusterMap, Registration};
 use weft_volume::seams::Drives as _;
@@ -16,7 +17,6 @@ use weft_volume::seams::Drives as _;
 use super::growth::{Growable, GrowthRetry, grow};
 use super::records::DriveRecords;
 use super::remote_transport::RemoteTransport;
-use super::upkeep::unix_now;
 
 /// Shortest interval between two visits of an external drive.
 const EXTERNAL_INTERVAL: Duration = Duration::from_secs(5);

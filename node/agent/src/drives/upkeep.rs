@@ -2,11 +2,12 @@
 //! and end when it is closed.
 
 use std::rc::{Rc, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use weft_block::label::Overwrite;
 use weft_incarnation::write_marks::{self, WriteMarks};
 use weft_proto::id::DriveId;
+use weft_security::unix_now;
 use weft_state::Feature;
 use weft_state::map::{DriveHome, DriveState};
 
@@ -77,9 +78,4 @@ pub(super) async fn watch_size(
         }
         tokio::time::sleep(LOCAL_INTERVAL).await;
     }
-}
-
-#[expect(clippy::disallowed_methods, reason = "for a date, not for an interval")]
-pub(super) fn unix_now() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }

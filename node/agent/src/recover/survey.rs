@@ -9,6 +9,7 @@ use weft_incarnation::recovery::{self, Choices, FoundDrive, Place, Plan};
 use weft_proto::band::FoundChunk;
 use weft_proto::id::ClusterId;
 use weft_proto::units::MIB;
+use weft_security::unix_now;
 use weft_state::map::DriveHome;
 use weft_state::recovery::Catalog;
 use weft_state::secrets::{Holder, SecretSet};
@@ -322,9 +323,4 @@ async fn scan(drive: &Drive, bar: &ProgressBar) -> Result<Vec<FoundChunk>, Error
         bar.inc(bytes);
     }
     Ok(chunks)
-}
-
-#[expect(clippy::disallowed_methods, reason = "for a date, not for an interval")]
-fn unix_now() -> u64 {
-    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
