@@ -216,6 +216,7 @@ impl MetadataService {
             let log = LogStore::open(&directory.join(LOG), SEGMENT_BYTES)?;
             // A restart replays an eighth of what a snapshot alone would leave to it.
             let machine = StateMachine::open(&directory, log.end(), timing.snapshot_entries / 8)?;
+            machine.check_covers(log.purged())?;
             Ok::<_, io::Error>((log, machine))
         })
         .await
@@ -227,6 +228,10 @@ impl MetadataService {
             },
             _ => ServiceError::Storage(error),
         })?;
+        if log.leader().is_some_and(|leader| leader != member) {
+            let end = std::time::Instant::now() + timing.election_max;
+            log.pacing().lock().restore_lease(end);
+        }
         let shared = machine.shared();
         let reader = log.clone();
         let own = Own {

@@ -143,6 +143,17 @@ impl StateMachine {
         })
     }
 
+    /// Checks that the state or the snapshot includes every purged entry. openraft checks this only if it has entries to
+    /// replay; 0.10.2 always does, in `StorageHelper::get_initial_state`.
+    pub(crate) fn check_covers(&self, purged: Option<LogId>) -> io::Result<()> {
+        let applied = self.shared.write(|inner| inner.applied.last);
+        if applied.max(self.snapshots.last_log_id()) < purged {
+            let text = "the snapshot is missing, or ends before the Raft log starts";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        Ok(())
+    }
+
     /// For readers.
     pub(crate) fn shared(&self) -> Arc<Shared> {
         Arc::clone(&self.shared)

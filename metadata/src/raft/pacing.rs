@@ -43,6 +43,8 @@ pub(crate) struct Pacing {
     vote: Option<Vote>,
     saving_since: Option<Instant>,
     paused_until: Option<Instant>,
+    /// The latest end of a leader lease that this member granted before it restarted.
+    restored_lease: Option<Instant>,
     terms_without_leader: u32,
     /// When each leader's last AppendEntries arrived, by term and member ID.
     last_append: BTreeMap<(u64, u64), Instant>,
@@ -51,6 +53,17 @@ pub(crate) struct Pacing {
 }
 
 impl Pacing {
+    /// Notes that a leader may rely on this member's lease until `end`. openraft forgets the lease at a restart; 0.10.2
+    /// renews it in `Engine::startup`.
+    pub(crate) fn restore_lease(&mut self, end: Instant) {
+        self.restored_lease = Some(end);
+    }
+
+    /// Whether a lease from before this member's restart may still be valid.
+    pub(crate) fn has_restored_lease(&self, now: Instant) -> bool {
+        self.restored_lease.is_some_and(|end| now < end)
+    }
+
     /// Notes that the log has started to sync a vote.
     pub(crate) fn saving_vote(&mut self, now: Instant) {
         self.saving_since = Some(now);
@@ -105,6 +118,7 @@ impl Pacing {
             .nth_back(1)
             .map_or(Duration::ZERO, |stall| *stall * 2);
         self.saving_since.is_none()
+            && !self.has_restored_lease(now)
             && self.paused_until.is_none_or(|until| until <= now)
             && self.leader_silence(now).is_none_or(|silence| silence >= timeout)
     }

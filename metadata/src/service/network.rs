@@ -4,6 +4,8 @@
 //! cluster map has for it now, or that it has announced since; the address in the membership only counts until the map
 //! has one.
 
+mod guards;
+
 use std::future::Future;
 use std::time::{Duration, Instant};
 
@@ -257,6 +259,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // A follower of an older release does not check this itself.
+        guards::check_append(&rpc).map_err(|status| Unreachable::new(&status))?;
         let client = self.client()?;
         let request = RaftMessage {
             // openraft's heartbeats name the last entry that the member has acknowledged.
@@ -377,6 +381,7 @@ impl RaftService {
     async fn append(&self, origin: &Origin, message: RaftMessage) -> Result<RaftMessage, Status> {
         let request: AppendEntriesRequest<TypeConfig> = self.read(&message)?;
         origin.require_member(request.vote.leader_id.node_id)?;
+        guards::check_append(&request)?;
         let Network { pacing, gate, .. } = &self.network;
         pacing.lock().received_append(request.vote, Instant::now());
         let acknowledged = request.prev_log_id.filter(|_| message.previous_is_acknowledged);
@@ -441,9 +446,16 @@ impl grpc::raft_server::Raft for RaftService {
     }
 
     async fn vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let request: VoteRequest<TypeConfig> = self.read(message.get_ref())?;
+        let mut request: VoteRequest<TypeConfig> = self.read(message.get_ref())?;
         Origin::of(&message).require_member(request.vote.leader_id.node_id)?;
         self.network.gate.check_candidate(request.last_log_id)?;
+        if request.leadership_transfer {
+            let followed = self.raft.with_raft_state(|state| *state.vote_ref()).await;
+            request.leadership_transfer = followed.is_ok_and(|vote| guards::is_transfer_from(&request, vote));
+        }
+        if !request.leadership_transfer && self.network.pacing.lock().has_restored_lease(Instant::now()) {
+            return Err(Status::unavailable("the leader's lease may not have expired"));
+        }
         self.reply(self.raft.vote(request).await).map(Response::new)
     }
 
@@ -451,7 +463,8 @@ impl grpc::raft_server::Raft for RaftService {
         let request: VoteRequest<TypeConfig> = self.read(message.get_ref())?;
         Origin::of(&message).require_member(request.vote.leader_id.node_id)?;
         self.network.check_pre_vote(request.last_log_id)?;
-        self.reply(self.raft.pre_vote(request).await).map(Response::new)
+        let reply = self.raft.pre_vote(request).await.map(guards::pre_vote_reply);
+        self.reply(reply).map(Response::new)
     }
 
     async fn transfer_leader(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
@@ -478,6 +491,10 @@ impl grpc::raft_server::Raft for RaftService {
             data.extend_from_slice(&piece?.body);
             envelope::check_size(&data).map_err(|error| Status::resource_exhausted(error.to_string()))?;
         }
+        let heartbeat = guards::heartbeat_before_snapshot(vote, &meta)?;
+        // If this member has a higher vote, the reply to the snapshot reports it.
+        let completed = self.raft.append_entries(heartbeat).await;
+        completed.map_err(|error| Status::internal(error.to_string()))?;
         let snapshot = Snapshot {
             meta,
             snapshot: Bytes::from(data),

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::{SnapshotBody, check_level, meta};
 use crate::disk::{self, DiskFile};
 use crate::envelope::{self, Kind};
-use crate::raft::types::{Snapshot, SnapshotMeta};
+use crate::raft::types::{LogId, Snapshot, SnapshotMeta};
 
 const SNAPSHOT_FILE: &str = "current.snapshot";
 
@@ -50,6 +50,11 @@ impl Snapshots {
 
     fn lock(&self) -> MutexGuard<'_, Option<SnapshotMeta>> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The last entry that the current snapshot includes.
+    pub(super) fn last_log_id(&self) -> Option<LogId> {
+        self.lock().as_ref()?.last_log_id
     }
 
     /// Makes `snapshot` the current one, durably, unless that goes as far: the log before it is gone.

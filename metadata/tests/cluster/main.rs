@@ -12,6 +12,7 @@ mod elections;
 mod healing;
 mod leader_search;
 mod outdated;
+mod raft_guards;
 mod slow_disk;
 
 use std::collections::BTreeSet;
