@@ -6,7 +6,7 @@
 //!   lookup: delta, frozen, then runs from the newest to the oldest ◄─────┘
 //! ```
 //!
-//! Each [layer](tree) has a delta and runs of its own, and a lookup goes from the top layer to its ancestors. The cache,
+//! Each layer has a delta and runs of its own, and a lookup goes from the top layer to its ancestors. The cache,
 //! the run numbers and the counts of the bands are common to all.
 //!
 //! Promises:
