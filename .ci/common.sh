@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What .ci/run and .ci/full share. Sourced from the repository's root.
+# What the scripts in .ci share. Sourced from the repository's root.
 export CARGO_TERM_COLOR=never
 if [ -n "${CI:-}" ]; then
   # A clean clone is built once. One codegen unit is less work in all, and there are more crates than cores. Backtraces
@@ -8,6 +8,10 @@ if [ -n "${CI:-}" ]; then
 fi
 # Binaries are expected where the repository's own settings put them.
 unset CARGO_TARGET_DIR RUSTFLAGS
+
+# The tests on real agents that have their own parts in .ci/full.
+# shellcheck disable=SC2034
+SKIP_LONG_TESTS=(--skip a_live_prometheus --skip a_real_s3_server --skip a_small_pool_survives --skip a_cluster_of_48_agents)
 
 section() { printf '\n=== %s (%s s)\n' "$*" "$SECONDS"; }
 
@@ -38,4 +42,61 @@ conda_tools() {
   shift
   [ -d "$prefix/bin" ] || micromamba create -y -q -p "$prefix" -c conda-forge --override-channels "$@"
   PATH=$prefix/bin:$PATH
+}
+
+# cargo_tool CRATE VERSION: the same for a program from crates.io. It is barely optimised, since it runs only briefly.
+cargo_tool() {
+  local prefix=$PWD/build/tools/$1-$2
+  [ -x "$prefix/bin/$1" ] ||
+    CARGO_PROFILE_RELEASE_OPT_LEVEL=1 CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 \
+      cargo install --quiet --locked --root "$prefix" "$1@$2"
+  PATH=$prefix/bin:$PATH
+}
+
+# prebuilt_tool CRATE VERSION: installs conda-forge's build of a program, or compiles it where there is no micromamba.
+prebuilt_tool() {
+  if command -v micromamba > /dev/null; then
+    conda_tools "$1-$2" "$1=$2"
+  else
+    cargo_tool "$1" "$2"
+  fi
+}
+
+# check_out COMMIT DIRECTORY: replaces the directory with a checkout of an earlier commit.
+check_out() {
+  git cat-file -e "$1^{commit}" || {
+    echo "commit $1 is not in this clone; run \`git fetch --unshallow\`" >&2
+    exit 1
+  }
+  rm -rf "$2"
+  git clone --quiet --shared --no-checkout . "$2"
+  git -C "$2" checkout --quiet --detach "$1"
+}
+
+# document OPTION...: runs rustdoc on every library. `--examples` adds the features of dev-dependencies, so that the
+# dependencies are those that Clippy has checked.
+document() { cargo doc --workspace --locked --no-deps --lib --examples --keep-going --quiet "$@"; }
+
+# as_clippy COMMAND...: runs the command in the environment of `cargo clippy -- -D warnings`, in which Cargo reuses the
+# results of that run for Weft's own crates too.
+as_clippy() {
+  RUSTC_WORKSPACE_WRAPPER=$(realpath "$(rustc --print sysroot)/bin/clippy-driver") \
+  CLIPPY_ARGS=${CLIPPY_ARGS--D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__} "$@"
+}
+
+# run_parts PART...: calls the function `part_PART` for each argument, or for each of PARTS if there is none.
+run_parts() {
+  local part
+  # shellcheck disable=SC2153
+  [ $# -gt 0 ] || set -- "${PARTS[@]}"
+  for part in "$@"; do
+    declare -F "part_$part" > /dev/null || {
+      echo "there is no part \`$part\`; the parts are: ${PARTS[*]}" >&2
+      exit 2
+    }
+  done
+  for part in "$@"; do
+    section "$part"
+    "part_$part"
+  done
 }
