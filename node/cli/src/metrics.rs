@@ -12,6 +12,17 @@ pub(crate) enum MetricsCommand {
     List,
 }
 
+/// The metrics of the agent's process itself, without those of the crates that it runs.
+pub const METRICS: &[Metric] = &{
+    const AGENT: &[Metric] = weft_agent::metrics::METRICS;
+    const COMMON: &[Metric] = weft_common::metrics::METRICS;
+    let mut all = [AGENT[0]; AGENT.len() + COMMON.len()];
+    let (agent, common) = all.split_at_mut(AGENT.len());
+    agent.copy_from_slice(AGENT);
+    common.copy_from_slice(COMMON);
+    all
+};
+
 /// Every metric that an agent or an adapter can export, by name.
 #[must_use]
 pub fn list() -> Vec<Metric> {
