@@ -1,6 +1,6 @@
 //! `weft recover`: restores a cluster's metadata from its drives (`docs/design/recovery.md`).
 //!
-//! [`survey`] only reads. This module has the steps that change something. Each of them may be interrupted, and the
+//! `survey` only reads. This module has the steps that change something. Each of them may be interrupted, and the
 //! command is then run again.
 
 pub(crate) mod protocol;

@@ -23,7 +23,7 @@ pub(crate) fn resolve(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
     Ok(found)
 }
 
-/// As [`resolve`], on a blocking thread.
+/// As `resolve`, on a blocking thread.
 pub async fn lookup(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
