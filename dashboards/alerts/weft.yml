@@ -335,6 +335,22 @@ groups:
         annotations:
           summary: "the cluster has {{ $labels.subject }} configured voters"
           runbook: "docs/operating/alerts.md#wefttoofewvoters"
+      - alert: WeftTaskFailed
+        expr: "weft_task_failures > 0"
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "a vital task of {{ $labels.instance }} has failed"
+          runbook: "docs/operating/alerts.md#wefttaskfailed"
+      - alert: WeftTaskKeepsFailing
+        expr: "max by (subject) (weft_health_check{code=\"task_failed\"})"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the agent on {{ $labels.subject }} runs without a vital task"
+          runbook: "docs/operating/alerts.md#wefttaskkeepsfailing"
       - alert: WeftDataDirFull
         expr: "max by (subject) (weft_health_check{code=\"data_dir_full\"})"
         for: 1m
