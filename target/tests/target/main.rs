@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "test code")]
 
-mod admission;
 mod common;
 mod fencing;
 mod late;

@@ -1,8 +1,13 @@
 //! The limit on connections that serve no namespace. It has a process of its own, whose limit on open files it lowers.
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+#![allow(clippy::unwrap_used, reason = "test code")]
 
-use crate::common::{Identity, Raw, memory_target, property_get, run};
+#[allow(dead_code, reason = "this binary uses a part")]
+#[path = "target/common.rs"]
+mod common;
+
+use common::{Identity, Raw, memory_target, property_get, run};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// A quarter of the descriptors.
 const LIMIT: u64 = 32;
@@ -25,7 +30,7 @@ fn discovery_controllers_make_room_for_the_queues_of_a_host_and_connected_hosts_
             kato_ms: 0,
             ..Identity::default()
         };
-        let (mut host, _) = identity(crate::common::SUBNQN).admin(target.address).await;
+        let (mut host, _) = identity(common::SUBNQN).admin(target.address).await;
         let mut controllers = Vec::new();
         for _ in 0..LIMIT {
             controllers.push(
