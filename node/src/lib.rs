@@ -24,6 +24,7 @@ pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("WEFT_CO
 #[must_use]
 pub fn main() -> ExitCode {
     weft_common::set_version(VERSION);
+    weft_common::process::restore_name();
     let invocation = Invocation::parse();
     if let Err(message) = logging::start(invocation.default_log_filter()) {
         eprintln!("weft: {message}");

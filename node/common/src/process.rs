@@ -23,3 +23,11 @@ pub fn running_binary() -> PathBuf {
     let binary = std::env::current_exe().ok().filter(|binary| binary.exists());
     binary.unwrap_or_else(|| "/proc/self/exe".into())
 }
+
+/// Names the process `weft` again if it was started through `/proc/self/exe`, so that `pgrep` and monitors find it. Call
+/// it on the first thread.
+pub fn restore_name() {
+    if rustix::thread::name().is_ok_and(|name| name == c"exe") {
+        let _ = rustix::thread::set_name(c"weft");
+    }
+}
