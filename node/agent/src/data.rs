@@ -153,7 +153,10 @@ impl DataPlane {
         } = options;
         let secrets = secrets::SecretCache::start(client.clone(), map.clone());
         let network = Network::new(node, network, security.clone(), map.clone());
-        tokio::task::spawn_local(network.clone().publish(client.clone(), identity.incarnation));
+        supervisor::spawn_local(
+            "endpoint-publisher",
+            network.clone().publish(client.clone(), identity.incarnation),
+        );
         let mut threads = Thread::group(1 + others.len());
         let (shards, mut inboxes) = Shards::new(Arc::clone(threads[0].all()));
         let options = ShardOptions {
@@ -173,14 +176,14 @@ impl DataPlane {
         let shard = Shard::start(options.clone(), threads.remove(0), |env| {
             Fabric::new(identity, env)
         });
-        tokio::task::spawn_local(inboxes.remove(0).serve(shard.clone()));
+        supervisor::spawn_local("shard-inbox", inboxes.remove(0).serve(shard.clone()));
         let followed = watch::Sender::new(map.borrow().clone());
         for ((other, thread), inbox) in others.iter().zip(threads).zip(inboxes) {
             let (options, link, maps) = (options.clone(), shard.fabric.link(), followed.subscribe());
             other.send(move |_| {
                 let shard = Shard::start(options, thread, |env| Fabric::follower(link, env));
                 supervisor::spawn_local("shard-map-follower", shard.clone().follow_first(maps));
-                tokio::task::spawn_local(inbox.serve(shard));
+                supervisor::spawn_local("shard-inbox", inbox.serve(shard));
             });
         }
         let metadata = Rc::new(GrpcMetadata(client.clone()));

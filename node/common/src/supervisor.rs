@@ -14,16 +14,19 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::SetOnce;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::metrics::TASK_FAILURES;
 
 /// Passes the number of recent failures on to the process that replaces this one.
 const FAILURES_VARIABLE: &str = "WEFT_TASK_FAILURES";
 
-/// The uptime before a restart, by the number of earlier failures; a guess. The cause of a panic may move with its
-/// volume, and would otherwise restart one agent after another in a tight loop.
+/// The uptime before a restart for a task without a name, by the number of earlier failures; a guess. The cause of its
+/// panic may move with a volume or a host, and would otherwise restart one agent after another in a tight loop.
 const MIN_UPTIME_SECONDS: [u64; 5] = [0, 15, 60, 240, 600];
+
+/// The pause before a process starts after repeated failures. It equals `RestartSec` of the agent's unit.
+const START_PAUSE: Duration = Duration::from_secs(5);
 
 /// The uptime after which earlier failures no longer count.
 const FORGET_AFTER: Duration = Duration::from_secs(3600);
@@ -36,25 +39,33 @@ static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// The first failure. Later ones are usually its consequences.
 static FAILURE: SetOnce<String> = SetOnce::const_new();
 
+/// Set when a named task has failed. The process must not serve without it: it might ignore a detach, for example.
+static URGENT: SetOnce<()> = SetOnce::const_new();
+
 tokio::task_local! {
     static TASK: &'static str;
 }
 
 /// Installs the panic hook. Any panic on a thread whose name `is_vital_thread` accepts is a failure.
+///
+/// Call it before anything is served: after repeated failures it pauses, which bounds the rate of restarts.
 pub fn install(is_vital_thread: fn(&str) -> bool) {
+    if inherited_failures() > 1 {
+        tracing::warn!(pause = ?START_PAUSE, "tasks have failed repeatedly; pausing before the start");
+        std::thread::sleep(START_PAUSE);
+    }
     LazyLock::force(&STARTED);
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
-        let thread = std::thread::current();
-        let vital_thread = thread.name().filter(|name| is_vital_thread(name));
-        let Some(name) = TASK.try_with(|name| *name).ok().or(vital_thread) else {
-            return;
-        };
         // Without the panic's message, which may quote data that readers of the cluster's health must not see.
-        match panic.location() {
-            Some(location) => fail(name, format_args!("panic in {location}")),
-            None => fail(name, "panic"),
+        let reason = panic
+            .location()
+            .map_or("panic".to_owned(), |location| format!("panic in {location}"));
+        if let Ok(task) = TASK.try_with(|name| *name) {
+            fail(task, reason);
+        } else if let Some(thread) = std::thread::current().name().filter(|name| is_vital_thread(name)) {
+            record(thread, reason);
         }
     }));
 }
@@ -78,6 +89,11 @@ pub fn spawn_local<F: Future + 'static>(name: &'static str, task: F) -> JoinHand
 
 /// Reports that the vital task `name` cannot go on.
 pub fn fail(name: &str, reason: impl Display) {
+    let _ = URGENT.set(());
+    record(name, reason);
+}
+
+fn record(name: &str, reason: impl Display) {
     let _ = FAILURE.set(
         format!("{name}: {reason}")
             .chars()
@@ -92,7 +108,8 @@ pub fn failure() -> Option<&'static str> {
     FAILURE.get().map(String::as_str)
 }
 
-/// Completes with the [`failure`] when the process should restart: at once, unless its predecessor has failed too.
+/// Completes with the [`failure`] when the process should restart: at once, unless only tasks without a name have failed,
+/// and its predecessor has failed too.
 pub async fn restart_due() -> &'static str {
     let publish = || metrics::gauge!(TASK_FAILURES).set(recent_failures());
     publish();
@@ -100,13 +117,17 @@ pub async fn restart_due() -> &'static str {
     publish();
     let failure = FAILURE.wait().await;
     publish();
-    let delay = restart_delay(inherited_failures(), STARTED.elapsed());
+    let delay = if URGENT.initialized() {
+        Duration::ZERO
+    } else {
+        restart_delay(inherited_failures(), STARTED.elapsed())
+    };
     tracing::error!(
         failure,
         ?delay,
         "a vital task has failed; restarting after the delay"
     );
-    sleep(delay).await;
+    let _ = timeout(delay, URGENT.wait()).await;
     failure
 }
 

@@ -69,6 +69,9 @@ fn an_agent_restarts_after_a_panic_in_any_vital_task() {
         "certificate-renewal",
         "incarnation",
         "reporter",
+        "secret-follower",
+        "revocation-watcher",
+        "fence-watcher",
         "free-space-watcher",
         "control-listener",
         "metrics-listener",
@@ -101,11 +104,28 @@ fn a_volume_outlives_its_owners_task_and_health_names_a_repeated_failure() {
     agents.start(owner).unwrap();
     let is_reported = |agents: &Agents| {
         // Repeated, since an agent that is short of CPU may be fenced and restart.
-        request_panic(directory.path(), agents.process_id(owner).unwrap(), "healer");
+        request_panic(
+            directory.path(),
+            agents.process_id(owner).unwrap(),
+            "healer.child",
+        );
         let health = String::from_utf8(agents.weft(&["--json", "health"]).unwrap().stdout).unwrap();
-        health.contains("task_failed") && health.contains("healer: panic in")
+        health.contains("task_failed") && health.contains("weft-data")
     };
     agents.wait_until("health names the task", is_reported).unwrap();
+
+    // The delay does not apply to a named task: without this one, the agent would serve hosts that were detached.
+    let log = agents.list[owner].log_path();
+    let starts = || fs::read_to_string(log).unwrap().matches("agent starting").count();
+    let before = starts();
+    request_panic(
+        directory.path(),
+        agents.process_id(owner).unwrap(),
+        "map-follower",
+    );
+    agents
+        .wait_until("the agent restarts", |_| starts() > before)
+        .unwrap();
 }
 
 #[test]
@@ -145,6 +165,8 @@ fn an_adapter_keeps_its_other_guests_through_a_panic() {
     };
     agents.wait_until("a new process serves", is_replaced).unwrap();
     let status = adapter.status(&agents).unwrap();
+    let name = fs::read_to_string(format!("/proc/{}/comm", status["process"])).unwrap();
+    assert_eq!(name, "weft\n");
     let lost =
         Vec::from_iter((0..2).filter(|index| status["attachments"][index]["guest_connected"] == false));
     assert_eq!(lost.len(), 1, "{status}");

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use tokio::sync::{mpsc, watch};
+use weft_common::supervisor;
 use weft_incarnation::fabric::IncarnationIdentity;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_metadata::service::{self, Admission, Exclusion, LIVE_ELSEWHERE_TIMEOUT};
@@ -196,7 +197,7 @@ impl IncarnationStart {
                 for drive in late {
                     data_plane.drives().local().add_local_or_skip(drive).await;
                 }
-                tokio::task::spawn_local(async move {
+                supervisor::spawn_local("fence-watcher", async move {
                     data_plane.wait_until_fenced().await;
                     let _ = ended.send(Ok(())).await;
                 });

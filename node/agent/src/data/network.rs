@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use weft_common::config::FabricConfig;
+use weft_common::supervisor;
 use weft_initiator::dial::Dialer;
 use weft_metadata::client::MetadataClient;
 use weft_proto::id::{IncarnationId, NodeId};
@@ -74,8 +75,8 @@ impl Network {
             proven: RefCell::default(),
         });
         network.update_plans();
-        tokio::task::spawn_local(Rc::clone(&network).follow_security());
-        tokio::task::spawn_local(Rc::clone(&network).probe_networks());
+        supervisor::spawn_local("security-follower", Rc::clone(&network).follow_security());
+        supervisor::spawn_local("network-prober", Rc::clone(&network).probe_networks());
         network
     }
 

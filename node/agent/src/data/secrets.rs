@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use weft_auth::{Group, Keys, TlsPsk};
 use weft_common::secrets::chap_keys;
+use weft_common::supervisor;
 use weft_initiator::Keyring;
 use weft_metadata::client::MetadataClient;
 use weft_proto::nqn::Nqn;
@@ -38,7 +39,7 @@ impl SecretCache {
     pub(crate) fn start(client: MetadataClient, map: watch::Receiver<Arc<ClusterMap>>) -> Arc<Self> {
         let fetched = Mutex::default();
         let cache = Arc::new(Self { map, fetched });
-        tokio::task::spawn_local(Arc::clone(&cache).follow(client));
+        supervisor::spawn_local("secret-follower", Arc::clone(&cache).follow(client));
         cache
     }
 

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use weft_block::drive::Health;
 use weft_block::label::Overwrite;
 use weft_client::view;
+use weft_common::supervisor;
 use weft_incarnation::local_drive::{self, LocalReach};
 use weft_proto::id::DriveId;
 use weft_proto::nvme::reservation::PersistChange;
@@ -416,7 +417,10 @@ impl LocalDrives {
         };
         self.left_out.remove(&local.path);
         let weak = Rc::downgrade(local);
-        tokio::task::spawn_local(upkeep::mark_writes(self.records.clone(), id, weak.clone(), marks));
+        supervisor::spawn_local(
+            "write-marker",
+            upkeep::mark_writes(self.records.clone(), id, weak.clone(), marks),
+        );
         tokio::task::spawn_local(upkeep::watch_size(
             self.records.clone(),
             self.clone(),
@@ -424,7 +428,10 @@ impl LocalDrives {
             weak.clone(),
         ));
         tokio::task::spawn_local(self.smart.clone().watch(id, weak));
-        tokio::task::spawn_local(self.clone().watch_health(known.id, failed, local.drive.health()));
+        supervisor::spawn_local(
+            "drive-watcher",
+            self.clone().watch_health(known.id, failed, local.drive.health()),
+        );
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_client::view;
+use weft_common::supervisor;
 use weft_incarnation::fabric::Confirmation;
 use weft_initiator::{ConnectOptions, HostIdentity};
 use weft_proto::id::DriveId;
@@ -114,7 +115,10 @@ impl RemoteDrives {
                 );
                 if is_external {
                     let kept = Rc::downgrade(&transport);
-                    tokio::task::spawn_local(keep_external(self.records.clone(), fabric.clone(), id, kept));
+                    supervisor::spawn_local(
+                        "drive-keeper",
+                        keep_external(self.records.clone(), fabric.clone(), id, kept),
+                    );
                 }
                 RemoteDrive {
                     confirmation: fabric.add(id, transport.clone()),

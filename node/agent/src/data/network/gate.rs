@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::watch;
 use weft_client::view;
+use weft_common::supervisor;
 use weft_incarnation::published::Published;
 use weft_proto::id::{ClusterId, DriveUuid, NodeId};
 use weft_proto::nqn::Nqn;
@@ -80,7 +81,7 @@ impl Gate {
             connected: RefCell::default(),
         });
         let this = Rc::clone(&gate);
-        tokio::task::spawn_local(async move {
+        supervisor::spawn_local("revocation-watcher", async move {
             while changes.changed().await.is_ok() {
                 this.close_forbidden();
             }

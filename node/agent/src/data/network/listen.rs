@@ -117,7 +117,7 @@ impl Network {
         let config = self.security.server_config(&[ALPN_QUIC]);
         let listener = quic::Listener::new(UdpSocket::bind(address)?, config)?;
         let shard = Rc::clone(shard);
-        tokio::task::spawn_local(async move {
+        supervisor::spawn_local("quic-listener", async move {
             while let Some(handshake) = listener.accept().await {
                 tokio::task::spawn_local(Self::serve_connection(Rc::clone(&shard), handshake));
             }
