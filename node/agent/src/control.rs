@@ -304,6 +304,8 @@ impl ControlPlane {
             () = handover::hand_over(membership) => SIGTERM,
             // A fenced incarnation has nothing left to hand over, and must not restart now.
             _ = ended.recv() => SIGTERM,
+            // The hand-over may depend on that task, and hosts must not be served without it.
+            failure = supervisor::failed() => failure,
             name = signals.next() => name,
             () = stdin => "end of standard input",
         }))

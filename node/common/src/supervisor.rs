@@ -108,6 +108,11 @@ pub fn failure() -> Option<&'static str> {
     FAILURE.get().map(String::as_str)
 }
 
+/// Completes with the [`failure`] as soon as there is one.
+pub async fn failed() -> &'static str {
+    FAILURE.wait().await
+}
+
 /// Completes with the [`failure`] when the process should restart: at once, unless only tasks without a name have failed,
 /// and its predecessor has failed too.
 pub async fn restart_due() -> &'static str {

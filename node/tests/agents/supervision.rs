@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
 use weft_bench::testing::{Guest, GuestLoad};
 use weft_node::config::ApiConfig;
 use weft_node::local_cluster::{Adapter, Agents};
@@ -126,6 +127,36 @@ fn a_volume_outlives_its_owners_task_and_health_names_a_repeated_failure() {
     agents
         .wait_until("the agent restarts", |_| starts() > before)
         .unwrap();
+}
+
+fn send_sigterm(process: u32) {
+    kill_process(Pid::from_raw(process as i32).unwrap(), Signal::TERM).unwrap();
+}
+
+#[test]
+fn a_panic_ends_the_hand_over_of_a_stopping_agent() {
+    let directory = folder();
+    let mut agents = start(directory.path(), 3);
+    let log = agents.list[0].log_path().to_owned();
+    // Without a leader the hand-over lasts some seconds. A slow machine may still end it before the panic.
+    let has_ended_it = (0..10).any(|_| {
+        let process = agents.process_id(0).unwrap();
+        (1..3).for_each(|other| agents.pause(other).unwrap());
+        std::thread::sleep(Duration::from_secs(1));
+        send_sigterm(process);
+        std::thread::sleep(Duration::from_millis(200));
+        request_panic(directory.path(), process, "map-follower");
+        agents.wait_for_exit(0).unwrap();
+        (1..3).for_each(|other| agents.resume(other).unwrap());
+        agents.start(0).unwrap();
+        agents
+            .wait_until("the agent serves", |agents| common::serves(agents, "n1"))
+            .unwrap();
+        fs::read_to_string(&log)
+            .unwrap()
+            .contains("by=\"map-follower: panic in")
+    });
+    assert!(has_ended_it, "{}", fs::read_to_string(&log).unwrap());
 }
 
 #[test]
