@@ -229,9 +229,11 @@ impl ControlPlane {
                 async move { data.call(async |_| ()).await.is_ok() }
             }),
         );
-        control_plane
+        let exit = control_plane
             .event_loop(requests, has_ended, exit_with_stdin)
-            .await
+            .await;
+        supervisor::stop();
+        exit
     }
 
     /// Handles admin requests until the agent has to exit. The exit does not wait for the current request, which may be

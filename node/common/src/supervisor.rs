@@ -21,6 +21,9 @@ use crate::metrics::TASK_FAILURES;
 /// Passes the number of recent failures on to the process that replaces this one.
 const FAILURES_VARIABLE: &str = "WEFT_TASK_FAILURES";
 
+/// Set if the process that this one replaces has failed, and not for the first time.
+const PAUSE_VARIABLE: &str = "WEFT_TASK_FAILED_AGAIN";
+
 /// The uptime before a restart for a task without a name, by the number of earlier failures; a guess. The cause of its
 /// panic may move with a volume or a host, and would otherwise restart one agent after another in a tight loop.
 const MIN_UPTIME_SECONDS: [u64; 5] = [0, 15, 60, 240, 600];
@@ -42,6 +45,9 @@ static FAILURE: SetOnce<String> = SetOnce::const_new();
 /// Set when a named task has failed. The process must not serve without it: it might ignore a detach, for example.
 static URGENT: SetOnce<()> = SetOnce::const_new();
 
+/// Set when the process has begun to end its tasks, which then miss each other.
+static STOPPED: SetOnce<()> = SetOnce::const_new();
+
 tokio::task_local! {
     static TASK: &'static str;
 }
@@ -50,7 +56,7 @@ tokio::task_local! {
 ///
 /// Call it before anything is served: after repeated failures it pauses, which bounds the rate of restarts.
 pub fn install(is_vital_thread: fn(&str) -> bool) {
-    if inherited_failures() > 1 {
+    if std::env::var_os(PAUSE_VARIABLE).is_some() {
         tracing::warn!(pause = ?START_PAUSE, "tasks have failed repeatedly; pausing before the start");
         std::thread::sleep(START_PAUSE);
     }
@@ -93,7 +99,15 @@ pub fn fail(name: &str, reason: impl Display) {
     record(name, reason);
 }
 
+/// Ends the supervision. Call it when the process is about to exit or restart, before it drops its tasks.
+pub fn stop() {
+    let _ = STOPPED.set(());
+}
+
 fn record(name: &str, reason: impl Display) {
+    if STOPPED.initialized() {
+        return;
+    }
     let _ = FAILURE.set(
         format!("{name}: {reason}")
             .chars()
@@ -138,6 +152,11 @@ pub async fn restart_due() -> &'static str {
 
 /// Tells the process that will replace this one how many failures it follows.
 pub fn pass_on_failures(successor: &mut Command) -> &mut Command {
+    if FAILURE.initialized() && recent_failures() > 1 {
+        successor.env(PAUSE_VARIABLE, "1");
+    } else {
+        successor.env_remove(PAUSE_VARIABLE);
+    }
     successor.env(FAILURES_VARIABLE, recent_failures().to_string())
 }
 

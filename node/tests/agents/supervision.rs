@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use weft_bench::testing::{Guest, GuestLoad};
 use weft_node::config::ApiConfig;
 use weft_node::local_cluster::{Adapter, Agents};
+use weft_state::Command;
 
 use crate::common::{self, IO_TIMEOUT, expect_chunk, folder, on_host, run, write_chunk};
 
@@ -157,6 +158,37 @@ fn a_panic_ends_the_hand_over_of_a_stopping_agent() {
             .contains("by=\"map-follower: panic in")
     });
     assert!(has_ended_it, "{}", fs::read_to_string(&log).unwrap());
+}
+
+#[test]
+fn a_fenced_agent_has_no_failed_task_and_starts_without_a_pause() {
+    let directory = folder();
+    let mut agents = start(directory.path(), 1);
+    agents.kill(0).unwrap();
+    agents.set_variable("WEFT_TASK_FAILURES", "2");
+    agents.start(0).unwrap();
+    let log = || fs::read_to_string(agents.list[0].log_path()).unwrap();
+    let is_often_fenced = |agents: &Agents| {
+        let map = common::cluster_map(agents).filter(|_| common::serves(agents, "n1"));
+        if let Some(incarnation) = map.and_then(|map| map.incarnations.into_keys().max()) {
+            let _ = on_host(async {
+                agents
+                    .metadata_client()
+                    .propose(Command::MarkDead { incarnation })
+                    .await
+            });
+        }
+        log().matches("agent fenced").count() >= 4
+    };
+    agents
+        .wait_until("the agent was fenced four times", is_often_fenced)
+        .unwrap();
+    agents
+        .wait_until("the count is unchanged", |agents| {
+            agents.metric(0, "weft_task_failures", "") == Some(2.0)
+        })
+        .unwrap();
+    assert!(!log().contains("pausing before the start"));
 }
 
 #[test]
