@@ -245,6 +245,7 @@ impl ControlPlane {
         exit_with_stdin: bool,
     ) -> anyhow::Result<ExitReason> {
         let mut signals = Signals::listen()?;
+        crate::shutdown_request::record().context("install the signal handlers")?;
         // Without waiting for a cluster: its other nodes may be started only after this one.
         systemd::notify("READY=1");
         let stdin = async {

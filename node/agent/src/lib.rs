@@ -17,6 +17,7 @@ mod data;
 mod drives;
 pub mod metrics;
 pub mod recover;
+mod shutdown_request;
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
@@ -67,8 +68,13 @@ fn is_vital_thread(name: &str) -> bool {
     is_own && !["weft-api", "weft-blocking", "weft-raft-log"].contains(&name)
 }
 
-/// Re-executes the same binary with the same arguments. Returns the exit code if that fails.
+/// Re-executes the same binary with the same arguments. Returns the exit code if that fails, or if a signal has asked
+/// the agent to stop.
 fn restart(occasion: &str) -> u8 {
+    if !shutdown_request::allows_restart() {
+        tracing::info!("shutdown requested; agent exiting instead of restarting");
+        return 0;
+    }
     let error = supervisor::pass_on_failures(&mut Command::new(running_binary()))
         .args(std::env::args_os().skip(1))
         .exec();

@@ -192,6 +192,30 @@ fn a_fenced_agent_has_no_failed_task_and_starts_without_a_pause() {
 }
 
 #[test]
+fn sigterm_between_a_panic_and_the_restart_stops_the_agent() {
+    let directory = folder();
+    let mut agents = start(directory.path(), 1);
+    for panics in 1..=3 {
+        let process = agents.process_id(0).unwrap();
+        request_panic(directory.path(), process, "healer");
+        let deadline = std::time::Instant::now() + IO_TIMEOUT;
+        let log = agents.list[0].log_path();
+        while fs::read_to_string(log)
+            .unwrap()
+            .matches("a vital task has failed")
+            .count()
+            < panics
+        {
+            assert!(std::time::Instant::now() < deadline, "the healer has not failed");
+            std::thread::sleep(Duration::from_micros(200));
+        }
+        send_sigterm(process);
+        agents.wait_for_exit(0).unwrap();
+        agents.start(0).unwrap();
+    }
+}
+
+#[test]
 fn an_adapter_keeps_its_other_guests_through_a_panic() {
     let directory = folder();
     let agents = start(directory.path(), 3);
