@@ -19,6 +19,9 @@ pub(crate) struct Plan<'a> {
     steps: Vec<Step>,
 }
 
+/// Added to an error that comes after a change.
+pub(crate) const APPLIED: &str = "the change was applied";
+
 struct Step {
     /// The setting in messages, such as `size`.
     setting: &'static str,

@@ -11,7 +11,7 @@ use weft_state::map::{DomainLevel, DriveClass, Pool};
 use weft_state::services::ServiceCommand;
 use weft_state::{ClusterMap, Command};
 
-use crate::plan::Plan;
+use crate::plan::{APPLIED, Plan};
 use crate::text::as_display;
 use crate::{Client, Error, PoolInfo, Result, existing, refusal, validate};
 
@@ -174,6 +174,16 @@ impl Client {
             too_few_domains: refusal::unusable_default(&map, &pool).map(|error| error.to_string()),
             pool: pool.name,
         })
+    }
+
+    /// Returns the pool that was `changed`.
+    ///
+    /// # Errors
+    /// Each says that the change was applied.
+    pub async fn pool_after(&self, changed: &ChangedPool) -> Result<PoolSummary> {
+        self.pool(&changed.pool)
+            .await
+            .map_err(|error| error.with_detail(APPLIED))
     }
 
     /// Deletes a pool.

@@ -278,13 +278,16 @@ impl Client {
     /// Returns one volume.
     pub async fn volume(&self, name: &str) -> Result<VolumeDetails> {
         let map = self.map().await?;
-        let volume = volume_named(&map, name)?;
-        let owners = Owners::query_all(self, &map).await;
+        self.volume_details(&map, volume_named(&map, name)?).await
+    }
+
+    pub(crate) async fn volume_details(&self, map: &ClusterMap, volume: &Volume) -> Result<VolumeDetails> {
+        let owners = Owners::query_all(self, map).await;
         Ok(VolumeDetails::new(
-            &map,
+            map,
             volume,
             &owners,
-            &self.assessment(&map).await?,
+            &self.assessment(map).await?,
         ))
     }
 

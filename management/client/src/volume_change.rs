@@ -2,14 +2,15 @@
 
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
+use weft_proto::id::VolumeId;
 use weft_proto::nqn::Nqn;
 use weft_state::map::Volume;
 use weft_state::services::{Qos, ServiceCommand};
 use weft_state::{ClusterMap, Command};
 
-use crate::plan::Plan;
+use crate::plan::{APPLIED, Plan};
 use crate::volume::volume_named;
-use crate::{Client, Error, QosChange, Result, validate, view};
+use crate::{Client, Error, QosChange, Result, VolumeDetails, validate, view};
 
 /// The settings of a volume to change. The default changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,6 +36,7 @@ pub struct VolumeChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ChangedVolume {
+    id: VolumeId,
     /// Its name after the change.
     pub volume: String,
     /// Its subsystem NQN.
@@ -63,12 +65,27 @@ impl Client {
         self.execute(change.plan(&map, volume)?).await?;
         let unpinned_from = volume.pinned.filter(|_| change.unpin);
         Ok(ChangedVolume {
+            id: volume.id,
             volume: change.name.as_deref().unwrap_or(name).to_owned(),
             subnqn: volume.subnqn.clone(),
             qos: change.qos.applied_to(volume.services.qos),
             previous_ec: volume.geometry,
             unpinned_from: unpinned_from.map(|node| view::node_name(&map, node)),
         })
+    }
+
+    /// Returns the volume that was `changed`, even if another one has its name by now.
+    ///
+    /// # Errors
+    /// Each says that the change was applied.
+    pub async fn volume_after(&self, changed: &ChangedVolume) -> Result<VolumeDetails> {
+        let details = async {
+            let map = self.map().await?;
+            let deleted = || Error::refused(format!("volume {} has been deleted meanwhile", changed.volume));
+            self.volume_details(&map, map.volumes.get(&changed.id).ok_or_else(deleted)?)
+                .await
+        };
+        details.await.map_err(|error| error.with_detail(APPLIED))
     }
 }
 

@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::Failure;
 use weft_api::request::decode_json;
-use weft_client::{Client, VolumeChange, VolumeSpec, VolumeState, parse, validate};
+use weft_client::{Client, VolumeChange, VolumeDetails, VolumeSpec, VolumeState, parse, validate};
 use weft_proto::compression::Compression;
 use weft_proto::id::{DriveUuid, PoolId};
 use weft_proto::units::MIB;
@@ -66,8 +66,12 @@ pub(crate) async fn serve(call: &Call, method: &str, path: &[&str]) -> Result<Re
 }
 
 async fn describe(client: &Client, id: &str) -> Result<Value> {
+    describe_details(client, id, &client.volume(split(id).0).await?).await
+}
+
+async fn describe_details(client: &Client, id: &str, details: &VolumeDetails) -> Result<Value> {
     let (name, snapshot) = split(id);
-    let (details, path) = (client.volume(name).await?, format!("{VOLUMES}/{id}"));
+    let path = format!("{VOLUMES}/{id}");
     let (info, snapshots) = (&details.info, &details.volume.services.snapshots);
     let state = match info.state {
         VolumeState::Serving => "Enabled",
@@ -220,8 +224,11 @@ async fn change(call: &Call, id: &str) -> Result<Reply> {
     {
         change.compression = Some(codec(wanted));
     }
-    client.change_volume(id, &change).await?;
-    describe(client, id).await.map(Reply::Resource)
+    let changed = client.change_volume(id, &change).await?;
+    let details = client.volume_after(&changed).await?;
+    describe_details(client, &details.info.name, &details)
+        .await
+        .map(Reply::Resource)
 }
 
 #[derive(Deserialize)]

@@ -41,6 +41,17 @@ fn one_bad_field_changes_nothing_and_a_good_request_changes_all() {
     redfish(&agents, &admin);
     on_host(csi(&agents, folder.path()));
     pool(&agents, &admin);
+    on_host(renamed_meanwhile(&agents));
+}
+
+async fn renamed_meanwhile(agents: &Agents) {
+    let client = weft_client::Client::new(agents.control_addresses())
+        .unwrap()
+        .with_identity(agents.identity());
+    let changed = client.change_volume("taken", &Default::default()).await.unwrap();
+    run(agents, "volume rename taken former");
+    run(agents, "volume create taken --size 8MiB");
+    assert_eq!(client.volume_after(&changed).await.unwrap().info.name, "former");
 }
 
 fn sign_in(agents: &Agents, admin: &Http, credential: Value) -> Http {

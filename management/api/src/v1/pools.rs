@@ -96,5 +96,5 @@ async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
     change.trash_period = given.trash_seconds.map(Bounded::seconds);
     change.compression = given.compression.map(|codec| codec.0);
     let changed = call.client().change_pool(&call["pool"], &change).await?;
-    Ok(Json(call.client().pool(&changed.pool).await?.info))
+    Ok(Json(call.client().pool_after(&changed).await?.info))
 }

@@ -284,7 +284,7 @@ async fn change(call: Call, given: Change) -> Result<Json<VolumeInfo>> {
     change.qos.burst_ms = given.burst_ms.map(|burst| burst.0);
     change.qos.weight = given.weight.map(|weight| weight.0 as u32);
     let changed = call.client().change_volume(&call["volume"], &change).await?;
-    info(&call, &changed.volume).await
+    Ok(Json(call.client().volume_after(&changed).await?.info))
 }
 
 #[derive(Deserialize, JsonSchema)]
