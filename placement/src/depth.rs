@@ -26,3 +26,22 @@ pub fn depth_mib(space: impl IntoIterator<Item = u64>, columns: u8) -> u64 {
     }
     u64::try_from(depth).unwrap_or(u64::MAX)
 }
+
+/// Divides the space of one failure domain's `drives` among the columns that a band may have there: `shards` at most,
+/// each on another drive. The largest part comes first.
+///
+/// Each part behaves like a domain that takes one column, so [`depth_mib`] applies to the parts of all domains: for every
+/// depth T, Σ min(part, T) = min(`shards` · T, Σ min(drive, T)).
+#[must_use]
+pub fn column_space(drives: impl IntoIterator<Item = u64>, shards: u8) -> Vec<u64> {
+    let mut parts: Vec<u64> = drives.into_iter().collect();
+    parts.sort_unstable_by(|a, b| b.cmp(a));
+    let mut rest = parts.iter().copied().fold(0, u64::saturating_add);
+    parts.truncate(shards.into());
+    for (parts_left, part) in (1..=parts.len() as u64).rev().zip(&mut parts) {
+        // A drive that is larger than an equal share still holds only one column of each band.
+        *part = rest.div_ceil(parts_left).max(*part);
+        rest = rest.saturating_sub(*part);
+    }
+    parts
+}

@@ -4,8 +4,8 @@
 //! - [`depth_mib`]: how much of unequal domains bands can reach at all.
 //!
 //! It promises:
-//! - The columns of a band lie in distinct failure domains of the policy's level. Where domains are scarce k
-//!   shrinks; m and the distance of shards never do.
+//! - The columns of a band lie on distinct drives, and no failure domain has more of them than the policy allows. Where
+//!   domains are scarce k shrinks; m and that limit never change.
 //! - Domains, and drives within them, are used in proportion to their free space, within a batch too; and a batch
 //!   that fits in any way is placed.
 //! - Equal input gives equal output: no clock, no randomness but the seed, integers only.
@@ -24,7 +24,7 @@ mod spread;
 mod survivable;
 mod topology;
 
-pub use depth::depth_mib;
+pub use depth::{column_space, depth_mib};
 pub use propose::{propose, propose_replacement};
 pub use request::{Placement, Policy, Refusal, Request};
 pub use survivable::Survivable;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use weft_proto::band::Geometry;
 use weft_proto::id::DriveId;
 
+use crate::depth::column_space;
 use crate::request::{Placement, Refusal, Request};
 use crate::spread::{choose, mix, place};
 use crate::survivable::Survivable;
@@ -31,7 +32,7 @@ pub fn propose(topology: &Topology, request: &Request) -> Result<Vec<Placement>,
 /// is of no account; its geometry is the band's.
 ///
 /// # Errors
-/// [`Refusal`] when no drive is left in a domain of its own.
+/// [`Refusal`] when no drive is left in a domain that is below its limit.
 pub fn propose_replacement(
     topology: &Topology,
     request: &Request,
@@ -40,9 +41,13 @@ pub fn propose_replacement(
     let others: Vec<&Drive> = others.iter().filter_map(|&id| topology.drive(id)).collect();
     let level = request.policy.level;
     let mut batch = Batch::new(topology, request);
-    batch
-        .groups
-        .retain(|group| others.iter().all(|other| other.domain(level) != group.domain));
+    batch.groups.retain_mut(|group| {
+        group
+            .slots
+            .retain(|slot| others.iter().all(|other| other.id != slot.drive.id));
+        let taken = others.iter().filter(|other| other.domain(level) == group.domain);
+        taken.count() < request.policy.shards_per_domain.into()
+    });
     let chosen = match level {
         DomainLevel::Drive => {
             let mut on_home: BTreeMap<&Home, u32> = BTreeMap::new();
@@ -77,7 +82,7 @@ struct Group<'a> {
     domain: Domain,
     /// The same for equal domains whatever else there is, so that a new domain leaves the order of the others.
     key: u64,
-    /// Bands of this batch that it holds a shard of.
+    /// Columns of this batch that it holds.
     uses: u64,
     /// By drive id.
     slots: Vec<Slot<'a>>,
@@ -89,13 +94,33 @@ struct Slot<'a> {
 }
 
 impl Group<'_> {
-    fn chunks_left(&self) -> u64 {
-        let chunks_left = self.slots.iter().map(|slot| slot.chunks_left);
-        chunks_left.fold(0, u64::saturating_add)
+    fn chunks_left(&self) -> Vec<u64> {
+        self.slots.iter().map(|slot| slot.chunks_left).collect()
     }
 
+    /// Chooses a drive for each of the domain's `parts` that has got a column. A part that is one whole drive takes that
+    /// drive, or its chunks could not be used up. The other parts share the rest.
+    fn choose_slots(&self, parts: impl Iterator<Item = (u64, bool)>) -> Option<Vec<usize>> {
+        let mut left = self.chunks_left();
+        let mut slots = Vec::new();
+        let mut shared = 0;
+        for (chunks, is_chosen) in parts {
+            match left.iter().position(|drive| *drive == chunks) {
+                Some(slot) => {
+                    left[slot] = 0;
+                    slots.extend(is_chosen.then_some(slot));
+                }
+                None => shared += usize::from(is_chosen),
+            }
+        }
+        slots.extend(choose(&left, shared, place(self.key, self.uses))?);
+        Some(slots)
+    }
+}
+
+impl Slot<'_> {
     fn has_space(&self) -> bool {
-        self.chunks_left() > 0
+        self.chunks_left > 0
     }
 }
 
@@ -146,30 +171,47 @@ impl<'a> Batch<'a> {
     /// The widest that fits what is left, or `None`.
     fn geometry(&self) -> Option<Geometry> {
         let Geometry { k, m } = self.request.geometry;
-        let domains = self.domains(Group::has_space);
-        let k = u8::try_from(domains.saturating_sub(u32::from(m))).map_or(k, |fits| fits.min(k));
+        let columns = self.columns(Slot::has_space);
+        let k = u8::try_from(columns.saturating_sub(u32::from(m))).map_or(k, |fits| fits.min(k));
         (k >= self.request.k_min()).then_some(Geometry { k, m })
     }
 
-    /// Domains that `counts` says yes to.
-    fn domains(&self, counts: impl Fn(&Group<'a>) -> bool) -> u32 {
-        let domains = self.groups.iter().filter(|group| counts(group)).count();
-        u32::try_from(domains).unwrap_or(u32::MAX)
+    /// Counts the columns that a band can have on the drives for which `is_usable` holds.
+    fn columns(&self, is_usable: impl Fn(&Slot<'a>) -> bool) -> u32 {
+        let limit = self.request.policy.shards_per_domain.into();
+        let of_group = |group: &Group<'a>| {
+            group
+                .slots
+                .iter()
+                .filter(|slot| is_usable(slot))
+                .take(limit)
+                .count()
+        };
+        u32::try_from(self.groups.iter().map(of_group).sum::<usize>()).unwrap_or(u32::MAX)
     }
 
-    /// `count` domains by their free space, and a drive in each by the drive's: (group, slot).
+    /// Gives `count` columns to domains by their free space, and within each to drives by theirs: (group, slot).
     fn by_weight(&self, count: usize, turn: u64) -> Option<Vec<(usize, usize)>> {
-        let weights: Vec<u64> = self.groups.iter().map(Group::chunks_left).collect();
-        let groups = choose(&weights, count, place(self.origin, turn))?;
-        groups
-            .into_iter()
-            .map(|index| {
-                let group = &self.groups[index];
-                let weights: Vec<u64> = group.slots.iter().map(|slot| slot.chunks_left).collect();
-                let slot = choose(&weights, 1, place(group.key, group.uses))?;
-                Some((index, *slot.first()?))
-            })
-            .collect()
+        let mut weights = Vec::new();
+        let mut group_of = Vec::new();
+        for (index, group) in self.groups.iter().enumerate() {
+            weights.extend(column_space(
+                group.chunks_left(),
+                self.request.policy.shards_per_domain,
+            ));
+            group_of.resize(weights.len(), index);
+        }
+        let parts = choose(&weights, count, place(self.origin, turn))?;
+        let mut chosen = Vec::with_capacity(count);
+        for parts in parts.chunk_by(|a, b| group_of[*a] == group_of[*b]) {
+            let index = group_of[parts[0]];
+            let own = (0..weights.len()).skip(group_of.partition_point(|group| *group < index));
+            let own = own.take_while(|part| group_of[*part] == index);
+            let slots =
+                self.groups[index].choose_slots(own.map(|part| (weights[part], parts.contains(&part))))?;
+            chosen.extend(slots.into_iter().map(|slot| (index, slot)));
+        }
+        Some(chosen)
     }
 
     /// `count` drives, one after the other on the node or box that has fewest shards of the band yet, and there and
@@ -234,8 +276,8 @@ fn domain_key(domain: &Domain) -> u64 {
 /// Why not one band fits, and what would.
 fn refusal(topology: &Topology, request: &Request) -> Refusal {
     let batch = Batch::new(topology, request);
-    let with_space = batch.domains(Group::has_space);
-    let in_service = batch.domains(|_| true);
+    let with_space = batch.columns(Slot::has_space);
+    let in_service = batch.columns(|_| true);
     let (geometry, k_min, level) = (request.geometry, request.k_min(), request.policy.level);
     if in_service >= u32::from(k_min + geometry.m) {
         return Refusal::NoSpace {

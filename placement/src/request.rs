@@ -12,10 +12,17 @@ use crate::topology::{DomainLevel, Drive};
 /// Which drives a pool's bands may use together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
-    /// What the chunks of a band must not share.
+    /// The level of the failure domains.
     pub level: DomainLevel,
+    /// Most columns of a band in one failure domain.
+    #[serde(default = "one")]
+    pub shards_per_domain: u8,
     /// Classes of drives that may be used.
     pub classes: BTreeSet<DriveClass>,
+}
+
+fn one() -> u8 {
+    1
 }
 
 /// A batch of bands of one geometry, for one incarnation.
@@ -69,7 +76,7 @@ pub struct Placement {
     pub survivable: Survivable,
 }
 
-/// Why not one band can be placed.
+/// Why not one band can be placed. A domain counts once for each column of a band that it can take.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// There are enough failure domains, but too few of them have a chunk left.

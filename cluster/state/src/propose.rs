@@ -53,6 +53,7 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
             .count
             .clamp(1, state.map.constants.bands_per_grant_max as u32),
         policy: Policy {
+            shards_per_domain: 1,
             level: pool.domain,
             classes: pool.classes.clone(),
         },

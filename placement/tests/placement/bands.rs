@@ -41,6 +41,7 @@ fn request(geometry: Geometry, count: u32) -> Request {
         chunk_size: ChunkSize::Mib8,
         count,
         policy: Policy {
+            shards_per_domain: 1,
             level: DomainLevel::Node,
             classes: BTreeSet::from([DriveClass::Tlc]),
         },

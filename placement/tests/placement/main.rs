@@ -5,3 +5,4 @@
 mod bands;
 mod depth;
 mod properties;
+mod shards_per_domain;

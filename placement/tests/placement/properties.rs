@@ -74,6 +74,7 @@ fn a_request() -> impl Strategy<Value = Request> {
                 chunk_size: ChunkSize::Mib8,
                 count,
                 policy: Policy {
+                    shards_per_domain: 1,
                     level,
                     classes: BTreeSet::from([DriveClass::Tlc]),
                 },
@@ -233,7 +234,7 @@ proptest! {
             k_min: k,
             chunk_size: ChunkSize::Mib8,
             count,
-            policy: Policy {
+            policy: Policy { shards_per_domain: 1,
                 level: DomainLevel::Node,
                 classes: BTreeSet::from([DriveClass::Tlc]),
             },

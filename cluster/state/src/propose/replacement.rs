@@ -97,6 +97,7 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
         chunk_size: band.chunk_size,
         count: 1,
         policy: Policy {
+            shards_per_domain: 1,
             level: pool.domain,
             classes: pool.classes.clone(),
         },
