@@ -142,9 +142,7 @@ impl Marks {
     pub(crate) fn allow_opening(&self, map: &ClusterMap, volume: &Volume) -> bool {
         self.trust(map, |unchecked| {
             map.pools.get(&volume.pool).is_none_or(|pool| {
-                let unchecked = unchecked
-                    .into_iter()
-                    .filter(|drive| pool.classes.contains(&drive.class));
+                let unchecked = unchecked.into_iter().filter(|drive| pool.takes(drive.class));
                 map.count_domains(pool, unchecked) <= usize::from(volume.geometry.m)
             })
         })

@@ -11,6 +11,7 @@ use weft_proto::id::{BandId, Epoch, IncarnationId, VolumeId};
 use super::command::{BandProposal, Refusal, Reply};
 use super::layout::{BandRecord, Quarantined, VolumeLayout};
 use super::map::Pool;
+use super::rule::Limit;
 use super::{ClusterState, Feature, invalid};
 
 /// Which of a volume's bands an answer lists, in the order of their numbers: large volumes have hundreds of thousands,
@@ -103,8 +104,10 @@ impl ClusterState {
             .pools
             .get(&volume.pool)
             .ok_or(Refusal::NoSuchPool(volume.pool))?;
+        let pool_id = pool.id;
+        let limit = self.map.rule(pool).grant_limit(geometry);
         for proposal in proposals {
-            self.check_proposal(proposal, geometry, pool, owner.incarnation)?;
+            self.check_proposal(proposal, geometry, pool, limit, owner.incarnation)?;
         }
         let columns: u64 = proposals
             .iter()
@@ -137,6 +140,7 @@ impl ClusterState {
             for chunk in &band.columns {
                 self.note_grant(chunk.drive);
             }
+            self.note_exposure(pool_id, &band);
             granted.push(band);
         }
         // The next band's number is kept with the map.
@@ -181,6 +185,7 @@ impl ClusterState {
         proposal: &BandProposal,
         wanted: Geometry,
         pool: &Pool,
+        limit: Limit,
         incarnation: IncarnationId,
     ) -> Result<(), Refusal> {
         let BandProposal { geometry, drives } = proposal;
@@ -191,12 +196,16 @@ impl ClusterState {
         if drives.len() != usize::from(geometry.n()) {
             return Err(invalid("drives", "one for each of k + m columns"));
         }
-        let mut domains = BTreeSet::new();
+        let mut distinct = BTreeSet::new();
+        let mut columns_in = BTreeMap::new();
         for id in drives {
             let conflict = Refusal::ProposalConflict { drive: *id };
             let drive = self.map.drives.get(id).ok_or(Refusal::NoSuchDrive(*id))?;
+            let columns = columns_in.entry(self.map.domain(drive, limit.level)).or_insert(0);
+            *columns += 1;
             let usable = self.map.takes_chunks(drive, pool, incarnation)
-                && domains.insert(self.map.domain(drive, pool.domain));
+                && distinct.insert(id)
+                && *columns <= limit.shards;
             if !usable {
                 return Err(conflict);
             }

@@ -11,7 +11,7 @@ use weft_proto::units::MIB;
 
 use crate::ClusterState;
 use crate::layout::{BandRecord, VolumeLayout};
-use crate::map::{ClusterMap, DriveState, Pool, Volume};
+use crate::map::{ClusterMap, Pool, Volume};
 use crate::report::{Reports, VolumeReport};
 
 /// Most host blocks in one stripe (`docs/format/stripe.md`).
@@ -64,10 +64,13 @@ pub fn recommended_geometry(domains: usize) -> Option<Geometry> {
 /// Counts the failure domains of `pool`, including those that are down or wait for a new drive.
 #[must_use]
 pub fn installed_domains(map: &ClusterMap, pool: &Pool) -> usize {
-    let drives = map.drives.values();
-    let installed =
-        drives.filter(|drive| drive.state != DriveState::Removed && pool.classes.contains(&drive.class));
-    map.count_domains(pool, installed)
+    map.count_domains(pool, map.installed_drives(pool))
+}
+
+/// Whether the default geometry of `pool` fits its drives, including those that are down or have failed.
+pub(crate) fn default_fits(map: &ClusterMap, pool: &Pool) -> bool {
+    let installed = map.spread(pool, map.installed_drives(pool));
+    map.rule(pool).widest(pool.geometry.m, installed) >= pool.geometry.n().into()
 }
 
 /// Returns the share of host data in a full stripe of `k` data shards and `m` parity shards.
@@ -125,7 +128,7 @@ impl ClusterState {
             .min_by(|a, b| efficiency(a.k, a.m).total_cmp(&efficiency(b.k, b.m)))
             .unwrap_or_else(|| self.geometry_for_new_volumes(pool));
         let space = self.pool_space(pool);
-        let (domains, _) = self.domain_space(pool);
+        let columns = self.column_space(pool, self.map.rule(pool).grant_limit(geometry));
         let usable_mib = space.reach_mib.saturating_sub(space.reserve_mib());
         // Returns the raw space that hosts can still get, and the data that fits into it.
         let room = |fill: f64| {
@@ -137,13 +140,15 @@ impl ClusterState {
             // Garbage is spread over the domains as their used space is.
             let used = (space.capacity_mib - space.free_mib).max(garbage).max(1);
             let share = |taken: u64| (u128::from(garbage) * u128::from(taken) / u128::from(used)) as u64;
-            let free = domains.values().map(|(size, free)| free + share(size - free));
+            let free = columns
+                .iter()
+                .map(|(size, free)| free + share(size.saturating_sub(*free)));
             (
                 budget,
                 (payload_bytes(free.collect(), budget, geometry) * fill) as u64,
             )
         };
-        let sizes = domains.values().map(|(size, _)| *size).collect();
+        let sizes = columns.iter().map(|(size, _)| *size).collect();
         let empty_bytes = (payload_bytes(sizes, usable_mib, geometry) * FILL_PROMISED) as u64;
         let stored_bytes = reported().map(|(_, report)| report.stored_bytes).sum();
         let (best_mib, best_bytes) = room(FILL_BEST);
@@ -167,7 +172,7 @@ impl ClusterState {
 
     fn geometry_for_new_volumes(&self, pool: &Pool) -> Geometry {
         let domains = installed_domains(&self.map, pool);
-        let fallback = recommended_geometry(domains).filter(|_| domains < usize::from(pool.geometry.n()));
+        let fallback = recommended_geometry(domains).filter(|_| !default_fits(&self.map, pool));
         fallback.unwrap_or(pool.geometry)
     }
 }

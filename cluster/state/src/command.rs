@@ -344,6 +344,8 @@ pub enum Command {
     Secret(crate::secrets::SecretCommand),
     /// Changes a volume's snapshots, base, limits or place in the trash. Level 5.
     Service(crate::services::ServiceCommand),
+    /// Changes where data may be placed. Level 7.
+    Placement(crate::rule::PlacementCommand),
 }
 
 /// A server as the operator names it.

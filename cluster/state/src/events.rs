@@ -25,6 +25,7 @@ use crate::command::DriveCommand;
 use crate::healing::HealCommand;
 use crate::leader::Cause;
 use crate::map::Origin;
+use crate::rule::PlacementCommand;
 use crate::salvage::SalvageCommand;
 use crate::{ClusterMap, ClusterState, Command, Feature, Level, Refusal, Reply};
 
@@ -245,6 +246,7 @@ impl Command {
             | Self::FinishTakeover { .. }
             | Self::RaiseLevel { .. }
             | Self::SetFabricEndpoints { .. }
+            | Self::Placement(PlacementCommand::FinishSeparation { .. })
             | Self::Record(_)
             | Self::Drive(
                 DriveCommand::RecordWriteMark { .. }

@@ -39,8 +39,10 @@ impl Level {
     /// Agents serve drives to several data threads of one peer. In large clusters they register with drives on demand, and
     /// each volume names the nodes that present it.
     pub const SCALE: Self = Self(6);
+    /// Clusters of one to five servers: pools limit the shards on each server, and two servers survive either one.
+    pub const SMALL_CLUSTERS: Self = Self(7);
     /// The highest level that this release supports.
-    pub const MAX: Self = Self::SCALE;
+    pub const MAX: Self = Self::SMALL_CLUSTERS;
 
     /// Whether a cluster at this level may use `feature`.
     #[must_use]
@@ -187,6 +189,10 @@ features! {
         /// In a large cluster agents register only with the drives that they need.
         OnDemandRegistration,
     }
+    SMALL_CLUSTERS {
+        /// A failure domain can hold several shards, up to a limit. Pools on one or two servers get exposed bands.
+        PlacementRules,
+    }
 }
 
 impl fmt::Display for Level {
@@ -271,6 +277,7 @@ impl Command {
             Self::SetFabricEndpoints { .. } => Level::SECURITY,
             Self::Secret(_) => Level::SECURITY,
             Self::Service(_) => Level::SERVICES,
+            Self::Placement(_) => Level::SMALL_CLUSTERS,
         }
     }
 

@@ -16,7 +16,7 @@
 //! - [`security`]: who may call a secure cluster, and what each role may do;
 //! - [`services`]: snapshots, clones, limits and the trash;
 //! - [`events`]: the cluster's recent history;
-//! - [`reserve`]: the space that host writes never get;
+//! - [`rule`]: which drives a band may use together; [`reserve`]: the space that host writes never get;
 //! - [`invariants`]: what is true after every command, each as one function;
 //! - [`propose`]: which drives a band should take; [`leader`]: who is dead, and who should own what.
 //!
@@ -44,6 +44,7 @@ pub mod recovery;
 pub mod redundancy;
 pub mod report;
 pub mod reserve;
+pub mod rule;
 pub mod salvage;
 pub mod scrub;
 pub mod secrets;
@@ -70,7 +71,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weft_proto::deliberate::{Bug, planted};
-use weft_proto::id::{DriveId, Epoch, VolumeId};
+use weft_proto::id::{DriveId, Epoch, PoolId, VolumeId};
 
 pub use bands::BandPage;
 pub use command::{Command, Refusal, Reply};
@@ -234,7 +235,7 @@ impl ClusterState {
                 self.record_registrations(incarnation, &drives)
             }
             Command::RecordFenced { incarnation, drives } => self.record_fenced(incarnation, &drives),
-            Command::CreatePool(new) => self.create_pool(new),
+            Command::CreatePool(new) => self.add_pool(map::Pool::new(PoolId(self.next.pool), new)),
             Command::CreateVolume(new) => self.create_volume(new),
             Command::ResizeVolume { volume, size_bytes } => self.resize_volume(volume, size_bytes),
             Command::RenameVolume { volume, name } => self.rename_volume(volume, name),
@@ -312,6 +313,7 @@ impl ClusterState {
             Command::SetFabricEndpoints { by, endpoints } => self.set_fabric_endpoints(by, endpoints),
             Command::Secret(command) => self.change_secrets(command),
             Command::Service(command) => self.change_services(command),
+            Command::Placement(command) => self.change_placement(command),
             Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }
     }

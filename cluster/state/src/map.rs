@@ -402,7 +402,7 @@ pub struct Pool {
     pub name: String,
     /// For volumes that ask for none.
     pub geometry: Geometry,
-    /// What the chunks of a band must not share.
+    /// The level of its failure domains.
     pub domain: DomainLevel,
     /// Classes its bands may use.
     pub classes: BTreeSet<DriveClass>,
@@ -414,6 +414,20 @@ pub struct Pool {
     /// The compression of new volumes. Level 5.
     #[serde(default, skip_serializing_if = "Compression::is_off")]
     pub compression: Compression,
+    /// Most columns of a band in one failure domain. A band never has more there than its m. Level 7.
+    #[serde(default = "one", skip_serializing_if = "is_one")]
+    pub shards_per_domain: u8,
+    /// Bands may have more columns in one domain than that: they were exposed, or the rule has changed. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_exceed_limit: bool,
+}
+
+fn one() -> u8 {
+    1
+}
+
+fn is_one(value: &u8) -> bool {
+    *value == 1
 }
 
 fn is_zero(value: &u64) -> bool {
@@ -587,16 +601,14 @@ impl ClusterMap {
     /// leaving, but using one is safe.
     pub(crate) fn takes_chunks(&self, drive: &Drive, pool: &Pool, writer: IncarnationId) -> bool {
         self.in_service(drive)
-            && pool.classes.contains(&drive.class)
+            && pool.takes(drive.class)
             && drive.registrations.get(&writer) == Some(&Registration::Registered)
     }
 
     /// The drives of `pool` that are in service and are not leaving.
     pub fn staying_drives<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Drive> + Clone {
         let drives = self.drives.values();
-        drives.filter(|drive| {
-            self.in_service(drive) && !drive.is_leaving() && pool.classes.contains(&drive.class)
-        })
+        drives.filter(|drive| self.in_service(drive) && !drive.is_leaving() && pool.takes(drive.class))
     }
 
     /// Counts the failure domains of `drives` in `pool`.
@@ -612,9 +624,10 @@ impl ClusterMap {
         if !self.drives.values().any(is_candidate) {
             return false;
         }
-        let domains = self.count_domains(pool, self.staying_drives(pool));
+        let rule = self.rule(pool);
+        let staying = self.spread(pool, self.staying_drives(pool));
         let mut volumes = self.volumes.values().filter(|volume| volume.pool == pool.id);
-        volumes.any(|volume| domains <= usize::from(volume.geometry.m))
+        volumes.any(|volume| staying.columns(rule.grant_limit(volume.geometry)) <= volume.geometry.m.into())
     }
 
     /// Node or box of `drive`: what fails together with it at least.

@@ -7,43 +7,47 @@ use super::command::{NewPool, Refusal, Reply};
 use super::map::Pool;
 use super::{ClusterState, invalid, names};
 
+impl Pool {
+    /// Returns a pool whose other settings are the defaults.
+    #[must_use]
+    pub fn new(id: PoolId, new: NewPool) -> Self {
+        Self {
+            id,
+            name: new.name,
+            geometry: new.geometry,
+            domain: new.domain,
+            classes: new.classes,
+            tight: false,
+            trash_seconds: 0,
+            compression: Default::default(),
+            shards_per_domain: 1,
+            may_exceed_limit: false,
+        }
+    }
+}
+
 impl ClusterState {
-    pub(super) fn create_pool(&mut self, new: NewPool) -> Result<Reply, Refusal> {
+    /// Adds a pool that has the next ID, unless one with its name and settings exists.
+    pub(super) fn add_pool(&mut self, new: Pool) -> Result<Reply, Refusal> {
         names::check(self.map.level, "name", &new.name)?;
         check_pool_geometry(new.geometry)?;
         if new.classes.is_empty() {
             return Err(invalid("classes", "at least one"));
         }
         if let Some(known) = self.map.pool_named(&new.name) {
-            let same =
-                known.geometry == new.geometry && known.domain == new.domain && known.classes == new.classes;
+            let same = known.geometry == new.geometry
+                && known.domain == new.domain
+                && known.shards_per_domain == new.shards_per_domain
+                && known.classes == new.classes;
             return if same {
                 Ok(Reply::Pool(known.id))
             } else {
                 Err(Refusal::NameTaken(new.name))
             };
         }
-        let id = PoolId(self.next.pool);
+        let id = new.id;
         self.next.pool += 1;
-        let NewPool {
-            name,
-            geometry,
-            domain,
-            classes,
-        } = new;
-        self.map.pools.insert(
-            id,
-            Pool {
-                id,
-                name,
-                geometry,
-                domain,
-                classes,
-                tight: false,
-                trash_seconds: 0,
-                compression: Default::default(),
-            },
-        );
+        self.map.pools.insert(id, new);
         self.map_changed();
         Ok(Reply::Pool(id))
     }

@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use weft_placement::{self as placement, FreeChunks, Policy, Topology};
+use weft_placement::{self as placement, FreeChunks, Topology};
 use weft_proto::band::{BandPurpose, ChunkSize};
 use weft_proto::id::{DriveId, Epoch, IncarnationId, VolumeId};
 
 use crate::command::BandProposal;
 use crate::map::{ClusterMap, Drive, DriveCondition, Owner, Pool, Volume};
+use crate::rule::Limit;
 use crate::{ClusterState, Command, Refusal};
 
 /// What an owner asks for.
@@ -45,6 +46,7 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         return Ok(grant(request, Vec::new()));
     }
     let space = state.pool_space(pool);
+    let limit = state.map.rule(pool).grant_limit(volume.geometry);
     let wanted = placement::Request {
         geometry: volume.geometry,
         k_min: 1,
@@ -52,17 +54,13 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         count: request
             .count
             .clamp(1, state.map.constants.bands_per_grant_max as u32),
-        policy: Policy {
-            shards_per_domain: 1,
-            level: pool.domain,
-            classes: pool.classes.clone(),
-        },
+        policy: pool.policy(limit),
         excluded: BTreeSet::new(),
         registered_only: true,
         seed: request.request,
     };
     let placed = match state.map.registers_on_demand() {
-        true => place_in_working_set(state, owner, pool, &wanted, request.patient)?,
+        true => place_in_working_set(state, owner, pool, limit, &wanted, request.patient)?,
         false => place_anywhere(state, owner, pool, wanted, request.patient)?,
     };
     let placed = placed.map_err(|refusal| match refusal {
@@ -125,6 +123,7 @@ fn place_in_working_set(
     state: &ClusterState,
     owner: Owner,
     pool: &Pool,
+    limit: Limit,
     wanted: &placement::Request,
     is_patient: bool,
 ) -> Result<Placed, Refusal> {
@@ -140,7 +139,7 @@ fn place_in_working_set(
         )
         .1
     };
-    let set = state.working_set(owner, pool, wanted.geometry.n(), wanted.chunk_size);
+    let set = state.working_set(owner, pool, limit, wanted.geometry.n(), wanted.chunk_size);
     let mut placed = place_on(topology_of(state, owner.incarnation, set.iter().copied()));
     if width(&placed) < wanted.geometry.k {
         placed = place_on(registered_topology(state, owner.incarnation));

@@ -22,6 +22,7 @@ use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, VolumeId};
 use super::command::{Refusal, ReplacementRequest, Reply};
 use super::layout::{BandRecord, GrantedReplacement, Replaced};
 use super::map::{Owner, Phase};
+use super::rule::Neighbours;
 use super::{ClusterState, Feature};
 
 /// Aborted attempts that a band remembers. Owners back off after failures, so this many take half an hour and more, and
@@ -275,13 +276,12 @@ impl ClusterState {
         let pool = self.volume(id)?.pool;
         let pool = self.map.pools.get(&pool).ok_or(Refusal::NoSuchPool(pool))?;
         let found = self.map.drives.get(&drive).ok_or(Refusal::NoSuchDrive(drive))?;
-        let domain = self.map.domain(found, pool.domain);
-        let columns = (0u8..).zip(&record.band.columns);
-        let apart = columns
-            .filter(|(other, _)| *other != column)
-            .filter_map(|(_, chunk)| self.map.drives.get(&chunk.drive))
-            .all(|other| other.id != drive && self.map.domain(other, pool.domain) != domain);
-        if self.map.takes_chunks(found, pool, incarnation) && apart {
+        let limit = self
+            .map
+            .rule(pool)
+            .band_limit(self.volume(id)?.geometry, record.band.geometry);
+        let neighbours = Neighbours::of(&self.map, limit, &record.band, column);
+        if self.map.takes_chunks(found, pool, incarnation) && neighbours.permits(found) {
             Ok(())
         } else {
             Err(Refusal::ProposalConflict { drive })

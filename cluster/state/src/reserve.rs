@@ -5,14 +5,14 @@
 //! whose domains are filled unevenly, because one of them was away for a while or is larger, may have free space that
 //! no band of k + m columns can use.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 use weft_placement::depth_mib;
 use weft_proto::band::{BandPurpose, ChunkSize, Geometry};
 
 use super::constants::Constants;
-use super::map::{Domain, Pool};
+use super::map::Pool;
 use super::sums::VolumeSums;
 use super::{ClusterState, Refusal};
 
@@ -159,19 +159,22 @@ impl ClusterState {
         }
     }
 
-    /// Returns the capacity and the free space of each failure domain that takes new bands, and the space in quarantine.
-    pub(crate) fn domain_space(&self, pool: &Pool) -> (BTreeMap<Domain, (u64, u64)>, u64) {
-        let sums = self.drive_sums(pool);
-        (sums.by_domain.clone(), sums.quarantined_mib)
-    }
-
     /// The pool's space now.
     #[must_use]
     pub fn pool_space(&self, pool: &Pool) -> PoolSpace {
-        let (drives, volumes) = (self.drive_sums(pool), self.volume_sums(pool));
-        let (by_domain, quarantined_mib) = (&drives.by_domain, drives.quarantined_mib);
-        let capacities = || by_domain.values().map(|domain| domain.0);
-        let free = || by_domain.values().map(|domain| domain.1);
+        let drives = self.drive_sums(pool);
+        let volumes = self.volume_sums(pool);
+        let rule = self.map.rule(pool);
+        // The strictest limit counts, so that every volume can reach the reserve.
+        let limits = volumes
+            .by_geometry
+            .keys()
+            .map(|geometry| rule.grant_limit(*geometry));
+        let limit = limits.max_by_key(|limit| (limit.level, Reverse(limit.shards)));
+        let limit = limit.unwrap_or_else(|| rule.grant_limit(pool.geometry));
+        let columns = self.column_space(pool, limit);
+        let capacities = || columns.iter().map(|column| column.0);
+        let free = || columns.iter().map(|column| column.1);
         let mut constants = self.map.constants;
         if volumes.compressed > 0 {
             constants.map_divisor = (constants.map_divisor / COMPRESSED_MAP_FACTOR).max(1);
@@ -179,24 +182,27 @@ impl ClusterState {
         // Volumes may be narrower than their pool, and wider. Of those that can have bands now the one with the most parity
         // counts: what only others reach must not be taken for its reserve.
         let m = volumes
-            .by_parity
+            .by_geometry
             .keys()
-            .copied()
-            .filter(|m| usize::from(*m) < by_domain.len())
+            .map(|geometry| geometry.m)
+            .filter(|m| usize::from(*m) < columns.len())
             .max()
             .unwrap_or(pool.geometry.m);
         // Short of domains, bands are narrower.
         let n = pool.geometry.n();
         let widest = n.max(1 + m);
-        let width = u8::try_from(by_domain.len()).map_or(widest, |domains| domains.min(widest));
+        let width = u8::try_from(columns.len()).map_or(widest, |columns| columns.min(widest));
         let depth_mib_empty = depth_mib(capacities(), width);
         let reach_mib = depth_mib_empty * u64::from(width);
         let internal_reserve_mib = internal_reserve_with(&constants, &volumes, pool.geometry, reach_mib);
         // Losing the largest domain d needs room for its chunks on the others: free − free(d) ≥ taken(d), which is free
-        // ≥ capacity(d), or as much of it as bands can take. With only n domains there is nowhere to rebuild to and
-        // nothing to keep.
-        let rebuild_reserve_mib = if by_domain.len() > usize::from(n) {
-            capacities().max().unwrap_or(0).min(depth_mib_empty)
+        // ≥ capacity(d), or as much of it as bands can take. If the others cannot hold n columns, there is nowhere to
+        // rebuild to and nothing to keep.
+        let by_domain = &drives.by_domain;
+        let shards = pool.configured_limit(m).shards;
+        let rebuild_reserve_mib = if by_domain.len() > usize::from(n.div_ceil(shards)) {
+            let largest = by_domain.values().map(|domain| domain.0).max().unwrap_or(0);
+            largest.min(depth_mib_empty * u64::from(shards))
         } else {
             0
         };
@@ -205,7 +211,7 @@ impl ClusterState {
             reach_mib,
             free_mib: free().sum(),
             free_reach_mib: granted_mib(free().collect(), 1 + m, width),
-            quarantined_mib,
+            quarantined_mib: drives.quarantined_mib,
             domains: u32::try_from(by_domain.len()).unwrap_or(u32::MAX),
             rebuild_reserve_mib,
             internal_reserve_mib,

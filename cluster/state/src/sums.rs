@@ -4,23 +4,25 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-use weft_proto::band::ChunkSize;
+use weft_placement::column_space;
+use weft_proto::band::{ChunkSize, Geometry};
 use weft_proto::id::{DriveId, MapVersion, NodeId, PoolId, VolumeId};
 
-use crate::ClusterState;
 use crate::constants::Constants;
 use crate::invariants::Violation;
 use crate::layout::DriveChunks;
 use crate::map::{
     ClusterMap, Domain, Drive, DriveClass, DriveCondition, DriveHome, DriveState, NodeState, Pool, Volume,
 };
+use crate::rule::Limit;
+use crate::{ClusterState, Level};
 
 /// What one volume adds to its pool's [`VolumeSums`].
 #[derive(Clone, Copy, Debug)]
 struct Share {
     pool: PoolId,
     chunk_mib: u64,
-    parity: u8,
+    geometry: Geometry,
     was_compressed: bool,
     /// The hashes of its name, NQN and UUID.
     keys: [u64; 3],
@@ -31,13 +33,17 @@ fn hash(key: impl AsRef<[u8]>) -> u64 {
 }
 
 /// What decides whether a drive counts in [`DriveSums`], and where.
-type DriveRole = (bool, bool, DriveClass, DriveHome, u64);
+type DriveRole = ([bool; 4], DriveClass, DriveHome, u64);
 
 fn role_of(drive: &Drive) -> DriveRole {
     let works = drive.state == DriveState::Online && drive.condition != DriveCondition::Unreachable;
     (
-        works,
-        drive.is_leaving(),
+        [
+            works,
+            drive.is_leaving(),
+            drive.draining.is_some(),
+            drive.state == DriveState::Removed,
+        ],
         drive.class,
         drive.home.clone(),
         drive.capacity_mib(),
@@ -50,7 +56,7 @@ impl Share {
         Self {
             pool: volume.pool,
             chunk_mib: chunk.mib().into(),
-            parity: volume.geometry.m,
+            geometry: volume.geometry,
             was_compressed: volume.services.was_compressed,
             keys: [
                 hash(&volume.name),
@@ -68,8 +74,8 @@ pub(crate) struct VolumeSums {
     /// The sum of the largest chunk that each takes.
     pub(crate) chunks_mib: u64,
     pub(crate) compressed: u64,
-    /// How many have each m. No count is 0.
-    pub(crate) by_parity: BTreeMap<u8, u64>,
+    /// How many have each geometry. No count is 0.
+    pub(crate) by_geometry: BTreeMap<Geometry, u64>,
 }
 
 impl VolumeSums {
@@ -77,15 +83,17 @@ impl VolumeSums {
         self.count += 1;
         self.chunks_mib += share.chunk_mib;
         self.compressed += u64::from(share.was_compressed);
-        *self.by_parity.entry(share.parity).or_default() += 1;
+        *self.by_geometry.entry(share.geometry).or_default() += 1;
     }
 
     fn remove(&mut self, share: Share) {
         self.count -= 1;
         self.chunks_mib -= share.chunk_mib;
         self.compressed -= u64::from(share.was_compressed);
-        self.by_parity.entry(share.parity).and_modify(|count| *count -= 1);
-        self.by_parity.retain(|_, count| *count > 0);
+        self.by_geometry
+            .entry(share.geometry)
+            .and_modify(|count| *count -= 1);
+        self.by_geometry.retain(|_, count| *count > 0);
     }
 }
 
@@ -123,10 +131,10 @@ pub(crate) struct Sums {
     drives: BTreeMap<PoolId, DriveSums>,
     /// The volumes by each of their [`Share::keys`].
     index: BTreeSet<(u64, VolumeId)>,
-    /// What `drives` was computed from: these, and the largest m of each pool.
+    /// What `drives` was computed from: these, the level, and each pool's rule and geometries.
     roles: BTreeMap<DriveId, DriveRole>,
     nodes: Vec<(NodeId, NodeState, Option<String>)>,
-    parities: Vec<(PoolId, Option<u8>)>,
+    pools: Vec<(PoolId, Level, Limit, Vec<Geometry>)>,
     pub(crate) stale_drives: BTreeSet<DriveId>,
     pub(crate) stale_volumes: BTreeSet<VolumeId>,
     pub(crate) stale_chunks: BTreeSet<DriveId>,
@@ -170,6 +178,39 @@ impl ClusterState {
         known.map_or_else(|| Cow::Owned(self.sum_drives(pool)), Cow::Borrowed)
     }
 
+    /// Returns the capacity and the free space, in MiB, for each column that a new band can have within `limit`.
+    pub(crate) fn column_space(&self, pool: &Pool, limit: Limit) -> Vec<(u64, u64)> {
+        let sums = self.drive_sums(pool);
+        if limit.level == pool.domain && limit.shards == 1 {
+            return sums.by_domain.values().copied().collect();
+        }
+        self.divide_space(limit, sums.added.keys().filter_map(|id| self.map.drives.get(id)))
+    }
+
+    /// Divides the capacity and the free space of `drives` among the columns that a band can have within `limit`.
+    pub(crate) fn divide_space<'a>(
+        &self,
+        limit: Limit,
+        drives: impl Iterator<Item = &'a Drive>,
+    ) -> Vec<(u64, u64)> {
+        let mut by_domain: BTreeMap<Domain, (Vec<u64>, Vec<u64>)> = BTreeMap::new();
+        for drive in drives {
+            let (capacities, free) = by_domain.entry(self.map.domain(drive, limit.level)).or_default();
+            capacities.push(drive.capacity_mib());
+            free.push(
+                self.chunks
+                    .get(&drive.id)
+                    .map_or(0, |chunks| chunks.space.free_mib()),
+            );
+        }
+        let divide = |(capacities, free)| {
+            column_space(capacities, limit.shards)
+                .into_iter()
+                .zip(column_space(free, limit.shards))
+        };
+        by_domain.into_values().flat_map(divide).collect()
+    }
+
     fn sum_volumes(&self, pool: &Pool) -> VolumeSums {
         let mut sums = VolumeSums::default();
         for volume in self.map.volumes.values().filter(|volume| volume.pool == pool.id) {
@@ -184,7 +225,7 @@ impl ClusterState {
         for drive in self.map.drives.values() {
             let is_usable = self.map.in_service(drive) && (uses_leaving || !drive.is_leaving());
             let chunks = self.chunks.get(&drive.id);
-            let Some(chunks) = chunks.filter(|_| is_usable && pool.classes.contains(&drive.class)) else {
+            let Some(chunks) = chunks.filter(|_| is_usable && pool.takes(drive.class)) else {
                 continue;
             };
             let domain = self.map.domain(drive, pool.domain);
@@ -266,9 +307,17 @@ impl Sums {
             self.nodes = nodes.map(|(id, state, rack)| (id, state, rack.clone())).collect();
             has_changed = true;
         }
-        let largest_m = |pool| self.volumes.get(pool)?.by_parity.keys().next_back().copied();
-        let parities = Vec::from_iter(map.pools.keys().map(|pool| (*pool, largest_m(pool))));
-        has_changed | (std::mem::replace(&mut self.parities, parities) != self.parities)
+        let pools = Vec::from_iter(map.pools.values().map(|pool| {
+            let volumes = self.volumes.get(&pool.id).into_iter();
+            let geometries = volumes.flat_map(|volumes| volumes.by_geometry.keys().copied());
+            (
+                pool.id,
+                map.level,
+                pool.configured_limit(u8::MAX),
+                geometries.collect(),
+            )
+        }));
+        has_changed | (std::mem::replace(&mut self.pools, pools) != self.pools)
     }
 }
 

@@ -9,11 +9,38 @@ use weft_proto::units::BLOCK_BYTES;
 
 use super::command::{NewVolume, Refusal, Reply};
 use super::layout::VolumeLayout;
-use super::map::{Domain, Phase, Volume};
+use super::map::{ClusterMap, Drive, DriveState, Origin, Phase, Pool, Volume};
 use super::pools::check_pool_geometry;
 use super::scrub::ScrubState;
 use super::{ClusterState, Feature, invalid, names};
 use crate::services::Services;
+
+impl ClusterMap {
+    /// Returns how many columns of `geometry` a new volume can have in `pool`. It is refused unless that is all of them.
+    #[must_use]
+    pub fn widest_new_volume(&self, pool: &Pool, geometry: Geometry) -> usize {
+        let width = usize::from(geometry.n());
+        // Drives that are expected back count, so that a volume can be created while a server is down.
+        let is_expected_back = |drive: &Drive| {
+            self.supports(Feature::PlacementRules)
+                && drive.out == Some(Origin::Automatic)
+                && drive.draining.is_none()
+                && drive.state != DriveState::Failed
+        };
+        let drives = self
+            .installed_drives(pool)
+            .filter(|drive| !drive.is_leaving() || is_expected_back(drive));
+        // One domain for each column settles it, however large the cluster is.
+        let mut domains = BTreeSet::new();
+        let drives = drives.take_while(|drive| {
+            domains.insert(self.domain(drive, pool.domain));
+            domains.len() <= width
+        });
+        self.rule(pool)
+            .widest(geometry.m, self.spread(pool, drives))
+            .min(width)
+    }
+}
 
 impl ClusterState {
     pub(super) fn create_volume(&mut self, new: NewVolume) -> Result<Reply, Refusal> {
@@ -50,18 +77,9 @@ impl ClusterState {
             self.check_node_known(node)?;
         }
         self.check_presentation(&new.presentation)?;
-        // Drives that are down for the moment count: a volume may be created while a server restarts.
-        let mut domains: BTreeSet<Domain> = BTreeSet::new();
-        for drive in self.map.drives.values() {
-            if domains.len() == usize::from(geometry.n()) {
-                break;
-            }
-            if !drive.is_leaving() && pool.classes.contains(&drive.class) {
-                domains.insert(self.map.domain(drive, pool.domain));
-            }
-        }
-        if domains.len() < usize::from(geometry.n()) {
-            return Err(too_few_domains(domains.len(), geometry));
+        let widest = self.map.widest_new_volume(pool, geometry);
+        if widest < usize::from(geometry.n()) {
+            return Err(too_few_domains(widest, geometry));
         }
         let id = VolumeId(self.next.volume);
         self.next.volume += 1;

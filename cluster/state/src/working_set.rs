@@ -10,6 +10,7 @@ use weft_proto::band::ChunkSize;
 use weft_proto::id::{DriveId, IncarnationId, NodeId};
 
 use crate::map::{Domain, Drive, DriveCondition, DriveHome, Owner, Pool, Registration};
+use crate::rule::Limit;
 use crate::{ClusterMap, ClusterState, Feature};
 
 /// A drive stays in working sets while its share of free space is at least this part of its pool's.
@@ -66,26 +67,28 @@ impl ClusterMap {
         order.filter_map(|id| self.drives.get(&id))
     }
 
-    /// Returns the first suitable drives of `node` for bands of `columns` columns, in a pool of so many `domains`.
+    /// Returns the first suitable drives of `node` for bands of `columns` columns, in a pool of so many `domains` at the
+    /// level of `limit`.
     fn first_drives(
         &self,
         node: NodeId,
         pool: &Pool,
+        limit: Limit,
         (columns, domains): (u8, usize),
         is_suitable: impl Fn(&Drive) -> bool,
     ) -> Vec<&Drive> {
         let wanted = usize::from(columns) * self.constants.working_set_bands as usize;
-        let per_domain = (wanted / domains.max(1)).max(1);
+        let per_domain = (wanted / domains.max(1)).max(limit.shards.into());
         let mut taken: BTreeMap<Domain, usize> = BTreeMap::new();
         let usable = self.ranked_drives(node).filter(|drive| {
-            pool.classes.contains(&drive.class)
+            pool.takes(drive.class)
                 && drive.condition == DriveCondition::Normal
                 && !drive.is_leaving()
                 && self.in_service(drive)
                 && is_suitable(drive)
         });
         let spread = usable.filter(|drive| {
-            let count = taken.entry(self.domain(drive, pool.domain)).or_default();
+            let count = taken.entry(self.domain(drive, limit.level)).or_default();
             *count += 1;
             *count <= per_domain
         });
@@ -96,9 +99,12 @@ impl ClusterMap {
     /// drives are left out, since they take few registrants.
     #[must_use]
     pub fn initial_drives(&self, node: NodeId) -> BTreeSet<DriveId> {
-        let of_pool = |pool| {
-            let domains = self.count_domains(pool, self.staying_drives(pool));
-            self.first_drives(node, pool, (pool.geometry.n(), domains), |drive| {
+        let of_pool = |pool: &Pool| {
+            let limit = self.rule(pool).grant_limit(pool.geometry);
+            let domains = self
+                .spread(pool, self.staying_drives(pool))
+                .columns(Limit { shards: 1, ..limit });
+            self.first_drives(node, pool, limit, (pool.geometry.n(), domains), |drive| {
                 matches!(drive.home, DriveHome::Node(_))
             })
         };
@@ -112,13 +118,23 @@ impl ClusterMap {
 
 impl ClusterState {
     /// Returns the drives for the next bands of `owner`, whether it has registered with them or not.
-    pub(crate) fn working_set(&self, owner: Owner, pool: &Pool, columns: u8, size: ChunkSize) -> Vec<&Drive> {
+    pub(crate) fn working_set(
+        &self,
+        owner: Owner,
+        pool: &Pool,
+        limit: Limit,
+        columns: u8,
+        size: ChunkSize,
+    ) -> Vec<&Drive> {
         let sums = self.drive_sums(pool);
         let domains = sums.by_domain.values();
         let (capacity, free) = domains.fold((0, 0), |sum, domain| (sum.0 + domain.0, sum.1 + domain.1));
+        let shape = (
+            columns,
+            self.column_space(pool, Limit { shards: 1, ..limit }).len(),
+        );
         let with_free_share = |least: f64| {
-            let shape = (columns, sums.by_domain.len());
-            self.map.first_drives(owner.node, pool, shape, |drive| {
+            self.map.first_drives(owner.node, pool, limit, shape, |drive| {
                 let space = self.chunks.get(&drive.id).map(|chunks| &chunks.space);
                 (drive.is_registered(owner.incarnation) || drive.has_room())
                     && space.is_some_and(|space| {
@@ -128,9 +144,10 @@ impl ClusterState {
             })
         };
         let emptier = with_free_share(FREE_SHARE_MIN * free as f64 / capacity.max(1) as f64);
-        match self.map.count_domains(pool, emptier.iter().copied()) >= columns.into() {
-            true => emptier,
-            false => with_free_share(0.0),
+        if self.map.spread(pool, emptier.iter().copied()).columns(limit) >= columns.into() {
+            emptier
+        } else {
+            with_free_share(0.0)
         }
     }
 }

@@ -192,8 +192,7 @@ impl<'a> Outage<'a> {
             ));
         }
         let pool = map.pools.get(&volume.pool)?;
-        let is_usable =
-            |drive: &&Drive| pool.classes.contains(&drive.class) && !missing.missing.contains(&drive.id);
+        let is_usable = |drive: &&Drive| pool.takes(drive.class) && !missing.missing.contains(&drive.id);
         let domains = map.count_domains(pool, view::drives(map).filter(is_usable));
         let needed = 1 + volume
             .geometry

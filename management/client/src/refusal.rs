@@ -103,7 +103,7 @@ pub(crate) fn too_few_domains_in_service(geometry: Geometry, level: DomainLevel,
 /// Explains why new volumes cannot have the default erasure code of `pool`, if that is so. Like the cluster, it counts
 /// drives that are only down. The text is also a value in the JSON of `weft status`.
 pub(crate) fn unusable_default(map: &ClusterMap, pool: &Pool) -> Option<Error> {
-    let drives = view::drives(map).filter(|drive| pool.classes.contains(&drive.class) && !drive.is_leaving());
+    let drives = view::drives(map).filter(|drive| pool.takes(drive.class) && !drive.is_leaving());
     let staying = map.count_domains(pool, drives);
     if staying >= usize::from(pool.geometry.n()) {
         return None;

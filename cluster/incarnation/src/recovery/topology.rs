@@ -240,7 +240,7 @@ impl Topology {
     pub(super) fn missing_domains(&self, pool: PoolId) -> usize {
         let pool = self.pool(pool).expect("a volume's pool was checked");
         let missing = self.missing.iter().filter_map(|id| self.drive(*id));
-        let missing = missing.filter(|drive| pool.classes.contains(&drive.class));
+        let missing = missing.filter(|drive| pool.takes(drive.class));
         let domains: BTreeSet<Domain> = missing.map(|drive| self.domain(drive, pool.domain)).collect();
         domains.len()
     }

@@ -299,6 +299,13 @@ impl Changes<'_> {
         match (old, new) {
             (Some(old), Some(new)) => {
                 pool.compare("pool_changed", "its geometry", old.geometry, new.geometry);
+                pool.compare("pool_changed", "its failure domain", old.domain, new.domain);
+                pool.compare(
+                    "pool_changed",
+                    "its shards per domain",
+                    old.shards_per_domain,
+                    new.shards_per_domain,
+                );
                 let [from, to] = [old, new].map(|pool| format_interval(pool.trash_seconds));
                 pool.compare("pool_changed", "its trash period", from, to);
                 pool.compare(

@@ -1,16 +1,17 @@
-//! Whether the data still fits after a drain or a change of geometry.
+//! Whether the data still fits after a drain, or a change of geometry or placement rule.
 //!
 //! Bands count whole, with their garbage, so a refusal errs on the safe side.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use weft_placement::depth_mib;
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::DriveId;
 
-use crate::map::{Domain, Drive, Pool, Volume};
+use crate::map::{Drive, Pool, Volume};
+use crate::rule::Limit;
 use crate::volumes::too_few_domains;
-use crate::{ClusterState, Refusal};
+use crate::{ClusterState, Feature, Refusal, invalid};
 
 impl ClusterState {
     /// Checks that every volume keeps its width and its data has room without `drives`.
@@ -20,30 +21,72 @@ impl ClusterState {
     pub fn check_drain(&self, drives: &BTreeSet<DriveId>) -> Result<(), Refusal> {
         let drained = || drives.iter().filter_map(|drive| self.map.drives.get(drive));
         let pools = self.map.pools.values();
-        for pool in pools.filter(|pool| drained().any(|drive| pool.classes.contains(&drive.class))) {
+        for pool in pools.filter(|pool| drained().any(|drive| pool.takes(drive.class))) {
             let staying = self
                 .map
                 .staying_drives(pool)
                 .filter(|drive| !drives.contains(&drive.id));
-            let capacities = self.domain_capacities(pool, staying);
-            let geometries = self.volumes_of(pool).flat_map(|volume| {
-                let wanted = [volume.geometry].into_iter().chain(volume.next_geometry);
-                wanted.map(move |geometry| (volume, geometry))
-            });
-            let Some((volume, geometry)) = geometries.max_by_key(|(_, geometry)| geometry.n()) else {
-                continue;
-            };
-            if capacities.len() < usize::from(geometry.n()) {
-                return Err(Refusal::NoSpareDomain {
-                    volume: volume.name.clone(),
-                    geometry,
-                    available: capacities.len() as u32,
-                    needed: geometry.n().into(),
-                });
+            let rule = self.map.rule_while_draining(pool, drives);
+            let installed = self.map.spread(pool, self.map.installed_drives(pool));
+            for (volume, geometry) in self.deciding_geometries(pool) {
+                let limit = rule.limit(geometry);
+                let capacities = self.column_capacities(limit, staying.clone());
+                let mut needed = usize::from(geometry.n());
+                if self.map.supports(Feature::PlacementRules) {
+                    // A volume whose bands are already narrower needs to keep only that width.
+                    needed = needed.min(installed.columns(limit));
+                }
+                if capacities.len() < needed {
+                    return Err(Refusal::NoSpareDomain {
+                        volume: volume.name.clone(),
+                        geometry,
+                        available: capacities.len() as u32,
+                        needed: needed as u32,
+                    });
+                }
+                self.check_room(pool, &capacities, geometry, self.data_mib(pool))?;
             }
+        }
+        Ok(())
+    }
+
+    /// Checks that every volume keeps its width and its data has room under the rule of `pool`, which is not stored yet.
+    pub(crate) fn check_rule_fits(&self, pool: &Pool) -> Result<(), Refusal> {
+        let rule = self.map.rule(pool);
+        let staying = self.map.staying_drives(pool);
+        for (volume, geometry) in self.deciding_geometries(pool) {
+            let widest = rule.widest(geometry.m, self.map.spread(pool, staying.clone()));
+            if widest < geometry.n().into() {
+                let reason = format!(
+                    "volume {} is {geometry}, and the drives in service would hold {widest} of its shards with at \
+                     most {} in each {}; add servers, allow more shards per domain, or re-encode the volume first",
+                    volume.name,
+                    pool.configured_limit(geometry.m).shards,
+                    pool.domain
+                );
+                return Err(invalid("placement rule", &reason));
+            }
+            let capacities = self.column_capacities(rule.limit(geometry), staying.clone());
             self.check_room(pool, &capacities, geometry, self.data_mib(pool))?;
         }
         Ok(())
+    }
+
+    /// Returns the present and coming geometries that decide whether the volumes of `pool` fit, the widest first, each
+    /// with one of its volumes. Where all have the same limit, the widest decides alone.
+    fn deciding_geometries<'a>(&'a self, pool: &'a Pool) -> Vec<(&'a Volume, Geometry)> {
+        let mut all = Vec::from_iter(self.volumes_of(pool).flat_map(|volume| {
+            let wanted = [volume.geometry].into_iter().chain(volume.next_geometry);
+            wanted.map(move |geometry| (volume, geometry))
+        }));
+        all.sort_by_key(|(_, geometry)| geometry.n());
+        all.reverse();
+        let mut seen = BTreeSet::new();
+        all.retain(|(_, geometry)| seen.insert(*geometry));
+        if !self.map.supports(Feature::PlacementRules) {
+            all.truncate(1);
+        }
+        all
     }
 
     /// Checks that `volume` has enough failure domains and room in `geometry`.
@@ -53,9 +96,14 @@ impl ClusterState {
             .pools
             .get(&volume.pool)
             .ok_or(Refusal::NoSuchPool(volume.pool))?;
-        let capacities = self.domain_capacities(pool, self.map.staying_drives(pool));
-        if capacities.len() < usize::from(geometry.n()) {
-            return Err(too_few_domains(capacities.len(), geometry));
+        let rule = self.map.rule(pool);
+        let staying = self.map.staying_drives(pool);
+        let capacities = self.column_capacities(rule.limit(geometry), staying.clone());
+        let widest = rule
+            .widest(geometry.m, self.map.spread(pool, staying))
+            .min(capacities.len());
+        if widest < usize::from(geometry.n()) {
+            return Err(too_few_domains(widest, geometry));
         }
         let records = self
             .layouts
@@ -75,25 +123,20 @@ impl ClusterState {
         self.check_room(pool, &capacities, geometry, self.data_mib(pool) + after - before)
     }
 
-    fn volumes_of<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Volume> {
+    pub(crate) fn volumes_of<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Volume> {
         self.map.volumes.values().filter(|volume| volume.pool == pool.id)
     }
 
-    fn domain_capacities<'a>(&self, pool: &Pool, drives: impl Iterator<Item = &'a Drive>) -> Vec<u64> {
-        let mut by_domain: BTreeMap<Domain, u64> = BTreeMap::new();
-        for drive in drives {
-            *by_domain.entry(self.map.domain(drive, pool.domain)).or_default() += drive.capacity_mib();
-        }
-        by_domain.into_values().collect()
+    fn column_capacities<'a>(&self, limit: Limit, drives: impl Iterator<Item = &'a Drive>) -> Vec<u64> {
+        self.divide_space(limit, drives)
+            .into_iter()
+            .map(|(capacity, _)| capacity)
+            .collect()
     }
 
     /// Returns the chunks that hold data on all drives of the pool's classes, in service or not.
     fn data_mib(&self, pool: &Pool) -> u64 {
-        let drives = self
-            .map
-            .drives
-            .values()
-            .filter(|drive| pool.classes.contains(&drive.class));
+        let drives = self.map.drives.values().filter(|drive| pool.takes(drive.class));
         let chunks = drives.filter_map(|drive| self.chunks.get(&drive.id));
         chunks
             .map(|chunks| chunks.space.allocated_mib() - chunks.quarantined_mib())
@@ -107,7 +150,8 @@ impl ClusterState {
         geometry: Geometry,
         data_mib: u64,
     ) -> Result<(), Refusal> {
-        let available_mib = depth_mib(capacities.iter().copied(), geometry.n()) * u64::from(geometry.n());
+        let width = capacities.len().min(geometry.n().into()) as u8;
+        let available_mib = depth_mib(capacities.iter().copied(), width) * u64::from(width);
         let needed_mib = data_mib + self.pool_space(pool).internal_reserve_mib;
         if needed_mib > available_mib {
             return Err(Refusal::WouldNotFit {

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use weft_proto::band::Band;
 use weft_proto::id::{DriveId, IncarnationId};
 
-use crate::map::{Domain, Drive, DriveCondition, Pool};
+use crate::map::{DomainLevel, Drive, DriveCondition, Pool};
+use crate::rule::Neighbours;
 use crate::{ClusterMap, ClusterState};
 
 /// How full a drive is, in MiB.
@@ -44,8 +45,8 @@ impl ClusterState {
 }
 
 /// Returns the drive of `fills` that is least full after taking `column` of `band`. It is another drive than the
-/// column's, in none of the other columns' failure domains, and neither slow nor leaving. Where drives are the failure
-/// domains, servers with few columns of the band come first.
+/// column's, within the limit of its failure domain, and neither slow nor leaving. Where servers have no limit of their
+/// own, those with few columns of the band come first.
 #[must_use]
 pub fn emptiest_target(
     map: &ClusterMap,
@@ -58,10 +59,12 @@ pub fn emptiest_target(
     let source = band.columns.get(usize::from(column))?.drive;
     let others = band.columns.iter().filter(|chunk| chunk.drive != source);
     let others: Vec<&Drive> = others.filter_map(|chunk| map.drives.get(&chunk.drive)).collect();
-    let taken: Vec<Domain> = others
-        .iter()
-        .map(|other| map.domain(other, pool.domain))
-        .collect();
+    let geometry = map
+        .volumes
+        .get(&band.volume)
+        .map_or(band.geometry, |volume| volume.geometry);
+    let limit = map.rule(pool).band_limit(geometry, band.geometry);
+    let placed = Neighbours::of(map, limit, band, column);
     let mib = i64::from(band.chunk_size.mib());
     let candidates = map.staying_drives(pool).filter_map(|drive| {
         let share = fills.get(&drive.id)?.share_with(mib);
@@ -69,10 +72,15 @@ pub fn emptiest_target(
             && share <= 1.0
             && drive.condition == DriveCondition::Normal
             && map.takes_chunks(drive, pool, writer)
-            && !taken.contains(&map.domain(drive, pool.domain));
+            && placed.keeps_limit(drive);
         is_eligible.then(|| {
             let home = map.home(drive);
             let neighbours = others.iter().filter(|other| map.home(other) == home).count();
+            let neighbours = if limit.level == DomainLevel::Node {
+                0
+            } else {
+                neighbours
+            };
             (neighbours, share, drive.id)
         })
     });

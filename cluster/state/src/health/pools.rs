@@ -6,7 +6,7 @@ use weft_proto::id::PoolId;
 use weft_proto::units::{MIB, format_bytes};
 
 use super::check::{Code, Findings, Severity};
-use crate::capacity::{PoolCapacity, installed_domains, recommended_geometry};
+use crate::capacity::{PoolCapacity, default_fits, installed_domains, recommended_geometry};
 use crate::map::Pool;
 use crate::report::Reports;
 use crate::{ClusterMap, ClusterState};
@@ -88,11 +88,15 @@ fn check_quarantine(state: &ClusterState, pool: &Pool, found: &mut Findings) {
 fn check_geometry(map: &ClusterMap, pool: &Pool, found: &mut Findings) {
     let (name, geometry) = (&pool.name, pool.geometry);
     let domains = installed_domains(map, pool);
-    if domains < usize::from(geometry.n()) {
-        let detail = format!(
-            "{geometry} needs {} failure domains, and there are {domains}",
-            geometry.n()
-        );
+    if !default_fits(map, pool) {
+        let width = geometry.n();
+        let detail = match pool.configured_limit(geometry.m).shards {
+            1 => format!("{geometry} needs {width} failure domains, and there are {domains}"),
+            shards => format!(
+                "{geometry} needs {width} drives, at most {shards} in each {}",
+                pool.domain
+            ),
+        };
         let action = match recommended_geometry(domains) {
             Some(fits) => format!("add nodes with drives, or run `weft pool set {name} --ec {fits}`"),
             None => "add nodes with drives".to_owned(),

@@ -12,8 +12,10 @@ use std::time::Duration;
 use weft_proto::id::DriveId;
 
 use crate::healing::HealCommand;
+use crate::health::owner_report;
 use crate::map::{ClusterMap, Drive, DriveCondition, DriveHome, DriveState, NodeState, Origin, Phase};
 use crate::report::{AgentReport, Reports};
+use crate::rule::PlacementCommand;
 use crate::{ClusterState, Command, Feature};
 
 /// Interval at which the leader calls [`DrivePolicy::decide`].
@@ -58,6 +60,7 @@ impl DrivePolicy {
         }
         let commands = commands.into_iter().map(Command::Heal);
         commands
+            .chain(finish_separations(state, reports))
             .chain(start_scrubs(unix_now, map))
             .chain(map.due_services(unix_now))
             .collect()
@@ -225,6 +228,17 @@ impl Votes {
             DriveCondition::Normal
         }
     }
+}
+
+/// Looks at the bands of a pool only once no owner reports columns that are still to be separated.
+fn finish_separations(state: &ClusterState, reports: &Reports) -> impl Iterator<Item = Command> {
+    let is_separating = |volume| {
+        owner_report(volume, reports).is_some_and(|(_, report)| !report.redundancy.shared_drives.is_empty())
+    };
+    let pools = state.map.pools.values().filter(|pool| pool.may_exceed_limit);
+    pools
+        .filter(move |pool| !state.volumes_of(pool).any(is_separating) && state.has_finished_separation(pool))
+        .map(|pool| PlacementCommand::FinishSeparation { pool: pool.id }.into())
 }
 
 /// Drains one drive at a time, since errors on many drives at once have another cause.

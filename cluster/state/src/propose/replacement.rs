@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_placement::{self as placement, Policy};
+use weft_placement as placement;
 use weft_proto::id::DriveId;
 
 use super::{asking, place_avoiding, require_registrations, topology_of};
@@ -10,6 +10,7 @@ use crate::command::ReplacementRequest;
 use crate::healing::emptiest_target;
 use crate::layout::DriveChunks;
 use crate::map::Drive;
+use crate::rule::Neighbours;
 use crate::{ClusterState, Command, Refusal};
 
 /// An owner gets no replacement on a drive of which it holds more than the capacity divided by this in quarantine.
@@ -21,7 +22,7 @@ const QUARANTINE_DIVISOR: u64 = 16;
 /// # Errors
 /// [`Refusal`] where none can be granted.
 pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -> Result<Command, Refusal> {
-    let (_, owner, pool) = asking(state, request.volume, request.epoch)?;
+    let (volume, owner, pool) = asking(state, request.volume, request.epoch)?;
     let layout = state
         .layouts
         .get(&request.volume)
@@ -91,26 +92,43 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
             return Ok(grant(request, drive));
         }
     }
+    let mut limit = state.map.rule(pool).band_limit(volume.geometry, band.geometry);
     let wanted = placement::Request {
         geometry: band.geometry,
         k_min: 1,
         chunk_size: band.chunk_size,
         count: 1,
-        policy: Policy {
-            shards_per_domain: 1,
-            level: pool.domain,
-            classes: pool.classes.clone(),
-        },
+        policy: pool.policy(limit),
         excluded,
         registered_only: true,
         seed: request.request,
     };
     let space = state.pool_space(pool);
     let place = |wanted: &placement::Request| placement::propose_replacement(&topology, wanted, &others);
-    let (_, placed) = place_avoiding(&state.map, &topology, pool, wanted, avoided, place);
+    let attempt = |wanted| place_avoiding(&state.map, &topology, pool, wanted, avoided.clone(), place).1;
+    let mut placed = attempt(wanted.clone());
+    // A column beyond the limit may stay in its domain if it has to leave its drive, or if no other domain could take
+    // it. Otherwise a separation that lacks space would move it from drive to drive for ever.
+    let neighbours = Neighbours::of(&state.map, limit, band, request.column);
+    let can_separate = || {
+        state
+            .map
+            .staying_drives(pool)
+            .any(|drive| neighbours.keeps_limit(drive))
+    };
+    if placed.is_err()
+        && neighbours.permitted_limit() != limit
+        && (source.is_none_or(Drive::is_leaving) || !can_separate())
+    {
+        limit = neighbours.permitted_limit();
+        placed = attempt(placement::Request {
+            policy: pool.policy(limit),
+            ..wanted
+        });
+    }
     if is_on_demand && placed.is_err() {
-        // With one more, the set has a domain that no column of the band is in.
-        let set = state.working_set(owner, pool, band.geometry.n() + 1, band.chunk_size);
+        // With one more, the set has a drive that the column may move to.
+        let set = state.working_set(owner, pool, limit, band.geometry.n() + 1, band.chunk_size);
         require_registrations(owner, &set, true)?;
     }
     placed

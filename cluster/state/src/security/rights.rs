@@ -198,6 +198,7 @@ fn is_administrators(command: &Command) -> bool {
             | Command::CreatePool(_)
             | Command::SetPoolGeometry { .. }
             | Command::DeletePool { .. }
+            | Command::Placement(_)
             | Command::CreateVolume(_)
             | Command::ResizeVolume { .. }
             | Command::RenameVolume { .. }

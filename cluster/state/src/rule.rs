@@ -1,0 +1,267 @@
+//! A pool's placement rule: which drives a band may use, and how many of its columns may share a failure domain.
+//!
+//! `apply` enforces the rule, the leader proposes by it, and owners restore it (`docs/design/placement.md`). A change to
+//! its results therefore needs a new level.
+
+mod commands;
+mod invariant;
+mod neighbours;
+mod spread;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::BTreeSet;
+
+use weft_placement::Policy;
+use weft_proto::band::Geometry;
+use weft_proto::id::DriveId;
+
+use crate::map::{DomainLevel, Drive, DriveClass, DriveState, Pool};
+use crate::{ClusterMap, Feature};
+
+pub use commands::PlacementCommand;
+pub(crate) use invariant::grants_survive_a_server;
+pub use neighbours::Neighbours;
+pub use spread::Spread;
+
+/// A pool with drives in at most this many servers gets exposed bands when it could not be written otherwise.
+pub const EXPOSED_SERVERS_MAX: usize = 2;
+
+/// How many columns of one band may lie in one failure domain. They are always on distinct drives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limit {
+    /// The level of the failure domains.
+    pub level: DomainLevel,
+    /// Most columns in each, at least 1.
+    pub shards: u8,
+}
+
+impl Limit {
+    /// Any distinct drives will do.
+    pub(crate) const DRIVES: Self = Self {
+        level: DomainLevel::Drive,
+        shards: 1,
+    };
+
+    /// Returns the highest limit at this level with which a band of `m` parity shards survives one domain.
+    fn highest(self, m: u8) -> Self {
+        Self {
+            shards: m.max(1),
+            ..self
+        }
+    }
+
+    /// Whether one domain has more of `drives` than the limit allows.
+    pub(crate) fn is_exceeded(self, map: &ClusterMap, drives: impl Iterator<Item = DriveId>) -> bool {
+        let drives = drives.filter_map(|drive| map.drives.get(&drive));
+        let spread = Spread::of(drives.map(|drive| map.domain(drive, self.level)));
+        spread.columns(self) < spread.drives()
+    }
+}
+
+impl Pool {
+    /// Whether the pool's bands may lie on drives of `class`.
+    #[must_use]
+    pub fn takes(&self, class: DriveClass) -> bool {
+        self.classes.contains(&class)
+    }
+
+    /// Returns the limit that the operator has set, for a band with `m` parity shards.
+    #[must_use]
+    pub fn configured_limit(&self, m: u8) -> Limit {
+        Limit {
+            level: self.domain,
+            shards: self.shards_per_domain.min(m).max(1),
+        }
+    }
+
+    /// Returns a limit that all bands with `m` parity shards are sure to keep, in a pool with drives in so many
+    /// `servers`. It bounds the columns that missing drives can hide.
+    #[must_use]
+    pub fn certain_limit(&self, m: u8, servers: usize) -> Limit {
+        if self.may_exceed_limit || servers <= EXPOSED_SERVERS_MAX {
+            return Limit::DRIVES;
+        }
+        self.configured_limit(m)
+    }
+
+    /// Returns the level at which the pool's limits apply. A pool of drive domains has a limit for each server.
+    pub(crate) fn limited_level(&self) -> DomainLevel {
+        self.domain.max(DomainLevel::Node)
+    }
+
+    pub(crate) fn policy(&self, limit: Limit) -> Policy {
+        Policy {
+            level: limit.level,
+            shards_per_domain: limit.shards,
+            classes: self.classes.clone(),
+        }
+    }
+}
+
+/// The placement rule of one pool, at one version of the map.
+#[derive(Clone, Copy, Debug)]
+pub struct Rule {
+    /// As the operator has set it, before a band's m bounds it.
+    configured: Limit,
+    /// `None` where the configured limit applies whatever the drives are.
+    shape: Option<Shape>,
+}
+
+/// The drives of a pool whose limit depends on them.
+#[derive(Clone, Copy, Debug)]
+struct Shape {
+    /// As [`ClusterMap::servers_up_to_three`].
+    servers: usize,
+    /// The drives that are not removed.
+    installed: Spread,
+    /// Those of them that are not being drained.
+    kept: Spread,
+    /// Those of them that have neither failed nor gone out.
+    staying: Spread,
+    in_service: Spread,
+}
+
+impl ClusterMap {
+    /// Returns the drives of `pool` that are not removed.
+    pub fn installed_drives<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Drive> + Clone {
+        let drives = self.drives.values();
+        drives.filter(|drive| drive.state != DriveState::Removed && pool.takes(drive.class))
+    }
+
+    /// Counts the servers and external targets that have drives of `pool`, up or down. More than three count as three.
+    #[must_use]
+    pub fn servers_up_to_three(&self, pool: &Pool) -> usize {
+        self.count_servers(self.installed_drives(pool), EXPOSED_SERVERS_MAX + 1)
+    }
+
+    /// Counts the servers and external targets of `drives`, and stops at `most`.
+    fn count_servers<'a>(&self, drives: impl Iterator<Item = &'a Drive>, most: usize) -> usize {
+        let mut seen = BTreeSet::new();
+        drives
+            .filter(|drive| seen.insert(self.home(drive)))
+            .take(most)
+            .count()
+    }
+
+    /// Returns how `drives` are spread over the domains to which the limits of `pool` apply.
+    pub fn spread<'a>(&self, pool: &Pool, drives: impl Iterator<Item = &'a Drive>) -> Spread {
+        Spread::of(drives.map(|drive| self.domain(drive, pool.limited_level())))
+    }
+
+    /// Returns the placement rule of `pool`.
+    #[must_use]
+    pub fn rule(&self, pool: &Pool) -> Rule {
+        self.rule_while_draining(pool, &BTreeSet::new())
+    }
+
+    /// Returns the rule that `pool` would have if `drained` were being drained too.
+    pub(crate) fn rule_while_draining(&self, pool: &Pool, drained: &BTreeSet<DriveId>) -> Rule {
+        let servers = self.servers_up_to_three(pool);
+        let depends_on_drives = self.supports(Feature::PlacementRules)
+            && (pool.domain == DomainLevel::Drive || servers <= EXPOSED_SERVERS_MAX);
+        let installed = || self.installed_drives(pool);
+        let kept = || installed().filter(|drive| drive.draining.is_none() && !drained.contains(&drive.id));
+        Rule {
+            configured: pool.configured_limit(u8::MAX),
+            shape: depends_on_drives.then(|| Shape {
+                servers,
+                installed: self.spread(pool, installed()),
+                kept: self.spread(pool, kept()),
+                staying: self.spread(pool, kept().filter(|drive| !drive.is_leaving())),
+                in_service: self.spread(pool, installed().filter(|drive| self.in_service(drive))),
+            }),
+        }
+    }
+}
+
+impl Rule {
+    /// Returns the limit that owners restore for the bands of a volume of `geometry`.
+    #[must_use]
+    pub fn limit(&self, geometry: Geometry) -> Limit {
+        let configured = self.configured(geometry.m);
+        let Some(shape) = &self.shape else {
+            return configured;
+        };
+        if configured.level == DomainLevel::Drive {
+            shape.limit_per_server(geometry)
+        } else if shape.installed.domains() <= 1 {
+            Limit::DRIVES
+        } else {
+            self.relax(configured, geometry.m, shape.installed)
+        }
+    }
+
+    /// Returns the limit for one band of a volume. A band that was narrowed in an outage keeps the volume's limit.
+    #[must_use]
+    pub fn band_limit(&self, volume: Geometry, band: Geometry) -> Limit {
+        let is_narrowed = band.m == volume.m && band.k < volume.k;
+        self.limit(if is_narrowed { volume } else { band })
+    }
+
+    /// Returns the limit for bands that are granted now. It is above [`Rule::limit`] only while the drives in service
+    /// could not take 1 + m columns otherwise. Drives that are full, slow or leaving count as in service.
+    #[must_use]
+    pub fn grant_limit(&self, geometry: Geometry) -> Limit {
+        let limit = self.limit(geometry);
+        self.shape
+            .map_or(limit, |shape| self.relax(limit, geometry.m, shape.in_service))
+    }
+
+    /// Returns the highest limit that an outage can lead to. A volume takes writes while the drives in service have
+    /// 1 + m columns within it.
+    #[must_use]
+    pub fn outage_limit(&self, geometry: Geometry) -> Limit {
+        self.relax(self.limit(geometry), geometry.m, Spread::default())
+    }
+
+    /// Returns the largest k + m that an operator may choose on `drives`. A single server takes the erasure codes that
+    /// will fit when it has grown to three.
+    #[must_use]
+    pub fn widest(&self, m: u8, drives: Spread) -> usize {
+        let limit = self.configured(m);
+        if limit.level != DomainLevel::Drive && self.shape.is_some_and(|shape| shape.servers == 1) {
+            return drives
+                .drives()
+                .min((EXPOSED_SERVERS_MAX + 1) * usize::from(limit.shards));
+        }
+        drives.columns(limit)
+    }
+
+    fn configured(&self, m: u8) -> Limit {
+        Limit {
+            shards: self.configured.shards.min(m).max(1),
+            ..self.configured
+        }
+    }
+
+    /// Raises `limit`, as far as this rule allows, if `drives` do not have 1 + m columns within it.
+    fn relax(&self, limit: Limit, m: u8, drives: Spread) -> Limit {
+        let is_enough = |limit| drives.columns(limit) > m.into();
+        match &self.shape {
+            None => limit,
+            Some(_) if is_enough(limit) || limit == Limit::DRIVES => limit,
+            Some(shape) if is_enough(limit.highest(m)) || shape.servers > EXPOSED_SERVERS_MAX => {
+                limit.highest(m)
+            }
+            Some(_) => Limit::DRIVES,
+        }
+    }
+}
+
+impl Shape {
+    /// Returns the limit in a pool of drive domains: the lowest that gives full width, and never more than m. So the
+    /// columns of a server that has gone out can be rebuilt only where the band still survives another server.
+    fn limit_per_server(&self, geometry: Geometry) -> Limit {
+        let width = usize::from(geometry.n());
+        if width > self.kept.domains() * usize::from(geometry.m) {
+            return Limit::DRIVES;
+        }
+        let limit = |shards| Limit {
+            level: DomainLevel::Node,
+            shards,
+        };
+        let lowest = (1..geometry.m).find(|shards| self.staying.columns(limit(*shards)) >= width);
+        limit(lowest.unwrap_or(geometry.m))
+    }
+}

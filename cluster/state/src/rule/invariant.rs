@@ -1,0 +1,105 @@
+//! The promise behind the placement rule. It is checked without the rule's own code, so that a fault there shows.
+
+use std::collections::BTreeMap;
+
+use weft_proto::band::{Band, Geometry};
+
+use crate::invariants::Violation;
+use crate::map::{DomainLevel, Drive, Home, Pool};
+use crate::{ClusterMap, ClusterState, Feature};
+
+/// A new band survives any one server, unless its pool lacks the servers for that. A replacement never makes a band
+/// depend on one server.
+#[must_use]
+pub(crate) fn grants_survive_a_server(before: &ClusterState, after: &ClusterState) -> Vec<Violation> {
+    let mut found = Vec::new();
+    // A batch may change drives before or after its grants.
+    if !before.map.supports(Feature::PlacementRules)
+        || before.map.drives != after.map.drives
+        || before.map.nodes != after.map.nodes
+    {
+        return found;
+    }
+    let map = &before.map;
+    // Bands that a recovery restores have no owner.
+    for volume in map
+        .volumes
+        .values()
+        .filter(|volume| volume.phase.owner().is_some())
+    {
+        let (Some(old), Some(new)) = (before.layouts.get(&volume.id), after.layouts.get(&volume.id)) else {
+            continue;
+        };
+        let pool = &map.pools[&volume.pool];
+        for record in new
+            .bands
+            .values()
+            .filter(|record| !old.bands.contains_key(&record.band.id))
+        {
+            if is_exposed(map, &record.band)
+                && has_enough_servers(map, pool, volume.geometry)
+                && !is_lone_survivor(map, pool)
+            {
+                found.push(format!(
+                    "{:?} was granted, and would not survive one server",
+                    record.band
+                ));
+            }
+        }
+        for granted in new
+            .replacements
+            .iter()
+            .filter(|granted| !old.replacements.contains(granted))
+        {
+            let replacement = granted.replacement;
+            let mut band = new.bands[&replacement.band].band.clone();
+            let was_exposed = is_exposed(map, &band);
+            band.columns[usize::from(replacement.column)] = replacement.chunk;
+            let widest = Geometry {
+                k: band.geometry.k.max(volume.geometry.k),
+                m: band.geometry.m,
+            };
+            if !was_exposed && is_exposed(map, &band) && has_enough_servers(map, pool, widest) {
+                found.push(format!(
+                    "with {replacement:?} the band would no longer survive one server"
+                ));
+            }
+        }
+    }
+    found
+}
+
+fn by_server<'a>(map: &ClusterMap, drives: impl Iterator<Item = &'a Drive>) -> BTreeMap<Home, usize> {
+    let mut counts = BTreeMap::new();
+    for drive in drives {
+        *counts.entry(map.home(drive)).or_default() += 1;
+    }
+    counts
+}
+
+fn is_exposed(map: &ClusterMap, band: &Band) -> bool {
+    let drives = band
+        .columns
+        .iter()
+        .filter_map(|chunk| map.drives.get(&chunk.drive));
+    band.geometry.m > 0
+        && by_server(map, drives)
+            .values()
+            .any(|columns| *columns > band.geometry.m.into())
+}
+
+fn has_enough_servers(map: &ClusterMap, pool: &Pool, geometry: Geometry) -> bool {
+    if pool.domain != DomainLevel::Drive {
+        return map.count_domains(pool, map.installed_drives(pool)) > 1;
+    }
+    let kept = map
+        .installed_drives(pool)
+        .filter(|drive| drive.draining.is_none());
+    usize::from(geometry.n()).div_ceil(by_server(map, kept).len().max(1)) <= geometry.m.into()
+}
+
+/// Whether the pool has two servers, of which only one has drives in service.
+fn is_lone_survivor(map: &ClusterMap, pool: &Pool) -> bool {
+    let in_service = map.installed_drives(pool).filter(|drive| map.in_service(drive));
+    by_server(map, map.installed_drives(pool)).len() == 2 && by_server(map, in_service).len() == 1
+}

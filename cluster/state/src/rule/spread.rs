@@ -1,0 +1,51 @@
+//! How many columns of one band a set of drives can hold.
+
+use std::collections::BTreeMap;
+
+use weft_proto::band::PARITY_SHARDS_MAX;
+
+use super::Limit;
+use crate::map::{Domain, DomainLevel};
+
+/// How some drives are spread over failure domains.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Spread {
+    drives: usize,
+    /// The number of domains with at least one drive, with at least two, and so on.
+    domains_with: [usize; PARITY_SHARDS_MAX as usize],
+}
+
+impl Spread {
+    /// Counts drives, given the domain of each.
+    pub fn of(domains: impl Iterator<Item = Domain>) -> Self {
+        let mut spread = Self::default();
+        let mut drives_in: BTreeMap<Domain, usize> = BTreeMap::new();
+        for domain in domains {
+            let earlier = drives_in.entry(domain).or_default();
+            if let Some(domains) = spread.domains_with.get_mut(*earlier) {
+                *domains += 1;
+            }
+            *earlier += 1;
+            spread.drives += 1;
+        }
+        spread
+    }
+
+    /// Returns the most columns that one band can have on these drives within `limit`. Its level must be that of the
+    /// counted domains, or that of drives.
+    #[must_use]
+    pub fn columns(self, limit: Limit) -> usize {
+        if limit.level == DomainLevel::Drive {
+            return self.drives;
+        }
+        self.domains_with.iter().take(limit.shards.into()).sum()
+    }
+
+    pub(crate) fn drives(self) -> usize {
+        self.drives
+    }
+
+    pub(crate) fn domains(self) -> usize {
+        self.domains_with[0]
+    }
+}

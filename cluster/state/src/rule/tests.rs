@@ -1,0 +1,1 @@
+//! Small clusters with several drives in each server.
