@@ -1,6 +1,8 @@
 //! How many more failures a volume's data can take. A volume is as safe as its weakest band.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod domains;
+
+use std::collections::BTreeSet;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -8,7 +10,9 @@ use weft_proto::band::{Band, Geometry};
 use weft_proto::id::DriveId;
 
 use crate::ClusterMap;
-use crate::map::{Domain, DriveState, Origin, Pool};
+use crate::map::{DriveState, Origin};
+
+pub use domains::Domains;
 
 /// The health of a band or a volume, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
@@ -70,71 +74,39 @@ pub struct Redundancy {
     pub missing_drives: BTreeSet<DriveId>,
     /// Those of them in bands that had at least two failures to spare and have none left.
     pub critical_drives: BTreeSet<DriveId>,
-    /// Working drives that share a failure domain with another column of a band, as after a drive has moved.
+    /// Working drives in a failure domain that has more columns of a band than the pool's rule allows.
     pub shared_drives: BTreeSet<DriveId>,
+    /// Further servers and drives that may fail without making any data unreadable. Older agents do not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub intact: Option<Failures>,
 }
 
-/// The failure domain of each drive of a pool. Build it once, and assess many bands with it.
-#[derive(Clone, Debug)]
-pub struct Domains(BTreeMap<DriveId, usize>);
+/// How many servers, or else how many drives, may fail at once, whichever they are. An external target is a server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Failures {
+    /// Servers, each with all its drives.
+    pub servers: u8,
+    /// Drives.
+    pub drives: u8,
+}
 
-impl Domains {
-    /// Numbers the failure domains of the drives that are not `missing`.
-    #[must_use]
-    pub fn of(map: &ClusterMap, pool: &Pool, missing: &MissingDrives) -> Self {
-        let mut numbers: BTreeMap<Domain, usize> = BTreeMap::new();
-        let drives = map.drives.values();
-        let numbered = drives
-            .filter(|drive| !missing.missing.contains(&drive.id))
-            .map(|drive| {
-                let next = numbers.len();
-                (
-                    drive.id,
-                    *numbers.entry(map.domain(drive, pool.domain)).or_insert(next),
-                )
-            });
-        Self(numbered.collect())
+impl Failures {
+    /// Returns the failures that both tolerate.
+    pub(crate) fn least(self, other: Self) -> Self {
+        Self {
+            servers: self.servers.min(other.servers),
+            drives: self.drives.min(other.drives),
+        }
     }
+}
 
-    /// Returns the columns of `band` in each failure domain that has several.
-    #[must_use]
-    pub fn shared(&self, band: &Band) -> Vec<Vec<u8>> {
-        let columns = (0u8..).zip(&band.columns);
-        let mut placed: Vec<(usize, u8)> = columns
-            .filter_map(|(column, chunk)| Some((*self.0.get(&chunk.drive)?, column)))
-            .collect();
-        placed.sort_unstable();
-        let groups = placed.chunk_by(|a, b| a.0 == b.0).filter(|group| group.len() > 1);
-        groups
-            .map(|group| group.iter().map(|(_, column)| *column).collect())
-            .collect()
-    }
-
-    /// Lowers `redundancy` for the `bands` of which one failure takes several columns.
-    pub fn assess<'a>(
-        &self,
-        missing: &MissingDrives,
-        bands: impl IntoIterator<Item = &'a Band>,
-        redundancy: &mut Redundancy,
-    ) {
-        for band in bands {
-            let mut groups = self.shared(band);
-            groups.sort_unstable_by_key(|group| std::cmp::Reverse(group.len()));
-            // The worst case is that the domains with the most columns fail first.
-            let mut parity_left = usize::from(band.geometry.m.saturating_sub(missing.count(band)));
-            let mut spare = 0;
-            for columns in groups.iter().map(Vec::len).chain(std::iter::repeat(1)) {
-                let Some(left) = parity_left.checked_sub(columns) else {
-                    break;
-                };
-                (parity_left, spare) = (left, spare + 1);
-            }
-            redundancy.failures_to_spare = redundancy.failures_to_spare.min(spare);
-            let drives = groups
-                .iter()
-                .flatten()
-                .map(|column| band.columns[usize::from(*column)].drive);
-            redundancy.shared_drives.extend(drives);
+impl std::fmt::Display for Failures {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let count = |count: u8, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+        match (self.servers, self.drives) {
+            (0, 0) => f.write_str("no server and no drive"),
+            (0, drives) => write!(f, "{} but no server", count(drives, "drive")),
+            (servers, drives) => write!(f, "{} or {}", count(servers, "server"), count(drives, "drive")),
         }
     }
 }

@@ -534,7 +534,7 @@ impl PageMap {
         self.page_references(band) > 0
     }
 
-    fn page_references(&self, band: BandId) -> u64 {
+    pub(crate) fn page_references(&self, band: BandId) -> u64 {
         self.page_counts.borrow().of(band) + self.pending_counts.borrow().of(band)
     }
 

@@ -14,6 +14,8 @@ pub struct BandUsage {
     pub sealed: bool,
     /// A read or a takeover may need it. A sealed band without data is freed by the next checkpoint.
     pub holds_data: bool,
+    /// It holds the published root, or blocks of the page map.
+    pub holds_map: bool,
     /// Estimated number of its live blocks. Compressed ones count by the room that they take.
     pub live_blocks: u64,
 }

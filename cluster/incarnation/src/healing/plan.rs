@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_proto::band::Band;
+use weft_proto::band::{Band, Geometry};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, DriveId, PoolId};
-use weft_state::ClusterMap;
-use weft_state::map::{Domain, Drive, DriveCondition, Pool, Volume};
+use weft_state::map::{Drive, DriveCondition, Pool, Volume};
 use weft_state::redundancy::{Domains, MissingDrives};
 use weft_state::report::{Blocked, HealingProgress};
+use weft_state::rule::{Limit, Neighbours, Rule, Spread};
+use weft_state::{ClusterMap, Feature};
 use weft_volume::seams::Timestamp;
 use weft_volume::usage::BandUsage;
 
@@ -23,7 +24,7 @@ const SPARSE_DIVISOR: u64 = 3;
 pub(super) enum Reason {
     /// A column is on a drive that has failed or is out.
     Rebuild,
-    /// A column shares its failure domain with another one.
+    /// A column's failure domain has more columns of the band than the pool's rule allows.
     Separate,
     /// A column is on a drive that is being drained.
     Drain,
@@ -48,6 +49,8 @@ pub(super) struct Task {
     /// Failures that the band can still take, if it misses a column, and otherwise `u8::MAX`.
     pub(super) spare: u8,
     pub(super) reason: Reason,
+    /// It holds neither the root nor the page map, whose loss would take the whole volume.
+    pub(super) is_data_only: bool,
     pub(super) band: BandId,
     pub(super) action: Action,
     /// Its part of [`HealingProgress`].
@@ -111,11 +114,21 @@ impl Reason {
 /// What the plans of all volumes of a pool need to know of its drives.
 pub(super) struct PoolView {
     leaving: BTreeMap<DriveId, Reason>,
-    /// The failure domains that can take chunks.
-    domains: BTreeSet<Domain>,
+    rule: Rule,
     pub(super) placed: Domains,
-    /// The failure domains that new bands use by preference.
-    pub(super) preferred_domains: usize,
+    /// The drives that are not removed.
+    installed: Spread,
+    /// The drives that can take chunks.
+    staying: Spread,
+    /// The drives that new bands use by preference.
+    preferred: Spread,
+}
+
+impl PoolView {
+    /// Whether new bands get the whole width of `geometry` within the pool's limit.
+    pub(super) fn has_full_width(&self, geometry: Geometry) -> bool {
+        self.preferred.columns(self.rule.limit(geometry)) >= geometry.n().into()
+    }
 }
 
 /// The views of one map, each computed when it is first needed.
@@ -143,9 +156,11 @@ impl<'a> PoolViews<'a> {
                 leaving: leaving
                     .map(|drive| (drive.id, reason_to_leave(map, drive)))
                     .collect(),
-                domains: staying.map(|drive| map.domain(drive, pool.domain)).collect(),
+                rule: map.rule(pool),
                 placed: Domains::of(map, pool, missing),
-                preferred_domains: map.count_domains(pool, preferred),
+                installed: map.spread(pool, map.installed_drives(pool)),
+                staying: map.spread(pool, staying),
+                preferred: map.spread(pool, preferred),
             }
         })
     }
@@ -175,12 +190,14 @@ pub fn count_rebuilds(map: &ClusterMap, volumes: &[(&Volume, Vec<BandUsage>)]) -
 /// Plans the work on `bands`.
 pub(super) fn plan(situation: &Situation<'_>, bands: &[BandUsage]) -> Plan {
     let Situation { view, volume, .. } = *situation;
+    let has_band_within = |limit| view.staying.columns(limit) > volume.geometry.m.into();
     let planner = Planner {
         situation,
         leaving: &view.leaving,
-        domains: &view.domains,
         placed: &view.placed,
-        has_full_width: view.preferred_domains >= usize::from(volume.geometry.n()),
+        has_full_width: view.has_full_width(volume.geometry),
+        has_other_band: has_band_within(view.rule.grant_limit(volume.geometry)),
+        has_separated_band: has_band_within(view.rule.limit(volume.geometry)),
     };
     let mut plan = Plan::default();
     for usage in bands {
@@ -202,10 +219,13 @@ fn reason_to_leave(map: &ClusterMap, drive: &Drive) -> Reason {
 struct Planner<'a> {
     situation: &'a Situation<'a>,
     leaving: &'a BTreeMap<DriveId, Reason>,
-    domains: &'a BTreeSet<Domain>,
     placed: &'a Domains,
     /// New bands get the volume's whole width.
     has_full_width: bool,
+    /// New bands avoid the drives that are leaving.
+    has_other_band: bool,
+    /// They also keep the pool's limit.
+    has_separated_band: bool,
 }
 
 impl Planner<'_> {
@@ -216,10 +236,16 @@ impl Planner<'_> {
         let mut leaving: Vec<(Reason, u8)> = columns
             .filter_map(|(column, chunk)| Some((*self.leaving.get(&chunk.drive)?, column)))
             .collect();
-        for mut group in self.placed.shared(band) {
-            // Of the columns that are not leaving anyway, the first one stays.
+        let limit = self.limit(band);
+        for mut group in self.placed.beyond(limit, band) {
+            // Of the columns that are not leaving anyway, the first ones stay.
             group.retain(|column| leaving.iter().all(|(_, other)| other != column));
-            leaving.extend(group.into_iter().skip(1).map(|column| (Reason::Separate, column)));
+            leaving.extend(
+                group
+                    .into_iter()
+                    .skip(limit.shards.into())
+                    .map(|column| (Reason::Separate, column)),
+            );
         }
         leaving.sort_unstable();
         let is_stale = self.has_stale_geometry(band);
@@ -276,9 +302,10 @@ impl Planner<'_> {
             ..
         } = *self.situation;
         let band = &*usage.band;
-        let has_other_band = self.domains.len() > usize::from(volume.geometry.m);
+        let leaves_a_drive = leaving.iter().any(|(reason, _)| *reason != Reason::Separate);
         if !usage.sealed {
-            return has_other_band
+            // Leaving one exposed band for another would never end.
+            return (self.has_separated_band || self.has_other_band && leaves_a_drive)
                 .then_some(Choice::Seal)
                 .ok_or(Blocked::NoSpareDomain);
         }
@@ -293,16 +320,22 @@ impl Planner<'_> {
         let reencodes = is_stale && self.has_full_width && !(pool.tight && grows);
         // A band with little live data may go into narrower bands, which gives its data full redundancy without a
         // spare failure domain.
-        let relocates = reencodes || is_sparse && has_other_band && !leaving.is_empty();
+        // So does a band that is too wide to be separated, while the pool has the space.
+        let narrows = is_sparse && !leaving.is_empty() || self.is_too_wide(band, leaving) && !pool.tight;
+        let relocates = reencodes || narrows && self.has_separated_band;
         let replace = match leaving.first() {
             None if self.has_full_width => Err(Blocked::NoSpace),
             None => Err(Blocked::NoSpareDomain),
             Some(_) if missing.count(band) > band.geometry.m => Err(Blocked::TooManyMissing),
             Some(_) if self.awaits_drives(band) => Err(Blocked::TooManyMissing),
-            Some((_, column)) if self.has_spare_domain(band, *column) => {
-                Ok(Choice::Run(Action::Replace(*column)))
+            Some(_) => {
+                let movable = leaving
+                    .iter()
+                    .find(|(reason, column)| self.has_target(band, *reason, *column));
+                movable
+                    .map(|(_, column)| Choice::Run(Action::Replace(*column)))
+                    .ok_or(Blocked::NoSpareDomain)
             }
-            Some(_) => Err(Blocked::NoSpareDomain),
         };
         // Only a rebuild restores redundancy without waiting for space or for a checkpoint.
         let prefers_replace = was_relocated || pool.tight;
@@ -331,20 +364,39 @@ impl Planner<'_> {
                 .any(|drive| !missing.gone.contains(&drive.id))
     }
 
-    /// Whether a failure domain can take `column` and holds none of the band's other columns.
-    fn has_spare_domain(&self, band: &Band, column: u8) -> bool {
+    fn limit(&self, band: &Band) -> Limit {
+        let Situation { view, volume, .. } = *self.situation;
+        view.rule.band_limit(volume.geometry, band.geometry)
+    }
+
+    /// Whether `band` breaks the pool's limit, and could not keep it even with all drives in service.
+    fn is_too_wide(&self, band: &Band, leaving: &[(Reason, u8)]) -> bool {
+        let Situation { map, view, .. } = *self.situation;
+        map.supports(Feature::PlacementRules)
+            && leaving.iter().any(|(reason, _)| *reason == Reason::Separate)
+            && view.installed.columns(self.limit(band)) < band.columns.len()
+    }
+
+    /// Whether a drive can take `column`, which has to move for `reason`.
+    fn has_target(&self, band: &Band, reason: Reason, column: u8) -> bool {
         let Situation { map, pool, .. } = *self.situation;
-        let others = (0u8..).zip(&band.columns).filter(|(other, _)| *other != column);
-        let taken: BTreeSet<Domain> = others
-            .filter_map(|(_, chunk)| Some(map.domain(map.drives.get(&chunk.drive)?, pool.domain)))
-            .collect();
-        self.domains.iter().any(|domain| !taken.contains(domain))
+        let neighbours = Neighbours::of(map, self.limit(band), band, column);
+        map.staying_drives(pool).any(|drive| {
+            if reason == Reason::Separate {
+                neighbours.keeps_limit(drive)
+            } else {
+                neighbours.permits(drive)
+            }
+        })
     }
 
     fn task(&self, usage: &BandUsage, leaving: &[(Reason, u8)], action: Action) -> Task {
         let band = &*usage.band;
         let chunk_bytes = band.chunk_size.bytes();
-        let (reason, bytes) = match leaving.first() {
+        let replaced = leaving
+            .iter()
+            .find(|(_, column)| action == Action::Replace(*column));
+        let (reason, bytes) = match replaced.or(leaving.first()) {
             Some((reason, _)) => (*reason, chunk_bytes),
             None => (Reason::Reencode, usage.capacity_bytes()),
         };
@@ -354,6 +406,7 @@ impl Planner<'_> {
                 missing => band.geometry.m.saturating_sub(missing),
             },
             reason,
+            is_data_only: !usage.holds_map,
             band: band.id,
             action,
             bytes,

@@ -119,6 +119,7 @@ impl Balance {
         Some(Task {
             spare: u8::MAX,
             reason: Reason::Rebalance,
+            is_data_only: !usage.holds_map,
             band: band.id,
             action: Action::Replace(column),
             bytes: band.chunk_size.bytes(),

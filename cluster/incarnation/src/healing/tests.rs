@@ -113,6 +113,7 @@ fn band(id: u64, drives: &[u32]) -> BandUsage {
         band: Rc::new(band),
         sealed: true,
         holds_data: true,
+        holds_map: false,
         live_blocks: 240 * u64::from(k),
     }
 }

@@ -167,9 +167,8 @@ impl VolumeHealer {
         });
         let with_data = bands.iter().filter(|usage| usage.holds_data);
         let with_data = with_data.map(|usage| &*usage.band);
-        self.redundancy = missing.assess(volume.geometry, with_data.clone());
         let view = pools.of(pool);
-        view.placed.assess(missing, with_data, &mut self.redundancy);
+        self.redundancy = view.placed.assess_volume(missing, volume.geometry, with_data);
         self.used.clear();
         self.used.extend(
             bands
@@ -180,7 +179,7 @@ impl VolumeHealer {
         self.history
             .retain(|band, _| bands.binary_search_by_key(band, |usage| usage.band.id).is_ok());
 
-        let is_wide = !pool.tight && view.preferred_domains >= usize::from(volume.geometry.n());
+        let is_wide = !pool.tight && view.has_full_width(volume.geometry);
         let delay = Duration::from_secs(map.policy.rebuild_delay_seconds);
         self.widen_at = is_wide.then(|| self.widen_at.unwrap_or(now.after(delay)));
         let mut widens = self.widen_at.is_some_and(|at| now >= at);

@@ -121,6 +121,7 @@ fn measure_rebuild(cluster: &mut LargeCluster) -> anyhow::Result<[Figure; 2]> {
         band: Rc::new(band),
         sealed: true,
         holds_data: true,
+        holds_map: false,
         live_blocks: 1 << 16,
     };
     let owned = map.owned_by(owner.incarnation);

@@ -28,6 +28,7 @@ impl Engine {
                 band: Rc::clone(&state.band.borrow()),
                 sealed,
                 holds_data: is_being_written || root == Some(state.id) || map.refers_to(state.id),
+                holds_map: root == Some(state.id) || map.page_references(state.id) > 0,
                 live_blocks: core.live_footprint(state),
             }
         };
