@@ -137,13 +137,15 @@ impl Marks {
             .for_each(|drive| _ = self.checks.passed.insert(*drive));
     }
 
-    /// Whether `volume` may be opened. A grant that the metadata lacks has left marks in m + 1 failure domains, so m may
-    /// be unchecked.
+    /// Whether `volume` may be opened. A grant that the metadata lacks has left marks on m + 1 drives of one band, so
+    /// the unchecked drives may hold m of its columns.
     pub(crate) fn allow_opening(&self, map: &ClusterMap, volume: &Volume) -> bool {
         self.trust(map, |unchecked| {
             map.pools.get(&volume.pool).is_none_or(|pool| {
                 let unchecked = unchecked.into_iter().filter(|drive| pool.takes(drive.class));
-                map.count_domains(pool, unchecked) <= usize::from(volume.geometry.m)
+                let m = volume.geometry.m;
+                let limit = pool.certain_limit(m, map.servers_up_to_three(pool));
+                map.spread(pool, unchecked).columns(limit) <= m.into()
             })
         })
     }

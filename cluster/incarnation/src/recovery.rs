@@ -314,17 +314,17 @@ fn examine(
     })
 }
 
-/// Missing drives may hide whole stripes, and newer roots, if they span more failure domains than a band has parity.
+/// Missing drives may hide whole stripes, and newer roots, if they can hold more columns of a band than it has parity.
 fn check_missing(topology: &Topology, volume: &Chosen, drafts: &[Draft], finding: &mut Finding) {
     let own = drafts.iter().filter(|draft| draft.band.volume == finding.id);
     let parity = own
         .map(|draft| draft.band.geometry.m)
         .fold(volume.newest.root.geometry.m, u8::min);
-    let missing = topology.missing_domains(volume.record.pool);
+    let missing = topology.missing_columns(volume.record.pool, parity);
     if missing > usize::from(parity) {
         let note = format!(
-            "drives are missing in {missing} failure domains and it tolerates {parity}, so blocks may be unreadable or \
-             have older contents"
+            "the missing drives may hold {missing} shards of a stripe and it tolerates {parity}, so blocks may be \
+             unreadable or have older contents"
         );
         finding.worsen(Verdict::Doubtful, note);
     }

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_proto::band::{DriveClass, Geometry};
 use weft_proto::id::{DriveId, DriveUuid, HostId, MapVersion, NodeId, PoolId, VolumeId};
 use weft_state::NextIds;
+use weft_state::command::NewPool;
 use weft_state::constants::Constants;
 use weft_state::healing::Policy;
 use weft_state::map::{Cluster, ClusterMap, Domain, DomainLevel, DriveHome, Home, Node, Pool, Settings};
 use weft_state::recovery::{Catalog, CatalogDrive, CatalogNode};
+use weft_state::rule::Spread;
 use weft_volume::seams::Env;
 
 use super::placing::Draft;
@@ -236,13 +238,17 @@ impl Topology {
         }
     }
 
-    /// Counts the failure domains of `pool` in which a drive is missing.
-    pub(super) fn missing_domains(&self, pool: PoolId) -> usize {
+    /// Returns the most columns that a band of `pool` with `m` parity shards can have on the missing drives.
+    pub(super) fn missing_columns(&self, pool: PoolId, m: u8) -> usize {
         let pool = self.pool(pool).expect("a volume's pool was checked");
-        let missing = self.missing.iter().filter_map(|id| self.drive(*id));
-        let missing = missing.filter(|drive| pool.takes(drive.class));
-        let domains: BTreeSet<Domain> = missing.map(|drive| self.domain(drive, pool.domain)).collect();
-        domains.len()
+        let drives = self.catalog.drives.iter().filter(|drive| pool.takes(drive.class));
+        let servers: BTreeSet<Domain> = drives
+            .clone()
+            .map(|drive| self.domain(drive, DomainLevel::Node))
+            .collect();
+        let limit = pool.certain_limit(m, servers.len());
+        let missing = drives.filter(|drive| self.missing.contains(&drive.id));
+        Spread::of(missing.map(|drive| self.domain(drive, limit.level))).columns(limit)
     }
 
     /// Returns the identifiers after those in the catalog.
@@ -285,14 +291,11 @@ fn blank_catalog(env: &dyn Env, survey: &Survey) -> Catalog {
 }
 
 fn default_pool() -> Pool {
-    Pool {
-        id: PoolId(1),
+    let new = NewPool {
         name: "default".into(),
         geometry: Geometry { k: 4, m: 2 },
         domain: DomainLevel::Node,
         classes: DriveClass::ALL.into(),
-        tight: false,
-        trash_seconds: 0,
-        compression: Default::default(),
-    }
+    };
+    Pool::new(PoolId(1), new)
 }
