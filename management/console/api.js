@@ -16,10 +16,12 @@
  *   maintenance_until: number | null, volumes: number, control_address: string, nvme_address: string}} Server
  * @typedef {{name: string, state: string, flags: string[], node: string | null, external: {domain: string} | null,
  *   size_bytes: number, allocated_bytes: number, errors: number}} Drive
+ * @typedef {{servers: number, drives: number}} Failures
  * @typedef {{name: string, state: string, health: string | null, failures_to_spare: number | null, pool: string,
  *   ec: string, size_bytes: number, stored_bytes: number | null, owner: string | null, subnqn: string,
  *   allowed_hosts: string[], connected_hosts: {host: string, nodes: string[]}[], snapshots: number,
- *   clone_of: string | null, encrypted: boolean, compression: string, io: Io | null}} Volume
+ *   clone_of: string | null, encrypted: boolean, compression: string, io: Io | null,
+ *   may_fail: {intact: Failures, served: Failures} | null}} Volume
  * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[]}} Snapshot
  * @typedef {{time: number, subject: string, message: string, actor: string | null}} ClusterEvent
  * @typedef {{credential: string | null, role: string | null}} Caller

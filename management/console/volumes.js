@@ -105,6 +105,8 @@ export async function volume(caller, name) {
         ["Size", `${bytes(info.size_bytes)}, of which ${bytes(info.stored_bytes)} are stored`],
         ["Pool", `${info.pool}, ${info.ec}`],
         ["Failures to spare", String(info.failures_to_spare ?? "–")],
+        ["Servers that may fail", info.may_fail && `${info.may_fail.intact.servers} with the data intact, ${info.may_fail.served.servers} with it served`],
+        ["Drives that may fail", info.may_fail && `${info.may_fail.intact.drives} with the data intact, ${info.may_fail.served.drives} with it served`],
         ["Services", [info.encrypted && "encrypted", info.compression !== "off" && `compressed with ${info.compression}`].filter(Boolean).join(", ")],
         ["Clone of", info.clone_of],
       ])),

@@ -11,6 +11,7 @@ mod security;
 mod services;
 #[cfg(test)]
 mod tests;
+mod tolerance;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,8 @@ use crate::{ClusterMap, ClusterState};
 
 use check::Findings;
 pub use check::{Check, Code, SUBJECTS_MAX, Severity};
+use tolerance::Margins;
+pub use tolerance::Tolerance;
 use volumes::Volumes;
 pub(crate) use volumes::owner_report;
 
@@ -109,6 +112,8 @@ pub struct VolumeStatus {
     pub is_locked: bool,
     /// It is a clone, and its base is unavailable or lost.
     pub lacks_base: bool,
+    /// The servers and drives that may still fail. `None` without a leader, and under a leader of an older release.
+    pub may_fail: Option<Tolerance>,
 }
 
 /// The progress of rebuilds, drains, re-encoding and rebalancing, in bytes of chunks.
@@ -151,14 +156,21 @@ pub struct RaftView {
 
 /// Assesses the cluster at its leader. `unix_now` counts seconds since 1970.
 ///
-/// It reads a volume's band directory only while a drive with chunks is missing and the owner's report does not cover
-/// that yet.
+/// It reads a volume's band directory only if its owner has not reported, or if a drive with chunks is missing and the
+/// report does not cover that yet.
 #[must_use]
 pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now: u64) -> ClusterHealth {
     let map = &state.map;
     let mut found = Findings::default();
     check_current(map, &mut found);
-    let mut volumes = volumes::assess_all(state, reports, unix_now, &mut found);
+    let voters_to_spare = nodes::check_voters(map, reports, raft, &mut found);
+    let mut volumes = volumes::assess_all(
+        state,
+        reports,
+        Margins::new(map, voters_to_spare),
+        unix_now,
+        &mut found,
+    );
     services::inherit(map, &mut volumes.volumes, &mut found);
     services::check_keys(map, reports, &mut found);
     services::check_schedules(map, unix_now, &mut found);
@@ -166,7 +178,6 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     nodes::check_nodes(map, unix_now, &mut found);
     nodes::check_agents(map, reports, &mut found);
     nodes::check_releases(map, reports, &mut found);
-    nodes::check_voters(map, reports, raft, &mut found);
     security::check(state, unix_now, &mut found);
     secrets::check(map, &mut found);
     let pools = pools::assess_all(state, reports, &mut found);
@@ -200,6 +211,13 @@ fn check_current(map: &ClusterMap, found: &mut Findings) {
 }
 
 impl ClusterHealth {
+    /// Returns the failures that all volumes tolerate, or `None` if there is no volume or that is unknown.
+    #[must_use]
+    pub fn may_fail(&self) -> Option<Tolerance> {
+        let all = self.volumes.values().map(|volume| volume.may_fail);
+        all.reduce(|least, next| Some(least?.least(next?)))?
+    }
+
     fn new(found: Findings, volumes: Volumes, pools: BTreeMap<PoolId, PoolCapacity>) -> Self {
         let checks = found.into_checks();
         let Volumes {

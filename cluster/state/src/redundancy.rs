@@ -23,7 +23,7 @@ pub enum VolumeHealth {
     Healthy,
     /// Columns are missing, and at least one more may fail.
     Degraded,
-    /// Columns are missing, and no more may fail.
+    /// Columns are missing or not yet separated, and one more failure can make data unreadable.
     Critical,
     /// Too many columns are missing to read all data. Enough of them may return.
     Unavailable,

@@ -346,7 +346,7 @@ impl ClusterStatus {
                 .map(|(id, space)| PoolStatus::new(map, map.pools.get(id), space, health.pools.get(id)))
                 .collect(),
             volumes_by_health: count_by_health(health),
-            health: HealthReport::new(health.checks.clone()),
+            health: HealthReport::of(health),
             recovery: RebuildStatus::new(map, status, health),
             io: knows_io.then_some(health.io),
         }

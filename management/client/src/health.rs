@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_metadata::ClientError;
-use weft_state::health::{Check, ClusterHealth, Code, HealthStatus, Severity};
+use weft_state::health::{Check, ClusterHealth, Code, HealthStatus, Severity, Tolerance};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::{ClusterMap, Refusal};
 
@@ -33,6 +33,9 @@ pub struct HealthReport {
     /// Without a leader: what each agent knows.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub agents: Vec<AgentHealth>,
+    /// The further failures that every volume tolerates. Absent without volumes, and if it is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub may_fail: Option<Tolerance>,
 }
 
 /// What one agent knows without a leader.
@@ -72,7 +75,7 @@ impl Client {
     pub async fn health(&self) -> HealthReport {
         let assess = |client: Self, map| async move { client.assessment(&map).await };
         match self.ask_leader_briefly(assess).await {
-            Ok(health) => HealthReport::new(health.checks),
+            Ok(health) => HealthReport::of(&health),
             Err(no_leader) => no_leader.health,
         }
     }
@@ -173,6 +176,14 @@ impl HealthReport {
             status: HealthStatus::of(&checks),
             checks,
             agents: Vec::new(),
+            may_fail: None,
+        }
+    }
+
+    pub(crate) fn of(health: &ClusterHealth) -> Self {
+        Self {
+            may_fail: health.may_fail(),
+            ..Self::new(health.checks.clone())
         }
     }
 }

@@ -10,7 +10,7 @@ use weft_proto::band::{DriveClass, Geometry};
 use weft_proto::id::{DriveId, DriveUuid, HostId, NodeId, PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
-use weft_state::health::ClusterHealth;
+use weft_state::health::{ClusterHealth, Tolerance};
 use weft_state::map::{DomainLevel, Drive, DriveHome, Node, NodeState, Pool, Volume};
 use weft_state::redundancy::VolumeHealth;
 
@@ -229,6 +229,8 @@ pub struct VolumeInfo {
     pub health: Option<VolumeHealth>,
     /// Further failure domains that may fail without making any of its data unreadable.
     pub failures_to_spare: Option<u8>,
+    /// The servers and drives that may still fail; `None` if that is unknown.
+    pub may_fail: Option<Tolerance>,
     /// The name of its pool.
     pub pool: String,
     /// Its erasure code.
@@ -308,6 +310,7 @@ impl VolumeInfo {
             state: VolumeState::of(volume, owners, health),
             health: status.map(|status| status.health),
             failures_to_spare: status.map(|status| status.failures_to_spare),
+            may_fail: status.and_then(|status| status.may_fail),
             pool: view::pool_name(map, volume.pool),
             ec: volume.geometry,
             size_bytes: volume.size_bytes,

@@ -23,6 +23,7 @@ impl Session {
 /// Formats the verdict, each check with its action, and what single agents know.
 pub(super) fn health_text(health: &HealthReport) -> String {
     let mut text = format!("health   {}\n", health.status.label());
+    text.extend(health.may_fail.map(|tolerance| format!("may fail {tolerance}\n")));
     text.extend(
         health
             .checks

@@ -462,6 +462,7 @@ fn details_text(details: &VolumeDetails) -> String {
         vec!["state".into(), details.state.to_string()],
         vec!["health".into(), or_dash(details.health)],
         vec!["failures to spare".into(), or_dash(details.failures_to_spare)],
+        vec!["may fail".into(), or_dash(details.info.may_fail)],
         vec!["owner".into(), owner_text(details)],
         vec!["epoch".into(), volume.epoch.to_string()],
         vec!["hosts".into(), hosts.join(", ")],

@@ -112,7 +112,7 @@ codes! {
     SecretLost = "secret_lost", "hosts and external targets whose secrets were lost in a recovery";
     VolumeCritical = "volume_critical", "critical volumes, with no failure to spare";
     VolumeDegraded = "volume_degraded", "degraded volumes";
-    SharedDomain = "shared_domain", "volumes with several shards of a stripe in one failure domain";
+    SharedDomain = "shared_domain", "volumes with too many shards of a stripe in one failure domain";
     HealingBlocked = "healing_blocked", "volumes whose data cannot move";
     NodeDown = "node_down", "nodes that are down";
     DriveFailed = "drive_failed", "failed drives";
@@ -154,6 +154,8 @@ codes! {
     MixedVersions = "mixed_versions", "the agents run different versions";
     UpgradeUnfinished = "upgrade_unfinished", "the upgrade is not finished";
     TaskFailed = "task_failed", "agents in which a vital task has failed";
+    NoServerToSpare = "no_server_to_spare", "volumes that lose data if one server is lost";
+    NoFailover = "no_failover", "volumes that may stop while one server is down";
 }
 
 /// Collects findings, and groups them by code and severity.

@@ -133,7 +133,13 @@ pub(super) fn check_releases(map: &ClusterMap, reports: &Reports, found: &mut Fi
     }
 }
 
-pub(super) fn check_voters(map: &ClusterMap, reports: &Reports, raft: &RaftView, found: &mut Findings) {
+/// Returns how many more voters may fail.
+pub(super) fn check_voters(
+    map: &ClusterMap,
+    reports: &Reports,
+    raft: &RaftView,
+    found: &mut Findings,
+) -> usize {
     let mut working = Vec::new();
     for node in raft.voters.iter().filter_map(|voter| map.nodes.get(voter)) {
         let name = &node.name;
@@ -157,7 +163,7 @@ pub(super) fn check_voters(map: &ClusterMap, reports: &Reports, raft: &RaftView,
     }
     let voters = raft.voters.len();
     if working.len() < voters && working.len() <= voters / 2 + 1 {
-        for name in working {
+        for name in &working {
             let action = "bring the other voters back before you stop any of these";
             found.add(Code::NoVoterToSpare, Severity::Warning, name, "", action);
         }
@@ -186,4 +192,5 @@ pub(super) fn check_voters(map: &ClusterMap, reports: &Reports, raft: &RaftView,
             action,
         );
     }
+    working.len().saturating_sub(voters / 2 + 1)
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use weft_proto::id::VolumeId;
 
-use super::VolumeStatus;
 use super::check::{Code, Findings, Severity};
+use super::{Tolerance, VolumeStatus};
 use crate::ClusterMap;
 use crate::redundancy::VolumeHealth;
 use crate::report::Reports;
@@ -24,15 +24,16 @@ pub(super) fn inherit(
     for clone in map.existing_volumes() {
         let Some(base) = clone.services.base else { continue };
         let source = map.base(&base).map(|(source, _)| source);
-        let (health, spare) = match source.map(|source| volumes.get(&source.id)) {
-            Some(Some(status)) => (status.health, status.failures_to_spare),
+        let (health, spare, may_fail) = match source.map(|source| volumes.get(&source.id)) {
+            Some(Some(status)) => (status.health, status.failures_to_spare, status.may_fail),
             Some(None) => continue,
-            None => (VolumeHealth::Lost, 0),
+            None => (VolumeHealth::Lost, 0, Some(Tolerance::default())),
         };
         if let Some(status) = volumes.get_mut(&clone.id) {
             status.health = status.health.max(health);
             status.lacks_base = health >= VolumeHealth::Unavailable;
             status.failures_to_spare = status.failures_to_spare.min(spare);
+            status.may_fail = status.may_fail.zip(may_fail).map(|(own, base)| own.least(base));
         }
         if health >= VolumeHealth::Unavailable {
             let detail = source.map_or("its base was not recovered".to_owned(), |source| {

@@ -6,9 +6,9 @@ use weft_proto::id::{DriveId, VolumeId};
 use weft_proto::units::format_bytes;
 
 use super::check::{Code, Findings, Severity, format_seconds, list};
-use super::{Recovery, VolumeStatus};
+use super::{Margins, Recovery, Tolerance, VolumeStatus};
 use crate::map::{DomainLevel, Drive, DriveHome, NodeState, Phase, Volume};
-use crate::redundancy::{MissingDrives, Redundancy, VolumeHealth};
+use crate::redundancy::{Domains, Failures, MissingDrives, Redundancy, VolumeHealth};
 use crate::report::{AgentReport, Blocked, Reports, VolumeReport};
 use crate::{ClusterMap, ClusterState, Feature};
 
@@ -49,6 +49,7 @@ impl Volumes {
 pub(super) fn assess_all(
     state: &ClusterState,
     reports: &Reports,
+    mut margins: Margins<'_>,
     unix_now: u64,
     found: &mut Findings,
 ) -> Volumes {
@@ -60,12 +61,20 @@ pub(super) fn assess_all(
         chunks.is_some_and(|chunks| chunks.space.allocated_mib() > chunks.quarantined_mib())
     };
     missing.missing.retain(has_bands);
-    let from_directory = |volume: &Volume| {
-        // Bands of an earlier geometry may have less parity.
-        let must_scan = !missing.missing.is_empty() || volume.geometry_since.is_some();
-        let layout = state.layouts.get(&volume.id).filter(|_| must_scan);
-        let records = layout.into_iter().flat_map(|layout| layout.bands.values());
-        missing.assess(volume.geometry, records.map(|record| &record.band))
+    let mut domains = BTreeMap::new();
+    let mut from_directory = |volume: &Volume| {
+        let layout = state.layouts.get(&volume.id);
+        let bands = layout
+            .into_iter()
+            .flat_map(|layout| layout.bands.values())
+            .map(|record| &record.band);
+        let Some(pool) = map.pools.get(&volume.pool) else {
+            return missing.assess(volume.geometry, bands);
+        };
+        let domains = domains
+            .entry(pool.id)
+            .or_insert_with(|| Domains::of(map, pool, &missing));
+        domains.assess_volume(&missing, volume.geometry, bands)
     };
     let unserved: BTreeSet<_> = reports.values().flat_map(|report| &report.unserved).collect();
     let mut all = Volumes::default();
@@ -76,14 +85,25 @@ pub(super) fn assess_all(
         let reported = owner_report(volume, reports);
         let redundancy = match reported {
             Some((agent, report)) if missing.missing.is_subset(&agent.missing_drives) => {
-                report.redundancy.clone()
+                let mut redundancy = report.redundancy.clone();
+                redundancy.intact = redundancy.intact.or_else(|| from_directory(volume).intact);
+                redundancy
             }
             Some((_, report)) => worse(report.redundancy.clone(), from_directory(volume)),
             None => from_directory(volume),
         };
+        let tolerance = redundancy
+            .intact
+            .and_then(|stored| margins.tolerance(volume, stored));
+        // Missing and surplus shards have checks of their own.
+        let is_whole = redundancy.health == VolumeHealth::Healthy && redundancy.shared_drives.is_empty();
+        if let Some(tolerance) = tolerance.filter(|_| is_whole) {
+            margins.check(volume, tolerance, found);
+        }
         let assessed = Assessed {
             map,
             volume,
+            tolerance,
             report: reported.map(|(_, report)| report),
             redundancy,
             is_unserved: reported.is_none() && unserved.contains(&volume.id),
@@ -110,6 +130,7 @@ pub(super) fn assess_reported(
                 map,
                 volume,
                 report,
+                tolerance: None,
                 redundancy: report.map(|report| report.redundancy.clone()).unwrap_or_default(),
                 is_unserved,
             };
@@ -123,6 +144,7 @@ fn worse(mut one: Redundancy, other: Redundancy) -> Redundancy {
     one.health = one.health.max(other.health);
     one.failures_to_spare = one.failures_to_spare.min(other.failures_to_spare);
     one.missing_bytes = one.missing_bytes.max(other.missing_bytes);
+    one.intact = one.intact.into_iter().chain(other.intact).reduce(Failures::least);
     one.missing_drives.extend(other.missing_drives);
     one
 }
@@ -133,6 +155,7 @@ struct Assessed<'a> {
     volume: &'a Volume,
     report: Option<&'a VolumeReport>,
     redundancy: Redundancy,
+    tolerance: Option<Tolerance>,
     /// It has not been served for longer than a failover takes.
     is_unserved: bool,
 }
@@ -143,8 +166,13 @@ impl Assessed<'_> {
             health: self.redundancy.health,
             failures_to_spare: self.redundancy.failures_to_spare,
             is_locked: self.report.is_some_and(|report| report.is_locked),
+            may_fail: self.tolerance,
             ..VolumeStatus::default()
         };
+        if self.is_exposed() {
+            status.health = status.health.max(VolumeHealth::Critical);
+            status.failures_to_spare = 0;
+        }
         if self.is_unserved
             || self
                 .report
@@ -152,6 +180,10 @@ impl Assessed<'_> {
         {
             status.health = status.health.max(VolumeHealth::Unavailable);
             status.failures_to_spare = 0;
+            status.may_fail = self.tolerance.map(|tolerance| Tolerance {
+                served: Failures::default(),
+                ..tolerance
+            });
         }
         if let Some(report) = self.report {
             status.stored_bytes = Some(report.stored_bytes);
@@ -173,6 +205,20 @@ impl Assessed<'_> {
         status
     }
 
+    /// Whether shards that are still to be separated make the data depend on one server.
+    fn is_exposed(&self) -> bool {
+        let depends_on_one = |intact: Failures| intact.servers == 0 && intact.drives > 0;
+        !self.redundancy.shared_drives.is_empty() && self.redundancy.intact.is_some_and(depends_on_one)
+    }
+
+    /// Describes the failures to spare. One number says it all where each server holds one shard.
+    fn spare(&self) -> String {
+        match self.redundancy.intact {
+            Some(intact) if intact.servers != intact.drives => format!("{intact} to spare"),
+            _ => format!("{} to spare", self.redundancy.failures_to_spare),
+        }
+    }
+
     fn missing_drives(&self) -> impl Iterator<Item = &Drive> {
         let ids = self.redundancy.missing_drives.iter();
         ids.filter_map(|drive| self.map.drives.get(drive))
@@ -192,10 +238,13 @@ impl Assessed<'_> {
         let mut detail = format!("missing {drives}");
         let (code, severity, action) = match status.health {
             VolumeHealth::Healthy | VolumeHealth::Degraded => {
-                detail += &format!("; {} to spare", status.failures_to_spare);
+                detail += &format!("; {}", self.spare());
                 (Code::VolumeDegraded, Severity::Warning, self.way_to_redundancy())
             }
             VolumeHealth::Critical => {
+                if drives.is_empty() {
+                    detail = "some data depends on one server".to_owned();
+                }
                 let action = format!("stop no other node; {}", self.way_to_redundancy());
                 (Code::VolumeCritical, Severity::Warning, action)
             }
@@ -287,14 +336,22 @@ impl Assessed<'_> {
         let geometry = self.volume.geometry;
         match blocked {
             Blocked::NoSpareDomain => {
-                let usable = self.map.count_domains(pool, self.map.staying_drives(pool));
-                let unit = match pool.domain {
+                let limit = self.map.rule(pool).limit(geometry);
+                let usable = self
+                    .map
+                    .spread(pool, self.map.staying_drives(pool))
+                    .columns(limit);
+                let unit = match limit.level {
                     DomainLevel::Drive => "a drive",
                     DomainLevel::Node => "a node with drives",
                     DomainLevel::Rack => "a rack with drives",
                 };
+                let needed = match limit.shards {
+                    1 => "failure domains".to_owned(),
+                    shards => format!("drives, at most {shards} in each {}", limit.level),
+                };
                 let cause = format!(
-                    "{geometry} needs {} failure domains, and {usable} are usable",
+                    "{geometry} needs {} {needed}, and {usable} are usable",
                     geometry.n()
                 );
                 let remedy = format!(
@@ -321,12 +378,12 @@ impl Assessed<'_> {
         }
         let drives = shared.iter().filter_map(|drive| self.map.drives.get(drive));
         let detail = format!(
-            "on {}; {} to spare",
+            "on {}; {}",
             list(drives.map(|drive| drive.name.as_str())),
-            self.redundancy.failures_to_spare
+            self.spare()
         );
-        let action = "follow the rebalancing with `weft rebuild watch`; without a spare failure domain, move the \
-                      drive back or add a node";
+        let action = "follow the rebalancing with `weft rebuild watch`; if it is blocked, bring back the nodes \
+                      that are down, or add one";
         found.add(
             Code::SharedDomain,
             Severity::Warning,

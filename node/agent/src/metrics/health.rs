@@ -57,6 +57,9 @@ weft_proto::metrics! {
     VOLUME_SPARE = "weft_volume_failures_to_spare", Gauge, "failure domains", ["volume"],
         "Further failure domains that a volume can lose. The leader exports it for up to 1,000 volumes, the \
          least healthy first.";
+    MAY_FAIL = "weft_health_may_fail", Gauge, "failures", ["unit", "outcome"],
+        "Further `servers` or `drives` that may fail with the data of every volume `intact`, or with every volume \
+         `served`. Only the leader exports it.";
     HOST_COMMANDS = "weft_volume_host_commands_total", Counter, "commands", ["volume", "op"],
         "Reads and writes that a volume completed since this agent took it over. An owner exports it for its \
          250 oldest volumes.";
@@ -184,6 +187,12 @@ impl Snapshot {
                 .filter(|status| status.health == state)
                 .count();
             series.add(VOLUMES, &[state.label()], count);
+        }
+        if let Some(tolerance) = health.may_fail() {
+            for (outcome, failures) in [("intact", tolerance.intact), ("served", tolerance.served)] {
+                series.add(MAY_FAIL, &["servers", outcome], failures.servers);
+                series.add(MAY_FAIL, &["drives", outcome], failures.drives);
+            }
         }
         let mut volumes: Vec<_> = health.volumes.iter().collect();
         volumes.sort_by_key(|(_, status)| Reverse(status.health));
