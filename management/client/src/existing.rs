@@ -147,16 +147,21 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
 }
 
 /// Checks that an existing pool has the settings of `new`.
-pub(crate) fn compare_pool(pool: &Pool, new: &NewPool) -> Result<()> {
+pub(crate) fn compare_pool(pool: &Pool, new: &NewPool, shards_per_domain: u8) -> Result<()> {
     let classes = [&pool.classes, &new.classes]
         .map(|classes| Vec::from_iter(classes.iter().map(ToString::to_string)).join("+"));
     let differences = vec![
         difference("erasure code", pool.geometry, new.geometry),
         difference("failure domain", pool.domain, new.domain),
+        difference(
+            "number of shards per domain",
+            pool.shards_per_domain,
+            shards_per_domain,
+        ),
         difference("set of drive classes", &classes[0], &classes[1]),
     ];
     refuse_differences("pool", &pool.name, differences)
-        .map_err(|error| error.with_hint("choose another name; `weft pool set` changes the erasure code"))
+        .map_err(|error| error.with_hint("choose another name; `weft pool set` changes its settings"))
 }
 
 fn difference<T: PartialEq + Display>(field: &str, found: T, wanted: T) -> Option<String> {

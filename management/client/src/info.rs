@@ -174,6 +174,8 @@ pub struct PoolInfo {
     /// The level of its failure domains.
     #[schemars(with = "String")]
     pub domain: DomainLevel,
+    /// Most shards of a stripe in one failure domain. A volume never has more there than it has parity shards.
+    pub shards_per_domain: u8,
     /// The drive classes that it uses.
     #[schemars(with = "Vec<String>")]
     pub classes: Vec<DriveClass>,
@@ -195,6 +197,7 @@ impl PoolInfo {
             name: pool.name.clone(),
             ec: pool.geometry,
             domain: pool.domain,
+            shards_per_domain: pool.shards_per_domain,
             classes: pool.classes.iter().copied().collect(),
             low_space: pool.tight,
             compression: pool.compression,

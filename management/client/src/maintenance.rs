@@ -9,7 +9,7 @@ use serde::Serialize;
 use weft_proto::band::Band;
 use weft_proto::id::{DriveId, NodeId};
 use weft_state::healing::HealCommand;
-use weft_state::map::{Drive, DriveHome, Phase, Volume};
+use weft_state::map::{DomainLevel, Drive, DriveHome, Phase, Volume};
 use weft_state::redundancy::MissingDrives;
 use weft_state::{ClusterMap, Command};
 
@@ -193,14 +193,26 @@ impl<'a> Outage<'a> {
         }
         let pool = map.pools.get(&volume.pool)?;
         let is_usable = |drive: &&Drive| pool.takes(drive.class) && !missing.missing.contains(&drive.id);
-        let domains = map.count_domains(pool, view::drives(map).filter(is_usable));
-        let needed = 1 + volume
-            .geometry
-            .m
-            .max(volume.next_geometry.map_or(0, |next| next.m));
-        (domains < usize::from(needed)).then(|| {
-            format!("volume {name} would not be writable: it needs {needed} failure domains and would have {domains}")
-        })
+        let usable = map.spread(pool, view::drives(map).filter(is_usable));
+        let rule = map.rule(pool);
+        [volume.geometry]
+            .into_iter()
+            .chain(volume.next_geometry)
+            .find_map(|geometry| {
+                let limit = rule.outage_limit(geometry);
+                let needed = usize::from(geometry.m) + 1;
+                let left = usable.columns(limit);
+                let unit = match limit.shards {
+                    1 if limit.level == DomainLevel::Drive => "drives".to_owned(),
+                    1 => "failure domains".to_owned(),
+                    shards => format!("drives, counting at most {shards} in each {},", limit.level),
+                };
+                (left < needed).then(|| {
+                    format!(
+                        "volume {name} would not be writable: it needs {needed} {unit} and would have {left}"
+                    )
+                })
+            })
     }
 
     /// Returns the drives that a volume of `owner` could not use. If its owner stops, any other node may take it over.

@@ -92,7 +92,7 @@ impl<'a> Plan<'a> {
         // At most one command is unpredictable: only a caller who sees all volumes may change an erasure code.
         let is_predictable = |step: &Step| match step.command {
             // The map lacks the space in use.
-            Command::SetGeometry { .. } => false,
+            Command::SetGeometry { .. } | Command::Placement(_) => false,
             Command::RenameVolume { .. } => sees_all_volumes,
             _ => true,
         };
@@ -197,7 +197,7 @@ impl Step {
                 .get(volume)
                 .and_then(|volume| map.pools.get(&volume.pool))
         {
-            return refusal::too_few_domains_in_service(*geometry, pool.domain, *available);
+            return refusal::too_few_domains_in_service(map, pool, *geometry, *available);
         }
         refusal::to_error(refusal, map)
     }

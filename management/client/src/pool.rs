@@ -8,6 +8,7 @@ use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
 use weft_state::command::NewPool;
 use weft_state::map::{DomainLevel, DriveClass, Pool};
+use weft_state::rule::PlacementCommand;
 use weft_state::services::ServiceCommand;
 use weft_state::{ClusterMap, Command};
 
@@ -49,6 +50,10 @@ pub struct PoolChange {
     pub trash_period: Option<Duration>,
     /// The compression of new volumes.
     pub compression: Option<Compression>,
+    /// The level of the failure domains. Stored data moves until it keeps the new rule.
+    pub domain: Option<DomainLevel>,
+    /// Most shards of a stripe in one failure domain.
+    pub shards_per_domain: Option<u8>,
 }
 
 impl PoolChange {
@@ -66,6 +71,16 @@ impl PoolChange {
             plan.add(
                 "compression",
                 ServiceCommand::SetPoolCompression { pool, compression },
+            );
+        }
+        if self.domain.is_some() || self.shards_per_domain.is_some() {
+            plan.add(
+                "placement rule",
+                PlacementCommand::SetRule {
+                    pool,
+                    domain: self.domain,
+                    shards_per_domain: self.shards_per_domain,
+                },
             );
         }
         plan
@@ -125,9 +140,32 @@ impl Client {
         geometry: Geometry,
         domain: DomainLevel,
     ) -> Result<CreatedPool> {
+        self.create_pool_with_limit(name, geometry, domain, 1).await
+    }
+
+    /// Like [`Client::create_pool`], with up to `shards_per_domain` shards of a stripe in each domain.
+    ///
+    /// # Errors
+    /// Also `Invalid` if a volume of `geometry` would not survive the loss of so many shards.
+    pub async fn create_pool_with_limit(
+        &self,
+        name: &str,
+        geometry: Geometry,
+        domain: DomainLevel,
+        shards_per_domain: u8,
+    ) -> Result<CreatedPool> {
         validate::name("pool name", name)?;
         validate::geometry(geometry)?;
-        let pool = NewPool {
+        if shards_per_domain > geometry.m {
+            let message = format!(
+                "{geometry} does not survive a {domain} that holds {shards_per_domain} of its shards"
+            );
+            return Err(Error::invalid(message).with_hint(format!(
+                "allow at most {} per domain, or choose more parity",
+                geometry.m
+            )));
+        }
+        let new = NewPool {
             name: name.to_owned(),
             geometry,
             domain,
@@ -135,9 +173,19 @@ impl Client {
         };
         let map = self.map().await?;
         let known = map.pool_named(name);
-        known.map_or(Ok(()), |known| existing::compare_pool(known, &pool))?;
+        known.map_or(Ok(()), |known| {
+            existing::compare_pool(known, &new, shards_per_domain)
+        })?;
         let existed = known.is_some();
-        self.propose(Command::CreatePool(pool)).await?;
+        let command = match shards_per_domain {
+            1 => Command::CreatePool(new),
+            _ => PlacementCommand::CreatePool {
+                new,
+                shards_per_domain,
+            }
+            .into(),
+        };
+        self.propose(command).await?;
         Ok(CreatedPool {
             pool: name.to_owned(),
             existed,
@@ -165,6 +213,8 @@ impl Client {
         let map = self.map().await?;
         let mut pool = pool_named(&map, name)?.clone();
         self.execute(change.plan(&map, &pool)).await?;
+        pool.domain = change.domain.unwrap_or(pool.domain);
+        pool.shards_per_domain = change.shards_per_domain.unwrap_or(pool.shards_per_domain);
         let geometry = change.geometry.unwrap_or(pool.geometry);
         pool.geometry = geometry;
         let volumes = map.volumes.values().filter(|volume| volume.pool == pool.id);

@@ -1,10 +1,11 @@
 //! Error messages for the metadata service's refusals, with names in place of IDs and with the way out.
 
 use weft_proto::band::Geometry;
-use weft_state::ClusterMap;
-use weft_state::capacity::{installed_domains, recommended_geometry};
+use weft_state::capacity::recommended_geometry;
 use weft_state::command::Refusal;
 use weft_state::map::{DomainLevel, Pool};
+use weft_state::rule::EXPOSED_SERVERS_MAX;
+use weft_state::{ClusterMap, Feature};
 
 use crate::{Error, format_bytes, format_count, view};
 
@@ -83,19 +84,54 @@ fn how_to_empty(noun: &str, name: &str, works: bool) -> String {
     }
 }
 
-/// Explains that a volume's `geometry` needs more failure domains at `level` than the `domains` that have drives, and
+/// Explains that a volume's `geometry` needs more failure domains than the `domains` that have drives, and
 /// suggests an erasure code that fits.
-pub(crate) fn too_few_domains(geometry: Geometry, level: DomainLevel, domains: u32) -> Error {
-    let error = domain_shortage(geometry, level, domains);
-    match recommended_geometry(domains as usize) {
-        Some(suggestion) => error.with_hint(format!("add some, or say --ec {suggestion}")),
-        None => error.with_hint("add some"),
+pub(crate) fn too_few_domains(map: &ClusterMap, pool: &Pool, geometry: Geometry, domains: u32) -> Error {
+    let error = domain_shortage(map, pool, geometry, domains);
+    let mut hint = "add some".to_owned();
+    if let Some(suggestion) = fitting_geometry(map, pool, domains as usize) {
+        hint += &format!(", or say --ec {suggestion}");
     }
+    let fits_with = |shards_per_domain: &u8| {
+        fits(
+            map,
+            &Pool {
+                shards_per_domain: *shards_per_domain,
+                ..pool.clone()
+            },
+            geometry,
+        )
+    };
+    if let Some(shards) = (2..=geometry.m)
+        .find(fits_with)
+        .filter(|_| map.supports(Feature::PlacementRules))
+    {
+        hint += &format!(
+            ", or run `weft pool set {} --shards-per-domain {shards}`",
+            pool.name
+        );
+    }
+    error.with_hint(hint)
+}
+
+fn fits(map: &ClusterMap, pool: &Pool, geometry: Geometry) -> bool {
+    map.widest_new_volume(pool, geometry) >= geometry.n().into()
+}
+
+/// Returns the widest recommended erasure code of at most `columns` shards that a new volume can have.
+fn fitting_geometry(map: &ClusterMap, pool: &Pool, columns: usize) -> Option<Geometry> {
+    let mut recommended = (0..=columns).rev().filter_map(recommended_geometry);
+    recommended.find(|geometry| fits(map, pool, *geometry))
 }
 
 /// Explains that re-encoding to `geometry` needs more failure domains than the `domains` that are in service and stay.
-pub(crate) fn too_few_domains_in_service(geometry: Geometry, level: DomainLevel, domains: u32) -> Error {
-    let shortage = domain_shortage(geometry, level, domains);
+pub(crate) fn too_few_domains_in_service(
+    map: &ClusterMap,
+    pool: &Pool,
+    geometry: Geometry,
+    domains: u32,
+) -> Error {
+    let shortage = domain_shortage(map, pool, geometry, domains);
     Error::refused(format!("{shortage} in service and not being drained"))
         .with_hint("add some, bring back those that are down, or choose a narrower erasure code")
 }
@@ -103,14 +139,16 @@ pub(crate) fn too_few_domains_in_service(geometry: Geometry, level: DomainLevel,
 /// Explains why new volumes cannot have the default erasure code of `pool`, if that is so. Like the cluster, it counts
 /// drives that are only down. The text is also a value in the JSON of `weft status`.
 pub(crate) fn unusable_default(map: &ClusterMap, pool: &Pool) -> Option<Error> {
-    let drives = view::drives(map).filter(|drive| pool.takes(drive.class) && !drive.is_leaving());
-    let staying = map.count_domains(pool, drives);
+    let staying = map.widest_new_volume(pool, pool.geometry);
     if staying >= usize::from(pool.geometry.n()) {
         return None;
     }
-    let error = domain_shortage(pool.geometry, pool.domain, staying as u32);
+    let error = domain_shortage(map, pool, pool.geometry, staying as u32);
     // A narrower code is no remedy for a failure, so drives count until they have been removed.
-    let suggestion = recommended_geometry(staying).filter(|_| installed_domains(map, pool) == staying);
+    let installed = map
+        .rule(pool)
+        .widest(pool.geometry.m, map.spread(pool, map.installed_drives(pool)));
+    let suggestion = fitting_geometry(map, pool, staying).filter(|_| installed == staying);
     Some(match suggestion {
         Some(suggestion) => error.with_hint(format!(
             "add some, or run `weft pool set {} --ec {suggestion}`",
@@ -120,11 +158,24 @@ pub(crate) fn unusable_default(map: &ClusterMap, pool: &Pool) -> Option<Error> {
     })
 }
 
-fn domain_shortage(geometry: Geometry, level: DomainLevel, domains: u32) -> Error {
-    let unit = match level {
-        DomainLevel::Drive => "drives",
-        DomainLevel::Node => "servers with drives",
-        DomainLevel::Rack => "racks with drives",
+fn domain_shortage(map: &ClusterMap, pool: &Pool, geometry: Geometry, domains: u32) -> Error {
+    let shards = pool.configured_limit(geometry.m).shards;
+    let is_single = map.supports(Feature::PlacementRules)
+        && pool.domain != DomainLevel::Drive
+        && map.servers_up_to_three(pool) == 1;
+    // A single server takes the codes that three would, so it lacks either drives or other servers.
+    let lacks_servers = is_single && usize::from(geometry.n().div_ceil(shards)) > EXPOSED_SERVERS_MAX + 1;
+    let domains = if lacks_servers {
+        domains.min(shards.into())
+    } else {
+        domains
+    };
+    let unit = match pool.domain {
+        _ if is_single && !lacks_servers => "drives".to_owned(),
+        DomainLevel::Drive => "drives".to_owned(),
+        level if shards > 1 => format!("drives, counting at most {shards} in each {level}"),
+        DomainLevel::Node => "servers with drives".to_owned(),
+        DomainLevel::Rack => "racks with drives".to_owned(),
     };
     Error::refused(format!(
         "a {geometry} volume needs {} {unit}, and there are {domains}",

@@ -320,7 +320,7 @@ impl Client {
         if let Err(ClientError::Refused(Refusal::TooFewDomains { available, .. })) = result {
             let pool = pool_named(map, &spec.pool)?;
             let geometry = spec.geometry.unwrap_or(pool.geometry);
-            return Err(refusal::too_few_domains(geometry, pool.domain, available));
+            return Err(refusal::too_few_domains(map, pool, geometry, available));
         }
         self.explain(result).await?;
         Ok(SizedVolume {

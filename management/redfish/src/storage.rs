@@ -86,7 +86,10 @@ async fn pool(client: &Client, name: &str) -> Result<Value> {
         &path,
         name,
         json!({
-            "Description": format!("Erasure code {}, with each shard on another {}", info.ec, info.domain),
+            "Description": match info.shards_per_domain {
+                1 => format!("Erasure code {}, with each shard on another {}", info.ec, info.domain),
+                shards => format!("Erasure code {}, with at most {shards} shards on each {}", info.ec, info.domain),
+            },
             "Status": status("Enabled", if info.low_space || capacity.too_few_domains.is_some() { "Warning" } else { "OK" }),
             "Capacity": { "IsThinProvisioned": true, "Data": { "AllocatedBytes": total, "ConsumedBytes": total.saturating_sub(free) } },
             "RemainingCapacityPercent": (u128::from(free) * 100).checked_div(total.into()).map_or(0, |share| share.min(100) as u8),

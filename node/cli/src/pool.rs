@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::json;
 use weft_client::{PoolChange, PoolSummary, format_count};
-use weft_proto::band::Geometry;
+use weft_proto::band::{Geometry, PARITY_SHARDS_MAX};
 use weft_proto::compression::Compression;
 use weft_state::map::DomainLevel;
 use weft_state::services::format_interval;
@@ -21,6 +21,10 @@ const DOMAINS: [(&str, DomainLevel); 3] = [
     ("rack", DomainLevel::Rack),
 ];
 
+fn shards() -> clap::builder::RangedI64ValueParser<u8> {
+    clap::value_parser!(u8).range(1..=i64::from(PARITY_SHARDS_MAX))
+}
+
 /// `weft pool …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoolCommand {
@@ -33,9 +37,12 @@ pub(crate) enum PoolCommand {
         /// Default erasure code of its volumes: K data shards (1 to 16) and M parity shards (1 to 4).
         #[arg(long, value_name = "K+M", default_value = "4+2", value_parser = parse_geometry)]
         ec: Geometry,
-        /// Failure domain level: each shard of a stripe is placed on a different drive, node or rack.
+        /// Failure domain level: the shards of a stripe are spread over drives, nodes or racks.
         #[arg(long, default_value = "node", value_parser = one_of(DOMAINS))]
         domain: DomainLevel,
+        /// Most shards of a stripe in one node or rack, up to M. With 2, 4+2 fits three servers and survives one.
+        #[arg(long, value_name = "N", default_value = "1", value_parser = shards())]
+        shards_per_domain: u8,
         /// Succeed if the pool exists with these settings. This is also the default.
         #[arg(long)]
         if_not_exists: bool,
@@ -45,8 +52,8 @@ pub(crate) enum PoolCommand {
         /// Pool name.
         pool: String,
     },
-    /// Change a pool's defaults for new volumes, or its trash. Its volumes keep their settings.
-    #[command(group(clap::ArgGroup::new("change").args(["ec", "trash", "compression"]).required(true).multiple(true)))]
+    /// Change a pool's defaults for new volumes, its placement rule, or its trash. Its volumes keep their settings.
+    #[command(group(clap::ArgGroup::new("change").args(["ec", "trash", "compression", "domain", "shards_per_domain"]).required(true).multiple(true)))]
     Set {
         /// Pool name.
         pool: String,
@@ -59,6 +66,12 @@ pub(crate) enum PoolCommand {
         /// Default compression of new volumes.
         #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
         compression: Option<Compression>,
+        /// Failure domain level. Stored data moves until it keeps the new rule.
+        #[arg(long, value_parser = one_of(DOMAINS))]
+        domain: Option<DomainLevel>,
+        /// Most shards of a stripe in one node or rack. A volume never has more there than its M.
+        #[arg(long, value_name = "N", value_parser = shards())]
+        shards_per_domain: Option<u8>,
     },
     /// Delete a pool that has no volumes.
     Delete {
@@ -87,9 +100,13 @@ impl Session {
                 name,
                 ec,
                 domain,
+                shards_per_domain,
                 if_not_exists: _,
             } => {
-                let created = self.client.create_pool(&name, ec, domain).await?;
+                let created = self
+                    .client
+                    .create_pool_with_limit(&name, ec, domain, shards_per_domain)
+                    .await?;
                 self.output.one(&created, |created| match created.existed {
                     true => format!("pool {name} already exists with these settings\n"),
                     false => format!("pool {name} created\n"),
@@ -100,7 +117,17 @@ impl Session {
                 ec,
                 trash,
                 compression,
-            } => self.set_pool(&pool, ec, trash, compression).await?,
+                domain,
+                shards_per_domain,
+            } => {
+                let mut change = PoolChange::default();
+                change.geometry = ec;
+                change.trash_period = trash;
+                change.compression = compression;
+                change.domain = domain;
+                change.shards_per_domain = shards_per_domain;
+                self.set_pool(&pool, &change).await?;
+            }
             PoolCommand::Delete { pool } => {
                 self.output
                     .one(&self.client.delete_pool(&pool).await?, |_| match pool.as_str() {
@@ -121,8 +148,12 @@ impl Session {
                             Compression::Off => String::new(),
                             codec => format!(" compression {codec}"),
                         };
+                        let shards = match pool.shards_per_domain {
+                            1 => String::new(),
+                            shards => format!(" shards-per-domain {shards}"),
+                        };
                         format!(
-                            "{} {} domain {}{trash}{compression}\n",
+                            "{} {} domain {}{shards}{trash}{compression}\n",
                             pool.name, pool.geometry, pool.domain
                         )
                     });
@@ -131,21 +162,11 @@ impl Session {
         Ok(())
     }
 
-    async fn set_pool(
-        &self,
-        pool: &str,
-        ec: Option<Geometry>,
-        trash: Option<Duration>,
-        compression: Option<Compression>,
-    ) -> Result<()> {
-        let mut change = PoolChange::default();
-        change.geometry = ec;
-        change.trash_period = trash;
-        change.compression = compression;
-        let changed = self.client.change_pool(pool, &change).await?;
+    async fn set_pool(&self, pool: &str, change: &PoolChange) -> Result<()> {
+        let changed = self.client.change_pool(pool, change).await?;
         let mut result = json!({ "pool": pool });
         let mut text = String::new();
-        if let Some(ec) = ec {
+        if let Some(ec) = change.geometry {
             text += &format!("new volumes of pool {pool} get {ec}\n");
             if changed.volumes_unchanged > 0 {
                 text += &format!(
@@ -161,7 +182,7 @@ impl Session {
             );
             result = json!(changed);
         }
-        if let Some(period) = trash {
+        if let Some(period) = change.trash_period {
             text += &match period.as_secs() {
                 0 => format!("pool {pool} frees deleted volumes at once\n"),
                 seconds => format!(
@@ -171,9 +192,20 @@ impl Session {
             };
             result["trash_seconds"] = json!(period.as_secs());
         }
-        if let Some(compression) = compression {
+        if let Some(compression) = change.compression {
             text += &format!("new volumes of pool {pool} get compression {compression}\n");
             result["compression"] = json!(compression);
+        }
+        if let Some(domain) = change.domain {
+            text += &format!("the failure domain of pool {pool} is the {domain}\n");
+            result["domain"] = json!(domain);
+        }
+        if let Some(shards) = change.shards_per_domain {
+            text += &format!(
+                "pool {pool} puts at most {} of a stripe in one failure domain\n",
+                format_count(shards, "shard")
+            );
+            result["shards_per_domain"] = json!(shards);
         }
         self.output.one(&result, |_| text.clone());
         Ok(())

@@ -3,13 +3,15 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_client::{PoolChange, PoolInfo};
-use weft_proto::band::Geometry;
+use weft_proto::band::{Geometry, PARITY_SHARDS_MAX};
 use weft_state::map::DomainLevel;
 
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation};
 use crate::paging::Paging;
 use crate::values::{Bounded, Codec, Domain, ErasureCode, INTEGER_MAX, Name};
+
+type Shards = Bounded<1, { PARITY_SHARDS_MAX as u64 }>;
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -41,7 +43,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "PATCH /pools/{pool}",
             "changePool",
             &["pool set"],
-            "Change a pool's defaults, or its trash",
+            "Change a pool's defaults, its placement rule, or its trash",
             change,
         ),
         Operation::new(
@@ -62,14 +64,17 @@ struct NewPool {
     ec: Option<ErasureCode>,
     /// The level of its failure domains. Default: `node`.
     domain: Option<Domain>,
+    /// Most shards of a stripe in one failure domain. Default: 1.
+    shards_per_domain: Option<Shards>,
 }
 
 async fn create(call: Call, new: NewPool) -> Result<Created<PoolInfo>> {
     let geometry = new.ec.map_or(Geometry { k: 4, m: 2 }, |ec| ec.0);
     let domain = new.domain.map_or(DomainLevel::Node, |domain| domain.0);
+    let shards = new.shards_per_domain.map_or(1, |shards| shards.0 as u8);
     let existed = call
         .client()
-        .create_pool(&new.name.0, geometry, domain)
+        .create_pool_with_limit(&new.name.0, geometry, domain, shards)
         .await?
         .existed;
     Ok(Created {
@@ -88,6 +93,10 @@ struct Change {
     compression: Option<Codec>,
     /// For how long volumes that are deleted from now on can be brought back; 0 for not at all.
     trash_seconds: Option<Bounded<0, INTEGER_MAX>>,
+    /// The level of its failure domains. Stored data moves until it keeps the new rule.
+    domain: Option<Domain>,
+    /// Most shards of a stripe in one failure domain.
+    shards_per_domain: Option<Shards>,
 }
 
 async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
@@ -95,6 +104,8 @@ async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
     change.geometry = given.ec.map(|ec| ec.0);
     change.trash_period = given.trash_seconds.map(Bounded::seconds);
     change.compression = given.compression.map(|codec| codec.0);
+    change.domain = given.domain.map(|domain| domain.0);
+    change.shards_per_domain = given.shards_per_domain.map(|shards| shards.0 as u8);
     let changed = call.client().change_pool(&call["pool"], &change).await?;
     Ok(Json(call.client().pool_after(&changed).await?.info))
 }
