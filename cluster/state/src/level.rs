@@ -192,6 +192,8 @@ features! {
     SMALL_CLUSTERS {
         /// A failure domain can hold several shards, up to a limit. Pools on one or two servers get exposed bands.
         PlacementRules,
+        /// A pool's default geometry can follow the number of servers.
+        AutomaticGeometry,
     }
 }
 

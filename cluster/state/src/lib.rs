@@ -202,7 +202,11 @@ impl ClusterState {
         if self.map.cluster.is_none() && !matches!(command, Command::Init(_)) {
             return Reply::Refused(Refusal::NotInitialised);
         }
+        let version = self.map.version;
         let result = self.dispatch(command);
+        if self.map.version != version {
+            self.update_automatic_geometries();
+        }
         self.update_sums();
         match result {
             Ok(reply) => {

@@ -420,6 +420,9 @@ pub struct Pool {
     /// Bands may have more columns in one domain than that: they were exposed, or the rule has changed. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_exceed_limit: bool,
+    /// `geometry` follows the number of servers, until an operator sets it. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub automatic_geometry: bool,
 }
 
 fn one() -> u8 {

@@ -22,6 +22,7 @@ impl Pool {
             compression: Default::default(),
             shards_per_domain: 1,
             may_exceed_limit: false,
+            automatic_geometry: false,
         }
     }
 }
@@ -35,7 +36,7 @@ impl ClusterState {
             return Err(invalid("classes", "at least one"));
         }
         if let Some(known) = self.map.pool_named(&new.name) {
-            let same = known.geometry == new.geometry
+            let same = known.configured_geometry() == new.configured_geometry()
                 && known.domain == new.domain
                 && known.shards_per_domain == new.shards_per_domain
                 && known.classes == new.classes;
@@ -56,7 +57,8 @@ impl ClusterState {
         check_pool_geometry(geometry)?;
         let pool = self.map.pools.get_mut(&id).ok_or(Refusal::NoSuchPool(id))?;
         let changed = std::mem::replace(&mut pool.geometry, geometry) != geometry;
-        Ok(self.reply_to_change(changed))
+        let was_automatic = std::mem::take(&mut pool.automatic_geometry);
+        Ok(self.reply_to_change(changed || was_automatic))
     }
 
     pub(super) fn delete_pool(&mut self, id: PoolId) -> Result<Reply, Refusal> {

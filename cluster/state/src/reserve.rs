@@ -189,12 +189,13 @@ impl ClusterState {
             .max()
             .unwrap_or(pool.geometry.m);
         // Short of domains, bands are narrower.
-        let n = pool.geometry.n();
+        let n = pool.configured_geometry().n();
         let widest = n.max(1 + m);
         let width = u8::try_from(columns.len()).map_or(widest, |columns| columns.min(widest));
         let depth_mib_empty = depth_mib(capacities(), width);
         let reach_mib = depth_mib_empty * u64::from(width);
-        let internal_reserve_mib = internal_reserve_with(&constants, &volumes, pool.geometry, reach_mib);
+        let internal_reserve_mib =
+            internal_reserve_with(&constants, &volumes, pool.configured_geometry(), reach_mib);
         // Losing the largest domain d needs room for its chunks on the others: free − free(d) ≥ taken(d), which is free
         // ≥ capacity(d), or as much of it as bands can take. If the others cannot hold n columns, there is nowhere to
         // rebuild to and nothing to keep.

@@ -4,6 +4,7 @@
 //! its results therefore needs a new level.
 
 mod commands;
+mod default_geometry;
 mod invariant;
 mod neighbours;
 mod spread;

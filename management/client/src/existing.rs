@@ -19,6 +19,9 @@ pub struct EnsuredVolume {
     pub volume: String,
     /// Whether it existed before the call.
     pub existed: bool,
+    /// The erasure code that it got, if it was created now and is no clone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ec: Option<String>,
 }
 
 impl Client {
@@ -29,19 +32,20 @@ impl Client {
     /// As [`Client::create_volume`]. `Refused`, with each difference, if the existing volume differs.
     pub async fn create_volume_if_not_exists(&self, spec: &VolumeSpec) -> Result<EnsuredVolume> {
         // Creating first leaves no gap in which another client could take the name.
-        let existed = match self.create_volume(spec).await {
-            Ok(_) => false,
+        let created = match self.create_volume(spec).await {
+            Ok(created) => Some(created),
             Err(error) if error.kind() == ErrorKind::Refused && !error.is_denial() => {
                 let map = self.map().await?;
                 compare_volume(&map, map.volume_named(&spec.name).ok_or(error)?, spec)?;
-                true
+                None
             }
             Err(error) => return Err(error),
         };
         Ok(EnsuredVolume {
             bytes: spec.size_bytes,
             volume: spec.name.clone(),
-            existed,
+            existed: created.is_none(),
+            ec: created.and_then(|created| created.ec),
         })
     }
 }
@@ -77,6 +81,7 @@ impl Client {
             bytes: spec.size_bytes,
             volume: spec.name.clone(),
             existed,
+            ec: None,
         })
     }
 
@@ -151,7 +156,7 @@ pub(crate) fn compare_pool(pool: &Pool, new: &NewPool, shards_per_domain: u8) ->
     let classes = [&pool.classes, &new.classes]
         .map(|classes| Vec::from_iter(classes.iter().map(ToString::to_string)).join("+"));
     let differences = vec![
-        difference("erasure code", pool.geometry, new.geometry),
+        difference("erasure code", pool.configured_geometry(), new.geometry),
         difference("failure domain", pool.domain, new.domain),
         difference(
             "number of shards per domain",

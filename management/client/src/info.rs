@@ -171,6 +171,8 @@ pub struct PoolInfo {
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub ec: Geometry,
+    /// Whether `ec` follows the number of servers, because no operator has set it.
+    pub automatic_ec: bool,
     /// The level of its failure domains.
     #[schemars(with = "String")]
     pub domain: DomainLevel,
@@ -196,6 +198,7 @@ impl PoolInfo {
             id: pool.id,
             name: pool.name.clone(),
             ec: pool.geometry,
+            automatic_ec: pool.automatic_geometry,
             domain: pool.domain,
             shards_per_domain: pool.shards_per_domain,
             classes: pool.classes.iter().copied().collect(),

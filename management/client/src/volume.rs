@@ -211,6 +211,9 @@ pub struct SizedVolume {
     pub bytes: u64,
     /// Its name.
     pub volume: String,
+    /// The erasure code that it got, if it was created now and is no clone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ec: Option<String>,
 }
 
 /// A volume that was moved.
@@ -298,7 +301,9 @@ impl Client {
     /// failure domains for its erasure code.
     pub async fn create_volume(&self, spec: &VolumeSpec) -> Result<SizedVolume> {
         let map = self.map_without_volumes().await?;
-        let new = spec.resolve(&map)?;
+        let mut new = spec.resolve(&map)?;
+        // The pool's default may change when a server joins, and the result names the code that the volume has.
+        let geometry = *new.geometry.get_or_insert(pool_named(&map, &spec.pool)?.geometry);
         let command = match spec.encrypt {
             true => {
                 let (key, new) = (self.new_volume_key(&map, new.uuid).await?, Box::new(new));
@@ -306,7 +311,11 @@ impl Client {
             }
             false => Command::CreateVolume(new),
         };
-        self.propose_volume(&map, spec, command).await
+        let created = self.propose_volume(&map, spec, command).await?;
+        Ok(SizedVolume {
+            ec: Some(geometry.to_string()),
+            ..created
+        })
     }
 
     /// Proposes the `command` that creates a volume by `spec`.
@@ -326,6 +335,7 @@ impl Client {
         Ok(SizedVolume {
             bytes: spec.size_bytes,
             volume: spec.name.clone(),
+            ec: None,
         })
     }
 
@@ -405,6 +415,7 @@ impl Client {
         self.change_volume(name, &change).await?;
         Ok(SizedVolume {
             bytes: size_bytes,
+            ec: None,
             volume: name.to_owned(),
         })
     }

@@ -253,18 +253,20 @@ impl Session {
 
     async fn create_volume(&self, spec: &VolumeSpec, if_not_exists: bool) -> Result<()> {
         let (name, size) = (&spec.name, format_bytes(spec.size_bytes));
-        let text = |existed| match existed {
-            true => format!("volume {name} already exists with these settings\n"),
-            false => format!(
-                "volume {name} created, {size}; allow a host with `weft volume attach {name} --host NQN`\n"
+        let text = |ec: &Option<String>| match ec {
+            None => format!("volume {name} already exists with these settings\n"),
+            Some(ec) => format!(
+                "volume {name} created, {size}, {ec}; allow a host with `weft volume attach {name} --host NQN`\n"
             ),
         };
         if if_not_exists {
             let ensured = self.client.create_volume_if_not_exists(spec).await?;
-            self.output.one(&ensured, |ensured| text(ensured.existed));
+            self.output.one(&ensured, |ensured| text(&ensured.ec));
         } else {
             self.output
-                .one(&self.client.create_volume(spec).await?, |_| text(false));
+                .one(&self.client.create_volume(spec).await?, |created| {
+                    text(&created.ec)
+                });
         }
         Ok(())
     }

@@ -20,6 +20,8 @@ pub enum PlacementCommand {
         /// As [`Pool::shards_per_domain`].
         shards_per_domain: u8,
     },
+    /// Creates a pool whose default geometry follows the number of servers.
+    CreateAutomaticPool(NewPool),
     /// Changes a pool's rule, if its volumes still fit. Their owners then move the columns that break it.
     SetRule {
         /// The pool.
@@ -45,6 +47,10 @@ impl From<PlacementCommand> for Command {
 impl ClusterState {
     pub(crate) fn change_placement(&mut self, command: PlacementCommand) -> Result<Reply, Refusal> {
         match command {
+            PlacementCommand::CreateAutomaticPool(new) => self.add_pool(Pool {
+                automatic_geometry: true,
+                ..Pool::new(PoolId(self.next.pool), new)
+            }),
             PlacementCommand::CreatePool {
                 new,
                 shards_per_domain,
