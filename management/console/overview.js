@@ -79,7 +79,7 @@ function nodeTile(caller, node, drives, isLeader) {
     ["Control", node.control_address],
     ["NVMe/TCP", node.nvme_address],
   ]));
-  const title = h("span", { class: "row" }, h("strong", {}, node.name), isLeader && muted("leader"), badge(tone, state));
+  const title = h("span", { class: "row" }, h("strong", {}, node.name), isLeader && muted("leader"), node.witness && muted("witness"), badge(tone, state));
   return h("div", { class: `node ${tone}` }, h("button", { click }, title), ...drives.map((drive) => driveTile(caller, drive)));
 }
 

@@ -27,10 +27,9 @@ impl ClusterState {
                 "at least 2: the cluster and one incarnation",
             ));
         }
-        if let DriveHome::Node(node) = &new.home
-            && !self.map.nodes.contains_key(node)
-        {
-            return Err(Refusal::NoSuchNode(*node));
+        if let DriveHome::Node(node) = &new.home {
+            self.check_node_known(*node)?;
+            self.map.check_no_witness(*node)?;
         }
         let in_cluster = |drive: &&Drive| drive.uuid == new.uuid && drive.state != DriveState::Removed;
         if let Some(known) = self.map.drives.values().find(in_cluster) {

@@ -406,7 +406,7 @@ fn candidates(
     };
     map.nodes
         .values()
-        .filter(|node| node.state == NodeState::Up)
+        .filter(|node| node.state == NodeState::Up && !node.witness)
         .filter_map(|node| Some((node.id, node.incarnation?)))
         .filter(|(node, incarnation)| eligible(*node, *incarnation))
         .map(|(node, incarnation)| {

@@ -66,6 +66,7 @@ mod sums;
 #[cfg(test)]
 pub(crate) mod tests;
 mod volumes;
+mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 

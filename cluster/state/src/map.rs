@@ -192,6 +192,9 @@ pub struct Node {
     /// Where other nodes reach it. Level 4.
     #[serde(default, skip_serializing_if = "FabricEndpoints::is_default")]
     pub fabric: FabricEndpoints,
+    /// It only votes: it has no drives, and neither owns nor presents volumes. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
 }
 
 impl Node {

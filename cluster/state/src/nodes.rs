@@ -107,6 +107,7 @@ impl ClusterState {
                 draining: false,
                 maintenance_until: None,
                 fabric: Default::default(),
+                witness: false,
             },
         );
         self.map_changed();

@@ -35,7 +35,7 @@ impl ClusterMap {
 
     /// Adds running nodes to `nodes` until it has [`PATHS`] of them, in different racks where that is easy.
     fn add_paths(&self, volume: VolumeId, nodes: &mut BTreeSet<NodeId>) {
-        let is_usable = |node: &&Node| node.state == NodeState::Up && !node.draining;
+        let is_usable = |node: &&Node| node.state == NodeState::Up && !node.draining && !node.witness;
         let last = self.nodes.keys().next_back().map_or(0, |node| node.0);
         while nodes.len() < PATHS_MAX {
             let present = Vec::from_iter(nodes.iter().filter_map(|id| self.nodes.get(id)).filter(is_usable));

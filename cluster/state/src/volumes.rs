@@ -75,6 +75,7 @@ impl ClusterState {
         let subnqn = self.choose_subnqn(&new)?;
         if let Some(node) = new.preferred {
             self.check_node_known(node)?;
+            self.map.check_no_witness(node)?;
         }
         self.check_presentation(&new.presentation)?;
         let widest = self.map.widest_new_volume(pool, geometry);
@@ -247,6 +248,7 @@ impl ClusterState {
     pub(super) fn request_move(&mut self, id: VolumeId, to: Option<NodeId>) -> Result<Reply, Refusal> {
         if let Some(node) = to {
             self.check_node_up(node)?;
+            self.map.check_no_witness(node)?;
         }
         let presented = match to.filter(|_| self.map.names_presenting_nodes()) {
             Some(node) => self.present(id, node)?,
@@ -266,6 +268,7 @@ impl ClusterState {
     pub(super) fn set_pin(&mut self, id: VolumeId, node: Option<NodeId>) -> Result<Reply, Refusal> {
         if let Some(node) = node {
             self.check_node_known(node)?;
+            self.map.check_no_witness(node)?;
         }
         let changed = std::mem::replace(&mut self.volume_mut(id)?.pinned, node) != node;
         Ok(self.reply_to_change(changed))

@@ -109,10 +109,7 @@ impl Client {
             Some(own) => self.present(&map, volume, own.id).await?,
             None => volume.clone(),
         };
-        let nodes = map
-            .nodes
-            .values()
-            .filter(|node| volume.presentation.includes(node.id));
+        let nodes = map.nodes.values().filter(|node| volume.is_presented_by(node));
         let addresses: Vec<SocketAddr> = nodes.filter_map(address).collect();
         let local = own
             .and_then(address)

@@ -231,6 +231,8 @@ impl Client {
 
     /// Has `node` present the volume too, in a cluster whose volumes name their nodes. Returns the volume as it is then.
     pub(crate) async fn present(&self, map: &ClusterMap, volume: &Volume, node: NodeId) -> Result<Volume> {
+        map.check_no_witness(node)
+            .map_err(|refusal| crate::refusal::to_error(&refusal, map))?;
         if volume.presentation.includes(node) || !map.names_presenting_nodes() {
             return Ok(volume.clone());
         }
@@ -303,7 +305,7 @@ fn addresses<'a>(map: &'a ClusterMap, volume: &Volume) -> impl Iterator<Item = &
     let mut nodes: Vec<_> = map
         .nodes
         .values()
-        .filter(|node| volume.presentation.includes(node.id))
+        .filter(|node| volume.is_presented_by(node))
         .collect();
     nodes.sort_by_key(|node| (Some(node.id) != owner, node.id));
     nodes.into_iter().map(|node| node.nvme_address.as_str())

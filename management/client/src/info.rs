@@ -42,6 +42,8 @@ pub struct NodeInfo {
     pub out: bool,
     /// Whether it is being drained.
     pub draining: bool,
+    /// Whether it only votes.
+    pub witness: bool,
     /// The end of its maintenance, in seconds since 1970.
     pub maintenance_until: Option<u64>,
     /// Number of its local drives.
@@ -63,6 +65,7 @@ impl NodeInfo {
             nvme_address: node.nvme_address.clone(),
             out: drives().next().is_some() && drives().all(|drive| drive.out.is_some()),
             draining: node.draining,
+            witness: node.witness,
             maintenance_until: node.maintenance_until,
             drives: drives().count(),
             volumes: owners.filter(|owner| owner.node == node.id).count(),

@@ -169,8 +169,8 @@ impl<'a> Outage<'a> {
         };
         if !map
             .nodes
-            .keys()
-            .any(|node| volume.presentation.includes(*node) && !self.absent.contains(node))
+            .values()
+            .any(|node| volume.is_presented_by(node) && !self.absent.contains(&node.id))
         {
             return Some(format!("no node would present volume {name}"));
         }
@@ -217,8 +217,10 @@ impl<'a> Outage<'a> {
 
     /// Returns the drives that a volume of `owner` could not use. If its owner stops, any other node may take it over.
     fn missing_drives(&self, owner: NodeId) -> BTreeSet<DriveId> {
-        let may_own =
-            |node: &NodeId| !self.absent.contains(node) && (*node == owner || self.absent.contains(&owner));
+        let may_own = |node: &NodeId| {
+            !self.absent.contains(node)
+                && (*node == owner || self.absent.contains(&owner) && !self.map.is_witness(*node))
+        };
         let is_missing = |drive: &&Drive| {
             let mut users = self.agents.iter().filter(|(node, _)| may_own(node));
             !self.map.in_service(drive)

@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_state::map::Node;
+use weft_state::rule::PlacementCommand;
 use weft_state::{ClusterMap, Command};
 
 use crate::agent::{AgentState, DriveConnection, OwnedVolume};
@@ -76,6 +77,27 @@ impl Client {
             result => Some(result?),
         };
         Ok(NodeDetails::new(&map, node, live))
+    }
+
+    /// Makes a node a witness, which only votes, or an ordinary node again.
+    ///
+    /// # Errors
+    /// If the node has drives or guests, or a volume is pinned to it.
+    pub async fn set_witness(&self, name: &str, witness: bool) -> Result<NodeInfo> {
+        let details = self.node(name).await?;
+        let guest = details.live.and_then(|agent| agent.guests().into_keys().next());
+        if let Some(volume) = guest.filter(|_| witness) {
+            let message =
+                format!("a virtual machine on {name} uses volume {volume}, and a witness serves no volumes");
+            return Err(Error::refused(message).with_hint("detach it first"));
+        }
+        let node = details.node.id;
+        self.propose(PlacementCommand::SetWitness { node, witness }.into())
+            .await?;
+        Ok(NodeInfo {
+            witness,
+            ..details.info
+        })
     }
 
     /// Removes a node and its drives from the cluster.

@@ -64,10 +64,7 @@ impl Connection {
     async fn describe(&self, client: &Client) -> Result<Value> {
         let (map, (name, snapshot)) = (client.map().await?, volumes::split(&self.volume));
         let volume = map.volume_named(name).ok_or_else(not_found)?;
-        let nodes = map
-            .nodes
-            .values()
-            .filter(|node| volume.presentation.includes(node.id));
+        let nodes = map.nodes.values().filter(|node| volume.is_presented_by(node));
         Ok(resource(
             "Connection",
             &self.path(),

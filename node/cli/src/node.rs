@@ -49,6 +49,15 @@ pub(crate) enum NodeCommand {
         #[command(flatten)]
         args: DrainArgs,
     },
+    /// Make a node without drives a witness: it votes, and neither owns nor presents volumes. With a witness, two
+    /// servers survive the failure of either.
+    Witness {
+        /// Node name.
+        node: String,
+        /// Make it an ordinary node again.
+        #[arg(long)]
+        cancel: bool,
+    },
     /// Remove a node and its drives. Drain it first, or mark it out if it is lost.
     Remove {
         /// Node name.
@@ -120,6 +129,11 @@ impl Session {
             NodeCommand::Out { node } => self.mark_out(Target::Node(&node)).await?,
             NodeCommand::In { node } => self.mark_in(Target::Node(&node)).await?,
             NodeCommand::Drain { node, args } => self.drain(Target::Node(&node), args).await?,
+            NodeCommand::Witness { node, cancel } => {
+                let role = if cancel { "an ordinary node" } else { "a witness" };
+                let info = self.client.set_witness(&node, !cancel).await?;
+                self.output.one(&info, |_| format!("node {node} is {role}\n"));
+            }
             NodeCommand::Remove { node } => self.output.one(&self.client.remove_node(&node).await?, |_| {
                 format!("node {node} removed from the cluster; stop its agent\n")
             }),
@@ -153,6 +167,7 @@ impl Session {
 
 fn state_text(node: &Node, is_out: bool) -> String {
     let mut parts = vec![node.state.to_string()];
+    parts.extend(node.witness.then(|| "witness".to_owned()));
     parts.extend(is_out.then(|| "out".to_owned()));
     parts.extend(node.draining.then(|| "draining".to_owned()));
     parts.extend(node.maintenance_until.map(|until| {

@@ -82,8 +82,17 @@ impl Topology {
     fn add_servers(&mut self, servers: &[CatalogNode]) {
         for server in servers {
             let id = self.node_named(&server.name);
+            let witness = self
+                .catalog
+                .nodes
+                .iter()
+                .any(|node| node.id == id && node.witness);
             self.catalog.nodes.retain(|node| node.id != id);
-            self.catalog.nodes.push(CatalogNode { id, ..server.clone() });
+            self.catalog.nodes.push(CatalogNode {
+                id,
+                witness,
+                ..server.clone()
+            });
         }
         let Some(first) = servers.first().map(|server| self.node_named(&server.name)) else {
             return;
@@ -132,6 +141,7 @@ impl Topology {
             rack: None,
             control_address: "127.0.0.1:0".into(),
             nvme_address: "127.0.0.1:0".into(),
+            witness: false,
         });
         id
     }

@@ -113,6 +113,9 @@ impl ClusterState {
         if drive.home == home {
             return self.set_drive_state(id, DriveState::Online);
         }
+        if let DriveHome::Node(node) = home {
+            self.map.check_no_witness(node)?;
+        }
         if drive.home != DriveHome::Node(from) || !self.map.is_movable(drive) {
             let uuid = drive.uuid;
             return Err(Refusal::DriveKnown { uuid, drive: id });

@@ -193,6 +193,8 @@ impl Changes<'_> {
         ] {
             node.compare("node_changed", field, old, new);
         }
+        let [from, to] = [old, new].map(|node| if node.witness { "witness" } else { "server" });
+        node.compare("node_changed", "its role", from, to);
         if old.data_dir != new.data_dir {
             node.add("node_changed", "has a new data directory");
         }

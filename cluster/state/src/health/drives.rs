@@ -23,7 +23,7 @@ pub(super) fn check(
         .iter()
         .filter_map(|(id, report)| Some((map.nodes.get(id)?, report)))
     {
-        for drive in &report.drives.unreachable {
+        for drive in report.drives.unreachable.iter().filter(|_| !node.witness) {
             cut_off.entry(*drive).or_default().push(&node.name);
         }
         for device in &report.drives.left_out {
@@ -84,10 +84,9 @@ pub(super) fn check(
 fn check_missing(map: &ClusterMap, drive: &Drive, used_mib: Option<u64>, found: &mut Findings) {
     let name = &drive.name;
     let is_home_down = match drive.home {
-        DriveHome::Node(node) => map
-            .nodes
-            .get(&node)
-            .is_none_or(|node| node.state == NodeState::Down),
+        DriveHome::Node(node) => map.nodes.get(&node).is_none_or(|node| {
+            node.state == NodeState::Down || node.fitness.is_unreachable && drive.state == DriveState::Online
+        }),
         DriveHome::ThirdParty { .. } => false,
     };
     let (code, repair) = match (drive.state, &drive.home) {

@@ -62,7 +62,7 @@ impl<'a> Margins<'a> {
             owners: map
                 .nodes
                 .values()
-                .filter(|node| node.state == NodeState::Up)
+                .filter(|node| node.state == NodeState::Up && !node.witness)
                 .count(),
             new_bands: BTreeMap::new(),
         }
@@ -85,7 +85,9 @@ impl<'a> Margins<'a> {
             Presentation::All => self.owners,
             Presentation::Nodes(nodes) => {
                 let nodes = nodes.iter().filter_map(|node| map.nodes.get(node));
-                nodes.filter(|node| node.state == NodeState::Up).count()
+                nodes
+                    .filter(|node| node.state == NodeState::Up && !node.witness)
+                    .count()
             }
         };
         let servers = self.voters.min(paths.saturating_sub(1));
@@ -130,7 +132,7 @@ impl<'a> Margins<'a> {
         let (detail, action) = if self.voters == 0 {
             (
                 "the cluster would have no leader",
-                "keep three voters running; a third node needs no drives".to_owned(),
+                "keep three voters running; one may be a witness (`weft node witness`)".to_owned(),
             )
         } else if servers == 2 {
             (

@@ -67,8 +67,10 @@ impl DrivePolicy {
     }
 
     fn update_conditions(&mut self, now: Duration, map: &ClusterMap, reports: &Reports) -> Vec<HealCommand> {
-        let observers = reports.values().filter(|report| !is_cut_off(map, report));
-        let observers: Vec<_> = observers.collect();
+        let observers = reports
+            .iter()
+            .filter(|(node, report)| !map.is_witness(**node) && !is_cut_off(map, report));
+        let observers: Vec<_> = observers.map(|(_, report)| report).collect();
         let nodes_up = map
             .nodes
             .values()

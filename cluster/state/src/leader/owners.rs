@@ -155,7 +155,8 @@ impl OwnerPolicy {
             .filter(|(_, report)| map.is_live(report.incarnation))
         {
             let node = map.nodes.get(id);
-            let takes_volumes = node.is_some_and(|node| !node.draining && node.maintenance_until.is_none());
+            let takes_volumes =
+                node.is_some_and(|node| !node.draining && !node.witness && node.maintenance_until.is_none());
             let since = self
                 .steady_since
                 .get(&report.incarnation)
@@ -208,7 +209,11 @@ impl OwnerPolicy {
 }
 
 fn next_move(now: Duration, map: &ClusterMap, agents: &Agents, movable: &[Movable]) -> Option<Move> {
-    let is_draining = |movable: &&Movable| map.nodes.get(&movable.owner).is_some_and(|node| node.draining);
+    let is_draining = |movable: &&Movable| {
+        map.nodes
+            .get(&movable.owner)
+            .is_some_and(|node| node.draining || node.witness)
+    };
     let settled = || movable.iter().filter(|movable| movable.tracked.is_settled(now));
     // A volume with no failure to spare has better things to do.
     let optional = || {

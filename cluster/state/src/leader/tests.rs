@@ -32,6 +32,7 @@ fn map(nodes: u32) -> ClusterMap {
                 draining: false,
                 maintenance_until: None,
                 fabric: Default::default(),
+                witness: false,
                 state: NodeState::Up,
                 incarnation: Some(incarnation),
             },

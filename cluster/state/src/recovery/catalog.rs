@@ -55,6 +55,8 @@ pub struct CatalogNode {
     pub rack: Option<String>,
     pub control_address: String,
     pub nvme_address: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
 }
 
 /// A drive in a [`Catalog`].
@@ -81,6 +83,7 @@ impl Catalog {
             rack: node.rack.clone(),
             control_address: node.control_address.clone(),
             nvme_address: node.nvme_address.clone(),
+            witness: node.witness,
         });
         let drives = map
             .drives

@@ -79,7 +79,7 @@ impl ClusterState {
         } = restored;
         let mut state = self.clone();
         for node in catalog.nodes {
-            state.map.nodes.entry(node.id).or_insert(Node {
+            let restored = state.map.nodes.entry(node.id).or_insert(Node {
                 id: node.id,
                 name: node.name,
                 rack: node.rack,
@@ -91,7 +91,9 @@ impl ClusterState {
                 draining: false,
                 maintenance_until: None,
                 fabric: Default::default(),
+                witness: false,
             });
+            restored.witness = node.witness;
         }
         state.next = NextIds {
             incarnation: self.next.incarnation,

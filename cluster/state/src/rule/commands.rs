@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{Band, PARITY_SHARDS_MAX};
-use weft_proto::id::PoolId;
+use weft_proto::id::{NodeId, PoolId};
 
 use super::EXPOSED_SERVERS_MAX;
 use crate::command::NewPool;
@@ -30,6 +30,13 @@ pub enum PlacementCommand {
         domain: Option<DomainLevel>,
         /// The new [`Pool::shards_per_domain`], if it changes.
         shards_per_domain: Option<u8>,
+    },
+    /// Makes a node a witness, or an ordinary node again.
+    SetWitness {
+        /// The node.
+        node: NodeId,
+        /// Whether it is to be a witness.
+        witness: bool,
     },
     /// Clears [`Pool::may_exceed_limit`], if that is true of no band any more. The leader proposes it.
     FinishSeparation {
@@ -67,6 +74,7 @@ impl ClusterState {
                 domain,
                 shards_per_domain,
             } => self.set_rule(pool, domain, shards_per_domain),
+            PlacementCommand::SetWitness { node, witness } => self.set_witness(node, witness),
             PlacementCommand::FinishSeparation { pool: id } => {
                 let pool = self.map.pools.get(&id).ok_or(Refusal::NoSuchPool(id))?;
                 let is_finished = self.has_finished_separation(pool);

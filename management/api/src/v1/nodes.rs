@@ -59,6 +59,17 @@ pub(super) fn operations() -> Vec<Operation> {
             async |call, _: Nothing| Ok(Json(call.client().remove_node(&call["node"]).await?)),
         ),
         Operation::new(
+            "PATCH /nodes/{node}",
+            "changeNode",
+            &["node witness"],
+            "Make a node a witness, or an ordinary node again",
+            async |call, given: NodeChange| {
+                Ok(Json(
+                    call.client().set_witness(&call["node"], given.witness).await?,
+                ))
+            },
+        ),
+        Operation::new(
             "POST /nodes/{node}/out",
             "markNodeOut",
             &["node out"],
@@ -112,6 +123,13 @@ pub(super) fn operations() -> Vec<Operation> {
             },
         ),
     ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NodeChange {
+    /// Whether it only votes.
+    witness: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]

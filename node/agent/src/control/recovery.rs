@@ -280,6 +280,7 @@ impl ControlPlane {
         Ok(AgentReport {
             version: weft_common::version().to_owned(),
             node: CatalogNode {
+                witness: false,
                 id: NodeId(0),
                 name: node.name,
                 rack: node.rack,

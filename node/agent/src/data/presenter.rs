@@ -337,6 +337,7 @@ impl Presenter {
         let is_wanted = |volume: &&Volume| {
             self.thread.runs(volume.id)
                 && volume.presentation.includes(self.node)
+                && !map.is_witness(self.node)
                 && !matches!(volume.phase, Phase::Deleting { .. })
         };
         let wanted = |id: &VolumeId| map.volumes.get(id).filter(is_wanted);
@@ -594,11 +595,7 @@ fn discovery_records(map: &ClusterMap, cluster: ClusterId) -> Vec<DiscoveryRecor
         snapshots.map(|(volume, _, snapshot)| (volume, snapshot.subnqn(cluster), &snapshot.allowed_hosts));
     let mut records = Vec::new();
     for (volume, subnqn, hosts) in volumes.chain(snapshots).filter(|(.., hosts)| !hosts.is_empty()) {
-        for node in map
-            .nodes
-            .values()
-            .filter(|node| volume.presentation.includes(node.id))
-        {
+        for node in map.nodes.values().filter(|node| volume.is_presented_by(node)) {
             let Ok(address) = node.nvme_address.parse::<SocketAddr>() else {
                 continue;
             };

@@ -110,7 +110,7 @@ impl Presenter {
         // In a large cluster, a node that does not present the volume has no slot of it.
         let has_slot = volume.presentation.includes(self.node) || !map.names_presenting_nodes();
         let hosts = [
-            if has_slot {
+            if has_slot && !map.is_witness(self.node) {
                 snapshot.allowed_hosts.clone()
             } else {
                 BTreeSet::new()
