@@ -14,6 +14,7 @@
 
 pub mod drives;
 pub mod owners;
+mod split;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

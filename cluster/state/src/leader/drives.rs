@@ -9,8 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weft_proto::id::DriveId;
+use weft_proto::id::{DriveId, NodeId};
 
+use super::split::Split;
 use crate::healing::HealCommand;
 use crate::health::owner_report;
 use crate::map::{ClusterMap, Drive, DriveCondition, DriveHome, DriveState, NodeState, Origin, Phase};
@@ -49,7 +50,8 @@ impl DrivePolicy {
         if !map.supports(Feature::SelfHealing) {
             return Vec::new();
         }
-        let mut commands = self.update_conditions(now, map, reports);
+        let split = Split::find(state, reports);
+        let mut commands = self.update_conditions(now, map, reports, split.map(|split| split.excluded));
         commands.extend(self.mark_out_or_in(now, map, reports));
         commands.extend(drain_worn_drive(state));
         for node in map.nodes.values() {
@@ -60,16 +62,24 @@ impl DrivePolicy {
         }
         let commands = commands.into_iter().map(Command::Heal);
         commands
+            .chain(split.and_then(|split| split.fail_over(map)))
             .chain(finish_separations(state, reports))
             .chain(start_scrubs(unix_now, map))
             .chain(map.due_services(unix_now))
             .collect()
     }
 
-    fn update_conditions(&mut self, now: Duration, map: &ClusterMap, reports: &Reports) -> Vec<HealCommand> {
-        let observers = reports
-            .iter()
-            .filter(|(node, report)| !map.is_witness(**node) && !is_cut_off(map, report));
+    /// The `excluded` server has no vote, and its drives count as unreachable.
+    fn update_conditions(
+        &mut self,
+        now: Duration,
+        map: &ClusterMap,
+        reports: &Reports,
+        excluded: Option<NodeId>,
+    ) -> Vec<HealCommand> {
+        let observers = reports.iter().filter(|(node, report)| {
+            Some(**node) != excluded && !map.is_witness(**node) && !is_cut_off(map, report)
+        });
         let observers: Vec<_> = observers.map(|(_, report)| report).collect();
         let nodes_up = map
             .nodes
@@ -88,11 +98,14 @@ impl DrivePolicy {
             .filter(|drive| drive.state != DriveState::Removed)
         {
             // The map already says why a drive that is not expected to work is out of service.
-            let condition = match is_expected_to_work(map, drive) {
-                true => votes
+            let condition = if !is_expected_to_work(map, drive) {
+                DriveCondition::Normal
+            } else if excluded.is_some_and(|node| drive.home == DriveHome::Node(node)) {
+                DriveCondition::Unreachable
+            } else {
+                votes
                     .get(&drive.id)
-                    .map_or(DriveCondition::Normal, Votes::condition),
-                false => DriveCondition::Normal,
+                    .map_or(DriveCondition::Normal, Votes::condition)
             };
             if condition == DriveCondition::Unreachable {
                 let since = before.get(&drive.id).copied().unwrap_or(now);
