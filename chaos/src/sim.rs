@@ -30,6 +30,7 @@
 //! once the faults are over, that every block can be read through several nodes, and that the history is linearizable.
 //! `snapshots`, `clones` and `sharing` have checks of their own.
 //! `recovery` takes all metadata away before that. `losses` then takes drives away for good, and checks that every band becomes whole.
+//! On a small cluster `outages` takes its place, and destroys as much as health says may fail.
 
 mod agent;
 mod association;
@@ -45,6 +46,7 @@ mod losses;
 mod multipath;
 mod nemesis;
 mod network;
+mod outages;
 mod ownership;
 mod plan;
 mod process;
@@ -53,6 +55,7 @@ mod reach;
 mod recovery;
 mod resources;
 mod route;
+mod shape;
 mod sharing;
 mod snapshots;
 mod steps;
@@ -98,6 +101,12 @@ pub struct Outcome {
 
 /// How long everything may take to be served again once the faults are over.
 const HEALED: Duration = Duration::from_secs(90);
+
+/// Whether `seed` stands for one to five servers with several drives each.
+#[must_use]
+pub fn is_small_cluster(seed: u64) -> bool {
+    plan::Plan::draw(seed).shape.is_small()
+}
 
 /// Runs one seed to its end.
 #[must_use]
@@ -146,7 +155,9 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
         }
         settle(&cluster, &hosts[0], &mut failures);
     }
-    if cluster.plan.damaged.is_none() && failures.is_empty() && losses::can_become_whole(&cluster) {
+    if cluster.plan.shape.is_small() && failures.is_empty() {
+        failures.extend(outages::run(&cluster, &hosts[0]).err());
+    } else if cluster.plan.damaged.is_none() && failures.is_empty() && losses::can_become_whole(&cluster) {
         match losses::lose_spare_domains(&cluster) {
             Ok(has_lost) => {
                 if losses::lose_tolerated_drives(&cluster) > 0 || has_lost {
@@ -243,6 +254,12 @@ fn await_answers(cluster: &Rc<Cluster>, failures: &mut Vec<String>) {
 
 /// After the faults: every volume takes a write, and every block of it is read through two nodes.
 fn settle(cluster: &Rc<Cluster>, host: &Rc<Host>, failures: &mut Vec<String>) {
+    let mut nodes: Vec<NodeId> = (1..=cluster.plan.nodes).map(NodeId).collect();
+    nodes.retain(|node| !cluster.is_gone(*node));
+    settle_through(cluster, host, &nodes, failures);
+}
+
+fn settle_through(cluster: &Rc<Cluster>, host: &Rc<Host>, nodes: &[NodeId], failures: &mut Vec<String>) {
     let world = cluster.world();
     let done: Rc<Cell<u32>> = Rc::default();
     let failed: Rc<Cell<u32>> = Rc::default();
@@ -250,9 +267,8 @@ fn settle(cluster: &Rc<Cluster>, host: &Rc<Host>, failures: &mut Vec<String>) {
     for volume in 0..volumes {
         let (this, cluster) = (Rc::clone(host), Rc::clone(cluster));
         let (done, failed) = (Rc::clone(&done), Rc::clone(&failed));
+        let nodes = nodes.to_vec();
         host.spawn(async move {
-            let mut nodes: Vec<NodeId> = (1..=cluster.plan.nodes).map(NodeId).collect();
-            nodes.retain(|node| !cluster.is_gone(*node));
             let index = cluster.draw(0, nodes.len() as u64 - 1) as usize;
             let (first, second) = (nodes[index], nodes[(index + 1) % nodes.len()]);
             let mut served = Rc::clone(&this).write_once(volume, first, HEALED).await;

@@ -29,6 +29,9 @@ struct Arguments {
     #[cfg(feature = "deliberate-bugs")]
     #[arg(long)]
     bug: Option<String>,
+    /// Skips the seeds that are not of a small cluster with several drives in each server.
+    #[arg(long)]
+    small_clusters: bool,
     /// Prints everything that happens.
     #[arg(long)]
     trace: bool,
@@ -69,7 +72,7 @@ fn main() -> ExitCode {
 
 /// Runs the seeds. Each is a world of its own, whatever thread it runs in.
 fn run(arguments: &Arguments, seeds: std::ops::Range<u64>) -> Total {
-    let seeds = Mutex::new(seeds);
+    let seeds = Mutex::new(seeds.filter(|seed| !arguments.small_clusters || sim::is_small_cluster(*seed)));
     let total = Mutex::new(Total::default());
     let next = || {
         let enough = total.lock().unwrap_or_else(PoisonError::into_inner).failed.len();

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{join_all, select};
 use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
 use weft_incarnation::local_drive::{self, LocalReach};
 use weft_incarnation::ownership::{Ownership, Parts};
@@ -53,8 +53,8 @@ pub(super) struct Agent {
     host: HostId,
     key: ReservationKey,
     pub(super) incarnation: Cell<Option<IncarnationId>>,
-    /// The server's drive, once others may reach it.
-    served: RefCell<Option<Rc<LocalDrive>>>,
+    /// The server's drives that others may reach.
+    served: RefCell<Vec<Rc<LocalDrive>>>,
     /// Those that serve hosts.
     pub(super) engines: RefCell<BTreeMap<VolumeId, Serving>>,
     /// Changes with the map, the engines and their leases, and wakes the commands that wait for a route.
@@ -128,15 +128,16 @@ impl Agent {
         agent
     }
 
-    /// The server's drive, if `drive` is it and it is in service.
+    /// Returns `drive`, if it is in this server and in service.
     pub(super) fn served_drive(&self, drive: DriveId) -> Option<Rc<LocalDrive>> {
         let served = self.served.borrow();
-        served.as_ref().filter(|local| local.id == drive).cloned()
+        served.iter().find(|local| local.id == drive).cloned()
     }
 
-    /// Whether others may reach the server's drive.
+    /// Whether it has started, and others may reach all its drives.
     pub(super) fn is_in_service(&self) -> bool {
-        self.served.borrow().is_some()
+        self.shards.get().is_some()
+            && self.served.borrow().len() == self.cluster.local_drives(self.node).len()
     }
 
     /// Ends this process, which comes back as a new one.
@@ -198,7 +199,14 @@ impl Agent {
             receiver.changed().await;
         }
         let fabric = self.begin_incarnation(incarnation);
-        self.serve_drive().await;
+        join_all(
+            self.cluster
+                .local_drives(self.node)
+                .into_iter()
+                .map(|local| self.serve_drive(local)),
+        )
+        .await;
+        self.cluster.note_hurt(self.node);
         let service = Rc::new(Service(Rc::clone(&self.client)));
         self.process
             .spawn(Rc::clone(&fabric).keep_registrations_on_record(service));
@@ -312,9 +320,8 @@ impl Agent {
         }
     }
 
-    /// Puts the server's drive into service: reservation in force, dead incarnations fenced, then online.
-    async fn serve_drive(self: &Rc<Self>) {
-        let local = self.cluster.local_drive(self.node);
+    /// Puts a local drive into service: reservation in force, dead incarnations fenced, then online.
+    async fn serve_drive(self: &Rc<Self>, local: Rc<LocalDrive>) {
         let cluster = self
             .map
             .borrow()
@@ -342,9 +349,8 @@ impl Agent {
         });
         let map = self.map.borrow().clone();
         self.fence_local(&local, &map).await;
-        self.cluster.check_restored_table(self.node);
-        *self.served.borrow_mut() = Some(Rc::clone(&local));
-        self.cluster.note_hurt(self.node);
+        self.cluster.check_restored_table(&local);
+        self.served.borrow_mut().push(Rc::clone(&local));
         self.process.spawn(Rc::clone(self).watch_health(local));
     }
 
@@ -412,9 +418,10 @@ impl Agent {
                 shard.thread.assign(&map, map.volumes.keys().copied());
                 shard.ownership.follow(&map);
             }
-            let local = self.served.borrow().clone();
-            if let Some(local) = local
-                && map.fences_due(local.id).next().is_some()
+            let served = self.served.borrow().clone();
+            for local in served
+                .into_iter()
+                .filter(|local| map.fences_due(local.id).next().is_some())
             {
                 let (this, map) = (Rc::clone(self), Arc::clone(&map));
                 self.process

@@ -14,15 +14,15 @@ use weft_state::command::{NewDrive, NewNode, NewPool, NewVolume};
 use weft_state::constants::Constant;
 use weft_state::healing::{HealCommand, PolicySetting};
 use weft_state::map::{
-    Cluster as ClusterIdentity, DomainLevel, DriveClass, DriveHome, Phase, Presentation,
-    Settings as ClusterSettings,
+    Cluster as ClusterIdentity, DriveClass, DriveHome, Phase, Presentation, Settings as ClusterSettings,
 };
+use weft_state::rule::PlacementCommand;
 use weft_state::services::ServiceCommand;
 use weft_state::{Command, Level, Reply};
 use weft_volume::map::MapSettings;
 use weft_volume::settings::{GarbageMax, Settings};
 use weft_volume::testing::World;
-use weft_volume::testing::drive::{DriveSpec, Health};
+use weft_volume::testing::drive::{DriveSpec, Health, SimDrive};
 use weft_volume::testing::rng::Rng;
 
 use super::agent::Agent;
@@ -39,8 +39,9 @@ use super::watch::Watch;
 /// Nanoseconds after which a node that was healed is one like any other.
 const SETTLED: u64 = 2_000_000_000;
 
+#[derive(Default)]
 struct Server {
-    drive: Rc<LocalDrive>,
+    drives: Vec<Rc<LocalDrive>>,
     agent: Option<Rc<Agent>>,
     /// Without power: nothing answers, not even with a refusal.
     dark: bool,
@@ -67,7 +68,7 @@ pub(super) struct Cluster {
     hurt_at: RefCell<BTreeMap<NodeId, u64>>,
     /// Nodes whose drive is gone for good. The end of an earlier fault does not bring it back.
     lost: RefCell<BTreeSet<NodeId>>,
-    /// Nodes whose server is gone for good.
+    /// Nodes whose server is stopped or gone for good.
     gone: RefCell<BTreeSet<NodeId>>,
     /// No agent may start.
     pub(super) is_halted: Cell<bool>,
@@ -140,17 +141,35 @@ impl Cluster {
             supported_by: BTreeSet::new(),
         });
         self.apply_settings();
-        for node in 1..=plan.nodes {
-            self.must(self.new_node(NodeId(node)));
-            self.must(self.new_drive(NodeId(node)));
-            self.add_server(NodeId(node));
+        for (node, drives) in (1..).map(NodeId).zip(&plan.shape.drives_mib) {
+            self.must(self.new_node(node));
+            self.servers.borrow_mut().entry(node).or_default();
+            for size_mib in drives {
+                self.add_drive(node, *size_mib);
+            }
         }
-        self.must(Command::CreatePool(NewPool {
+        if plan.shape.has_witness {
+            self.must(
+                PlacementCommand::SetWitness {
+                    node: NodeId(plan.nodes),
+                    witness: true,
+                }
+                .into(),
+            );
+        }
+        let new = NewPool {
             name: "default".into(),
             geometry: plan.geometry,
-            domain: DomainLevel::Node,
+            domain: plan.shape.domain,
             classes: BTreeSet::from([DriveClass::Tlc]),
-        }));
+        };
+        self.must(
+            PlacementCommand::CreatePool {
+                new,
+                shards_per_domain: plan.shape.shards_per_domain,
+            }
+            .into(),
+        );
         for volume in 1..=plan.volumes {
             self.must(self.new_volume(volume));
         }
@@ -190,14 +209,14 @@ impl Cluster {
         })
     }
 
-    pub(super) fn new_drive(&self, node: NodeId) -> Command {
+    pub(super) fn new_drive(&self, node: NodeId, drive: DriveId, size_mib: u32) -> Command {
         Command::AddDrive(NewDrive {
-            uuid: DriveUuid([node.0 as u8; 16]),
-            name: format!("drive-{}", node.0),
+            uuid: DriveUuid([drive.0 as u8; 16]),
+            name: format!("drive-{}", drive.0),
             home: DriveHome::Node(node),
             class: DriveClass::Tlc,
             start_mib: 1,
-            end_mib: self.plan.drive_mib,
+            end_mib: size_mib,
             registrants_max: 1000,
         })
     }
@@ -231,20 +250,27 @@ impl Cluster {
         }
     }
 
-    /// A server with its drive. Nodes and drives are added in order, so that their numbers are the same.
-    pub(super) fn add_server(&self, node: NodeId) {
+    /// Adds a drive to the metadata and to a server. Where each server has one, their numbers are the same.
+    pub(super) fn add_drive(&self, node: NodeId, size_mib: u32) {
+        let drive = DriveId(self.raft.inspect(|state| state.next.drive));
+        self.must(self.new_drive(node, drive, size_mib));
+        self.install_drive(node, drive, size_mib);
+    }
+
+    /// Puts a drive into a server, whose next agent serves it.
+    pub(super) fn install_drive(&self, node: NodeId, drive: DriveId, size_mib: u32) {
         let spec = DriveSpec {
             volatile_write_cache: self.plan.volatile_write_cache,
             tear_bytes: self.plan.tear_bytes,
-            ..DriveSpec::new(self.plan.drive_mib, node.0)
+            ..DriveSpec::new(size_mib, node.0)
         };
-        let medium = self.world().add_drive(DriveId(node.0), spec);
-        let server = Server {
-            drive: Rc::new(LocalDrive::new(medium)),
-            agent: None,
-            dark: false,
-        };
-        self.servers.borrow_mut().insert(node, server);
+        let drive = Rc::new(LocalDrive::new(self.world().add_drive(drive, spec)));
+        self.servers
+            .borrow_mut()
+            .entry(node)
+            .or_default()
+            .drives
+            .push(drive);
     }
 
     /// Of every engine: small, so that everything happens often.
@@ -297,7 +323,7 @@ impl Cluster {
         self.hurt_at.borrow_mut().insert(node, now);
     }
 
-    /// Whether no more than m nodes are hurt, for long enough that everybody can have noticed.
+    /// Whether no more nodes are hurt than can be spared, for long enough that everybody can have noticed.
     pub(super) fn is_tolerated(&self) -> bool {
         let world = self.world();
         let now = world.now().0;
@@ -310,10 +336,16 @@ impl Cluster {
                 .is_some_and(|agent| agent.is_in_service() && !world.is_paused(agent.process.id));
             let long_ago = hurt_at.get(node).is_none_or(|at| at + SETTLED < now);
             let damaged = self.plan.damaged == Some(node.0) || self.plan.rolled_back.contains(&node.0);
-            lives && long_ago && !damaged && server.drive.medium.health() == Health::Serving
+            lives
+                && long_ago
+                && !damaged
+                && server
+                    .drives
+                    .iter()
+                    .all(|drive| drive.medium.health() == Health::Serving)
         };
         let hurt = servers.len() - servers.iter().filter(whole).count();
-        hurt <= usize::from(self.plan.geometry.m) && !self.network.is_troubled()
+        hurt <= self.plan.servers_to_spare() && !self.network.is_troubled()
     }
 
     // The workload.
@@ -368,7 +400,7 @@ impl Cluster {
         self.servers.borrow().get(&node).is_some_and(|server| server.dark)
     }
 
-    /// Whether a server is gone for good.
+    /// Whether a server is stopped or gone for good.
     pub(super) fn is_gone(&self, node: NodeId) -> bool {
         self.gone.borrow().contains(&node)
     }
@@ -378,15 +410,28 @@ impl Cluster {
         self.lost.borrow().contains(&node)
     }
 
+    /// Returns the first drive of a server that has drives.
     pub(super) fn local_drive(&self, node: NodeId) -> Rc<LocalDrive> {
-        Rc::clone(&self.servers.borrow()[&node].drive)
+        Rc::clone(&self.servers.borrow()[&node].drives[0])
+    }
+
+    pub(super) fn local_drives(&self, node: NodeId) -> Vec<Rc<LocalDrive>> {
+        self.servers.borrow()[&node].drives.clone()
+    }
+
+    /// Draws one of a node's drives, if it has any.
+    pub(super) fn any_drive(&self, node: NodeId) -> Option<Rc<SimDrive>> {
+        let drives = self.local_drives(node);
+        let index = if drives.len() > 1 {
+            self.draw(0, drives.len() as u64 - 1)
+        } else {
+            0
+        };
+        Some(Rc::clone(&drives.get(index as usize)?.medium))
     }
 
     pub(super) fn drive_info(&self, drive: DriveId) -> DeviceInfo {
-        let servers = self.servers.borrow();
-        let server = servers.values().find(|server| server.drive.id == drive);
-        let server = server.expect("a drive of the cluster");
-        server.drive.medium.handle(IncarnationId(0)).info()
+        self.world().drive(drive).handle(IncarnationId(0)).info()
     }
 
     pub(super) fn start_agent(self: &Rc<Self>, node: NodeId) {
@@ -446,10 +491,25 @@ impl Cluster {
         self.lose_drive(node);
     }
 
-    /// A server's drive dies and never comes back.
+    /// A server loses power until [`Self::return_server`].
+    pub(super) fn stop_server(self: &Rc<Self>, node: NodeId) {
+        self.world().note(|| format!("{node} is stopped"));
+        self.power_off(node, None);
+        self.gone.borrow_mut().insert(node);
+    }
+
+    pub(super) fn return_server(self: &Rc<Self>, node: NodeId) {
+        self.world().note(|| format!("{node} returns"));
+        self.gone.borrow_mut().remove(&node);
+        self.start_agent(node);
+    }
+
+    /// A server's drives die and never come back.
     pub(super) fn lose_drive(&self, node: NodeId) {
         self.world().note(|| format!("the drive of {node} is gone"));
-        self.local_drive(node).medium.set_health(Health::Dead);
+        for drive in self.local_drives(node) {
+            drive.medium.set_health(Health::Dead);
+        }
         self.lost.borrow_mut().insert(node);
         self.note_hurt(node);
     }
@@ -469,7 +529,9 @@ impl Cluster {
     /// Powers a server on, with an empty reservation table for its drive.
     pub(super) fn clear_reservations(&self, node: NodeId) {
         if let Some(server) = self.servers.borrow_mut().get_mut(&node) {
-            server.drive = Rc::new(LocalDrive::new(Rc::clone(&server.drive.medium)));
+            for drive in &mut server.drives {
+                *drive = Rc::new(LocalDrive::new(Rc::clone(&drive.medium)));
+            }
             server.dark = false;
         }
     }
@@ -478,15 +540,18 @@ impl Cluster {
     fn restart_drive(&self, node: NodeId, power: bool) {
         // The other servers have not fenced the agent yet, which makes this the worst moment for their backups.
         self.take_backups();
-        let drive = self.local_drive(node);
-        drive.medium.restart(power);
-        self.replace_drive(node, drive.restarted());
+        for drive in self.local_drives(node) {
+            drive.medium.restart(power);
+            self.replace_drive(node, drive.restarted());
+        }
     }
 
     /// Sets what the next agent of a server finds.
     pub(super) fn replace_drive(&self, node: NodeId, drive: LocalDrive) {
-        if let Some(server) = self.servers.borrow_mut().get_mut(&node) {
-            server.drive = Rc::new(drive);
+        if let Some(server) = self.servers.borrow_mut().get_mut(&node)
+            && let Some(former) = server.drives.iter_mut().find(|former| former.id == drive.id)
+        {
+            *former = Rc::new(drive);
         }
     }
 

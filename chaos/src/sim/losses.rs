@@ -14,7 +14,7 @@ use super::cluster::Cluster;
 use super::{HEALED, pass};
 
 /// Takes back what the operator has marked during the faults. A late copy of a command may mark a drive again.
-fn undo_interventions(cluster: &Cluster) {
+pub(super) fn undo_interventions(cluster: &Cluster) {
     let drives: BTreeSet<DriveId> = cluster.raft.inspect(|state| {
         let drives = state
             .map
@@ -42,8 +42,10 @@ fn undo_interventions(cluster: &Cluster) {
 }
 
 fn is_alive(cluster: &Cluster, drive: DriveId) -> bool {
-    let node = NodeId(drive.0);
-    cluster.nodes().contains(&node) && !cluster.is_lost(node)
+    let working = cluster.nodes().into_iter().filter(|node| !cluster.is_lost(*node));
+    working
+        .flat_map(|node| cluster.local_drives(node))
+        .any(|local| local.id == drive)
 }
 
 fn nodes_with_drives(cluster: &Cluster) -> Vec<NodeId> {

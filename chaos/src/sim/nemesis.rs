@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use weft_block::BlockError;
-use weft_proto::id::{NodeId, VolumeId};
+use weft_proto::id::{DriveId, NodeId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 use weft_state::{Command, Reply};
 use weft_volume::testing::drive::{Astray, Health};
@@ -115,9 +115,11 @@ impl Nemesis {
             operator.spawn(async move {
                 process.sleep(at).await;
                 let added = client.propose(cluster.new_node(node)).await;
-                let drive = client.propose(cluster.new_drive(node)).await;
+                let drive = client
+                    .propose(cluster.new_drive(node, DriveId(node.0), cluster.plan.drive_mib))
+                    .await;
                 if added.is_ok() && drive.is_ok() {
-                    cluster.add_server(node);
+                    cluster.install_drive(node, DriveId(node.0), cluster.plan.drive_mib);
                     cluster.start_agent(node);
                 }
             });
@@ -407,10 +409,9 @@ impl Nemesis {
     fn unhealthy(self: &Rc<Self>, health: Health) -> Option<NodeId> {
         let duration = self.some_time(50, 4_000);
         let node = self.victim(duration)?;
-        self.cluster.local_drive(node).medium.set_health(health);
-        self.later(node, duration, move |cluster| {
-            cluster.local_drive(node).medium.set_health(Health::Serving);
-        });
+        let medium = self.cluster.any_drive(node)?;
+        medium.set_health(health);
+        self.later(node, duration, move |_| medium.set_health(Health::Serving));
         Some(node)
     }
 
@@ -418,21 +419,18 @@ impl Nemesis {
         let duration = self.some_time(500, 5_000);
         let node = self.victim(duration)?;
         let factor = [10, 100, 1000][self.rng.borrow_mut().index(3)];
-        self.cluster.local_drive(node).medium.set_slowness(factor);
-        self.later(node, duration, move |cluster| {
-            cluster.local_drive(node).medium.set_slowness(1);
-        });
+        let medium = self.cluster.any_drive(node)?;
+        medium.set_slowness(factor);
+        self.later(node, duration, move |_| medium.set_slowness(1));
         Some(node)
     }
 
     fn full(self: &Rc<Self>) -> Option<NodeId> {
         let duration = self.some_time(200, 4_000);
         let node = self.victim(duration)?;
-        let medium = &self.cluster.local_drive(node).medium;
+        let medium = self.cluster.any_drive(node)?;
         medium.refuse_writes(Some(BlockError::CapacityExceeded));
-        self.later(node, duration, move |cluster| {
-            cluster.local_drive(node).medium.refuse_writes(None);
-        });
+        self.later(node, duration, move |_| medium.refuse_writes(None));
         Some(node)
     }
 
@@ -532,13 +530,14 @@ pub(super) fn heal_all(cluster: &Rc<Cluster>) {
     cluster.network.mend_all();
     for node in cluster.nodes() {
         cluster.note_hurt(node);
-        let medium = &cluster.local_drive(node).medium;
-        if !cluster.is_lost(node) {
-            medium.set_health(Health::Serving);
+        for medium in cluster.local_drives(node).iter().map(|drive| &drive.medium) {
+            if !cluster.is_lost(node) {
+                medium.set_health(Health::Serving);
+            }
+            medium.set_slowness(1);
+            medium.refuse_writes(None);
+            medium.set_astray(Astray::Lost, 0);
         }
-        medium.set_slowness(1);
-        medium.refuse_writes(None);
-        medium.set_astray(Astray::Lost, 0);
         match cluster.agent(node) {
             Some(agent) => cluster.world().resume(agent.process.id),
             None => cluster.start_agent(node),

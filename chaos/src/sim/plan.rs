@@ -7,12 +7,14 @@ use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
 use weft_volume::testing::rng::Rng;
 
+use super::shape::Shape;
 use super::steps::Fault;
 
 /// Everything drawn before a run begins.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) nodes: u32,
+    pub(super) shape: Shape,
     pub(super) geometry: Geometry,
     pub(super) volumes: u16,
     /// Per volume.
@@ -118,6 +120,7 @@ impl Plan {
         }
         let mut plan = Self {
             nodes,
+            shape: Shape::uniform(nodes, 0),
             geometry: Geometry { k, m },
             volumes: rng.between(1, 2) as u16,
             blocks: [16, 64, 160][rng.index(3)],
@@ -172,7 +175,28 @@ impl Plan {
             // Most other faults would end the writer's incarnation.
             (plan.fault_count, plan.interventions, plan.strands, plan.deposes) = (0, 0, false, false);
         }
+        plan.shape = Shape::uniform(nodes, plan.drive_mib);
+        if is_intact && !plan.drains_hung_drive && !plan.loses_metadata && rng.chance(3, 4) {
+            plan.make_small(&mut rng);
+        }
         plan
+    }
+
+    fn make_small(&mut self, rng: &mut Rng) {
+        (self.shape, self.geometry) = Shape::draw_small(rng, self.drive_mib);
+        self.nodes = self.shape.drives_mib.len() as u32;
+        // Such a cluster grows after the faults.
+        self.joins = false;
+    }
+
+    /// Returns how many servers may be hurt at any time without an error at a host. Of two servers, each may hold the only
+    /// copy of what was written while the other was hurt.
+    pub(super) fn servers_to_spare(&self) -> usize {
+        if self.shape.is_small() {
+            usize::from(self.shape.servers() > 2)
+        } else {
+            self.geometry.m.into()
+        }
     }
 
     /// Each volume takes a few bands and adds to the pool's reserve, so the smallest drives hold three volumes.

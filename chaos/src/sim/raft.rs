@@ -277,7 +277,7 @@ impl Cluster {
     }
 
     /// Returns the current reports of live incarnations.
-    fn reports(&self) -> Reports {
+    pub(super) fn reports(&self) -> Reports {
         let (leader, state) = (self.raft.leader.borrow(), self.raft.state.borrow());
         let Some(leader) = &*leader else {
             return Reports::new();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use weft_proto::band::Geometry;
-use weft_proto::id::{DriveId, VolumeId};
+use weft_proto::id::VolumeId;
 use weft_state::Command;
 use weft_state::healing::HealCommand;
 use weft_state::map::Origin;
@@ -39,7 +39,8 @@ impl Nemesis {
     /// Returns a command, and the one that undoes it.
     fn draw_intervention(&self) -> (Command, Option<Command>) {
         let plan = &self.cluster.plan;
-        let (drives, by) = (BTreeSet::from([DriveId(self.any_node().0)]), Origin::Operator);
+        let drives = BTreeSet::from_iter(self.cluster.any_drive(self.any_node()).map(|drive| drive.id()));
+        let by = Origin::Operator;
         let drain = |draining| {
             let drives = drives.clone();
             Command::Heal(HealCommand::SetDraining { drives, draining, by })
@@ -53,6 +54,8 @@ impl Nemesis {
             // A drive that is marked out is given up, which with outdated ones would be more than m.
             1 if !plan.rolled_back.is_empty() => (drain(true), Some(drain(false))),
             1 => (out(true), Some(out(false))),
+            // What a small cluster must survive follows from its first geometry.
+            _ if plan.shape.is_small() => (drain(true), Some(drain(false))),
             _ => {
                 // The faults of the run are chosen for its first geometry, so m must not fall.
                 let all = GEOMETRIES.iter().map(|&(k, m)| Geometry { k, m });

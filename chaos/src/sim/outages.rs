@@ -1,0 +1,223 @@
+//! The end of a run on a small cluster. It checks health itself: what health says may fail does fail, at random moments
+//! after earlier outages, and everything must still be served.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use weft_proto::id::NodeId;
+use weft_state::health::{self, ClusterHealth, RaftView};
+use weft_state::redundancy::Failures;
+use weft_volume::testing::drive::Health;
+
+use super::cluster::Cluster;
+use super::host::Host;
+use super::losses::undo_interventions;
+use super::{HEALED, pass, settle, settle_through};
+
+/// By then every fault of the nemesis has ended, including those that it had only scheduled.
+const FAULTS_END: Duration = Duration::from_secs(8);
+
+/// By then the leader has dealt with broken links.
+const LINK_FAILOVER: Duration = Duration::from_secs(15);
+
+struct Outages<'a> {
+    cluster: &'a Rc<Cluster>,
+    host: &'a Rc<Host>,
+}
+
+/// Grows the cluster until it can survive a server, stops servers and cuts links, and at last destroys servers or drives.
+pub(super) fn run(cluster: &Rc<Cluster>, host: &Rc<Host>) -> Result<(), String> {
+    let outages = Outages { cluster, host };
+    pass(&cluster.world(), FAULTS_END);
+    outages.grow()?;
+    outages.await_a_server_to_spare()?;
+    if outages.servers().len() == 2 {
+        outages.cut_links()?;
+        outages.await_a_server_to_spare()?;
+    }
+    for _ in 0..cluster.draw(1, 3) {
+        outages.stop_servers()?;
+    }
+    if cluster.draw(0, 2) > 0 {
+        outages.await_a_server_to_spare()?;
+    }
+    outages.destroy()
+}
+
+impl Outages<'_> {
+    fn health(&self) -> ClusterHealth {
+        let raft = RaftView {
+            voters: self.cluster.raft.voters().iter().copied().collect(),
+            ..RaftView::default()
+        };
+        let reports = self.cluster.reports();
+        self.cluster
+            .raft
+            .inspect(|state| health::assess(state, &reports, &raft, 0))
+    }
+
+    /// Returns the failures under which health says that all volumes are served.
+    fn promised(&self) -> Failures {
+        let promised = self
+            .health()
+            .may_fail()
+            .filter(|_| self.cluster.raft.leader_node().is_some());
+        promised.unwrap_or_default().served
+    }
+
+    fn servers(&self) -> Vec<NodeId> {
+        let mut nodes = self.cluster.nodes();
+        nodes.retain(|node| !self.cluster.local_drives(*node).is_empty());
+        nodes
+    }
+
+    fn draw_some<T>(&self, mut all: Vec<T>, count: u8) -> Vec<T> {
+        (0..count)
+            .map(|_| all.swap_remove(self.cluster.draw(0, all.len() as u64 - 1) as usize))
+            .collect()
+    }
+
+    fn pause_up_to(&self, most_ms: u64) {
+        pass(
+            &self.cluster.world(),
+            Duration::from_millis(self.cluster.draw(0, most_ms)),
+        );
+    }
+
+    fn expect_service(&self, situation: &str) -> Result<(), String> {
+        let mut failures = Vec::new();
+        settle(self.cluster, self.host, &mut failures);
+        failures
+            .pop()
+            .map_or(Ok(()), |failure| Err(format!("{situation}: {failure}")))
+    }
+
+    /// Gives drives to the nodes without any, unless two servers are enough for the geometry.
+    fn grow(&self) -> Result<(), String> {
+        let plan = &self.cluster.plan;
+        if plan.shape.servers() == 2 && plan.geometry.k <= plan.geometry.m {
+            return Ok(());
+        }
+        for node in self.cluster.nodes().split_off(plan.shape.servers()) {
+            self.cluster.stop_server(node);
+            for size_mib in &plan.shape.drives_mib[0] {
+                self.cluster.add_drive(node, *size_mib);
+            }
+            self.cluster.return_server(node);
+            self.expect_service("after a server has joined")?;
+            self.pause_up_to(5_000);
+        }
+        Ok(())
+    }
+
+    /// Waits until health promises a server, and the band directory agrees.
+    fn await_a_server_to_spare(&self) -> Result<(), String> {
+        let world = self.cluster.world();
+        let deadline = world.now().after(HEALED);
+        while self.promised().servers == 0 || self.unseparated().is_some() {
+            if world.now() >= deadline {
+                return Err(format!(
+                    "no server may fail after {HEALED:?}: {:?}; {:?}; {}",
+                    self.unseparated(),
+                    self.health(),
+                    self.cluster.inspect_engines()
+                ));
+            }
+            undo_interventions(self.cluster);
+            pass(&world, Duration::from_millis(100));
+        }
+        Ok(())
+    }
+
+    /// Describes a band that depends on one server, or a pool of three servers that is still marked as having one.
+    fn unseparated(&self) -> Option<String> {
+        self.cluster.raft.inspect(|state| {
+            let map = &state.map;
+            for record in state.layouts.values().flat_map(|layout| layout.bands.values()) {
+                let mut columns = BTreeMap::new();
+                for chunk in &record.band.columns {
+                    *columns.entry(map.home(&map.drives[&chunk.drive])).or_insert(0) += 1;
+                }
+                if columns.values().any(|count| *count > record.band.geometry.m) {
+                    return Some(format!("{:?}", record.band));
+                }
+            }
+            let marked = map
+                .pools
+                .values()
+                .find(|pool| pool.may_exceed_limit && self.servers().len() > 2);
+            marked.map(|pool| format!("{pool:?}"))
+        })
+    }
+
+    /// Cuts one or two of the three links between two servers and the third node.
+    fn cut_links(&self) -> Result<(), String> {
+        let cluster = self.cluster;
+        let links = [
+            [[1, 2]].to_vec(),
+            self.draw_some(vec![[1, 2], [1, 3], [2, 3]], cluster.draw(1, 2) as u8),
+        ];
+        let links = &links[cluster.draw(0, 1) as usize];
+        cluster.world().note(|| format!("the links {links:?} are cut"));
+        for [one, other] in links.iter().map(|link| link.map(NodeId)) {
+            cluster.network.cut(one, other);
+            cluster.network.cut(other, one);
+        }
+        pass(&cluster.world(), LINK_FAILOVER);
+        let owner = cluster
+            .raft
+            .inspect(|state| state.map.volumes.values().next()?.phase.owner());
+        let owner = owner.ok_or("the first volume has no owner")?;
+        let mut failures = Vec::new();
+        settle_through(cluster, self.host, &[owner.node], &mut failures);
+        cluster.network.mend_all();
+        cluster
+            .nodes()
+            .into_iter()
+            .for_each(|node| cluster.note_hurt(node));
+        failures.pop().map_or(Ok(()), |failure| {
+            Err(format!("with the links {links:?} cut: {failure}"))
+        })
+    }
+
+    /// Stops as many servers as health allows. If that is none, one stops all the same: the others may then wait, and the
+    /// checker sees it if they serve older data.
+    fn stop_servers(&self) -> Result<(), String> {
+        let promised = self.promised().servers;
+        let stopped = self.draw_some(self.servers(), promised.max(1));
+        stopped.iter().for_each(|node| self.cluster.stop_server(*node));
+        if promised > 0 {
+            self.expect_service(&format!("health allowed {stopped:?} to stop"))?;
+        } else {
+            for node in self.cluster.nodes() {
+                let read = Rc::clone(self.host).read_all(0, node, Duration::from_secs(12));
+                self.host.spawn(async move { _ = read.await });
+            }
+            pass(&self.cluster.world(), Duration::from_secs(12));
+        }
+        self.pause_up_to(4_000);
+        stopped.iter().for_each(|node| self.cluster.return_server(*node));
+        self.pause_up_to([300, 4_000][self.cluster.draw(0, 1) as usize]);
+        Ok(())
+    }
+
+    fn destroy(&self) -> Result<(), String> {
+        let cluster = self.cluster;
+        let promised = self.promised();
+        if promised.servers > 0 && cluster.draw(0, 2) > 0 {
+            let lost = self.draw_some(cluster.nodes(), promised.servers);
+            lost.iter().for_each(|node| cluster.lose_server(*node));
+            return self.expect_service(&format!("health allowed the loss of {lost:?}"));
+        }
+        let drives = cluster
+            .nodes()
+            .into_iter()
+            .flat_map(|node| cluster.local_drives(node));
+        let lost = self.draw_some(drives.map(|drive| drive.id).collect(), promised.drives);
+        for drive in &lost {
+            cluster.world().drive(*drive).set_health(Health::Dead);
+        }
+        self.expect_service(&format!("health allowed the loss of {lost:?}"))
+    }
+}

@@ -1,0 +1,76 @@
+//! The servers, the drives and the placement rule of a run.
+
+use weft_proto::band::Geometry;
+use weft_state::map::DomainLevel;
+use weft_volume::testing::rng::Rng;
+
+/// The hardware of a cluster, and how its pool uses it.
+#[derive(Clone, Debug)]
+pub(super) struct Shape {
+    /// The size of each drive of each node, in MiB.
+    pub(super) drives_mib: Vec<Vec<u32>>,
+    pub(super) domain: DomainLevel,
+    pub(super) shards_per_domain: u8,
+    /// Whether the last node is a witness.
+    pub(super) has_witness: bool,
+}
+
+/// Servers, the fewest drives in each, the geometry, the failure domain and its shards.
+const SMALL: [(usize, u64, Geometry, DomainLevel, u8); 12] = [
+    (1, 2, Geometry { k: 1, m: 1 }, DomainLevel::Node, 1),
+    (1, 3, Geometry { k: 2, m: 1 }, DomainLevel::Node, 1),
+    (2, 2, Geometry { k: 1, m: 1 }, DomainLevel::Node, 1),
+    (2, 2, Geometry { k: 1, m: 1 }, DomainLevel::Drive, 1),
+    (2, 3, Geometry { k: 2, m: 2 }, DomainLevel::Node, 2),
+    (2, 3, Geometry { k: 4, m: 2 }, DomainLevel::Drive, 1),
+    (3, 2, Geometry { k: 2, m: 1 }, DomainLevel::Node, 1),
+    (3, 2, Geometry { k: 4, m: 2 }, DomainLevel::Drive, 1),
+    (3, 2, Geometry { k: 4, m: 2 }, DomainLevel::Node, 2),
+    (3, 2, Geometry { k: 1, m: 2 }, DomainLevel::Drive, 1),
+    (4, 2, Geometry { k: 4, m: 2 }, DomainLevel::Node, 2),
+    (5, 2, Geometry { k: 3, m: 2 }, DomainLevel::Drive, 1),
+];
+
+impl Shape {
+    /// Returns servers with one drive each.
+    pub(super) fn uniform(nodes: u32, drive_mib: u32) -> Self {
+        Self {
+            drives_mib: vec![vec![drive_mib]; nodes as usize],
+            domain: DomainLevel::Node,
+            shards_per_domain: 1,
+            has_witness: false,
+        }
+    }
+
+    /// Draws one to five servers with several drives of unequal size, and a geometry for them. The voters are fixed, so
+    /// nodes without drives make up three.
+    pub(super) fn draw_small(rng: &mut Rng, least_mib: u32) -> (Self, Geometry) {
+        let (servers, drives, geometry, domain, shards_per_domain) = SMALL[rng.index(SMALL.len())];
+        let mut drives_mib = vec![Vec::new(); servers.max(3)];
+        for sizes in &mut drives_mib[..servers] {
+            for _ in 0..rng.between(drives, drives + 1) {
+                sizes.push(least_mib + rng.between(0, 24) as u32);
+            }
+        }
+        let has_witness = servers == 2 && geometry.k == geometry.m && rng.chance(2, 3);
+        (
+            Self {
+                drives_mib,
+                domain,
+                shards_per_domain,
+                has_witness,
+            },
+            geometry,
+        )
+    }
+
+    /// Whether servers have several drives.
+    pub(super) fn is_small(&self) -> bool {
+        self.drives_mib[0].len() > 1
+    }
+
+    /// Counts the nodes that start with drives.
+    pub(super) fn servers(&self) -> usize {
+        self.drives_mib.iter().filter(|drives| !drives.is_empty()).count()
+    }
+}
