@@ -1,18 +1,19 @@
-//! Has the engines give back stray grants while a drive is leaving (`docs/design/healing.md`, "Stray grants").
+//! Has the engines give back stray grants (`docs/design/healing.md`, "Stray grants").
 //!
 //! The planner sees only the bands that an engine knows. A stray one would keep its drive in use until the epoch ends.
+//! If it was granted in an outage it may also be exposed, and the leader would take the volume for exposed.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use weft_proto::id::DriveId;
-use weft_state::map::DriveState;
+use weft_state::map::{DomainLevel, DriveState};
 
 use crate::ownership::Ownership;
 use crate::time::sleep;
 
-/// Delay between a drive starting to leave and the first check. It doubles with each check, since a failed drive may
+/// Delay between a change of drives and the first check. It doubles with each check, since a failed drive may
 /// stay in the cluster for weeks, and a check lists all bands of all volumes.
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
@@ -22,17 +23,24 @@ pub(crate) async fn run(ownership: Rc<Ownership>) {
     let env = Rc::clone(&ownership.parts().env);
     let mut known: BTreeSet<DriveId> = BTreeSet::new();
     let (mut interval, mut due) = (INTERVAL_MIN, env.now());
+    let mut in_service = 0;
     loop {
         sleep(&*env, INTERVAL_MIN).await;
         let map = ownership.map();
         let drives = map.drives.values();
         let leaving = drives.filter(|drive| drive.is_leaving() && drive.state != DriveState::Removed);
         let leaving: BTreeSet<DriveId> = leaving.map(|drive| drive.id).collect();
-        if !leaving.is_subset(&known) {
+        let were_in_service = in_service;
+        in_service = map.drives.values().filter(|drive| map.in_service(drive)).count();
+        let may_be_exposed = map
+            .pools
+            .values()
+            .any(|pool| pool.may_exceed_limit || pool.domain == DomainLevel::Drive);
+        if !leaving.is_subset(&known) || may_be_exposed && in_service > were_in_service {
             (interval, due) = (INTERVAL_MIN, env.now());
         }
         known = leaving;
-        if known.is_empty() || env.now() < due {
+        if known.is_empty() && !may_be_exposed || env.now() < due {
             continue;
         }
         for (volume, engine) in ownership.engines() {
