@@ -352,6 +352,11 @@ impl Agents {
         self.is_secure = is_secure;
     }
 
+    /// Sets the number of drives of the nodes that are added from now on.
+    pub fn set_drives(&mut self, drives: u32) {
+        self.options.drives = drives;
+    }
+
     /// Lets the agents that are added from now on accept drive files under `directory` in a secure cluster.
     pub fn add_drive_directory(&mut self, directory: &Path) {
         self.drive_directories.push(directory.to_owned());
@@ -477,7 +482,7 @@ impl Agents {
                     .is_ok_and(|output| output.status.success())
             })?;
         }
-        self.wait_for_drives(self.list.len() * self.options.drives as usize)?;
+        self.wait_for_drives(self.list.iter().map(|agent| agent.config.drives.len()).sum())?;
         let wanted = voters_among(voters as usize, addresses.len()).context("no voters")?;
         self.wait_while_all_run("the voters vote", |agents| {
             agents

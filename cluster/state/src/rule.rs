@@ -9,7 +9,7 @@ mod invariant;
 mod neighbours;
 mod spread;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::collections::BTreeSet;
 

@@ -13,6 +13,7 @@ use weft_state::leader::drives::DrivePolicy;
 use weft_state::leader::owners::OwnerPolicy;
 use weft_state::map::{DriveCondition, Origin};
 use weft_state::report::{AgentReport, Reports, VolumeReport, collect_host_commands};
+use weft_state::rule::PlacementCommand;
 use weft_state::scrub::ScrubProgress;
 use weft_state::{ClusterState, Command, Level};
 
@@ -62,6 +63,13 @@ pub(super) fn commands() -> Vec<Command> {
         Command::SetVoters { voters: 1 },
         Command::SetPoolGeometry { pool, geometry },
         Command::DeletePool { pool },
+        PlacementCommand::SetRule {
+            pool,
+            domain: None,
+            shards_per_domain: Some(2),
+        }
+        .into(),
+        PlacementCommand::SetWitness { node, witness: true }.into(),
         Command::SetGeometry { volume, geometry },
         Command::SetPin {
             volume,

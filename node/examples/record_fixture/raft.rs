@@ -23,6 +23,7 @@ use weft_state::constants::Constant;
 use weft_state::healing::HealCommand;
 use weft_state::map::{DomainLevel, DriveHome, IncarnationState, Origin, Phase, Presentation, Volume};
 use weft_state::recovery::RecoveryCommand;
+use weft_state::rule::PlacementCommand;
 use weft_state::security::SecurityCommand;
 use weft_state::{ClusterMap, Command, Feature, Level, Reply};
 
@@ -266,6 +267,20 @@ impl Driver {
             },
             (_, 107..109, _) if map.supports(Feature::PresentingNodes) => {
                 Command::Present { volume: id, node }
+            }
+            (_, 109..112, _) if map.supports(Feature::PlacementRules) => {
+                let rules = [
+                    (DomainLevel::Drive, 1),
+                    (DomainLevel::Node, 1),
+                    (DomainLevel::Node, 2),
+                ];
+                let (domain, shards_per_domain) = rules.choose(&mut self.random).copied().unzip();
+                PlacementCommand::SetRule {
+                    pool,
+                    domain,
+                    shards_per_domain,
+                }
+                .into()
             }
             _ => self.grant(&map, volume, BandPurpose::User),
         };

@@ -220,7 +220,21 @@ fn a_secure_cluster_of_level_4_opens() {
 
 #[test]
 fn a_cluster_of_level_6_opens() {
-    opens_takes_writes_and_restarts(6, |_| ());
+    opens_takes_writes_and_restarts(6, |agents| {
+        agents
+            .wait_until("the upgrade is finished", |agents| {
+                agents.weft_ok(&["upgrade", "finish"]).is_ok()
+            })
+            .unwrap();
+        assert_eq!(run(agents, "pool show default")["info"]["ec"], "4+2");
+    });
+}
+
+#[test]
+fn a_cluster_of_level_7_opens() {
+    opens_takes_writes_and_restarts(7, |agents| {
+        assert_eq!(run(agents, "pool show default")["info"]["automatic_ec"], true);
+    });
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The commands of operators, on real agents.
 
+mod few_servers;
 mod healing;
 mod small_cluster;
 

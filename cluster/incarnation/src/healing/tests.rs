@@ -1,6 +1,7 @@
 //! Tests of the planner and the rebalancer. The simulator runs them with engines and faults.
 
 mod budget;
+mod separation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

@@ -1,0 +1,104 @@
+//! The leader's decisions for two servers and a witness.
+
+use std::time::Duration;
+
+use super::*;
+use crate::leader::drives::DrivePolicy;
+use crate::leader::plan_moves;
+use crate::report::{AgentReport, Reports};
+
+fn set_witness(node: u32, witness: bool) -> Command {
+    PlacementCommand::SetWitness {
+        node: NodeId(node),
+        witness,
+    }
+    .into()
+}
+
+/// Lets the leader decide for ten seconds, while the two servers report each other's drives as unreachable.
+fn split(cluster: &mut Checked) -> BTreeSet<DriveId> {
+    let mut policy = DrivePolicy::default();
+    for second in 0..10 {
+        let mut reports = Reports::new();
+        for live in cluster
+            .state
+            .map
+            .incarnations
+            .values()
+            .filter(|found| cluster.state.map.is_live(found.id))
+        {
+            let mut report = AgentReport::new(live.id);
+            report.drives.unreachable = cluster.drives_of(3 - live.node.0);
+            reports.insert(live.node, report);
+        }
+        for command in policy.decide(Duration::from_secs(second), 0, &cluster.state, &reports) {
+            cluster.accept(command);
+        }
+    }
+    let map = &cluster.state.map;
+    map.drives
+        .values()
+        .filter(|drive| map.in_service(drive))
+        .map(|drive| drive.id)
+        .collect()
+}
+
+#[test]
+fn of_two_servers_that_have_lost_each_other_the_owner_goes_on() {
+    for witness in [false, true] {
+        let mut cluster = serving(&[2, 2, 0], geometry(1, 1), DomainLevel::Node, 1);
+        cluster.accept(set_witness(3, witness));
+        assert_eq!(split(&mut cluster), cluster.drives_of(1));
+        assert_eq!(cluster.next_spread(), [2]);
+    }
+}
+
+#[test]
+fn the_holder_of_exposed_bands_goes_on_and_the_other_server_loses_its_volumes() {
+    let mut cluster = serving(&[2, 2, 0], geometry(1, 1), DomainLevel::Node, 1);
+    for state in [DriveState::Offline, DriveState::Online] {
+        for drive in cluster.drives_of(1) {
+            cluster.accept(Command::SetDriveState { drive, state });
+        }
+        cluster.proposed_band().unwrap();
+    }
+    assert_eq!(split(&mut cluster), cluster.drives_of(2));
+    assert!(!cluster.state.map.is_live(IncarnationId(1)));
+}
+
+#[test]
+fn a_witness_gets_neither_drives_nor_volumes() {
+    let mut cluster = serving(&[2, 2, 0], geometry(1, 1), DomainLevel::Node, 1);
+    let witness = NodeId(3);
+    assert!(
+        cluster
+            .refuse(set_witness(2, true))
+            .to_string()
+            .contains("has drive drive-3")
+    );
+    cluster.accept(set_witness(3, true));
+    assert_eq!(plan_moves(&cluster.state.map, NodeId(1), &[witness].into()), []);
+    let commands = [
+        cluster.next_drive(witness),
+        Command::RequestMove {
+            volume: VOLUME,
+            to: Some(witness),
+        },
+        Command::SetPin {
+            volume: VOLUME,
+            node: Some(witness),
+        },
+    ];
+    for command in commands.clone() {
+        assert!(
+            cluster
+                .refuse(command)
+                .to_string()
+                .contains("weft node witness node-3 --cancel")
+        );
+    }
+    cluster.accept(set_witness(3, false));
+    for command in commands {
+        cluster.accept(command);
+    }
+}

@@ -1,0 +1,161 @@
+//! One to three servers with several drives each.
+
+use std::ops::Range;
+use std::path::Path;
+
+use weft_node::local_cluster::Agents;
+use weft_proto::nqn::Nqn;
+
+use super::{eventually, expect, json};
+use crate::common::{HOSTNQN, agents, connect, expect_chunk, folder, on_host, write_chunk};
+
+fn servers(directory: &Path, drives: &[u32]) -> Agents {
+    let mut agents = agents(directory, 0, 128);
+    for drives in drives {
+        agents.set_drives(*drives);
+        agents.add().unwrap();
+    }
+    agents.form(3).unwrap();
+    agents
+}
+
+fn attach(agents: &Agents) -> Nqn {
+    agents.wait_until_served("v").unwrap();
+    let attached = json(agents, &format!("volume attach v --host {HOSTNQN}"));
+    attached["subnqn"].as_str().unwrap().parse().unwrap()
+}
+
+/// Writes `chunks`, and compares them and all earlier ones.
+fn append(agents: &Agents, subnqn: &Nqn, chunks: Range<u64>) {
+    on_host(async {
+        let device = connect(agents, subnqn).await;
+        for chunk in chunks.clone() {
+            write_chunk(&device, chunk, 1).await.unwrap();
+        }
+        for chunk in 0..chunks.end {
+            expect_chunk(&device, chunk, 1).await;
+        }
+    });
+}
+
+#[test]
+fn three_servers_lose_one_after_another_was_away_under_writes() {
+    let directory = folder();
+    let mut agents = servers(directory.path(), &[3, 3, 3]);
+    expect(
+        &agents,
+        "volume create v --size 64MiB --ec 4+2",
+        4,
+        "`weft pool set default --shards-per-domain 2`",
+    );
+    expect(
+        &agents,
+        "pool create wide --shards-per-domain 3",
+        1,
+        "at most 2 per domain",
+    );
+    expect(&agents, "pool create wide --shards-per-domain 2", 0, "created");
+    expect(&agents, "volume create v --size 64MiB --pool wide", 0, "4+2");
+    expect(
+        &agents,
+        "pool set wide --shards-per-domain 1 --trash 1d",
+        4,
+        "volume v is 4+2",
+    );
+    expect(
+        &agents,
+        "pool show wide",
+        0,
+        "wide 4+2 domain node shards-per-domain 2\n",
+    );
+    let subnqn = attach(&agents);
+    append(&agents, &subnqn, 0..32);
+    agents.kill(2).unwrap();
+    eventually(&agents, "health", 1, "may fail no server and no drive");
+    append(&agents, &subnqn, 32..96);
+    agents.start(2).unwrap();
+    eventually(
+        &agents,
+        "volume show v",
+        0,
+        "1 server or 2 drives, with the data intact and served",
+    );
+    agents.destroy(1).unwrap();
+    append(&agents, &subnqn, 96..104);
+}
+
+#[test]
+fn two_servers_and_a_witness_survive_each_of_the_three() {
+    let directory = folder();
+    let mut agents = servers(directory.path(), &[2, 2, 0]);
+    expect(&agents, "node witness n1", 4, "has drive");
+    expect(&agents, "node witness n3", 0, "n3 is a witness");
+    expect(&agents, "volume create v --size 64MiB", 0, "1+1");
+    let subnqn = attach(&agents);
+    expect(&agents, "volume move v --to n3", 4, "n3 is a witness");
+    let paths = expect(
+        &agents,
+        &format!("volume attach v --host {HOSTNQN}"),
+        0,
+        "nvme connect",
+    );
+    let has_path = |index: usize| paths.contains(&agents.list[index].config.nvme_listen.ip().to_string());
+    assert_eq!([0, 1, 2].map(has_path), [true, true, false], "{paths}");
+    for (round, stopped) in (0..).zip([2, 0, 1]) {
+        eventually(
+            &agents,
+            &format!("node ok-to-stop n{}", stopped + 1),
+            0,
+            "ok to stop",
+        );
+        agents.kill(stopped).unwrap();
+        append(&agents, &subnqn, round * 32..(round + 1) * 32);
+        agents.start(stopped).unwrap();
+    }
+}
+
+#[test]
+fn recovery_does_not_take_the_stale_one_of_two_servers_for_current() {
+    let directory = folder();
+    let mut agents = servers(directory.path(), &[2, 2, 0]);
+    expect(&agents, "volume create v --size 64MiB", 0, "1+1");
+    let subnqn = attach(&agents);
+    append(&agents, &subnqn, 0..8);
+    agents.kill(0).unwrap();
+    append(&agents, &subnqn, 8..16);
+    agents.destroy(1).unwrap();
+    agents.destroy(2).unwrap();
+    std::fs::remove_dir_all(&agents.list[0].config.data_dir).unwrap();
+    agents.start(0).unwrap();
+    agents.list.truncate(1);
+    eventually(&agents, "recover --yes", 4, "older contents");
+}
+
+#[test]
+fn one_server_grows_to_three_and_is_then_lost() {
+    let directory = folder();
+    let mut agents = servers(directory.path(), &[3]);
+    expect(&agents, "volume create v --size 64MiB", 0, "1+1");
+    let subnqn = attach(&agents);
+    append(&agents, &subnqn, 0..32);
+    eventually(&agents, "health", 0, "may fail 1 drive but no server");
+    for chunks in [32..48, 48..64] {
+        let added = agents.add().unwrap();
+        eventually(
+            &agents,
+            &format!("join --agent {}", agents.list[added].config.control_listen),
+            0,
+            "",
+        );
+        append(&agents, &subnqn, chunks);
+    }
+    eventually(
+        &agents,
+        "health",
+        0,
+        "may fail 1 server or 1 drive, with the data intact and served",
+    );
+    expect(&agents, "pool show default", 0, "2+1");
+    agents.destroy(0).unwrap();
+    append(&agents, &subnqn, 64..72);
+}
