@@ -49,7 +49,7 @@ pub struct PoolCapacity {
     pub full: bool,
 }
 
-/// Returns the geometry that `docs/operating/install.md` recommends for so many failure domains.
+/// Returns the geometry of `docs/operating/sizing.md` with the most parity for so many failure domains.
 #[must_use]
 pub fn recommended_geometry(domains: usize) -> Option<Geometry> {
     match domains {

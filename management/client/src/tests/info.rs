@@ -21,7 +21,11 @@ fn list_and_show_have_the_documented_shape() {
     let owners = Owners {
         agents: BTreeMap::from([(NodeId(2), serde_json::from_value(agent).unwrap())]),
     };
-    let health = health(json!({ "failures_to_spare": 1, "stored_bytes": 4096, "logical_bytes": 4096 }));
+    let may_fail =
+        json!({ "intact": { "servers": 1, "drives": 1 }, "served": { "servers": 0, "drives": 1 } });
+    let health = health(
+        json!({ "failures_to_spare": 1, "may_fail": may_fail, "stored_bytes": 4096, "logical_bytes": 4096 }),
+    );
     for (heading, result) in [
         ("Node", to_json(NodeSummary::new(&map, node))),
         ("Node", to_json(NodeDetails::new(&map, node, None))),
