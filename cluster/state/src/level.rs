@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{IncarnationId, NodeId};
 
 use crate::command::DriveCommand;
+use crate::services::ServiceCommand;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
 /// A set of commands, formats and rules that all agents of a cluster understand. Absent from stored data, it is 0.
@@ -194,6 +195,8 @@ features! {
         PlacementRules,
         /// A pool's default geometry can follow the number of servers.
         AutomaticGeometry,
+        /// A command can change some of a volume's limits, so that concurrent changes of the others stay.
+        PartialQos,
     }
 }
 
@@ -278,6 +281,7 @@ impl Command {
             Self::Security(_) => Level::SECURITY,
             Self::SetFabricEndpoints { .. } => Level::SECURITY,
             Self::Secret(_) => Level::SECURITY,
+            Self::Service(ServiceCommand::ChangeQos { .. }) => Feature::PartialQos.level(),
             Self::Service(_) => Level::SERVICES,
             Self::Placement(_) => Level::SMALL_CLUSTERS,
         }

@@ -204,6 +204,14 @@ pub enum ServiceCommand {
     Restore { volume: VolumeId, name: String },
     /// Deletes a volume for good, unless it has been brought back.
     Purge { volume: VolumeId },
+    /// Changes the limits and the weight that it has a value for. Level 7.
+    ChangeQos {
+        volume: VolumeId,
+        max_iops: Option<u64>,
+        max_bytes_per_second: Option<u64>,
+        burst_ms: Option<u64>,
+        weight: Option<u32>,
+    },
 }
 
 impl From<ServiceCommand> for Command {
@@ -239,6 +247,7 @@ impl ServiceCommand {
             | Self::Flatten { volume }
             | Self::SetCompression { volume, .. }
             | Self::SetQos { volume, .. }
+            | Self::ChangeQos { volume, .. }
             | Self::Trash { volume, .. }
             | Self::Restore { volume, .. }
             | Self::Purge { volume } => Acts::OnVolumes(vec![*volume]),
@@ -313,6 +322,22 @@ impl ClusterState {
             C::SetCompression { volume, compression } => self.set_compression(volume, compression),
             C::SetPoolCompression { pool, compression } => self.set_pool_compression(pool, compression),
             C::SetQos { volume, qos } => self.set_qos(volume, qos),
+            C::ChangeQos {
+                volume,
+                max_iops,
+                max_bytes_per_second,
+                burst_ms,
+                weight,
+            } => {
+                let old = self.volume(volume)?.services.qos;
+                let qos = Qos {
+                    max_iops: max_iops.unwrap_or(old.max_iops),
+                    max_bytes_per_second: max_bytes_per_second.unwrap_or(old.max_bytes_per_second),
+                    burst_ms: burst_ms.unwrap_or(old.burst_ms),
+                    weight: weight.unwrap_or(old.weight),
+                };
+                self.set_qos(volume, qos)
+            }
             C::SetReservations {
                 volume,
                 serial,

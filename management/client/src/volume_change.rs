@@ -6,7 +6,7 @@ use weft_proto::id::VolumeId;
 use weft_proto::nqn::Nqn;
 use weft_state::map::Volume;
 use weft_state::services::{Qos, ServiceCommand};
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Feature};
 
 use crate::plan::{APPLIED, Plan};
 use crate::volume::volume_named;
@@ -114,7 +114,18 @@ impl VolumeChange {
             let qos = self.qos.applied_to(current.services.qos);
             qos.check()
                 .map_err(|refusal| Error::invalid(refusal.to_string()))?;
-            plan.add("limits", ServiceCommand::SetQos { volume, qos });
+            let command = if map.supports(Feature::PartialQos) {
+                ServiceCommand::ChangeQos {
+                    volume,
+                    max_iops: self.qos.max_iops,
+                    max_bytes_per_second: self.qos.max_bytes_per_second,
+                    burst_ms: self.qos.burst_ms,
+                    weight: self.qos.weight,
+                }
+            } else {
+                ServiceCommand::SetQos { volume, qos }
+            };
+            plan.add("limits", command);
         }
         if let Some(size_bytes) = self.size_bytes {
             plan.add("size", Command::ResizeVolume { volume, size_bytes });

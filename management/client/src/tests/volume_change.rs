@@ -168,3 +168,20 @@ fn lost_leader_reports_what_is_in_doubt() {
         assert_eq!(error, Error::unreachable(message));
     }
 }
+
+#[test]
+fn concurrent_changes_of_different_limits_both_stay() {
+    let mut state = leader();
+    let seen = state.map.clone();
+    let mut changes = [VolumeChange::default(), VolumeChange::default()];
+    changes[0].qos.max_iops = Some(500);
+    changes[1].qos.weight = Some(7);
+    for change in &changes {
+        execute(seen.clone(), &Role::Administrator, change, |command| {
+            Ok(state.apply(command))
+        })
+        .unwrap();
+    }
+    let qos = state.map.volumes[&VOLUME].services.qos;
+    assert_eq!((qos.max_iops, qos.weight), (500, 7));
+}
