@@ -165,7 +165,13 @@ fn thin_volumes_a_wide_default_and_a_small_cluster_are_only_notes() {
         .geometry = geometry(4, 2);
     assert_eq!(
         cluster.codes(),
-        ["too_few_voters", "pool_overcommitted", "pool_geometry"]
+        [
+            "too_few_voters",
+            "pool_overcommitted",
+            "pool_geometry",
+            "no_failover",
+            "no_spare_domain"
+        ]
     );
     assert_eq!(cluster.health().status, HealthStatus::Ok);
     assert!(
@@ -412,7 +418,9 @@ fn each_fault_raises_its_check_and_no_other() {
     for (code, severity, subject, fault) in faults {
         let mut cluster = Cluster::roomy();
         fault(&mut cluster);
-        assert_eq!(cluster.codes(), [code.label()]);
+        let mut expected = vec![code.label()];
+        expected.extend((code == Code::TooFewVoters).then_some("no_failover"));
+        assert_eq!(cluster.codes(), expected);
         let check = cluster.check(code);
         assert_eq!((check.severity, check.subjects[0].as_str()), (severity, subject));
         assert!(

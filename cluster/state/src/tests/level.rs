@@ -179,7 +179,7 @@ fn from_level_3_on_a_node_changes_its_control_address_only_while_it_is_down() {
 #[test]
 fn each_feature_keeps_its_released_level() {
     use crate::Feature::{self, *};
-    let released: [(u32, &[Feature]); 6] = [
+    let released: [(u32, &[Feature]); 7] = [
         (1, &[Constants, EnvelopeV2]),
         (
             2,
@@ -233,6 +233,7 @@ fn each_feature_keeps_its_released_level() {
             6,
             &[DataThreads, ManyNodes, PresentingNodes, OnDemandRegistration],
         ),
+        (7, &[PlacementRules, AutomaticGeometry, PartialQos]),
     ];
     for &feature in Feature::ALL {
         let row = released.iter().find(|(_, features)| features.contains(&feature));
