@@ -203,6 +203,7 @@ fn commands() -> Vec<Command> {
             },
             freed: Vec::new(),
             unsettled: Vec::new(),
+            usage: None,
         },
         recovered: None,
         ended_at: StripeNumber(0),

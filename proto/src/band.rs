@@ -21,6 +21,18 @@ pub enum BandPurpose {
     User,
     /// Compaction, takeover, checkpoints and TRIM records: may use it.
     Internal,
+    /// Host writes that have waited. They may use a margin that other host writes leave. Level 7.
+    Overdue,
+    /// The copies that empty a band: all requested bands or none. They leave the room for takeovers. Level 7.
+    Relocation,
+}
+
+impl BandPurpose {
+    /// Whether hosts write to the band.
+    #[must_use]
+    pub fn is_for_hosts(self) -> bool {
+        matches!(self, Self::User | Self::Overdue)
+    }
 }
 
 /// k data and m parity shards. k and m are per band.
@@ -248,6 +260,9 @@ pub struct RootUpdate {
     /// Chunks of these that a write of unknown outcome may still reach: not to be granted again before the owner's
     /// incarnation has been fenced there.
     pub unsettled: Vec<ChunkAddress>,
+    /// The space that the volume needs, if the owner can tell. Level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub usage: Option<crate::space::SpaceUsage>,
 }
 
 /// What a scan of a drive has found of one column of one band, at one place.

@@ -20,5 +20,6 @@ pub mod id;
 pub mod metric;
 pub mod nqn;
 pub mod nvme;
+pub mod space;
 pub mod tcp;
 pub mod units;

@@ -24,10 +24,6 @@ pub struct BandPage {
     pub bands_max: u32,
 }
 
-/// Snapshots let a volume hold more than its size. From so many bands on its hosts get no more, well before its root has no
-/// room for them.
-const SNAPSHOTTED_BANDS_MAX: usize = 3 << 18;
-
 impl BandPage {
     /// Every band at once.
     pub const ALL: Self = Self::first(u32::MAX);
@@ -113,15 +109,12 @@ impl ClusterState {
             .iter()
             .map(|proposal| proposal.drives.len() as u64)
             .sum();
-        let space = self.pool_space(pool);
         let needed_mib = columns * u64::from(size.mib());
-        let bands = self.layouts.get(&id).map_or(0, |layout| layout.bands.len());
-        let outgrows_root = purpose == BandPurpose::User
-            && !volume.services.snapshots.is_empty()
-            && bands >= SNAPSHOTTED_BANDS_MAX;
-        if space.available_mib(purpose) < needed_mib || outgrows_root {
-            return Err(space.no_space());
+        let budget = self.budget(volume, pool, purpose);
+        if budget.available_mib < needed_mib {
+            return Err(budget.no_space());
         }
+        let may_add_data = purpose.is_for_hosts() && !pool.pressure.admission.is_closed();
         let chunks = self.allocate(proposals, size)?;
         let mut granted = Vec::with_capacity(proposals.len());
         for (proposal, columns) in proposals.iter().zip(chunks) {
@@ -146,6 +139,10 @@ impl ClusterState {
         // The next band's number is kept with the map.
         self.touched.map = true;
         let layout = self.layout_mut(id);
+        layout.is_relocating |= purpose == BandPurpose::Relocation;
+        if let Some(usage) = &mut layout.usage {
+            usage.add_grant(needed_mib, may_add_data);
+        }
         for band in &granted {
             layout.bands.insert(
                 band.id,
@@ -271,6 +268,7 @@ impl ClusterState {
         if present.is_empty() {
             return Ok(Reply::Unchanged);
         }
+        layout.is_relocating = false;
         for band in &present {
             if let Some(record) = layout.bands.get_mut(band) {
                 record.settled = true;
@@ -328,7 +326,13 @@ impl ClusterState {
             }
             self.free_band(id, *band, &update.unsettled);
         }
-        self.layout_mut(id).forget_ended_without_bands();
+        let usage = update
+            .usage
+            .filter(|_| self.map.supports(Feature::SpaceAccounting));
+        let layout = self.layout_mut(id);
+        layout.forget_ended_without_bands();
+        layout.set_usage(usage);
+        layout.is_relocating = false;
         Ok(Reply::Root { version })
     }
 
@@ -346,6 +350,9 @@ impl ClusterState {
         let Some(record) = self.layout_mut(id).bands.remove(&band) else {
             return;
         };
+        if let Some(usage) = &mut self.layout_mut(id).usage {
+            usage.held_mib -= record.raw_mib();
+        }
         self.give_up_replacements(id, |replacement| replacement.band == band);
         let size = record.band.chunk_size;
         for (column, chunk) in (0u8..).zip(&record.band.columns) {

@@ -1,30 +1,25 @@
 //! The capacity of a pool in bytes that hosts can write.
 //!
-//! [`crate::reserve`] counts raw space. Hosts get less: parity, a header for each shard, the reserve, and garbage that
-//! is too thinly spread for compaction. They also get more, since compaction reclaims the rest of the garbage.
-//! `apply` computes with nothing of this.
+//! [`crate::admission`] counts raw space. This module turns the same figures into host data, without parity and headers,
+//! and adds what the owners have reported since their last roots. It never shows more than admission allows.
+
+mod forecast;
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use weft_placement::depth_mib;
-use weft_proto::band::{ChunkSize, Geometry};
+use weft_proto::band::Geometry;
+use weft_proto::space::{Admission, Stall};
 use weft_proto::units::MIB;
 
 use crate::ClusterState;
-use crate::layout::{BandRecord, VolumeLayout};
+use crate::admission::{FILL_ADMITTED, FILL_STATED, room_in};
+use crate::health::owner_report;
 use crate::map::{ClusterMap, Pool, Volume};
-use crate::report::{Reports, VolumeReport};
+use crate::report::Reports;
 
-/// Most host blocks in one stripe (`docs/format/stripe.md`).
-const STRIPE_BLOCKS: u32 = 128;
-
-/// Share of a band that host data fills at least in a full pool: compaction leaves a band alone that would gain less
-/// than a tenth. The stated figures assume it.
-const FILL_PROMISED: f64 = 0.9;
-/// Share that host data can fill at best, beside the page map. Only a pool without room even then is called full.
-const FILL_BEST: f64 = 0.97;
-
-/// Bands of each volume that compaction cannot reclaim: the open and the prefetched one for internal writes.
-const INTERNAL_BANDS: u64 = 2;
+pub use forecast::Forecast;
 
 /// With more bands than this, the few that a volume frees between two reports make no difference.
 const RECOUNTED_BANDS_MAX: usize = 4096;
@@ -37,7 +32,7 @@ pub struct PoolCapacity {
     pub geometry: Geometry,
     /// Data that hosts can store in all.
     pub total_bytes: u64,
-    /// Data that hosts have stored in the volumes whose owners report.
+    /// Data that hosts have stored, as far as reports and roots tell.
     pub stored_bytes: u64,
     /// Data that hosts can still add.
     pub free_bytes: u64,
@@ -47,6 +42,31 @@ pub struct PoolCapacity {
     pub used_percent: u8,
     /// Whether writes that need space fail, or are about to.
     pub full: bool,
+    /// The data that would fit after the loss that [`Pool::rebuild_room`] names. `None` if the pool keeps no such room, or
+    /// has no drives to rebuild on.
+    #[serde(default)]
+    pub rebuildable_bytes: Option<u64>,
+    /// The data that hosts can go on overwriting while any one server or rack is down. `None` if the pool would not be
+    /// writable then.
+    #[serde(default)]
+    pub outage_bytes: Option<u64>,
+    /// The same after the worst failures that the volumes tolerate.
+    #[serde(default)]
+    pub worst_outage_bytes: Option<u64>,
+    /// The same on the drives that are in service now, if others are not.
+    #[serde(default)]
+    pub degraded_bytes: Option<u64>,
+    /// The part of `free_bytes` that flattening, imports and restores may take.
+    #[serde(default)]
+    pub free_for_copies_bytes: Option<u64>,
+}
+
+impl PoolCapacity {
+    /// Returns the part of `total_bytes` that a rebuild would need.
+    #[must_use]
+    pub fn rebuild_room_bytes(&self) -> Option<u64> {
+        Some(self.total_bytes.saturating_sub(self.rebuildable_bytes?))
+    }
 }
 
 /// Returns the geometry of `docs/operating/sizing.md` with the most parity for so many failure domains.
@@ -73,106 +93,170 @@ pub(crate) fn default_fits(map: &ClusterMap, pool: &Pool) -> bool {
     map.rule(pool).widest(pool.geometry.m, installed) >= pool.geometry.n().into()
 }
 
-/// Returns the share of host data in a full stripe of `k` data shards and `m` parity shards.
-fn efficiency(k: u8, m: u8) -> f64 {
-    let rows = STRIPE_BLOCKS.div_ceil(k.into()) + 1;
-    f64::from(STRIPE_BLOCKS) / f64::from(rows * u32::from(k + m))
-}
-
-/// Returns the host data that fits into `budget_mib` of the domains' `space`. Bands get narrower as domains fill up.
-fn payload_bytes(mut space: Vec<u64>, mut budget_mib: u64, geometry: Geometry) -> f64 {
-    let mut payload = 0.0;
+/// Returns the stated capacity of the columns' `space`, of which `kept_mib` stay unused. Bands get narrower as columns
+/// fill up.
+fn stated_bytes(mut space: Vec<u64>, kept_mib: u64, geometry: Geometry) -> u64 {
+    let mut bytes = 0;
+    let mut kept_mib = kept_mib;
     for k in (1..=geometry.k).rev() {
         let width = k + geometry.m;
-        let depth = depth_mib(space.iter().copied(), width).min(budget_mib / u64::from(width));
+        let depth = depth_mib(space.iter().copied(), width);
         let raw_mib = depth * u64::from(width);
-        payload += (raw_mib * MIB) as f64 * efficiency(k, geometry.m);
-        budget_mib -= raw_mib;
-        if budget_mib < width.into() {
-            break;
-        }
+        bytes += Geometry { k, ..geometry }.data_bytes(raw_mib.saturating_sub(kept_mib) * MIB);
+        kept_mib = kept_mib.saturating_sub(raw_mib);
         for left in &mut space {
             *left = left.saturating_sub(depth);
         }
     }
-    payload
+    bytes / 100 * FILL_STATED
 }
 
-/// Returns the raw space that compaction can reclaim from a volume, if it fills bands to the share `fill`.
-fn reclaimable_mib(volume: &Volume, layout: Option<&VolumeLayout>, report: &VolumeReport, fill: f64) -> u64 {
-    // Bands that were freed since the report are free space already, and must not count twice.
-    let bands = layout
-        .map(|layout| &layout.bands)
-        .filter(|bands| bands.len() <= RECOUNTED_BANDS_MAX);
-    let bytes = |record: &BandRecord| record.band.chunk_size.bytes() * u64::from(record.band.geometry.n());
-    let allocated = bands.map_or(u64::MAX, |bands| bands.values().map(bytes).sum());
-    let Geometry { k, m } = volume.geometry;
-    let needed = (report.stored_bytes as f64 / (efficiency(k, m) * fill)) as u64;
-    let chunk = ChunkSize::for_volume(volume.size_bytes, volume.geometry);
-    let internal = INTERNAL_BANDS * chunk.bytes() * u64::from(k + m);
-    allocated
-        .min(report.allocated_bytes)
-        .saturating_sub(needed + internal)
-        / MIB
+/// The space of one volume, in bytes.
+#[derive(Clone, Copy, Default)]
+struct Footprint {
+    /// `None` if neither a report nor a root tells. All its bands then count as live.
+    stored: Option<u64>,
+    live: u64,
+    held: u64,
 }
 
 impl ClusterState {
-    /// Returns the capacity of `pool`. The garbage of a volume without a report counts as used.
-    #[must_use]
-    pub fn pool_capacity(&self, pool: &Pool, reports: &Reports) -> PoolCapacity {
-        let volumes = || self.map.volumes.values().filter(|volume| volume.pool == pool.id);
-        let reported =
-            || volumes().filter_map(|volume| Some((volume, crate::health::owner_report(volume, reports)?.1)));
-        let geometry = volumes()
-            .map(|volume| volume.geometry)
-            .min_by(|a, b| efficiency(a.k, a.m).total_cmp(&efficiency(b.k, b.m)))
-            .unwrap_or_else(|| self.geometry_for_new_volumes(pool));
-        let space = self.pool_space(pool);
-        let columns = self.column_space(pool, self.map.rule(pool).grant_limit(geometry));
-        let usable_mib = space.reach_mib.saturating_sub(space.reserve_mib());
-        // Returns the raw space that hosts can still get, and the data that fits into it.
-        let room = |fill: f64| {
-            let garbage: u64 = reported()
-                .map(|(volume, report)| reclaimable_mib(volume, self.layouts.get(&volume.id), report, fill))
-                .sum();
-            let budget = (space.free_reach_mib + garbage).saturating_sub(space.reserve_mib());
-            let budget = budget.min(usable_mib);
-            // Garbage is spread over the domains as their used space is.
-            let used = (space.capacity_mib - space.free_mib).max(garbage).max(1);
-            let share = |taken: u64| (u128::from(garbage) * u128::from(taken) / u128::from(used)) as u64;
-            let free = columns
-                .iter()
-                .map(|(size, free)| free + share(size.saturating_sub(*free)));
-            (
-                budget,
-                (payload_bytes(free.collect(), budget, geometry) * fill) as u64,
-            )
+    fn footprint(&self, volume: &Volume, reports: &Reports) -> Footprint {
+        let Some(layout) = self.layouts.get(&volume.id) else {
+            return Footprint::default();
         };
-        let sizes = columns.iter().map(|(size, _)| *size).collect();
-        let empty_bytes = (payload_bytes(sizes, usable_mib, geometry) * FILL_PROMISED) as u64;
-        let stored_bytes = reported().map(|(_, report)| report.stored_bytes).sum();
-        let (best_mib, best_bytes) = room(FILL_BEST);
-        // A pool with too few domains in service is unavailable, which more space would not change.
-        let is_writable = empty_bytes > 0;
-        let is_refusing = reported().any(|(_, report)| report.out_of_space);
-        let free_bytes = room(FILL_PROMISED).1;
-        PoolCapacity {
-            geometry,
-            total_bytes: empty_bytes.max(stored_bytes + free_bytes),
-            stored_bytes,
-            free_bytes,
-            provisioned_bytes: volumes().map(|volume| volume.size_bytes).sum(),
-            used_percent: match is_writable {
-                true => (100 * (usable_mib - best_mib) / usable_mib) as u8,
-                false => 0,
-            },
-            full: is_writable && (best_bytes == 0 || is_refusing && (pool.tight || free_bytes == 0)),
-        }
+        let report = owner_report(volume, reports).map(|(_, report)| report);
+        let report = report.filter(|report| report.allocated_bytes > 0);
+        let held = match report {
+            Some(report) if layout.usage.is_none() && layout.bands.len() > RECOUNTED_BANDS_MAX => {
+                report.allocated_bytes
+            }
+            _ => layout.held_mib() * MIB,
+        };
+        let (stored, live) = match (report, layout.usage) {
+            (Some(report), _) if report.live_bytes > 0 => (Some(report.stored_bytes), report.live_bytes),
+            (Some(report), _) => (
+                Some(report.stored_bytes),
+                volume.geometry.raw_bytes(report.stored_bytes),
+            ),
+            (None, Some(usage)) => (
+                Some(usage.published.stored_bytes),
+                usage.published.live_bytes + usage.published.open_bytes,
+            ),
+            (None, None) => (None, held),
+        };
+        Footprint { stored, live, held }
     }
 
-    fn geometry_for_new_volumes(&self, pool: &Pool) -> Geometry {
-        let domains = installed_domains(&self.map, pool);
-        let fallback = recommended_geometry(domains).filter(|_| !default_fits(&self.map, pool));
-        fallback.unwrap_or(pool.geometry)
+    /// Returns the capacity of `pool`.
+    #[must_use]
+    pub fn pool_capacity(&self, pool: &Pool, reports: &Reports) -> PoolCapacity {
+        let map = &self.map;
+        let footprints: BTreeMap<_, _> = map
+            .neighbours_of(pool)
+            .map(|volume| (volume.id, self.footprint(volume, reports)))
+            .collect();
+        let data_of = |volume: &Volume| {
+            let footprint = footprints[&volume.id];
+            footprint
+                .stored
+                .unwrap_or_else(|| volume.geometry.data_bytes(footprint.live))
+        };
+        let forecast = Forecast::new(map, pool, data_of);
+        let data_bytes = forecast.stored_bytes();
+        let geometry = forecast.geometry;
+        let live = footprints
+            .values()
+            .fold((0, 0), |sum, volume| (sum.0 + volume.live, sum.1 + volume.held));
+        let ledger = self.ledger(pool);
+        let space = self.pool_space(pool);
+        let kept_mib = space.reserve_mib() + ledger.reserve.open_mib;
+        let room = |live, fill| {
+            stated_bytes(
+                room_in(&ledger.columns, live, fill),
+                kept_mib + space.quarantined_mib,
+                geometry,
+            )
+        };
+        let empty_bytes = room((0, 1), FILL_STATED);
+
+        let mut free_bytes = room(live, FILL_STATED);
+        let degraded_bytes = forecast.degraded();
+        if let Some(fitting) = degraded_bytes {
+            // A rebuild will take room. Where there is none to come, garbage is of little use, but free space can be written.
+            let unallocated = if forecast.is_narrowed() {
+                room((1, 1), 100)
+            } else {
+                0
+            };
+            free_bytes = free_bytes.min(fitting.saturating_sub(data_bytes).max(unallocated));
+        }
+        let full = match map.pressure(pool) {
+            Some(pressure) if pressure.admission == Admission::Full || pressure.stall == Stall::Exhausted => {
+                true
+            }
+            Some(_) if ledger.volumes.usage.unknown == 0 => false,
+            _ => {
+                let mut reported = self
+                    .volumes_of(pool)
+                    .filter_map(|volume| owner_report(volume, reports));
+                let is_refusing = reported.any(|(_, report)| report.out_of_space);
+                empty_bytes > 0 && (room(live, FILL_ADMITTED) == 0 || is_refusing && pool.tight)
+            }
+        };
+        if full {
+            free_bytes = 0;
+        }
+        let for_copies = free_bytes.saturating_sub(empty_bytes / 20);
+        // A pool with too few domains in service is unavailable, which more space would not change.
+        let mut used_percent = percent(empty_bytes.saturating_sub(free_bytes), empty_bytes);
+        if pool.quota_bytes > 0 {
+            free_bytes = free_bytes.min(pool.quota_bytes.saturating_sub(data_bytes));
+            used_percent = used_percent.max(percent(data_bytes, pool.quota_bytes));
+        }
+        let total_bytes = data_bytes + free_bytes;
+        let within_total = |bytes: Option<u64>| bytes.map(|bytes| bytes.min(total_bytes));
+        PoolCapacity {
+            geometry,
+            total_bytes,
+            stored_bytes: self
+                .volumes_of(pool)
+                .filter_map(|volume| footprints[&volume.id].stored)
+                .sum(),
+            free_bytes,
+            provisioned_bytes: self.volumes_of(pool).map(|volume| volume.size_bytes).sum(),
+            used_percent,
+            full,
+            rebuildable_bytes: within_total(forecast.after_rebuild()),
+            outage_bytes: within_total(forecast.without_domains(1)),
+            worst_outage_bytes: within_total(forecast.worst_outage()),
+            degraded_bytes,
+            free_for_copies_bytes: (ledger.reach_mib > 0).then_some(for_copies.min(free_bytes)),
+        }
+    }
+}
+
+fn percent(part: u64, whole: u64) -> u8 {
+    (u128::from(part.min(whole)) * 100 / u128::from(whole.max(1))) as u8
+}
+
+impl ClusterMap {
+    /// Returns the volumes of all pools that use the drives of `pool`.
+    fn neighbours_of<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Volume> {
+        let is_near = |volume: &&Volume| {
+            self.pools
+                .get(&volume.pool)
+                .is_some_and(|other| other.shares_drives_with(pool))
+        };
+        self.volumes.values().filter(is_near)
+    }
+
+    pub(crate) fn geometry_for_new_volumes(&self, pool: &Pool) -> Geometry {
+        if self.widest_new_volume(pool, pool.geometry) == usize::from(pool.geometry.n())
+            || default_fits(self, pool)
+        {
+            return pool.geometry;
+        }
+        recommended_geometry(installed_domains(self, pool)).unwrap_or(pool.geometry)
     }
 }

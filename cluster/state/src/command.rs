@@ -346,6 +346,8 @@ pub enum Command {
     Service(crate::services::ServiceCommand),
     /// Changes where data may be placed. Level 7.
     Placement(crate::rule::PlacementCommand),
+    /// Changes how a pool's space is used. Level 7.
+    Space(crate::admission::SpaceCommand),
 }
 
 /// A server as the operator names it.

@@ -21,6 +21,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
 
+use crate::admission::SpaceCommand;
 use crate::command::DriveCommand;
 use crate::healing::HealCommand;
 use crate::leader::Cause;
@@ -247,6 +248,7 @@ impl Command {
             | Self::RaiseLevel { .. }
             | Self::SetFabricEndpoints { .. }
             | Self::Placement(PlacementCommand::FinishSeparation { .. })
+            | Self::Space(SpaceCommand::SetStall { .. } | SpaceCommand::ReleaseBands { .. })
             | Self::Record(_)
             | Self::Drive(
                 DriveCommand::RecordWriteMark { .. }

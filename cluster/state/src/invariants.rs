@@ -39,6 +39,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         the_trust_list_is_usable,
         crate::secrets::the_map_describes_the_secrets,
         crate::services::services_are_consistent,
+        crate::admission::usage_counts_every_band,
         crate::sums::the_sums_are_current,
         crate::presentation::slots_are_unique,
     ]

@@ -31,6 +31,12 @@ pub struct VolumeLayout {
     /// `root` was found on the drives by a recovery, and no owner has published one since.
     #[serde(default)]
     pub root_from_drives: bool,
+    /// Its space, if its last root has told. Level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub usage: Option<crate::admission::VolumeUsage>,
+    /// Its owner has got bands for a relocation, and has not published the root that frees their source. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_relocating: bool,
 }
 
 /// A fresh chunk that an attempt to rebuild a column may write to.

@@ -15,6 +15,7 @@
 pub mod drives;
 pub mod owners;
 mod split;
+mod stalls;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

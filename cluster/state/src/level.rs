@@ -9,6 +9,7 @@ use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_proto::band::BandPurpose;
 use weft_proto::id::{IncarnationId, NodeId};
 
 use crate::command::DriveCommand;
@@ -197,6 +198,8 @@ features! {
         AutomaticGeometry,
         /// A command can change some of a volume's limits, so that concurrent changes of the others stay.
         PartialQos,
+        /// Roots carry their volume's usage, by which pools admit new data and collect garbage. Pools have quotas.
+        SpaceAccounting,
     }
 }
 
@@ -230,6 +233,9 @@ impl Command {
         // No `_` arm: each new command has to state its level.
         match self {
             Self::CreateVolume(new) if new.compression.is_some() => Level::SERVICES,
+            Self::GrantBands { purpose: BandPurpose::Overdue | BandPurpose::Relocation, .. }
+            | Self::Service(ServiceCommand::CancelFlatten { .. })
+            | Self::Space(_) => Feature::SpaceAccounting.level(),
             Self::Init(_)
             | Self::SetSettings(_)
             | Self::AddNode(_)

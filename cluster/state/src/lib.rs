@@ -17,6 +17,7 @@
 //! - [`services`]: snapshots, clones, limits and the trash;
 //! - [`events`]: the cluster's recent history;
 //! - [`rule`]: which drives a band may use together; [`reserve`]: the space that host writes never get;
+//! - [`admission`]: who gets a pool's space, and when its volumes collect garbage;
 //! - [`invariants`]: what is true after every command, each as one function;
 //! - [`propose`]: which drives a band should take; [`leader`]: who is dead, and who should own what.
 //!
@@ -25,6 +26,7 @@
 //!
 //! The reasons are in `docs/design/metadata.md`; what must always hold is in `docs/design/overview.md`.
 
+pub mod admission;
 pub mod capacity;
 pub mod command;
 pub mod constants;
@@ -211,7 +213,7 @@ impl ClusterState {
         self.update_sums();
         match result {
             Ok(reply) => {
-                self.note_tightness();
+                self.update_pressure();
                 reply
             }
             Err(refusal) => Reply::Refused(refusal),
@@ -319,6 +321,7 @@ impl ClusterState {
             Command::Secret(command) => self.change_secrets(command),
             Command::Service(command) => self.change_services(command),
             Command::Placement(command) => self.change_placement(command),
+            Command::Space(command) => self.change_space(command),
             Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }
     }
@@ -366,6 +369,7 @@ impl ClusterState {
 
     fn layout_mut(&mut self, volume: VolumeId) -> &mut VolumeLayout {
         self.touched.volumes.insert(volume);
+        self.sums.0.stale_volumes.insert(volume);
         self.layouts.entry(volume).or_default()
     }
 

@@ -15,7 +15,9 @@ use weft_proto::id::{
     VolumeId,
 };
 use weft_proto::nqn::Nqn;
+use weft_proto::space::Pressure;
 
+use crate::admission::RebuildRoom;
 use crate::constants::Constants;
 use crate::endpoints::FabricEndpoints;
 use crate::healing::Policy;
@@ -426,6 +428,15 @@ pub struct Pool {
     /// `geometry` follows the number of servers, until an operator sets it. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub automatic_geometry: bool,
+    /// What it asks of the engines of its volumes. Level 7.
+    #[serde(default, skip_serializing_if = "Pressure::is_none")]
+    pub pressure: Pressure,
+    /// Most data that its volumes may store, after compression and without parity; 0 for no limit. Level 7.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub quota_bytes: u64,
+    /// The loss after which its data should still fit. Level 7.
+    #[serde(default, skip_serializing_if = "RebuildRoom::is_default")]
+    pub rebuild_room: RebuildRoom,
 }
 
 fn one() -> u8 {

@@ -112,7 +112,9 @@ impl ClusterState {
         incarnation: IncarnationId,
         recover: Option<Epoch>,
     ) -> Epoch {
-        self.layout_mut(id).answered.clear();
+        let layout = self.layout_mut(id);
+        layout.answered.clear();
+        layout.is_relocating = false;
         // What the former epoch's rebuilds were writing counts no more, and is not known to have ended.
         self.give_up_replacements(id, |_| true);
         self.present_on_owner(id, node);
@@ -173,7 +175,7 @@ impl ClusterState {
     /// The writer of the recovered epoch must be on record as fenced on n − m drives of each of its bands: then it has
     /// no m + 1 drives left to complete a write or to hold a lease with (`docs/design/overview.md`, "The owner's
     /// lease").
-    fn check_fenced(&self, id: VolumeId, recovered: Epoch) -> Result<(), Refusal> {
+    pub(crate) fn check_fenced(&self, id: VolumeId, recovered: Epoch) -> Result<(), Refusal> {
         let records = self
             .layouts
             .get(&id)

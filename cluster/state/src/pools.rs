@@ -23,6 +23,9 @@ impl Pool {
             shards_per_domain: 1,
             may_exceed_limit: false,
             automatic_geometry: false,
+            pressure: Default::default(),
+            quota_bytes: 0,
+            rebuild_room: Default::default(),
         }
     }
 }

@@ -10,6 +10,7 @@ use weft_placement::{self as placement, FreeChunks, Topology};
 use weft_proto::band::{BandPurpose, ChunkSize};
 use weft_proto::id::{DriveId, Epoch, IncarnationId, VolumeId};
 
+use crate::admission::Budget;
 use crate::command::BandProposal;
 use crate::map::{ClusterMap, Drive, DriveCondition, Owner, Pool, Volume};
 use crate::rule::Limit;
@@ -26,7 +27,7 @@ pub struct BandRequest {
     pub request: u64,
     /// Host writes leave the reserve alone.
     pub purpose: BandPurpose,
-    /// Of all chunks.
+    /// The size of the chunks. From level 7 on the leader may choose another.
     pub chunk_size: ChunkSize,
     /// Bands wanted; fewer may be granted where space ends.
     pub count: u32,
@@ -40,12 +41,47 @@ pub struct BandRequest {
 /// # Errors
 /// [`Refusal`] where not one band can be granted.
 pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Command, Refusal> {
-    let (volume, owner, pool) = asking(state, request.volume, request.epoch)?;
+    let (volume, _, pool) = asking(state, request.volume, request.epoch)?;
     if state.answered(request.volume, request.request).is_some() {
         // Granted before, and perhaps the last space: the answer is on record, and nothing is placed anew.
         return Ok(grant(request, Vec::new()));
     }
-    let space = state.pool_space(pool);
+    let budget = state.budget(volume, pool, request.purpose);
+    let mut best: Option<(BandRequest, Vec<BandProposal>)> = None;
+    for chunk_size in budget.sizes(request.chunk_size) {
+        let mut resized = BandRequest {
+            chunk_size,
+            ..*request
+        };
+        if request.purpose == BandPurpose::Relocation || chunk_size > request.chunk_size {
+            resized.count = request
+                .count
+                .saturating_mul(request.chunk_size.mib())
+                .div_ceil(chunk_size.mib());
+        }
+        // Chunks of another size are better than narrower bands.
+        let proposals = place_bands(state, &resized, &budget)?;
+        let Some(k) = proposals.first().map(|band| band.geometry.k) else {
+            continue;
+        };
+        if best.as_ref().is_none_or(|(_, bands)| bands[0].geometry.k < k) {
+            best = Some((resized, proposals));
+        }
+        if k == volume.geometry.k {
+            break;
+        }
+    }
+    let (resized, proposals) = best.ok_or_else(|| budget.no_space())?;
+    Ok(grant(&resized, proposals))
+}
+
+/// Places the bands of `request` that `budget` has room for, which may be none.
+fn place_bands(
+    state: &ClusterState,
+    request: &BandRequest,
+    budget: &Budget,
+) -> Result<Vec<BandProposal>, Refusal> {
+    let (volume, owner, pool) = asking(state, request.volume, request.epoch)?;
     let limit = state.map.rule(pool).grant_limit(volume.geometry);
     let wanted = placement::Request {
         geometry: volume.geometry,
@@ -59,19 +95,25 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         registered_only: true,
         seed: request.request,
     };
-    let placed = match state.map.registers_on_demand() {
-        true => place_in_working_set(state, owner, pool, limit, &wanted, request.patient)?,
-        false => place_anywhere(state, owner, pool, wanted, request.patient)?,
+    let count = wanted.count as usize;
+    let kept = |drive: &Drive| budget.kept_on(drive.capacity_mib(), request.chunk_size);
+    let placed = if state.map.registers_on_demand() {
+        place_in_working_set(state, owner, pool, limit, &wanted, request.patient, &kept)?
+    } else {
+        place_anywhere(state, owner, pool, wanted, request.patient, &kept)?
     };
-    let placed = placed.map_err(|refusal| match refusal {
-        placement::Refusal::NoSpace { .. } => space.no_space(),
-        placement::Refusal::TooFewDomains { in_service, fits, .. } => Refusal::TooFewDomains {
-            available: in_service,
-            needed: 1 + u32::from(volume.geometry.m),
-            fits,
-        },
-    })?;
-    let mut left_mib = space.available_mib(request.purpose);
+    let placed = match placed {
+        Ok(placed) => placed,
+        Err(placement::Refusal::NoSpace { .. }) => Vec::new(),
+        Err(placement::Refusal::TooFewDomains { in_service, fits, .. }) => {
+            return Err(Refusal::TooFewDomains {
+                available: in_service,
+                needed: 1 + u32::from(volume.geometry.m),
+                fits,
+            });
+        }
+    };
+    let mut left_mib = budget.available_mib;
     let proposals: Vec<BandProposal> = placed
         .into_iter()
         .take_while(|placed| {
@@ -85,11 +127,15 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
             drives: placed.drives,
         })
         .collect();
-    if proposals.is_empty() {
-        return Err(space.no_space());
+    // Relocations that each held a part of what they need could all wait for the rest.
+    if request.purpose == BandPurpose::Relocation && proposals.len() < count {
+        return Ok(Vec::new());
     }
-    Ok(grant(request, proposals))
+    Ok(proposals)
 }
+
+/// Returns the chunks of 1 MiB to leave on a drive.
+type Kept<'a> = &'a dyn Fn(&Drive) -> u64;
 
 type Placed = Result<Vec<placement::Placement>, placement::Refusal>;
 
@@ -99,8 +145,9 @@ fn place_anywhere(
     pool: &Pool,
     wanted: placement::Request,
     is_patient: bool,
+    kept: Kept<'_>,
 ) -> Result<Placed, Refusal> {
-    let topology = topology(state, owner.incarnation);
+    let topology = topology_of(state, owner.incarnation, state.map.drives.values(), kept);
     let place = |wanted: &placement::Request| placement::propose(&topology, wanted);
     let (wanted, placed) = place_avoiding(&state.map, &topology, pool, wanted, BTreeSet::new(), place);
     if is_patient && width(&placed) < wanted.geometry.k {
@@ -126,6 +173,7 @@ fn place_in_working_set(
     limit: Limit,
     wanted: &placement::Request,
     is_patient: bool,
+    kept: Kept<'_>,
 ) -> Result<Placed, Refusal> {
     let place_on = |topology: Topology| {
         let place = |wanted: &placement::Request| placement::propose(&topology, wanted);
@@ -140,9 +188,14 @@ fn place_in_working_set(
         .1
     };
     let set = state.working_set(owner, pool, limit, wanted.geometry.n(), wanted.chunk_size);
-    let mut placed = place_on(topology_of(state, owner.incarnation, set.iter().copied()));
+    let mut placed = place_on(topology_of(state, owner.incarnation, set.iter().copied(), kept));
     if width(&placed) < wanted.geometry.k {
-        placed = place_on(registered_topology(state, owner.incarnation));
+        let registered = state
+            .map
+            .drives
+            .values()
+            .filter(|drive| drive.is_registered(owner.incarnation));
+        placed = place_on(topology_of(state, owner.incarnation, registered, kept));
     }
     if is_patient || placed.is_err() {
         require_registrations(owner, &set, width(&placed) < wanted.geometry.k)?;
@@ -228,34 +281,27 @@ fn width(placed: &Placed) -> u8 {
 /// The drives as placement sees them, for bands of `incarnation`.
 #[must_use]
 pub fn topology(state: &ClusterState, incarnation: IncarnationId) -> Topology {
-    topology_of(state, incarnation, state.map.drives.values())
-}
-
-fn registered_topology(state: &ClusterState, incarnation: IncarnationId) -> Topology {
-    let drives = state.map.drives.values();
-    topology_of(
-        state,
-        incarnation,
-        drives.filter(|drive| drive.is_registered(incarnation)),
-    )
+    topology_of(state, incarnation, state.map.drives.values(), &|_| 0)
 }
 
 fn topology_of<'a>(
     state: &ClusterState,
     incarnation: IncarnationId,
     drives: impl Iterator<Item = &'a Drive>,
+    kept: Kept<'_>,
 ) -> Topology {
     Topology::new(drives.filter_map(|drive| {
         let chunks = state.chunks.get(&drive.id)?;
+        let kept = kept(drive);
         Some(placement::Drive {
             id: drive.id,
             home: state.map.home(drive),
             rack: state.map.rack(drive).map(str::to_owned),
             class: drive.class,
             free_chunks: FreeChunks {
-                mib1: chunks.space.available(ChunkSize::Mib1),
-                mib8: chunks.space.available(ChunkSize::Mib8),
-                mib64: chunks.space.available(ChunkSize::Mib64),
+                mib1: chunks.space.available_beside(ChunkSize::Mib1, kept),
+                mib8: chunks.space.available_beside(ChunkSize::Mib8, kept),
+                mib64: chunks.space.available_beside(ChunkSize::Mib64, kept),
             },
             in_service: state.map.in_service(drive),
             registered: drive.is_registered(incarnation),

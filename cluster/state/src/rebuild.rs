@@ -57,11 +57,7 @@ impl ClusterState {
         }
         self.check_replacement(id, record, column, drive, owner.incarnation)?;
         let pool = &self.map.pools[&self.volume(id)?.pool];
-        let space = self.pool_space(pool);
-        // Redundancy comes first: the reserve is there for it.
-        if space.free_mib < u64::from(size.mib()) {
-            return Err(space.no_space());
-        }
+        self.check_room_for_chunk(pool, record.band.columns[usize::from(column)].drive, drive, size)?;
         let chunk = self
             .chunks_mut(drive)
             .and_then(|chunks| chunks.space.allocate(size))

@@ -181,6 +181,12 @@ pub struct VolumeReport {
     pub logical_bytes: u64,
     /// Drive space of its bands, with parity and garbage.
     pub allocated_bytes: u64,
+    /// The part of that which its live data takes. 0 from an older release.
+    pub live_bytes: u64,
+    /// Whether its hosts have been waiting for a band.
+    pub waits_for_space: bool,
+    /// Rises whenever it gets a band, or does work that may free one.
+    pub space_progress: u64,
     /// Whether it has refused a write with Capacity Exceeded in the last few seconds.
     pub out_of_space: bool,
     /// It is encrypted, and the owner lacks its key.

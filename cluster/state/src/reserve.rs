@@ -1,24 +1,23 @@
 //! The space of a pool, and the part of it that host writes never get.
 //!
 //! A full pool must still be able to compact, take over, checkpoint and rebuild: otherwise it could never be emptied
-//! again (`docs/design/metadata.md`, "The reserve"). So the reserve is counted in what bands can reach: a pool
+//! again (`docs/design/capacity.md`). So the reserve is counted in what bands can reach: a pool
 //! whose domains are filled unevenly, because one of them was away for a while or is larger, may have free space that
 //! no band of k + m columns can use.
-
-use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 use weft_placement::depth_mib;
 use weft_proto::band::{BandPurpose, ChunkSize, Geometry};
 
+use super::admission::Ledger;
 use super::constants::Constants;
 use super::map::Pool;
 use super::sums::VolumeSums;
-use super::{ClusterState, Refusal};
+use super::{ClusterState, Feature, Refusal};
 
 /// By how much compression can multiply the share of the page maps in a pool. A block takes 512 bytes at least, and its
 /// part of a header.
-const COMPRESSED_MAP_FACTOR: u64 = 6;
+pub(crate) const COMPRESSED_MAP_FACTOR: u64 = 6;
 
 /// How full a pool is: over its drives in service, in MiB of raw capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +34,7 @@ pub struct PoolSpace {
     pub quarantined_mib: u64,
     /// Distinct failure domains.
     pub domains: u32,
-    /// Kept so that the largest failure domain can be rebuilt on the others.
+    /// Kept so that the largest failure domain can be rebuilt on the others. 0 from level 7 on, where hosts may use that room.
     pub rebuild_reserve_mib: u64,
     /// Kept for compaction, takeover, checkpoints and TRIM records.
     pub internal_reserve_mib: u64,
@@ -54,8 +53,10 @@ impl PoolSpace {
     #[must_use]
     pub fn available_mib(&self, purpose: BandPurpose) -> u64 {
         match purpose {
-            BandPurpose::User => self.free_reach_mib.saturating_sub(self.reserve_mib()),
-            BandPurpose::Internal => self.free_mib,
+            BandPurpose::User | BandPurpose::Overdue => {
+                self.free_reach_mib.saturating_sub(self.reserve_mib())
+            }
+            BandPurpose::Internal | BandPurpose::Relocation => self.free_mib,
         }
     }
 
@@ -76,7 +77,7 @@ impl PoolSpace {
 
     /// [`PoolSpace::is_tight`] with a cluster's own constants. With only one band left for each volume, it would depend
     /// on how sizes divide whether owners are told before hosts are refused.
-    fn is_low(&self, was: bool, constants: &Constants) -> bool {
+    pub(crate) fn is_low(&self, was: bool, constants: &Constants) -> bool {
         let usable = self.reach_mib.saturating_sub(self.reserve_mib());
         let left = self.free_reach_mib.saturating_sub(self.reserve_mib());
         let two_bands_each = self.internal_reserve_mib / (constants.internal_bands_per_volume / 2);
@@ -126,7 +127,7 @@ fn internal_reserve_with(
 
 /// What bands reach of the free space of these domains as placement grants them: as wide as domains with space allow, and
 /// narrower once some are full.
-fn granted_mib(mut free: Vec<u64>, narrowest: u8, widest: u8) -> u64 {
+pub(crate) fn granted_mib(mut free: Vec<u64>, narrowest: u8, widest: u8) -> u64 {
     let mut reach_mib = 0;
     for width in (narrowest..=widest).rev() {
         let depth_mib = depth_mib(free.iter().copied(), width);
@@ -139,40 +140,35 @@ fn granted_mib(mut free: Vec<u64>, narrowest: u8, widest: u8) -> u64 {
 }
 
 impl ClusterState {
-    /// Brings every pool's `tight` up to date.
-    pub(super) fn note_tightness(&mut self) {
-        let changed: Vec<_> = self
-            .map
-            .pools
-            .values()
-            .filter_map(|pool| {
-                let tight = self.pool_space(pool).is_low(pool.tight, &self.map.constants);
-                (tight != pool.tight).then_some((pool.id, tight))
-            })
-            .collect();
-        for (id, tight) in changed {
-            if let Some(pool) = self.map.pools.get_mut(&id) {
-                pool.tight = tight;
-            }
-            self.map_changed();
-            self.update_sums();
-        }
-    }
-
     /// The pool's space now.
     #[must_use]
     pub fn pool_space(&self, pool: &Pool) -> PoolSpace {
+        if self.map.supports(Feature::SpaceAccounting) {
+            return self.space_of(pool, &self.ledger(pool));
+        }
+        self.space_with_rebuild_reserve(pool)
+    }
+
+    pub(crate) fn space_of(&self, pool: &Pool, ledger: &Ledger) -> PoolSpace {
+        let drives = self.drive_sums(pool);
+        PoolSpace {
+            capacity_mib: ledger.columns.iter().map(|column| column.0).sum(),
+            reach_mib: ledger.reach_mib,
+            free_mib: ledger.columns.iter().map(|column| column.1).sum(),
+            free_reach_mib: ledger.free_mib,
+            quarantined_mib: drives.quarantined_mib,
+            domains: u32::try_from(drives.by_domain.len()).unwrap_or(u32::MAX),
+            rebuild_reserve_mib: 0,
+            internal_reserve_mib: ledger.reserve.internal_mib,
+            geometry: pool.geometry,
+        }
+    }
+
+    /// The rule of levels 0 to 6, by which stored logs replay.
+    fn space_with_rebuild_reserve(&self, pool: &Pool) -> PoolSpace {
         let drives = self.drive_sums(pool);
         let volumes = self.volume_sums(pool);
-        let rule = self.map.rule(pool);
-        // The strictest limit counts, so that every volume can reach the reserve.
-        let limits = volumes
-            .by_geometry
-            .keys()
-            .map(|geometry| rule.grant_limit(*geometry));
-        let limit = limits.max_by_key(|limit| (limit.level, Reverse(limit.shards)));
-        let limit = limit.unwrap_or_else(|| rule.grant_limit(pool.geometry));
-        let columns = self.column_space(pool, limit);
+        let columns = Vec::from_iter(drives.by_domain.values().copied());
         let capacities = || columns.iter().map(|column| column.0);
         let free = || columns.iter().map(|column| column.1);
         let mut constants = self.map.constants;
@@ -189,21 +185,19 @@ impl ClusterState {
             .max()
             .unwrap_or(pool.geometry.m);
         // Short of domains, bands are narrower.
-        let n = pool.configured_geometry().n();
+        let n = pool.geometry.n();
         let widest = n.max(1 + m);
         let width = u8::try_from(columns.len()).map_or(widest, |columns| columns.min(widest));
         let depth_mib_empty = depth_mib(capacities(), width);
         let reach_mib = depth_mib_empty * u64::from(width);
-        let internal_reserve_mib =
-            internal_reserve_with(&constants, &volumes, pool.configured_geometry(), reach_mib);
+        let internal_reserve_mib = internal_reserve_with(&constants, &volumes, pool.geometry, reach_mib);
         // Losing the largest domain d needs room for its chunks on the others: free − free(d) ≥ taken(d), which is free
         // ≥ capacity(d), or as much of it as bands can take. If the others cannot hold n columns, there is nowhere to
         // rebuild to and nothing to keep.
         let by_domain = &drives.by_domain;
-        let shards = pool.configured_limit(m).shards;
-        let rebuild_reserve_mib = if by_domain.len() > usize::from(n.div_ceil(shards)) {
+        let rebuild_reserve_mib = if by_domain.len() > usize::from(n) {
             let largest = by_domain.values().map(|domain| domain.0).max().unwrap_or(0);
-            largest.min(depth_mib_empty * u64::from(shards))
+            largest.min(depth_mib_empty)
         } else {
             0
         };

@@ -67,6 +67,11 @@ impl Pool {
         self.classes.contains(&class)
     }
 
+    /// Whether the two pools compete for the same drives.
+    pub(crate) fn shares_drives_with(&self, other: &Self) -> bool {
+        !self.classes.is_disjoint(&other.classes)
+    }
+
     /// Returns the limit that the operator has set, for a band with `m` parity shards.
     #[must_use]
     pub fn configured_limit(&self, m: u8) -> Limit {
@@ -207,6 +212,11 @@ impl Rule {
         let limit = self.limit(geometry);
         self.shape
             .map_or(limit, |shape| self.relax(limit, geometry.m, shape.in_service))
+    }
+
+    /// Returns what [`Rule::grant_limit`] would be with only `drives` in service.
+    pub(crate) fn limit_on(&self, geometry: Geometry, drives: Spread) -> Limit {
+        self.relax(self.limit(geometry), geometry.m, drives)
     }
 
     /// Returns the highest limit that an outage can lead to. A volume takes writes while the drives in service have

@@ -212,6 +212,8 @@ pub enum ServiceCommand {
         burst_ms: Option<u64>,
         weight: Option<u32>,
     },
+    /// Stops a flattening. The clone keeps its base, and what it has copied. Level 7.
+    CancelFlatten { volume: VolumeId },
 }
 
 impl From<ServiceCommand> for Command {
@@ -245,6 +247,7 @@ impl ServiceCommand {
             | Self::SetSchedule { volume, .. }
             | Self::Clone { volume, .. }
             | Self::Flatten { volume }
+            | Self::CancelFlatten { volume }
             | Self::SetCompression { volume, .. }
             | Self::SetQos { volume, .. }
             | Self::ChangeQos { volume, .. }
@@ -317,7 +320,8 @@ impl ClusterState {
             C::SetClusterKey { id } => self.set_cluster_key(id),
             C::Rewrap { volume, key, .. } => self.rewrap(volume, key),
             C::ConfirmKey { volume, key, .. } => self.confirm_key(volume, &key),
-            C::Flatten { volume } => self.flatten(volume),
+            C::Flatten { volume } => self.set_flattening(volume, true),
+            C::CancelFlatten { volume } => self.set_flattening(volume, false),
             C::ConfirmFlatten { volume, .. } => self.confirm_flatten(volume),
             C::SetCompression { volume, compression } => self.set_compression(volume, compression),
             C::SetPoolCompression { pool, compression } => self.set_pool_compression(pool, compression),

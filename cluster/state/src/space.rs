@@ -128,6 +128,21 @@ impl DriveSpace {
         self.carved[size as usize].chunks + in_free
     }
 
+    /// Does [`Self::available`], but leaves room for `kept` chunks of 1 MiB. A slab that is carved for larger chunks has
+    /// no room for those.
+    pub(crate) fn available_beside(&self, size: ChunkSize, kept: u64) -> u64 {
+        let spare = self.available(ChunkSize::Mib1).saturating_sub(kept);
+        match size {
+            ChunkSize::Mib1 => spare,
+            _ if kept == 0 => self.available(size),
+            _ => {
+                let in_new_slabs = spare / u64::from(SLAB_MIB) * u64::from(SLAB_MIB / size.mib());
+                self.available(size)
+                    .min(self.carved[size as usize].chunks + in_new_slabs)
+            }
+        }
+    }
+
     /// Takes the first chunk of `size`; answers its offset, or `None` if none is left.
     pub fn allocate(&mut self, size: ChunkSize) -> Option<u32> {
         let carved = self.carved[size as usize].slabs.first().copied();

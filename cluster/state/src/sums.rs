@@ -8,9 +8,10 @@ use weft_placement::column_space;
 use weft_proto::band::{ChunkSize, Geometry};
 use weft_proto::id::{DriveId, MapVersion, NodeId, PoolId, VolumeId};
 
+use crate::admission::UsageSums;
 use crate::constants::Constants;
 use crate::invariants::Violation;
-use crate::layout::DriveChunks;
+use crate::layout::{DriveChunks, VolumeLayout};
 use crate::map::{
     ClusterMap, Domain, Drive, DriveClass, DriveCondition, DriveHome, DriveState, NodeState, Pool, Volume,
 };
@@ -24,6 +25,7 @@ struct Share {
     chunk_mib: u64,
     geometry: Geometry,
     was_compressed: bool,
+    usage: UsageSums,
     /// The hashes of its name, NQN and UUID.
     keys: [u64; 3],
 }
@@ -51,13 +53,14 @@ fn role_of(drive: &Drive) -> DriveRole {
 }
 
 impl Share {
-    fn of(volume: &Volume, constants: &Constants) -> Self {
+    fn of(volume: &Volume, layout: Option<&VolumeLayout>, constants: &Constants) -> Self {
         let chunk = ChunkSize::filling(constants.volume_bands_min, volume.size_bytes, volume.geometry);
         Self {
             pool: volume.pool,
             chunk_mib: chunk.mib().into(),
             geometry: volume.geometry,
             was_compressed: volume.services.was_compressed,
+            usage: layout.map(UsageSums::of).unwrap_or_default(),
             keys: [
                 hash(&volume.name),
                 hash(volume.subnqn.as_str()),
@@ -73,14 +76,37 @@ pub(crate) struct VolumeSums {
     pub(crate) count: u64,
     /// The sum of the largest chunk that each takes.
     pub(crate) chunks_mib: u64,
+    /// The sum of the largest band that each takes.
+    pub(crate) bands_mib: u64,
+    pub(crate) usage: UsageSums,
     pub(crate) compressed: u64,
     /// How many have each geometry. No count is 0.
     pub(crate) by_geometry: BTreeMap<Geometry, u64>,
 }
 
 impl VolumeSums {
+    /// Adds up `volumes` without their usage, which the map does not have.
+    pub(crate) fn of<'a>(volumes: impl Iterator<Item = &'a Volume>, constants: &Constants) -> Self {
+        let mut sums = Self::default();
+        volumes.for_each(|volume| sums.add(Share::of(volume, None, constants)));
+        sums
+    }
+
+    fn merge(&mut self, other: &Self) {
+        self.count += other.count;
+        self.chunks_mib += other.chunks_mib;
+        self.bands_mib += other.bands_mib;
+        self.compressed += other.compressed;
+        self.usage.add(other.usage);
+        for (geometry, count) in &other.by_geometry {
+            *self.by_geometry.entry(*geometry).or_default() += count;
+        }
+    }
+
     fn add(&mut self, share: Share) {
         self.count += 1;
+        self.bands_mib += share.chunk_mib * u64::from(share.geometry.n());
+        self.usage.add(share.usage);
         self.chunks_mib += share.chunk_mib;
         self.compressed += u64::from(share.was_compressed);
         *self.by_geometry.entry(share.geometry).or_default() += 1;
@@ -88,6 +114,8 @@ impl VolumeSums {
 
     fn remove(&mut self, share: Share) {
         self.count -= 1;
+        self.bands_mib -= share.chunk_mib * u64::from(share.geometry.n());
+        self.usage.remove(share.usage);
         self.chunks_mib -= share.chunk_mib;
         self.compressed -= u64::from(share.was_compressed);
         self.by_geometry
@@ -169,6 +197,20 @@ impl ClusterState {
         known.map_or_else(|| Cow::Owned(self.sum_volumes(pool)), Cow::Borrowed)
     }
 
+    /// Adds up the volumes of all pools that use the drives of `pool`.
+    pub(crate) fn shared_volume_sums(&self, pool: &Pool) -> VolumeSums {
+        let mut sums = VolumeSums::default();
+        for other in self
+            .map
+            .pools
+            .values()
+            .filter(|other| other.shares_drives_with(pool))
+        {
+            sums.merge(&self.volume_sums(other));
+        }
+        sums
+    }
+
     pub(crate) fn drive_sums(&self, pool: &Pool) -> Cow<'_, DriveSums> {
         // A caller may ask about a pool that differs from the stored one.
         let sums = self
@@ -184,37 +226,31 @@ impl ClusterState {
         if limit.level == pool.domain && limit.shards == 1 {
             return sums.by_domain.values().copied().collect();
         }
-        self.divide_space(limit, sums.added.keys().filter_map(|id| self.map.drives.get(id)))
+        self.column_space_less(pool, limit, |_| 0)
     }
 
-    /// Divides the capacity and the free space of `drives` among the columns that a band can have within `limit`.
-    pub(crate) fn divide_space<'a>(
+    /// Does [`Self::column_space`] as if each drive had so many MiB `taken` more.
+    pub(crate) fn column_space_less(
         &self,
+        pool: &Pool,
         limit: Limit,
-        drives: impl Iterator<Item = &'a Drive>,
+        taken: impl Fn(DriveId) -> u64,
     ) -> Vec<(u64, u64)> {
-        let mut by_domain: BTreeMap<Domain, (Vec<u64>, Vec<u64>)> = BTreeMap::new();
-        for drive in drives {
-            let (capacities, free) = by_domain.entry(self.map.domain(drive, limit.level)).or_default();
-            capacities.push(drive.capacity_mib());
-            free.push(
-                self.chunks
-                    .get(&drive.id)
-                    .map_or(0, |chunks| chunks.space.free_mib()),
-            );
-        }
-        let divide = |(capacities, free)| {
-            column_space(capacities, limit.shards)
-                .into_iter()
-                .zip(column_space(free, limit.shards))
-        };
-        by_domain.into_values().flat_map(divide).collect()
+        let sums = self.drive_sums(pool);
+        let drives = sums.added.iter().filter_map(|(id, (_, free_mib, _))| {
+            Some((self.map.drives.get(id)?, free_mib.saturating_sub(taken(*id))))
+        });
+        self.map.divide_space(limit, drives)
     }
 
     fn sum_volumes(&self, pool: &Pool) -> VolumeSums {
         let mut sums = VolumeSums::default();
         for volume in self.map.volumes.values().filter(|volume| volume.pool == pool.id) {
-            sums.add(Share::of(volume, &self.map.constants));
+            sums.add(Share::of(
+                volume,
+                self.layouts.get(&volume.id),
+                &self.map.constants,
+            ));
         }
         sums
     }
@@ -257,7 +293,7 @@ impl ClusterState {
                     .for_each(|key| _ = sums.index.remove(&(*key, id)));
             }
             if let Some(volume) = map.volumes.get(&id) {
-                let share = Share::of(volume, &map.constants);
+                let share = Share::of(volume, self.layouts.get(&id), &map.constants);
                 sums.volumes.entry(share.pool).or_default().add(share);
                 sums.shares.insert(id, share);
                 sums.index.extend(share.keys.map(|key| (key, id)));
@@ -285,6 +321,38 @@ impl ClusterState {
         }
         sums.source = Some((map.version, map.constants));
         self.sums.0 = sums;
+    }
+}
+
+impl ClusterMap {
+    /// Divides the capacity and the free space of `drives` among the columns that a band can have within `limit`.
+    fn divide_space<'a>(
+        &self,
+        limit: Limit,
+        drives: impl Iterator<Item = (&'a Drive, u64)>,
+    ) -> Vec<(u64, u64)> {
+        let mut by_domain: BTreeMap<Domain, (Vec<u64>, Vec<u64>)> = BTreeMap::new();
+        for (drive, free_mib) in drives {
+            let (capacities, free) = by_domain.entry(self.domain(drive, limit.level)).or_default();
+            capacities.push(drive.capacity_mib());
+            free.push(free_mib);
+        }
+        let divide = |(capacities, free)| {
+            column_space(capacities, limit.shards)
+                .into_iter()
+                .zip(column_space(free, limit.shards))
+        };
+        by_domain.into_values().flat_map(divide).collect()
+    }
+
+    /// Returns the capacity of `drives`, in MiB, for each column that a band can have within `limit`.
+    pub(crate) fn column_capacities<'a>(
+        &self,
+        limit: Limit,
+        drives: impl Iterator<Item = &'a Drive>,
+    ) -> Vec<u64> {
+        let columns = self.divide_space(limit, drives.map(|drive| (drive, 0)));
+        columns.into_iter().map(|(capacity, _)| capacity).collect()
     }
 }
 

@@ -189,6 +189,7 @@ impl Checked {
             },
             freed: freed.to_vec(),
             unsettled: vec![],
+            usage: None,
         }
     }
 

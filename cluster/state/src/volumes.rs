@@ -82,6 +82,7 @@ impl ClusterState {
         if widest < usize::from(geometry.n()) {
             return Err(too_few_domains(widest, geometry));
         }
+        self.check_room_for_volume(pool, geometry)?;
         let id = VolumeId(self.next.volume);
         self.next.volume += 1;
         let layer = LayerId(self.next.layer);

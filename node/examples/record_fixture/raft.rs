@@ -385,8 +385,10 @@ impl Driver {
             .into_iter()
             .filter(|size| u64::from(size.mib()) * 10 < drive_mib);
         let (chunk_size, count) = match purpose {
-            BandPurpose::User => (sizes.choose(&mut self.random), self.random.random_range(1..=2)),
-            BandPurpose::Internal => (None, 1),
+            BandPurpose::User | BandPurpose::Overdue => {
+                (sizes.choose(&mut self.random), self.random.random_range(1..=2))
+            }
+            BandPurpose::Internal | BandPurpose::Relocation => (None, 1),
         };
         let width = usize::from(volume.geometry.n());
         let proposal = |_| BandProposal {
@@ -428,6 +430,7 @@ impl Driver {
             },
             freed: freed.iter().map(|band| band.id).collect(),
             unsettled: chunks.filter(|_| self.random.random_bool(0.05)).collect(),
+            usage: None,
         };
         let command = match volume.phase {
             Phase::Recovering { recover, .. } => Command::FinishTakeover {

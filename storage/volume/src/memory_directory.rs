@@ -238,7 +238,7 @@ mod tests {
     impl ChunkAllocator for FreeList {
         fn allocate(&mut self, size: ChunkSize, purpose: BandPurpose) -> Option<u32> {
             assert_eq!(size, ChunkSize::Mib1);
-            let allowed = purpose == BandPurpose::Internal || self.offsets.len() > self.reserve;
+            let allowed = !purpose.is_for_hosts() || self.offsets.len() > self.reserve;
             allowed.then(|| self.offsets.pop())?
         }
 

@@ -308,6 +308,17 @@ impl Changes<'_> {
                     old.shards_per_domain,
                     new.shards_per_domain,
                 );
+                let [from, to] = [old, new].map(|pool| match pool.quota_bytes {
+                    0 => "off".to_owned(),
+                    bytes => weft_proto::units::format_bytes(bytes),
+                });
+                pool.compare("pool_changed", "its quota", from, to);
+                pool.compare(
+                    "pool_changed",
+                    "its rebuild room",
+                    old.rebuild_room,
+                    new.rebuild_room,
+                );
                 let [from, to] = [old, new].map(|pool| format_interval(pool.trash_seconds));
                 pool.compare("pool_changed", "its trash period", from, to);
                 pool.compare(

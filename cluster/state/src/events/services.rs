@@ -76,6 +76,9 @@ pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(
                 format!("is a clone of {}@{}", volume.name, snapshot.name),
             )
         })),
+        (Some(before), Some(after)) if before.is_flattening && !after.is_flattening => {
+            events.push(("flatten_cancelled", "is no longer being flattened".into()))
+        }
         (Some(before), Some(after)) if before != after => {
             events.push(("flatten_started", "is being flattened".into()))
         }

@@ -1,6 +1,6 @@
 //! Whether the data still fits after a drain, or a change of geometry or placement rule.
 //!
-//! Bands count whole, with their garbage, so a refusal errs on the safe side.
+//! Where the volumes' usage is unknown, bands count whole, with their garbage, so a refusal errs on the safe side.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +8,8 @@ use weft_placement::depth_mib;
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::DriveId;
 
-use crate::map::{Drive, Pool, Volume};
-use crate::rule::Limit;
+use crate::admission::{Reserve, UsageSums};
+use crate::map::{Pool, Volume};
 use crate::volumes::too_few_domains;
 use crate::{ClusterState, Feature, Refusal, invalid};
 
@@ -30,7 +30,7 @@ impl ClusterState {
             let installed = self.map.spread(pool, self.map.installed_drives(pool));
             for (volume, geometry) in self.deciding_geometries(pool) {
                 let limit = rule.limit(geometry);
-                let capacities = self.column_capacities(limit, staying.clone());
+                let capacities = self.map.column_capacities(limit, staying.clone());
                 let mut needed = usize::from(geometry.n());
                 if self.map.supports(Feature::PlacementRules) {
                     // A volume whose bands are already narrower needs to keep only that width.
@@ -66,7 +66,7 @@ impl ClusterState {
                 );
                 return Err(invalid("placement rule", &reason));
             }
-            let capacities = self.column_capacities(rule.limit(geometry), staying.clone());
+            let capacities = self.map.column_capacities(rule.limit(geometry), staying.clone());
             self.check_room(pool, &capacities, geometry, self.data_mib(pool))?;
         }
         Ok(())
@@ -98,7 +98,7 @@ impl ClusterState {
             .ok_or(Refusal::NoSuchPool(volume.pool))?;
         let rule = self.map.rule(pool);
         let staying = self.map.staying_drives(pool);
-        let capacities = self.column_capacities(rule.limit(geometry), staying.clone());
+        let capacities = self.map.column_capacities(rule.limit(geometry), staying.clone());
         let widest = rule
             .widest(geometry.m, self.map.spread(pool, staying))
             .min(capacities.len());
@@ -120,27 +120,27 @@ impl ClusterState {
         if after <= before {
             return Ok(());
         }
-        self.check_room(pool, &capacities, geometry, self.data_mib(pool) + after - before)
+        let usage = self
+            .layouts
+            .get(&volume.id)
+            .map(UsageSums::of)
+            .unwrap_or_default();
+        let growth_mib = usage.needed_by_copies(after - before);
+        self.check_room(pool, &capacities, geometry, self.data_mib(pool) + growth_mib)
     }
 
     pub(crate) fn volumes_of<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Volume> {
         self.map.volumes.values().filter(|volume| volume.pool == pool.id)
     }
 
-    fn column_capacities<'a>(&self, limit: Limit, drives: impl Iterator<Item = &'a Drive>) -> Vec<u64> {
-        self.divide_space(limit, drives)
-            .into_iter()
-            .map(|(capacity, _)| capacity)
-            .collect()
-    }
-
-    /// Returns the chunks that hold data on all drives of the pool's classes, in service or not.
+    /// Returns the space that the data needs on all drives of the pool's classes, in service or not.
     fn data_mib(&self, pool: &Pool) -> u64 {
         let drives = self.map.drives.values().filter(|drive| pool.takes(drive.class));
         let chunks = drives.filter_map(|drive| self.chunks.get(&drive.id));
-        chunks
+        let held_mib = chunks
             .map(|chunks| chunks.space.allocated_mib() - chunks.quarantined_mib())
-            .sum()
+            .sum();
+        self.shared_volume_sums(pool).usage.needed_by_copies(held_mib)
     }
 
     fn check_room(
@@ -152,7 +152,18 @@ impl ClusterState {
     ) -> Result<(), Refusal> {
         let width = capacities.len().min(geometry.n().into()) as u8;
         let available_mib = depth_mib(capacities.iter().copied(), width) * u64::from(width);
-        let needed_mib = data_mib + self.pool_space(pool).internal_reserve_mib;
+        let needed_mib = data_mib
+            + if self.map.supports(Feature::SpaceAccounting) {
+                Reserve::new(
+                    &self.map.constants,
+                    &self.shared_volume_sums(pool),
+                    width,
+                    available_mib,
+                )
+                .overhead_mib()
+            } else {
+                self.pool_space(pool).internal_reserve_mib
+            };
         if needed_mib > available_mib {
             return Err(Refusal::WouldNotFit {
                 pool: pool.name.clone(),

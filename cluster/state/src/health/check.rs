@@ -136,7 +136,7 @@ codes! {
     TooFewVoters = "too_few_voters", "the cluster has fewer voters than configured";
     DataDirFull = "data_dir_full", "nodes whose data directory is full";
     DataDirNearlyFull = "data_dir_nearly_full", "nodes whose data directory is nearly full";
-    PoolFull = "pool_full", "full pools, in which writes fail with Capacity Exceeded";
+    PoolFull = "pool_full", "full pools, in which writes of new data fail with Capacity Exceeded";
     PoolNearlyFull = "pool_nearly_full", "nearly full pools";
     PoolOvercommitted = "pool_overcommitted", "pools that are smaller than their volumes";
     PoolGeometry = "pool_geometry", "pools whose default erasure code does not fit";
@@ -156,6 +156,12 @@ codes! {
     TaskFailed = "task_failed", "agents in which a vital task has failed";
     NoServerToSpare = "no_server_to_spare", "volumes that lose data if one server is lost";
     NoFailover = "no_failover", "volumes that may stop while one server is down";
+    RebuildRoomUsed = "rebuild_room_used", "pools whose data has taken the room for a rebuild";
+    NoSpareDomain = "no_spare_domain", "pools that cannot rebuild a lost failure domain until it is replaced";
+    OutageCapacity = "outage_capacity", "pools in which even overwrites can run out of space during an outage";
+    WritesWaitForSpace = "writes_wait_for_space", "pools in which writes wait for compaction";
+    CopyStalled = "copy_stalled", "volumes whose flattening, import or restore makes no progress";
+    TooManyBands = "too_many_bands", "volumes that are near the largest number of bands";
 }
 
 /// Collects findings, and groups them by code and severity.

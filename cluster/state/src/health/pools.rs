@@ -1,13 +1,17 @@
 //! The checks of pools.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use weft_proto::id::PoolId;
+use weft_proto::space::Stall;
 use weft_proto::units::{MIB, format_bytes};
 
-use super::check::{Code, Findings, Severity};
+use super::check::{Code, Findings, Severity, list};
+use super::owner_report;
+use crate::admission::{RebuildRoom, bands_max};
 use crate::capacity::{PoolCapacity, default_fits, installed_domains, recommended_geometry};
-use crate::map::Pool;
+use crate::map::{Pool, Volume};
 use crate::report::Reports;
 use crate::{ClusterMap, ClusterState};
 
@@ -29,7 +33,10 @@ pub(super) fn assess_all(
         let capacity = state.pool_capacity(pool, reports);
         // A pool without volumes is only a view of drives that other pools may fill.
         if capacity.provisioned_bytes > 0 {
-            check_capacity(pool, &capacity, found);
+            let advice = || advice(state, pool, reports);
+            check_capacity(pool, &capacity, advice, found);
+            check_failures(pool, &capacity, advice, found);
+            check_volumes(state, pool, reports, found);
             check_quarantine(state, pool, found);
         }
         check_geometry(&state.map, pool, found);
@@ -38,20 +45,21 @@ pub(super) fn assess_all(
     capacities
 }
 
-fn check_capacity(pool: &Pool, capacity: &PoolCapacity, found: &mut Findings) {
+fn check_capacity(pool: &Pool, capacity: &PoolCapacity, advice: impl Fn() -> String, found: &mut Findings) {
     let name = &pool.name;
-    let action =
-        "add drives (`weft drive add`) or nodes, bring back any that are down, or delete or trim data";
     if capacity.full {
         let detail = format!("{} stored", format_bytes(capacity.stored_bytes));
-        found.add(Code::PoolFull, Severity::Error, name, &detail, action);
+        found.add(Code::PoolFull, Severity::Error, name, &detail, &advice());
     } else if capacity.used_percent >= NEARLY_FULL_PERCENT {
         let detail = format!(
             "{} % used, {} left",
             capacity.used_percent,
             format_bytes(capacity.free_bytes)
         );
-        found.add(Code::PoolNearlyFull, Severity::Warning, name, &detail, action);
+        found.add(Code::PoolNearlyFull, Severity::Warning, name, &detail, &advice());
+    }
+    if pool.pressure.stall == Stall::Waiting {
+        found.add(Code::WritesWaitForSpace, Severity::Warning, name, "", &advice());
     }
     // With too few domains in service there is no capacity to compare with.
     let is_writable = capacity.free_bytes > 0 || capacity.used_percent > 0;
@@ -67,6 +75,145 @@ fn check_capacity(pool: &Pool, capacity: &PoolCapacity, found: &mut Findings) {
         );
         let action = "add drives (`weft drive add`) before hosts fill their volumes";
         found.add(Code::PoolOvercommitted, severity, name, &detail, action);
+    }
+}
+
+/// Says how to make room in `pool`, and names the trash and the snapshots of the largest volumes.
+fn advice(state: &ClusterState, pool: &Pool, reports: &Reports) -> String {
+    let stored = |volume: &Volume| owner_report(volume, reports).map_or(0, |(_, report)| report.stored_bytes);
+    let mut text = if pool.quota_bytes > 0
+        && state.volumes_of(pool).map(stored).sum::<u64>() > pool.quota_bytes / 5 * 4
+    {
+        format!(
+            "raise the quota with `weft pool set {} --quota`, or delete or trim data",
+            pool.name
+        )
+    } else {
+        "add drives (`weft drive add`) or nodes, bring back any that are down, or delete or trim data"
+            .to_owned()
+    };
+    let mut volumes = Vec::from_iter(state.volumes_of(pool));
+    volumes.sort_by_cached_key(|volume| Reverse(stored(volume)));
+    let (trashed, others): (Vec<&Volume>, Vec<&Volume>) = volumes
+        .iter()
+        .partition(|volume| volume.services.trashed.is_some());
+    if let Some(largest) = trashed.first() {
+        text += &format!(
+            "; the trash holds {} in {} (`weft trash purge {}`)",
+            format_bytes(trashed.iter().copied().map(stored).sum()),
+            list(trashed.iter().map(|volume| volume.name.as_str())),
+            largest.name
+        );
+    }
+    if let Some(largest) = others.iter().find(|volume| !volume.services.snapshots.is_empty()) {
+        let names = Vec::from_iter(others.iter().flat_map(|volume| {
+            volume
+                .services
+                .snapshots
+                .values()
+                .map(|snapshot| format!("{}@{}", volume.name, snapshot.name))
+        }));
+        text += &format!(
+            "; snapshots keep old data: {} (`weft snapshot list {}` shows how much)",
+            list(names.iter().map(String::as_str)),
+            largest.name
+        );
+    }
+    text
+}
+
+/// Compares the data with what would fit after a failure.
+fn check_failures(pool: &Pool, capacity: &PoolCapacity, advice: impl Fn() -> String, found: &mut Findings) {
+    let name = &pool.name;
+    let excess = |fitting: Option<u64>, when: &str| {
+        let fitting = fitting.filter(|bytes| *bytes < capacity.stored_bytes)?;
+        Some(format!(
+            "{} stored, {} fit {when}",
+            format_bytes(capacity.stored_bytes),
+            format_bytes(fitting)
+        ))
+    };
+    if let Some(detail) = excess(capacity.degraded_bytes, "on the drives in service") {
+        return found.add(Code::OutageCapacity, Severity::Warning, name, &detail, &advice());
+    }
+    let accept = || {
+        format!(
+            "{}; to accept the risk, run `weft pool set {name} --rebuild-room none`",
+            advice()
+        )
+    };
+    let expects_room = pool.rebuild_room == RebuildRoom::Domain && capacity.degraded_bytes.is_none();
+    if expects_room && capacity.rebuildable_bytes.is_none() && capacity.outage_bytes.is_some() {
+        let action = format!(
+            "add a {} with drives, or run `weft pool set {name} --rebuild-room drive` to plan for a lost drive only",
+            pool.limited_level()
+        );
+        found.add(Code::NoSpareDomain, Severity::Note, name, "", &action);
+    }
+    if let Some(detail) = excess(capacity.rebuildable_bytes, "after a rebuild") {
+        found.add(Code::RebuildRoomUsed, Severity::Warning, name, &detail, &accept());
+    } else if let Some(detail) = excess(
+        capacity.outage_bytes,
+        &format!("while a {} is down", pool.limited_level()),
+    ) {
+        let (severity, action) = if expects_room {
+            (Severity::Warning, accept())
+        } else {
+            (Severity::Note, advice())
+        };
+        found.add(Code::OutageCapacity, severity, name, &detail, &action);
+    } else if let Some(detail) = excess(capacity.worst_outage_bytes, "after the worst tolerated failures") {
+        found.add(Code::OutageCapacity, Severity::Note, name, &detail, &advice());
+    }
+}
+
+fn check_volumes(state: &ClusterState, pool: &Pool, reports: &Reports, found: &mut Findings) {
+    for volume in state.volumes_of(pool) {
+        let name = &volume.name;
+        if volume.services.base.is_some_and(|base| base.is_flattening)
+            && pool.pressure.admission.refuses_copies()
+        {
+            let detail = format!("the rest of pool {} is kept for hosts", pool.name);
+            let action = format!("add drives or delete data, or run `weft volume flatten {name} --cancel`");
+            found.add(Code::CopyStalled, Severity::Warning, name, &detail, &action);
+        }
+        // The clients that fill these volumes rename them at the end.
+        let is_partial = name.ends_with(".importing") || name.contains(".restoring-");
+        let is_idle =
+            || owner_report(volume, reports).is_some_and(|(_, report)| report.io.writes_per_second == 0);
+        if is_partial && volume.services.trashed.is_none() && is_idle() {
+            let action = format!(
+                "run the restore again to resume it, or free the space with `weft volume delete {name}`"
+            );
+            found.add(
+                Code::CopyStalled,
+                Severity::Note,
+                name,
+                "nothing writes to it",
+                &action,
+            );
+        }
+        let Some((layout, usage)) = state
+            .layouts
+            .get(&volume.id)
+            .and_then(|layout| Some((layout, layout.usage?)))
+        else {
+            continue;
+        };
+        let needed = layout.bands.len() as u64 * (usage.published.live_bytes / MIB) / usage.held_mib.max(1);
+        let most = bands_max(volume.geometry);
+        if needed >= most / 4 * 3 {
+            let action = format!(
+                "delete snapshots (`weft snapshot list {name}`) or trim data, before its writes fail"
+            );
+            found.add(
+                Code::TooManyBands,
+                Severity::Warning,
+                name,
+                &format!("its data needs {needed} of {most}"),
+                &action,
+            );
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use weft_proto::id::{DriveId, NodeId};
 
 use super::split::Split;
+use super::stalls::Stalls;
 use crate::healing::HealCommand;
 use crate::health::owner_report;
 use crate::map::{ClusterMap, Drive, DriveCondition, DriveHome, DriveState, NodeState, Origin, Phase};
@@ -33,6 +34,7 @@ pub struct DrivePolicy {
     reported_since: BTreeMap<DriveId, Duration>,
     /// Since when each drive that is not out has been out of service.
     absent_since: BTreeMap<DriveId, Duration>,
+    stalls: Stalls,
 }
 
 impl DrivePolicy {
@@ -63,6 +65,7 @@ impl DrivePolicy {
         let commands = commands.into_iter().map(Command::Heal);
         commands
             .chain(split.and_then(|split| split.fail_over(map)))
+            .chain(self.stalls.decide(now, map, reports))
             .chain(finish_separations(state, reports))
             .chain(start_scrubs(unix_now, map))
             .chain(map.due_services(unix_now))

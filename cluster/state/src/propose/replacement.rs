@@ -57,7 +57,7 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
     let drives = drives.filter(|drive| {
         !is_on_demand || drive.is_registered(owner.incarnation) || others.contains(&drive.id)
     });
-    let topology = topology_of(state, owner.incarnation, drives);
+    let topology = topology_of(state, owner.incarnation, drives, &|_| 0);
     let source = state
         .map
         .drives

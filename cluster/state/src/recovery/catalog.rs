@@ -101,6 +101,7 @@ impl Catalog {
         });
         let pools = map.pools.values().map(|pool| Pool {
             tight: false,
+            pressure: Default::default(),
             ..pool.clone()
         });
         let existing = map

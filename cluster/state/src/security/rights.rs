@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use weft_proto::id::{DriveId, Epoch, HostId, IncarnationId, NodeId, PoolId, VolumeId};
 
 use super::{Role, SecurityCommand};
+use crate::admission::SpaceCommand;
 use crate::command::{DriveCommand, NewVolume};
 use crate::healing::HealCommand;
 use crate::map::DriveHome;
@@ -57,6 +58,7 @@ impl ClusterMap {
             Command::FinishDelete { volume, epoch, .. }
             | Command::GrantBands { volume, epoch, .. }
             | Command::ReturnBands { volume, epoch, .. }
+            | Command::Space(SpaceCommand::ReleaseBands { volume, epoch, .. })
             | Command::InstallReplacement { volume, epoch, .. }
             | Command::ReturnReplacement { volume, epoch, .. }
             | Command::Handover { volume, epoch, .. }
@@ -199,6 +201,7 @@ fn is_administrators(command: &Command) -> bool {
             | Command::SetPoolGeometry { .. }
             | Command::DeletePool { .. }
             | Command::Placement(_)
+            | Command::Space(SpaceCommand::SetQuota { .. } | SpaceCommand::SetRebuildRoom { .. })
             | Command::CreateVolume(_)
             | Command::ResizeVolume { .. }
             | Command::RenameVolume { .. }

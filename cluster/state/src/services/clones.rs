@@ -117,9 +117,9 @@ impl ClusterState {
         Err(Refusal::NameTaken(new.name))
     }
 
-    pub(super) fn flatten(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
+    pub(super) fn set_flattening(&mut self, id: VolumeId, is_on: bool) -> Result<Reply, Refusal> {
         let base = self.volume_mut(id)?.services.base.as_mut();
-        let changed = base.is_some_and(|base| !std::mem::replace(&mut base.is_flattening, true));
+        let changed = base.is_some_and(|base| std::mem::replace(&mut base.is_flattening, is_on) != is_on);
         Ok(self.reply_to_change(changed))
     }
 

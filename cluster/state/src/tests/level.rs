@@ -233,7 +233,10 @@ fn each_feature_keeps_its_released_level() {
             6,
             &[DataThreads, ManyNodes, PresentingNodes, OnDemandRegistration],
         ),
-        (7, &[PlacementRules, AutomaticGeometry, PartialQos]),
+        (
+            7,
+            &[PlacementRules, AutomaticGeometry, PartialQos, SpaceAccounting],
+        ),
     ];
     for &feature in Feature::ALL {
         let row = released.iter().find(|(_, features)| features.contains(&feature));

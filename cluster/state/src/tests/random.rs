@@ -240,6 +240,7 @@ fn draw(random: &mut Seeded, state: &ClusterState, step: u64) -> Command {
                     .filter(|other| *other != band && random.one_in(2))
                     .collect(),
                 unsettled: some_chunks(random),
+                usage: None,
             };
             match found.map(|volume| volume.phase) {
                 Some(Phase::Recovering { recover, .. }) => Command::FinishTakeover {

@@ -199,8 +199,8 @@ impl Metadata {
         };
         let size = chunk_size.mib();
         let reserve = match purpose {
-            BandPurpose::User => self.spec.reserve_mib,
-            BandPurpose::Internal => 0,
+            BandPurpose::User | BandPurpose::Overdue => self.spec.reserve_mib,
+            BandPurpose::Internal | BandPurpose::Relocation => 0,
         };
         // The emptiest drive of each domain, then the emptiest domains; ties by the seed.
         let mut domains: BTreeMap<u32, (u32, u64, Rc<SimDrive>)> = BTreeMap::new();

@@ -88,6 +88,7 @@ fn update(epoch: u64, expected_version: u64, root: RootPointer, freed: &[BandId]
         root,
         freed: freed.to_vec(),
         unsettled: vec![],
+        usage: None,
     }
 }
 

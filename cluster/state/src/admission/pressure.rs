@@ -1,0 +1,126 @@
+//! Derives what each pool asks of its engines. Every threshold has hysteresis or follows roots, since each change is a new
+//! version of the map.
+
+use weft_proto::space::{Admission, Pressure, Stall};
+use weft_proto::units::MIB;
+
+use super::{FILL_ADMITTED, FILL_BY_COPIES, Ledger};
+use crate::map::Pool;
+use crate::{ClusterMap, ClusterState, Feature};
+
+/// Bands with this share of garbage cost one copy for each block gained, and are emptied early.
+const CHEAP_PERCENT: u64 = 50;
+/// That starts when less than the pool divided by this is free. An outage needs free space, because compaction into its
+/// narrower bands gains little. Guessed.
+const CHEAP_DIVISOR: u64 = 6;
+/// Bands with less garbage are left alone unless hosts stall.
+const DEAREST_PERCENT: u64 = 6;
+/// The share of garbage that is assumed while some volume's usage is unknown.
+const UNKNOWN_PERCENT: u64 = 25;
+
+impl ClusterMap {
+    /// Returns what `pool` asks of its engines, or `None` if the cluster's level leaves that to each engine.
+    #[must_use]
+    pub fn pressure(&self, pool: &Pool) -> Option<Pressure> {
+        self.supports(Feature::SpaceAccounting).then_some(pool.pressure)
+    }
+}
+
+impl ClusterState {
+    /// Call it after each command that was not refused.
+    pub(crate) fn update_pressure(&mut self) {
+        let changed = Vec::from_iter(self.map.pools.values().filter_map(|pool| {
+            let next = self.next_pressure(pool);
+            (next != (pool.tight, pool.pressure)).then_some((pool.id, next))
+        }));
+        for (id, next) in changed {
+            self.map
+                .pools
+                .entry(id)
+                .and_modify(|pool| (pool.tight, pool.pressure) = next);
+            self.map_changed();
+            self.update_sums();
+        }
+    }
+
+    /// Returns [`Pool::tight`] and [`Pool::pressure`].
+    fn next_pressure(&self, pool: &Pool) -> (bool, Pressure) {
+        let constants = &self.map.constants;
+        let Some(old) = self.map.pressure(pool) else {
+            return (self.pool_space(pool).is_low(pool.tight, constants), pool.pressure);
+        };
+        let ledger = self.ledger(pool);
+        let is_below = |mib: u64, was: bool| {
+            ledger.reach_mib > 0 && ledger.left_mib() < if was { mib * 3 / 2 } else { mib }
+        };
+        let low_mib = ledger.low_mib(constants);
+        let short_mib = (low_mib / 3).max(ledger.margin_mib(constants) + 2 * ledger.reserve.band_mib);
+        let is_short = is_below(short_mib, old.is_short);
+        let is_tight =
+            is_short || old.stall != Stall::None || is_below(low_mib.max(2 * short_mib), pool.tight);
+        let collect_percent = if is_short {
+            price(&ledger, old.collect_percent.into())
+        } else if is_tight || is_below(ledger.reach_mib / CHEAP_DIVISOR, old.collect_percent > 0) {
+            CHEAP_PERCENT
+        } else {
+            0
+        };
+        let pressure = Pressure {
+            admission: admission_by_space(&ledger).max(self.admission_by_quota(pool)),
+            collect_percent: collect_percent as u8,
+            is_short,
+            stall: old.stall,
+        };
+        (is_tight, pressure)
+    }
+
+    fn admission_by_quota(&self, pool: &Pool) -> Admission {
+        let usage = self.volume_sums(pool).usage;
+        // The stored bytes include the page maps.
+        let limit = pool.quota_bytes.saturating_add(pool.quota_bytes / 100);
+        if limit == 0 || usage.stored_bytes + usage.open_bytes < limit {
+            Admission::Open
+        } else {
+            closed(usage.growing)
+        }
+    }
+}
+
+fn closed(growing_volumes: u64) -> Admission {
+    if growing_volumes > 0 {
+        Admission::Counting
+    } else {
+        Admission::Full
+    }
+}
+
+fn admission_by_space(ledger: &Ledger) -> Admission {
+    let usage = &ledger.volumes.usage;
+    let claimed_bytes = usage.live_bytes + usage.open_bytes;
+    if ledger.has_room(claimed_bytes, FILL_BY_COPIES, 0) {
+        Admission::Open
+    } else if !ledger.has_room(claimed_bytes, FILL_ADMITTED, 0) {
+        closed(usage.growing)
+    } else if ledger.has_room(usage.live_bytes, FILL_BY_COPIES, 0) {
+        Admission::NearLimit
+    } else {
+        Admission::HostsOnly
+    }
+}
+
+/// Returns the share of garbage from which bands are emptied. It is below the pool's mean, so some band has that much,
+/// and volumes with less than others are left alone.
+fn price(ledger: &Ledger, old: u64) -> u64 {
+    let usage = &ledger.volumes.usage;
+    let sealed_bytes = usage.held_bytes.saturating_sub(ledger.reserve.open_mib * MIB / 2);
+    let mean = match usage.unknown {
+        0 => sealed_bytes.saturating_sub(usage.live_bytes) / (sealed_bytes / 100).max(1),
+        _ => UNKNOWN_PERCENT,
+    };
+    let percent = if (mean * 2 / 3..=mean).contains(&old) {
+        old
+    } else {
+        mean * 5 / 6
+    };
+    percent.clamp(DEAREST_PERCENT, CHEAP_PERCENT)
+}

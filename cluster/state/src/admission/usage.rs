@@ -1,0 +1,136 @@
+//! The space that each volume holds and needs.
+
+use serde::{Deserialize, Serialize};
+use weft_proto::space::SpaceUsage;
+use weft_proto::units::MIB;
+
+use super::FILL_BY_COPIES;
+use crate::ClusterState;
+use crate::invariants::Violation;
+use crate::layout::{BandRecord, VolumeLayout};
+
+/// The space of one volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeUsage {
+    /// The drive space of its bands.
+    pub held_mib: u64,
+    /// The figures of its last root. The bands that hosts have got since count as open.
+    pub published: SpaceUsage,
+}
+
+impl VolumeUsage {
+    pub(crate) fn add_grant(&mut self, mib: u64, may_add_data: bool) {
+        self.held_mib += mib;
+        if may_add_data {
+            self.published.open_bytes += mib * MIB;
+            self.published.is_final = false;
+        }
+    }
+}
+
+impl BandRecord {
+    pub(crate) fn raw_mib(&self) -> u64 {
+        u64::from(self.band.chunk_size.mib()) * u64::from(self.band.geometry.n())
+    }
+}
+
+impl VolumeLayout {
+    /// Returns the drive space of its bands. It visits them unless the usage is known.
+    pub(crate) fn held_mib(&self) -> u64 {
+        self.usage
+            .map_or_else(|| self.count_held_mib(), |usage| usage.held_mib)
+    }
+
+    fn count_held_mib(&self) -> u64 {
+        self.bands.values().map(BandRecord::raw_mib).sum()
+    }
+
+    pub(crate) fn set_usage(&mut self, usage: Option<SpaceUsage>) {
+        self.usage = usage.map(|mut published| {
+            let held_mib = self.held_mib();
+            // No sum overflows, whatever an owner sends. Deep stripes hold a little more than full ones.
+            let most = held_mib * MIB / 16 * 17;
+            for bytes in [
+                &mut published.stored_bytes,
+                &mut published.live_bytes,
+                &mut published.open_bytes,
+            ] {
+                *bytes = most.min(*bytes);
+            }
+            VolumeUsage { held_mib, published }
+        });
+    }
+}
+
+/// The usage of several volumes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct UsageSums {
+    pub(crate) held_bytes: u64,
+    pub(crate) stored_bytes: u64,
+    pub(crate) live_bytes: u64,
+    pub(crate) open_bytes: u64,
+    /// Volumes whose root has not told their usage. The other fields leave them out.
+    pub(crate) unknown: u64,
+    /// Volumes whose usage is not final.
+    pub(crate) growing: u64,
+    pub(crate) relocating: u64,
+}
+
+impl UsageSums {
+    pub(crate) fn of(layout: &VolumeLayout) -> Self {
+        let published = layout.usage.map(|usage| usage.published).unwrap_or_default();
+        Self {
+            held_bytes: layout.usage.map_or(0, |usage| usage.held_mib * MIB),
+            stored_bytes: published.stored_bytes,
+            live_bytes: published.live_bytes,
+            open_bytes: published.open_bytes,
+            unknown: u64::from(layout.usage.is_none() && layout.root.is_some()),
+            growing: u64::from(layout.usage.is_some() && !published.is_final),
+            relocating: u64::from(layout.is_relocating),
+        }
+    }
+
+    pub(crate) fn add(&mut self, other: Self) {
+        self.combine(other, |sum, part| sum + part);
+    }
+
+    pub(crate) fn remove(&mut self, other: Self) {
+        self.combine(other, |sum, part| sum - part);
+    }
+
+    fn combine(&mut self, other: Self, with: fn(u64, u64) -> u64) {
+        *self = Self {
+            held_bytes: with(self.held_bytes, other.held_bytes),
+            stored_bytes: with(self.stored_bytes, other.stored_bytes),
+            live_bytes: with(self.live_bytes, other.live_bytes),
+            open_bytes: with(self.open_bytes, other.open_bytes),
+            unknown: with(self.unknown, other.unknown),
+            growing: with(self.growing, other.growing),
+            relocating: with(self.relocating, other.relocating),
+        };
+    }
+
+    /// Returns the space that the data in `mib` of these volumes' bands needs, if background copies are to go on.
+    pub(crate) fn needed_by_copies(&self, mib: u64) -> u64 {
+        if self.unknown > 0 || self.held_bytes == 0 {
+            return mib;
+        }
+        let claimed = self.held_bytes.min(self.live_bytes + self.open_bytes);
+        super::ledger::needed_mib(mib, (claimed, self.held_bytes), FILL_BY_COPIES)
+    }
+}
+
+/// A volume's usage has the space of exactly its bands.
+pub(crate) fn usage_counts_every_band(state: &ClusterState) -> Vec<Violation> {
+    let layouts = state.layouts.iter();
+    layouts
+        .filter(|(_, layout)| layout.held_mib() != layout.count_held_mib())
+        .map(|(id, layout)| {
+            format!(
+                "{id} holds {} MiB, not {}",
+                layout.count_held_mib(),
+                layout.held_mib()
+            )
+        })
+        .collect()
+}
