@@ -10,6 +10,7 @@ use futures_util::future::{LocalBoxFuture, join_all};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate};
 use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber, VolumeId};
 use weft_state::Command;
+use weft_state::admission::SpaceCommand;
 use weft_state::command::{DriveCommand, Refusal, ReplacementRequest, Reply};
 use weft_state::propose::BandRequest;
 use weft_volume::seams::{Directory, DirectoryError, Env, Timestamp};
@@ -148,6 +149,22 @@ impl Directory for RaftDirectory {
                     }
                 }
             }
+        }
+        .boxed_local()
+    }
+
+    fn release_bands(
+        &self,
+        volume: VolumeId,
+        epoch: Epoch,
+        bands: Vec<BandId>,
+    ) -> LocalBoxFuture<'static, Result<(), DirectoryError>> {
+        let reply = self.ask(SpaceCommand::ReleaseBands { volume, epoch, bands }.into());
+        async move {
+            reply.await.map(drop).map_err(|refusal| match refusal {
+                Refusal::NeedsLevel { .. } => DirectoryError::Unavailable,
+                other => directory_error(other),
+            })
         }
         .boxed_local()
     }

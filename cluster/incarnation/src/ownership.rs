@@ -346,6 +346,9 @@ impl Ownership {
                     engine.describe(description);
                 }
                 let pool = found.as_ref().and_then(|found| map.pools.get(&found.pool));
+                if let Some(pressure) = pool.and_then(|pool| map.pressure(pool)) {
+                    engine.set_pressure(pressure);
+                }
                 let tight = pool.is_some_and(|pool| pool.tight);
                 (found, tight)
             };

@@ -281,8 +281,8 @@ impl Engine {
     /// Tells the engine whether the pool is low on space. If it is, the engine reclaims garbage without waiting until
     /// its own band request is refused.
     pub fn set_tight(&self, tight: bool) {
+        self.0.map().survey_closely(tight);
         if self.0.space.set_low(tight) {
-            self.0.map().survey_closely(tight);
             self.0.compaction.wake();
         }
     }

@@ -128,8 +128,8 @@ pub enum VolumeError {
     /// The volume is encrypted, and its key has not been given.
     #[error("the volume is encrypted, and its owner lacks the cluster key; see `weft key status`")]
     Locked,
-    /// The pool has no space for the blocks of a clone's base.
-    #[error("the pool is full; add drives or delete data")]
+    /// The pool has no space for a background copy.
+    #[error("the pool is full, or the rest of it is kept for hosts; add drives or delete data")]
     PoolFull,
     /// The epoch has ended, and the engine has stopped.
     #[error("the volume is fenced: its epoch has ended, or the drives refuse this incarnation")]

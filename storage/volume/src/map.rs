@@ -86,6 +86,7 @@ pub use address::{HOST_LBA_END, MAP_LBA_START, ROOT_LBA_START, is_map_lba};
 pub use block::{FormatError, MapIdentity};
 pub use cache::CacheStats;
 pub use changes::{Changes, Neighbours};
+pub(crate) use garbage::GARBAGE_TAG;
 pub(crate) use lost::lost_sequence;
 pub use lost::{LOST_RANGES_MAX, LostRanges};
 pub use merge::MergeProgress;
@@ -401,7 +402,7 @@ impl PageMap {
     }
 
     /// Whether no record in a run is superseded or discarded.
-    fn is_merged(&self) -> bool {
+    pub(crate) fn is_merged(&self) -> bool {
         let layers = self.layers.borrow();
         let mut all = layers.all.values();
         all.all(|layer| layer.runs.borrow().len() <= usize::from(layer.number != DISCARDED))
@@ -510,6 +511,16 @@ impl PageMap {
                 run.page_counts.borrow_mut().forget(band);
             }
         }
+    }
+
+    /// References to `band` since the last freeze. What they supersede in the runs still counts as live.
+    pub(crate) fn unfrozen_references(&self, band: BandId) -> u64 {
+        let layers = self.current_layers();
+        let unwritten = layers.unwritten.borrow();
+        unwritten
+            .iter()
+            .map(|layer| layer.delta.borrow().counts().of(band))
+            .sum()
     }
 
     fn record_references(&self, band: BandId) -> u64 {

@@ -87,7 +87,7 @@ pub trait Lease {
 /// Every call carries (volume, epoch) and is refused when stale. Implementations retry until they have an
 /// answer from a leader; a lost answer is retried with the same content, and the service recognises it.
 pub trait Directory {
-    /// Asks for `count` fresh bands for `epoch`.
+    /// Asks for `count` fresh bands for `epoch`. Their number, width and chunk size may differ from the request.
     fn grant_bands(
         &self,
         volume: VolumeId,
@@ -151,6 +151,17 @@ pub trait Directory {
         epoch: Epoch,
         bands: Vec<BandId>,
     ) -> LocalBoxFuture<'static, Result<(), DirectoryError>>;
+
+    /// Frees bands of earlier epochs that hold nothing, while the volume opens. If they are all its bands, it loses its
+    /// root too.
+    fn release_bands(
+        &self,
+        _volume: VolumeId,
+        _epoch: Epoch,
+        _bands: Vec<BandId>,
+    ) -> LocalBoxFuture<'static, Result<(), DirectoryError>> {
+        Box::pin(std::future::ready(Err(DirectoryError::Unavailable)))
+    }
 
     /// Returns a band that a recovery must not decide on without the `unread` drives, because other drives of it are
     /// outdated. Call it after the scan: a drive is known to be outdated before it serves.

@@ -60,7 +60,7 @@ pub struct Settings {
     /// How much garbage is left lying while nobody needs its space.
     pub garbage_max: GarbageMax,
     /// How long a write waits for compaction to find space in a full pool before it fails with Capacity Exceeded: well
-    /// below the 30 s after which a Linux host gives a command up.
+    /// below the 30 s after which a Linux host gives a command up. A pool that reports progress extends it.
     pub space_wait: Duration,
     /// Blocks that compaction has in flight at once.
     pub compaction_blocks: usize,

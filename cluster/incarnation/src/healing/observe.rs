@@ -135,6 +135,8 @@ impl Ownership {
                 leased: volume.engine.is_leased(),
                 redundancy: volume.redundancy.clone(),
                 healing: volume.reported_progress(),
+                waits_for_space: volume.engine.waits_for_space(),
+                space_progress: volume.engine.space_progress(),
                 ..VolumeReport::default()
             };
             report.volumes.insert(*id, volume);

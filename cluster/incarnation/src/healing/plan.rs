@@ -317,11 +317,15 @@ impl Planner<'_> {
         // Copies take the pool's internal reserve until a checkpoint has freed their source.
         let grows = u32::from(volume.geometry.n()) * u32::from(band.geometry.k)
             > u32::from(band.geometry.n()) * u32::from(volume.geometry.k);
-        let reencodes = is_stale && self.has_full_width && !(pool.tight && grows);
+        let pressure = self.situation.map.pressure(pool);
+        let lacks_room = pressure.map_or(pool.tight, |pressure| {
+            pressure.is_short || pressure.admission.refuses_copies()
+        });
+        let reencodes = is_stale && self.has_full_width && !(lacks_room && grows);
         // A band with little live data may go into narrower bands, which gives its data full redundancy without a
         // spare failure domain.
         // So does a band that is too wide to be separated, while the pool has the space.
-        let narrows = is_sparse && !leaving.is_empty() || self.is_too_wide(band, leaving) && !pool.tight;
+        let narrows = is_sparse && !leaving.is_empty() || self.is_too_wide(band, leaving) && !lacks_room;
         let relocates = reencodes || narrows && self.has_separated_band;
         let replace = match leaving.first() {
             None if self.has_full_width => Err(Blocked::NoSpace),

@@ -39,6 +39,9 @@ const PUBLISH_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval between two attempts to replace narrow open bands. A pool that is unevenly full grants narrow ones again.
 const WIDEN_RETRY: Duration = Duration::from_secs(60);
 
+/// Narrow bands take more space, so a pool that is filling up waits only this long before they are widened.
+const WIDEN_DELAY_IN_NEED: Duration = Duration::from_secs(5);
+
 pub(super) struct VolumeHealer {
     pub(super) engine: Engine,
     /// The redundancy at the last survey.
@@ -179,9 +182,13 @@ impl VolumeHealer {
         self.history
             .retain(|band, _| bands.binary_search_by_key(band, |usage| usage.band.id).is_ok());
 
-        let is_wide = !pool.tight && view.has_full_width(volume.geometry);
-        let delay = Duration::from_secs(map.policy.rebuild_delay_seconds);
-        self.widen_at = is_wide.then(|| self.widen_at.unwrap_or(now.after(delay)));
+        let is_wide = (!pool.tight || map.pressure(pool).is_some()) && view.has_full_width(volume.geometry);
+        let mut delay = Duration::from_secs(map.policy.rebuild_delay_seconds);
+        if !pool.pressure.is_none() {
+            delay = delay.min(WIDEN_DELAY_IN_NEED);
+        }
+        let due = now.after(delay);
+        self.widen_at = is_wide.then(|| self.widen_at.map_or(due, |at| at.min(due)));
         let mut widens = self.widen_at.is_some_and(|at| now >= at);
         let narrow_and_open = bands
             .iter()

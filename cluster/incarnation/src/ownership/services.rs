@@ -255,31 +255,46 @@ impl Served {
     }
 
     async fn follow_base(self) {
-        let (volume, epoch) = (self.volume, self.owner.epoch);
         let mut maps = self.ownership.parts.map.subscribe_to(self.volume);
         while let Some(map) = self.next_map(&mut maps).await {
-            match self.found(&map).map(|found| found.services.base) {
-                Some(None) => return,
-                Some(Some(base)) if base.is_flattening => break,
-                _ => {}
+            if self
+                .found(&map)
+                .is_some_and(|found| found.services.base.is_none())
+            {
+                return;
+            }
+            drop(map);
+            if self.flatten().await {
+                let confirm = ServiceCommand::ConfirmFlatten {
+                    volume: self.volume,
+                    epoch: self.owner.epoch,
+                };
+                return self.propose(confirm).await;
             }
         }
+    }
+
+    /// Flattens the clone for as long as the map asks for that. Returns whether it has finished.
+    async fn flatten(&self) -> bool {
+        let is_wanted = || {
+            let base = self
+                .found(&self.ownership.map())
+                .and_then(|found| found.services.base);
+            base.is_some_and(|base| base.is_flattening)
+        };
         let mut logged = None;
-        while self.engine.is_serving() {
-            match self.engine.flatten().await {
-                Ok(()) => {
-                    return self
-                        .propose(ServiceCommand::ConfirmFlatten { volume, epoch })
-                        .await;
-                }
+        while self.engine.is_serving() && is_wanted() {
+            match self.engine.flatten_while(&is_wanted).await {
+                Ok(has_finished) => return has_finished,
                 Err(error) if logged.as_ref() != Some(&error) && self.engine.is_serving() => {
-                    tracing::warn!(%volume, %error, "cannot flatten the clone yet");
+                    tracing::warn!(volume = %self.volume, %error, "cannot flatten the clone yet");
                     logged = Some(error);
                 }
                 Err(_) => {}
             }
             self.ownership.sleep(RETRY).await;
         }
+        false
     }
 
     fn unlock(&self, found: &Volume) {

@@ -146,6 +146,14 @@ impl Ownership {
             if let Some(description) = describe(&self.map(), &found) {
                 attempt.describe(description);
             }
+            if let Some(pressure) = self
+                .map()
+                .pools
+                .get(&found.pool)
+                .and_then(|pool| self.map().pressure(pool))
+            {
+                attempt.set_pressure(pressure);
+            }
             self.prepare_services(&attempt, &found);
             salvage.iter().for_each(|order| attempt.salvage(order.clone()));
             *opening.borrow_mut() = Some(attempt.clone());

@@ -223,8 +223,18 @@ impl Data for DataService {
                     volume.name
                 )));
             }
+            engine
+                .check_room_for_copy()
+                .map_err(|error| Status::failed_precondition(error.to_string()))?;
             let written = engine.write(range.start, &[request.data.into()], Durability::Durable);
-            Ok(async move { written.await.map(|()| WriteReply {}).map_err(of_block_error) })
+            Ok(async move {
+                written.await.map_err(of_block_error)?;
+                engine
+                    .account_for_copy()
+                    .await
+                    .map_err(|error| Status::unavailable(error.to_string()))?;
+                Ok(WriteReply {})
+            })
         };
         self.on_volume(origin, request.volume_id, write).await
     }

@@ -53,6 +53,7 @@ struct VolumeHistory {
     usage_due: Option<Instant>,
     stored_bytes: u64,
     logical_bytes: u64,
+    live_bytes: u64,
     allocated_bytes: u64,
 }
 
@@ -205,10 +206,12 @@ impl VolumeHistory {
             let stats = engine.stats();
             (self.stored_bytes, self.allocated_bytes) = (stats.stored_bytes, stats.allocated_bytes);
             self.logical_bytes = stats.logical_bytes;
+            self.live_bytes = stats.raw_bytes;
             self.usage_due = Some(now + USAGE_INTERVAL_PER_BAND * stats.bands as u32);
         }
         (report.stored_bytes, report.allocated_bytes) = (self.stored_bytes, self.allocated_bytes);
         report.logical_bytes = self.logical_bytes;
+        report.live_bytes = self.live_bytes;
     }
 }
 

@@ -49,6 +49,10 @@ weft_proto::metrics! {
         "Data that hosts have stored in a pool, without parity. Only the leader exports it.";
     POOL_FREE = "weft_pool_free_bytes", Gauge, "bytes", ["pool"],
         "Data that hosts can still add to a pool, without parity. Only the leader exports it.";
+    POOL_OUTAGE = "weft_pool_outage_bytes", Gauge, "bytes", ["pool"],
+        "Data that hosts can go on overwriting in a pool while one server is down. Only the leader exports it.";
+    POOL_REBUILD_ROOM = "weft_pool_rebuild_room_bytes", Gauge, "bytes", ["pool"],
+        "The part of a pool's capacity that a rebuild would need. Only the leader exports it.";
     POOL_PROVISIONED = "weft_pool_provisioned_bytes", Gauge, "bytes", ["pool"],
         "Sum of the sizes of a pool's volumes. Only the leader exports it.";
     VOLUME_HEALTH = "weft_volume_health", Gauge, "", ["volume"],
@@ -225,6 +229,12 @@ impl Snapshot {
                 series.add(POOL_TOTAL, &[&pool.name], capacity.total_bytes);
                 series.add(POOL_STORED, &[&pool.name], capacity.stored_bytes);
                 series.add(POOL_FREE, &[&pool.name], capacity.free_bytes);
+                series.add(POOL_OUTAGE, &[&pool.name], capacity.outage_bytes.unwrap_or(0));
+                series.add(
+                    POOL_REBUILD_ROOM,
+                    &[&pool.name],
+                    capacity.rebuild_room_bytes().unwrap_or(0),
+                );
                 series.add(POOL_PROVISIONED, &[&pool.name], capacity.provisioned_bytes);
             }
         }

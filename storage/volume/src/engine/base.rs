@@ -11,7 +11,6 @@ use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, join, join_all};
 use weft_block::BlockError;
 use weft_buffer::{AlignedBuf, Bytes};
-use weft_proto::band::BandPurpose;
 use weft_proto::id::{Epoch, Sequence, SnapshotId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
@@ -156,6 +155,19 @@ impl Engine {
     /// # Errors
     /// The base does not respond or has lost a block, the pool is full, or the engine has stopped.
     pub fn flatten(&self) -> LocalBoxFuture<'_, Result<(), VolumeError>> {
+        self.flatten_while(&|| true)
+            .map(|result| result.map(drop))
+            .boxed_local()
+    }
+
+    /// Does [`Self::flatten`] while `is_wanted` holds. Returns whether it has finished.
+    ///
+    /// # Errors
+    /// As [`Self::flatten`].
+    pub fn flatten_while<'a>(
+        &'a self,
+        is_wanted: &'a dyn Fn() -> bool,
+    ) -> LocalBoxFuture<'a, Result<bool, VolumeError>> {
         let core = &self.0;
         async move {
             while core.map().has_base() {
@@ -168,7 +180,12 @@ impl Engine {
                     for start in (range.start.0..end).step_by(BASE_READ_BLOCKS as usize) {
                         let count = BASE_READ_BLOCKS.min(end - start);
                         let start = Lba(start);
+                        if !is_wanted() {
+                            return Ok(false);
+                        }
+                        self.check_room_for_copy()?;
                         copy_from_base(core, LbaRange { start, count }).await?;
+                        self.account_for_copy().await?;
                         core.base.flattened_to.set(start.0 + count);
                     }
                 }
@@ -181,7 +198,7 @@ impl Engine {
             core.check_serving()?;
             checkpoint::run(core, Purpose::Ordinary).await?;
             core.base.base.take();
-            Ok(())
+            Ok(true)
         }
         .boxed_local()
     }
@@ -213,7 +230,7 @@ async fn copy_from_base(core: &Rc<Core>, range: LbaRange) -> Result<(), VolumeEr
             target: Target::Host(op.clone()),
             abandoned_in: Vec::new(),
         };
-        write::enqueue(core, BandPurpose::User, Work::Block(block));
+        write::admit(core, Work::Block(block));
     }
     op.wait().await.map_err(|error| match error {
         BlockError::CapacityExceeded => VolumeError::PoolFull,

@@ -26,9 +26,11 @@ use weft_block::BlockError;
 use weft_proto::band::{Band, ChunkAddress, EpochGrant, RootPointer, RootUpdate};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, Sequence, StripeNumber};
+use weft_proto::space::Admission;
 
 use crate::band::{BandState, Phase};
 use crate::engine::shared::{Core, State};
+use crate::engine::space::accounting;
 use crate::engine::write;
 use crate::error::VolumeError;
 use crate::map::{
@@ -165,6 +167,10 @@ pub(crate) fn zero_record_visible(core: &Core, sequence: Sequence, blocks: u64, 
     if state.zeroed.get() >= band.capacity_blocks() && !state.hides_garbage.replace(true) {
         core.compaction.wake();
     }
+    if core.space.admission() >= Admission::HostsOnly {
+        core.space.note_release(core.deps.env.recent());
+        core.compaction.wake();
+    }
     state.zeroes_pending.borrow_mut().remove(&sequence);
 }
 
@@ -241,6 +247,7 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     write_frozen(core, purpose).await?;
     let trims = core.space.trims();
     let capture = capture_state(core, purpose);
+    let accounted = accounting::Captured::now(core);
     write_frozen(core, purpose).await?;
     core.space.set_trims_counted(trims);
     let floor = core.checkpoint.floor.get();
@@ -274,6 +281,8 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     extensions.extend(map.layer_section().map(|section| (LAYERS_TAG, section)));
     extensions.extend(map.savings_section().map(|section| (SAVINGS_TAG, section)));
     extensions.extend(core.encryption.is_on.get().then(|| (Root::ENCRYPTED, Vec::new())));
+    extensions.extend(accounting::root_section(core));
+    let usage = accounted.usage(core);
     let unsettled = in_doubt_chunks_of(core, &freed);
     let (expected_version, _) = core.checkpoint.root.get();
     let root = Root {
@@ -313,9 +322,11 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
         root: pointer,
         freed: freed.clone(),
         unsettled,
+        usage,
     };
     let version = commit_root(core, update, purpose).await?;
     core.checkpoint.root.set((version, Some(pointer)));
+    accounted.published(core, usage);
     core.checkpoint.tables_from.set(tables_from);
     let is_current =
         *core.checkpoint.description.borrow() == description && core.size_bytes.get() == size_bytes;

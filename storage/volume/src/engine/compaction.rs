@@ -1,6 +1,7 @@
 //! Compaction: turns dead blocks into free bands.
 //!
-//! [`policy`] chooses the bands to empty. [`relocation`] moves their live blocks, which [`live_read`] reads and
+//! [`policy`] chooses the bands to empty, and [`shortage`] does while the pool is short of them.
+//! [`relocation`] moves their live blocks, which [`live_read`] reads and
 //! [`copies`] guards against concurrent overwrites. [`on_request`] relocates for healing and scrub.
 
 mod copies;
@@ -8,6 +9,7 @@ mod live_read;
 mod on_request;
 mod policy;
 mod relocation;
+mod shortage;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,7 +18,7 @@ use std::rc::Rc;
 use weft_proto::id::BandId;
 
 use crate::seams::Timestamp;
-use crate::sync::Notify;
+use crate::sync::{Changed, Notify};
 
 use copies::Copies;
 
@@ -73,6 +75,11 @@ impl CompactionState {
     /// Makes the compaction loop check for work, for example because a band was sealed or space is short.
     pub(crate) fn wake(&self) {
         self.wakeup.notify();
+    }
+
+    /// Returns a future that completes at the next [`Self::wake`].
+    pub(crate) fn woken(&self) -> Changed {
+        self.wakeup.changed()
     }
 
     /// Whether no band is being emptied and no block relocated.

@@ -12,6 +12,7 @@
 //!
 //! Nothing of the new epoch counts before that command is committed, so after a crash in here E is recovered again.
 
+mod first_band;
 mod opening;
 mod root_reader;
 
@@ -23,7 +24,7 @@ use futures_util::StreamExt as _;
 use weft_block::BlockError;
 use weft_proto::band::{BandPurpose, EpochGrant, RootPointer};
 use weft_proto::deliberate::{Bug, planted};
-use weft_proto::id::{Epoch, Sequence, StripeNumber};
+use weft_proto::id::{BandId, Epoch, Sequence, StripeNumber};
 use weft_proto::units::Lba;
 
 use crate::band::{BandState, Phase};
@@ -101,6 +102,7 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     core.set_map(map);
     if let Some(root) = &root {
         restore_band_order(core, root);
+        crate::engine::space::accounting::read_root(core, root);
         salvage::read_root(core, root, grant.recover)?;
     }
     core.spawn_with(write::append_loop);
@@ -109,6 +111,8 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
         let published = grant.root.filter(|_| !grant.from_drives);
         ended_at = recover(core, epoch, published, root.as_ref()).await?;
         core.recovery.ended.borrow_mut().push((epoch, ended_at));
+    } else {
+        first_band::obtain(core, first_band::all_if_empty(core).unwrap_or_default()).await?;
     }
     if core.salvage.is_preview() {
         return Ok(());
@@ -223,6 +227,7 @@ async fn recover(
         .filter(|root| root.epoch == epoch)
         .map_or(StripeNumber(0), |root| root.complete);
     let mut stripes = scan_epoch(core, epoch, root).await?;
+    let unwritten = first_band::unwritten(core, epoch, root, &stripes);
     // Stripes that the root covers are already in the map, and may have been trimmed since.
     stripes.retain(|number, _| *number > replayed);
     let published = pointer
@@ -240,7 +245,10 @@ async fn recover(
     replay(core, epoch, &stripes, &above).await?;
     salvage::replay_damaged(core, &damaged, &above).await?;
     if !core.salvage.is_preview() {
-        reappend(core, above).await?;
+        let all = first_band::all_if_empty(core).filter(|_| above.is_empty());
+        // A root from the drives may not be the last one.
+        let unneeded = pointer.map(|_| all.unwrap_or(unwritten));
+        reappend(core, above, unneeded.unwrap_or_default()).await?;
     }
     Ok(ended_at)
 }
@@ -349,10 +357,11 @@ async fn replay(
     Ok(())
 }
 
-/// Writes the stripes above `closed_through` again, under the new epoch.
+/// Writes the stripes above `closed_through` again, under the new epoch. A full pool gets the `unneeded` bands back first.
 async fn reappend(
     core: &Rc<Core>,
     stripes: BTreeMap<StripeNumber, ScannedStripe>,
+    unneeded: Vec<BandId>,
 ) -> Result<(), VolumeError> {
     // Read everything first, so that a failure occurs before this epoch has written anything.
     let mut whole = Vec::new();
@@ -382,6 +391,7 @@ async fn reappend(
     }
     // The new epoch starts to write here. Bands requested earlier would leak from the pool with each failed attempt.
     write::prefetch_band(core, BandPurpose::Internal);
+    first_band::obtain(core, unneeded).await?;
     core.counters.reappended.add(whole.len() as u64);
     let mut ops = Vec::new();
     for (blocks, zeroes) in whole {

@@ -86,7 +86,7 @@ impl SalvageState {
         self.is_preview.get()
     }
 
-    fn is_ordered(&self) -> bool {
+    pub(crate) fn is_ordered(&self) -> bool {
         self.order.borrow().is_some()
     }
 }

@@ -44,7 +44,7 @@ struct Counted {
 }
 
 /// Returns a counter that rises with each write and TRIM of a host.
-fn host_changes(core: &Core) -> u64 {
+pub(crate) fn host_changes(core: &Core) -> u64 {
     core.counters.user_bytes.get() + core.space.trims()
 }
 
@@ -58,6 +58,27 @@ pub(crate) fn revert(core: &Core) -> Result<bool, VolumeError> {
         true => Ok(true),
         false => Err(VolumeError::NoSuchSnapshot { snapshot }),
     }
+}
+
+/// Frees the blocks that only deleted snapshots held, where reverts have left several histories on their layers.
+pub(crate) async fn free_hidden_blocks(core: &Rc<Core>) -> Result<(), VolumeError> {
+    for layer in core.map().hidden_branches() {
+        let mut from = 0;
+        while let Some(next) = core
+            .map()
+            .drop_exclusive(&layer, from..core.size_blocks())
+            .await?
+        {
+            from = next;
+            core.check_serving()?;
+            checkpoint::run(core, Purpose::Ordinary).await?;
+        }
+        if from > 0 {
+            core.map().request_merge(&layer);
+            checkpoint::request(core);
+        }
+    }
+    Ok(())
 }
 
 impl Opening {
@@ -128,6 +149,7 @@ impl Engine {
         core.map().release(snapshot);
         core.snapshots.cuts.borrow_mut().remove(&snapshot);
         core.snapshots.exclusive.borrow_mut().remove(&snapshot);
+        core.space.note_release(core.deps.env.now());
         checkpoint::request(core);
     }
 
@@ -190,7 +212,7 @@ impl Engine {
         .boxed_local()
     }
 
-    /// Returns the data that only `snapshot` holds, in bytes: what its deletion would turn into garbage. It reads the map
+    /// Returns the data that only `snapshot` holds, in bytes after compression: what its deletion would turn into garbage. It reads the map
     /// of the snapshot's layer, unless nothing has changed since the last call.
     ///
     /// # Errors

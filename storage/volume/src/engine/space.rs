@@ -1,12 +1,35 @@
-//! Tracks whether space can be reclaimed, between the write path, checkpoints and compaction.
+//! What the engine knows of its pool's space, between the write path, checkpoints and compaction.
 //!
-//! When the pool has no space, compaction may still turn garbage into space. Writes that need space fail only after a
-//! search has freed nothing. A TRIM or a freed band allows a new search.
+//! A pool that sends a [`Pressure`] decides when writes fail, from the usage that [`accounting`] publishes
+//! (`docs/design/capacity.md`). In any other pool, writes fail after a search of this volume has freed nothing. A TRIM or
+//! a freed band allows a new search.
+
+pub(super) mod accounting;
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Duration;
 
+use weft_proto::space::{Admission, Pressure};
+
+use super::checkpoint::{self, Purpose};
+use super::{Engine, Opening};
+use crate::error::VolumeError;
+use crate::metrics::SentBytes;
+use crate::seams::Timestamp;
 use crate::sync::{Changed, Notify};
+
+/// How long the pool may take to notice the space that a TRIM or a deleted snapshot has freed. Guessed.
+const RELEASE_DELAY: Duration = Duration::from_secs(1);
+
+/// Hosts count as stalled once they have waited this long for a band.
+pub(super) const STALLED_AFTER: Duration = Duration::from_secs(1);
+
+/// And for this long after a write has failed for lack of one.
+const FAILURE_REMEMBERED: Duration = Duration::from_secs(5);
+
+/// Near the pool's limit, a background copy publishes its usage after so many bytes on the drives.
+const COPY_LOG_BYTES: u64 = 4 << 20;
 
 /// State of the search for space.
 #[derive(Default)]
@@ -20,9 +43,133 @@ pub(crate) struct Space {
     low: Cell<bool>,
     /// Notified when bands of this volume were freed.
     freed: Rc<Notify>,
+    pressure: Cell<Option<Pressure>>,
+    /// When the pool's admission last changed.
+    admission_since: Cell<Option<Timestamp>>,
+    /// When a TRIM or the deletion of a snapshot last freed data.
+    released_at: Cell<Option<Timestamp>>,
+    /// When a write last failed for lack of a band.
+    failed_at: Cell<Option<Timestamp>>,
+    accounting: accounting::Accounting,
+}
+
+impl Opening {
+    /// Does [`Engine::set_pressure`] before the first root is written.
+    pub fn set_pressure(&self, pressure: Pressure) {
+        let core = self.core();
+        core.space.set_low(pressure.is_short);
+        core.space.set_pressure(pressure, core.deps.env.now());
+    }
+}
+
+impl Engine {
+    /// Tells the engine what its pool asks of it. From the first call on its roots carry its usage, and the pool decides
+    /// when writes fail. That needs cluster level 7.
+    pub fn set_pressure(&self, pressure: Pressure) {
+        let core = &self.0;
+        if core.space.set_pressure(pressure, core.deps.env.now()) {
+            core.changed.notify();
+            core.compaction.wake();
+            core.write.wake();
+        }
+    }
+
+    /// Whether hosts have been waiting for a band for some time, or have just failed for lack of one.
+    #[must_use]
+    pub fn waits_for_space(&self) -> bool {
+        let core = &self.0;
+        let now = core.deps.env.now();
+        let has_failed = core
+            .space
+            .failed_at
+            .get()
+            .is_some_and(|at| now < at.after(FAILURE_REMEMBERED));
+        has_failed || core.write.host_wait(now) >= STALLED_AFTER
+    }
+
+    /// Returns a counter that rises whenever hosts get a band, or the engine does work that may free one.
+    #[must_use]
+    pub fn space_progress(&self) -> u64 {
+        let counters = &self.0.counters;
+        u64::from(self.0.write.host_bands_granted())
+            + counters.compacted.get()
+            + counters.bands_freed.get()
+            + counters.rebuilt.get()
+            + (counters.bytes(SentBytes::Map) >> 20)
+    }
+
+    /// Checks that the pool has room for a background copy, such as an import. Call it before each write, and
+    /// [`Self::account_for_copy`] after it.
+    ///
+    /// # Errors
+    /// [`VolumeError::PoolFull`] if the rest of the pool is kept for hosts.
+    pub fn check_room_for_copy(&self) -> Result<(), VolumeError> {
+        if self.0.space.admission().refuses_copies() {
+            return Err(VolumeError::PoolFull);
+        }
+        Ok(())
+    }
+
+    /// Tells the pool what a background copy has added, if that could be too much.
+    ///
+    /// # Errors
+    /// The root could not be published.
+    pub async fn account_for_copy(&self) -> Result<(), VolumeError> {
+        let core = &self.0;
+        if core.is_serving()
+            && core.space.admission() != Admission::Open
+            && core.checkpoint.log_bytes() >= COPY_LOG_BYTES
+        {
+            Box::pin(checkpoint::run(core, Purpose::Ordinary)).await?;
+        }
+        Ok(())
+    }
 }
 
 impl Space {
+    pub(crate) fn pressure(&self) -> Option<Pressure> {
+        self.pressure.get()
+    }
+
+    /// Returns whether that is a change.
+    fn set_pressure(&self, pressure: Pressure, now: Timestamp) -> bool {
+        if pressure.admission != self.admission() {
+            self.admission_since.set(Some(now));
+        }
+        self.pressure.replace(Some(pressure)) != Some(pressure)
+    }
+
+    #[inline]
+    pub(crate) fn admission(&self) -> Admission {
+        self.pressure()
+            .map_or(Admission::Open, |pressure| pressure.admission)
+    }
+
+    pub(crate) fn is_short(&self) -> bool {
+        self.pressure().is_some_and(|pressure| pressure.is_short)
+    }
+
+    /// Whether a closed pool may be about to open. It counts its volumes for up to `counting_max`.
+    pub(crate) fn may_open(&self, now: Timestamp, counting_max: Duration) -> bool {
+        let is_within =
+            |since: &Cell<Option<Timestamp>>, period| since.get().is_some_and(|at| now < at.after(period));
+        is_within(&self.released_at, RELEASE_DELAY)
+            || self.admission() == Admission::Counting && is_within(&self.admission_since, counting_max)
+    }
+
+    pub(crate) fn note_release(&self, now: Timestamp) {
+        self.released_at.set(Some(now));
+    }
+
+    pub(crate) fn note_failure(&self, now: Timestamp) {
+        self.failed_at.set(Some(now));
+    }
+
+    /// Whether the map's counts lack the garbage from the latest TRIMs.
+    pub(crate) fn has_uncounted_trims(&self) -> bool {
+        self.trims.get() != self.trims_counted.get()
+    }
+
     /// Whether the pool as a whole is low on space.
     pub(crate) fn is_low(&self) -> bool {
         self.low.get()
@@ -66,9 +213,7 @@ impl Space {
     /// Ends a search, which has `found` space or not.
     pub(crate) fn end_search(&self, found: bool) {
         self.wanted.set(false);
-        // The search has not seen the garbage from the latest TRIMs.
-        let has_uncounted_trims = self.trims.get() != self.trims_counted.get();
-        self.exhausted.set(!found && !has_uncounted_trims);
+        self.exhausted.set(!found && !self.has_uncounted_trims());
     }
 
     /// Allows a new search, after a TRIM, a grant or a freed band.

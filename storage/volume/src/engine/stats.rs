@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use weft_proto::id::BandId;
 use weft_proto::units::BLOCK_BYTES;
 
 use super::shared::Core;
@@ -68,6 +67,8 @@ pub struct Stats {
     pub stored_bytes: u64,
     /// The same before compression. Without snapshots it is at most the volume's size.
     pub logical_bytes: u64,
+    /// The drive space that the stored bytes take in full stripes.
+    pub raw_bytes: u64,
     /// Parts of host commands that wait for a stripe.
     pub queued: usize,
     /// Stripes in flight.
@@ -114,19 +115,42 @@ impl Engine {
     }
 }
 
-/// Returns [`Stats::logical_bytes`] and [`Stats::stored_bytes`].
-fn estimate_data(core: &Core, map: &PageMap) -> (u64, u64) {
-    let bands = core.bands.borrow();
-    let sum = |figure: fn(&PageMap, BandId) -> u64| bands.keys().map(|band| figure(map, *band)).sum::<u64>();
-    let live = sum(PageMap::live_estimate);
+/// The live data of a volume, as in [`Stats`].
+#[derive(Default)]
+pub(super) struct Estimate {
+    logical_bytes: u64,
+    pub(super) stored_bytes: u64,
+    pub(super) raw_bytes: u64,
+}
+
+/// Estimates the live data. Writes since the last checkpoint count only `with_recent`, and then all as new data.
+pub(super) fn estimate_data(core: &Core, map: &PageMap, with_recent: bool) -> Estimate {
+    let [mut live, mut excess, mut stored_bytes, mut raw_bytes] = [0; 4];
+    for band in core.bands.borrow().values() {
+        live += map.live_estimate(band.id);
+        excess += map.dead_elsewhere(band.id)
+            + if with_recent {
+                0
+            } else {
+                map.unfrozen_references(band.id)
+            };
+        stored_bytes += map.live_bytes_estimate(band.id);
+        raw_bytes += band
+            .geometry
+            .raw_bytes(core.live_footprint(band) * BLOCK_BYTES as u64);
+    }
     let most = if map.is_layered() {
         u64::MAX
     } else {
         core.size_blocks()
     };
-    let blocks = live.saturating_sub(sum(PageMap::dead_elsewhere)).min(most);
-    let stored = u128::from(sum(PageMap::live_bytes_estimate)) * u128::from(blocks) / u128::from(live.max(1));
-    (blocks * BLOCK_BYTES as u64, stored as u64)
+    let blocks = live.saturating_sub(excess).min(most);
+    let share = |bytes: u64| (u128::from(bytes) * u128::from(blocks) / u128::from(live.max(1))) as u64;
+    Estimate {
+        logical_bytes: blocks * BLOCK_BYTES as u64,
+        stored_bytes: share(stored_bytes),
+        raw_bytes: share(raw_bytes),
+    }
 }
 
 pub(crate) fn collect(core: &Core) -> Stats {
@@ -140,7 +164,11 @@ pub(crate) fn collect(core: &Core) -> Stats {
         SentBytes::Header,
         SentBytes::Map,
     ];
-    let (logical_bytes, stored_bytes) = map.map_or((0, 0), |map| estimate_data(core, map));
+    let Estimate {
+        logical_bytes,
+        stored_bytes,
+        raw_bytes,
+    } = map.map(|map| estimate_data(core, map, true)).unwrap_or_default();
     Stats {
         user_bytes: counters.user_bytes.get(),
         user_read_bytes: counters.user_read_bytes.get(),
@@ -171,6 +199,7 @@ pub(crate) fn collect(core: &Core) -> Stats {
         }),
         stored_bytes,
         logical_bytes,
+        raw_bytes,
         queued: core.write.queued_host_parts(),
         stripes_in_flight: core.write.stripes_in_flight(),
         leased: lease::is_valid(core),

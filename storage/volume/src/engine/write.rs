@@ -4,6 +4,7 @@
 //! two [`stream`]s, at a time that [`group_commit`] chooses and in a band that [`band_prefetch`] provides. [`encoding`]
 //! computes their shards, and [`in_flight`] writes them and enters their blocks into the map.
 
+mod admission;
 mod append;
 mod band_prefetch;
 mod cut;
@@ -13,6 +14,7 @@ mod host;
 mod in_flight;
 mod lookahead;
 mod packing;
+mod reservation;
 mod root;
 mod strays;
 mod stream;
@@ -20,14 +22,17 @@ mod vacate;
 mod work;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
+use std::time::Duration;
 
-use weft_proto::band::BandPurpose;
+use weft_proto::band::{BandPurpose, Geometry};
 use weft_proto::id::{BandId, Sequence, StripeNumber};
+use weft_proto::units::BLOCK_BYTES;
 
 use crate::band::BandState;
 use crate::engine::shared::Core;
+use crate::entry::ColumnSet;
 use crate::seams::Timestamp;
 use crate::settings::Settings;
 use crate::stripes::StripeNumbers;
@@ -37,11 +42,13 @@ use band_prefetch::{next_band, request_band};
 use group_commit::GroupCommit;
 use stream::Stream;
 
+pub(super) use admission::admit;
 pub(super) use append::{append_loop, enqueue};
 pub(super) use band_prefetch::return_unused_bands;
 pub(super) use cut::{hold, release, wait_for_writes_below};
 pub(super) use host::{Part, submit};
 pub(super) use in_flight::write_rows;
+pub(super) use reservation::{reserve_for_copies, return_idle_bands};
 pub(super) use root::{wait_closed, write_root};
 pub(super) use strays::return_stray_bands;
 pub(super) use vacate::vacate;
@@ -54,6 +61,14 @@ pub(crate) struct WriteState {
     group_commit: GroupCommit,
     /// Host work that waits for the end of a [`hold`].
     held: RefCell<Option<Vec<Work>>>,
+    /// Host work that [`admission`] has not passed yet, in its order.
+    unadmitted: RefCell<VecDeque<Work>>,
+    /// By how many bytes the overwrites in a closed pool have been longer than the blocks that they replace.
+    overwrite_growth: Cell<i64>,
+    /// Blocks of the internal stream's bands that running relocations count on.
+    promised_blocks: Cell<u64>,
+    /// The geometry of the last band that was granted.
+    granted_geometry: Cell<Option<Geometry>>,
     /// Full bands that stay unsealed to carry the lease, while neither stream has another band that takes stripes.
     retired: RefCell<Vec<Rc<BandState>>>,
     /// Bands that [`vacate()`] is making the streams leave.
@@ -83,6 +98,10 @@ impl WriteState {
             internal: Stream::new(BandPurpose::Internal, settings.internal_stripes_in_flight_max),
             group_commit: GroupCommit::default(),
             held: RefCell::default(),
+            unadmitted: RefCell::default(),
+            overwrite_growth: Cell::new(0),
+            promised_blocks: Cell::new(0),
+            granted_geometry: Cell::new(None),
             retired: RefCell::default(),
             vacating: RefCell::default(),
             numbers: RefCell::default(),
@@ -96,8 +115,8 @@ impl WriteState {
 
     fn stream(&self, purpose: BandPurpose) -> &Stream {
         match purpose {
-            BandPurpose::User => &self.host,
-            BandPurpose::Internal => &self.internal,
+            BandPurpose::User | BandPurpose::Overdue => &self.host,
+            BandPurpose::Internal | BandPurpose::Relocation => &self.internal,
         }
     }
 
@@ -110,7 +129,13 @@ impl WriteState {
     pub(crate) fn fail_queued(&self) {
         self.host.fail_all();
         self.internal.fail_all();
-        for work in self.held.take().into_iter().flatten() {
+        for work in self
+            .held
+            .take()
+            .into_iter()
+            .flatten()
+            .chain(self.unadmitted.take())
+        {
             work.fail(weft_block::BlockError::NotReady);
         }
     }
@@ -122,7 +147,10 @@ impl WriteState {
 
     /// Whether no work is queued or in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.host.is_idle() && self.internal.is_idle() && self.held.borrow().is_none()
+        self.host.is_idle()
+            && self.internal.is_idle()
+            && self.held.borrow().is_none()
+            && self.unadmitted.borrow().is_empty()
     }
 
     /// Whether stripes are waiting for offline drives.
@@ -160,8 +188,35 @@ impl WriteState {
         self.host.starved_since.get().is_some()
     }
 
+    /// Returns for how long host writes have been waiting for a band.
+    pub(crate) fn host_wait(&self, now: Timestamp) -> Duration {
+        self.host
+            .starved_since
+            .get()
+            .map_or(Duration::ZERO, |since| now.since(since))
+    }
+
+    /// Returns the drive space that hosts can write without another grant.
+    pub(crate) fn host_room_bytes(&self) -> u64 {
+        let room = |band: Rc<BandState>| {
+            let rows = band.writer.borrow().rows_left(band.geometry.n(), ColumnSet::NONE);
+            u64::from(rows) * u64::from(band.geometry.n()) * BLOCK_BYTES as u64
+        };
+        self.host.bands().map(room).sum()
+    }
+
+    /// Whether the pool has refused the internal stream's last request.
+    pub(crate) fn lacks_internal_space(&self) -> bool {
+        self.internal.no_space.get()
+    }
+
+    /// Returns the geometry of the last band that was granted.
+    pub(crate) fn granted_geometry(&self) -> Option<Geometry> {
+        self.granted_geometry.get()
+    }
+
     pub(crate) fn queued_host_parts(&self) -> usize {
-        self.host.queue.borrow().len()
+        self.host.queue.borrow().len() + self.unadmitted.borrow().len()
     }
 
     pub(crate) fn stripes_in_flight(&self) -> usize {

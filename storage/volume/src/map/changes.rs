@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use weft_proto::id::SnapshotId;
-use weft_proto::units::{Lba, LbaRange};
+use weft_proto::id::{Sequence, SnapshotId};
+use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use super::PageMap;
 use super::layers::Layer;
@@ -11,10 +11,15 @@ use super::slot::Cell;
 use super::store::MapError;
 use super::sweep::{Extent, Sweep, SweepOptions};
 use super::tree::LayerNumber;
+use crate::entry::MapEntry;
+use crate::format::packing::UNIT_BYTES;
 
 /// A page of changes ends when one layer has given so many ranges, or has had so many records looked at.
 const PAGE_RANGES: usize = if cfg!(test) { 7 } else { 4096 };
 const PAGE_RECORDS: usize = if cfg!(test) { 100 } else { 1 << 20 };
+
+/// Ranges that are dropped between two checkpoints: as many records as a log budget brings.
+const DROPPED_RANGES: usize = if cfg!(test) { 7 } else { 1 << 15 };
 
 /// A page of the blocks that may differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -160,38 +165,132 @@ impl PageMap {
     /// Returns the neighbours of a snapshot's layer, if it exists.
     #[must_use]
     pub fn neighbours(&self, snapshot: SnapshotId) -> Option<Neighbours> {
+        let layer = self.layers.borrow().view(Some(snapshot))?;
+        Some(self.neighbours_of(layer))
+    }
+
+    /// Returns the layers of deleted snapshots that stay because several histories branch from them.
+    pub(crate) fn hidden_branches(&self) -> Vec<Neighbours> {
         let layers = self.layers.borrow();
-        let layer = layers.view(Some(snapshot))?;
+        let hidden = layers
+            .tree
+            .nodes()
+            .iter()
+            .rev()
+            .filter(|(_, node)| node.snapshot.is_none());
+        hidden
+            .map(|(layer, _)| self.neighbours_of(*layer))
+            .filter(|layer| layer.children.len() > 1)
+            .collect()
+    }
+
+    fn neighbours_of(&self, layer: LayerNumber) -> Neighbours {
+        let layers = self.layers.borrow();
         let children: Vec<LayerNumber> = layers.tree.children(layer).collect();
-        Some(Neighbours {
+        Neighbours {
             layer,
             parent: layers.tree.nodes()[&layer].parent,
             has_top: children.contains(&layers.tree.top().1),
             children,
-        })
+        }
     }
 
     /// Counts the blocks of a layer that all its children have superseded: those that only its snapshot holds. The
-    /// volume has `blocks`. Returns `None` if the layers have changed meanwhile.
+    /// volume has `blocks`. Compressed blocks count by the room that they take. Returns `None` if the layers have changed meanwhile.
     ///
     /// # Errors
     /// A map block is on drives that may return.
     pub async fn exclusive_blocks(&self, of: &Neighbours, blocks: u64) -> Result<Option<u64>, MapError> {
+        let mut bytes = 0;
+        let count = |_, entry: &MapEntry| {
+            bytes += BLOCK_BYTES as u64 - entry.packing.saved_units() * UNIT_BYTES as u64;
+            true
+        };
+        let is_valid = self.visit_exclusive(of, 0..blocks, count).await?;
+        Ok(is_valid.then(|| bytes.div_ceil(BLOCK_BYTES as u64)))
+    }
+
+    /// Turns a page of the blocks `within` that all children of a [hidden branch](Self::hidden_branches) have superseded
+    /// into garbage. Nothing can read them. Returns where to go on, or `None` if nothing was left or the layers have changed.
+    pub(crate) async fn drop_exclusive(
+        &self,
+        of: &Neighbours,
+        within: std::ops::Range<u64>,
+    ) -> Result<Option<u64>, MapError> {
+        let mut ranges: Vec<(LbaRange, Sequence)> = Vec::new();
+        let collect = |lba: u64, entry: &MapEntry| {
+            match ranges.last_mut() {
+                Some((last, sequence)) if last.start.0 + last.count == lba => {
+                    last.count += 1;
+                    *sequence = entry.sequence.max(*sequence);
+                }
+                _ => ranges.push((
+                    LbaRange {
+                        start: Lba(lba),
+                        count: 1,
+                    },
+                    entry.sequence,
+                )),
+            }
+            ranges.len() < DROPPED_RANGES
+        };
+        if !self.visit_exclusive(of, within, collect).await? || ranges.is_empty() {
+            return Ok(None);
+        }
+        self.catch_up();
+        let mut layers = self.layers.borrow_mut();
+        assert!(
+            layers.tree.nodes()[&of.layer].snapshot.is_none(),
+            "no snapshot reads these blocks"
+        );
+        for (range, last) in &ranges {
+            // A cut takes a sequence of its own, so this one is still below every record of the children.
+            let sequence = Sequence {
+                counter: last.counter + 1,
+                ..*last
+            };
+            let layer = layers.for_change(*last).filter(|layer| layer.number == of.layer);
+            layer
+                .expect("a record lies in the layer of its sequence")
+                .delta
+                .borrow_mut()
+                .zero_range(*range, sequence, false);
+        }
+        // A lookup that has passed a child before its write would find zeroes here.
+        layers.prunings += 1;
+        Ok(ranges.last().map(|(range, _)| range.start.0 + range.count))
+    }
+
+    /// Has the runs of a layer merged, which shows exactly what [`Self::drop_exclusive`] has freed.
+    pub(crate) fn request_merge(&self, of: &Neighbours) {
+        self.layers
+            .borrow_mut()
+            .tree
+            .update(of.layer, |node| node.needs_merge = true);
+    }
+
+    /// Passes the blocks `within` a layer that all its children have superseded to `visit`, while that returns `true`.
+    /// Returns `false` if the layers have changed meanwhile.
+    async fn visit_exclusive(
+        &self,
+        of: &Neighbours,
+        within: std::ops::Range<u64>,
+        mut visit: impl FnMut(u64, &MapEntry) -> bool,
+    ) -> Result<bool, MapError> {
         let prunings = self.layers.borrow().prunings;
         let sweep = |layer: &LayerNumber| {
             let layer = self.layers.borrow().all.get(layer).cloned();
-            Some(self.sweep_layer(&layer?, blocks, 0))
+            Some(self.sweep_layer(&layer?, within.end, within.start))
         };
         let children: Option<Vec<Sweep<'_>>> = of.children.iter().map(sweep).collect();
         let (Some(mut own), Some(sweeps)) = (sweep(&of.layer), children) else {
-            return Ok(None);
+            return Ok(false);
         };
         let mut children = Vec::new();
         for mut sweep in sweeps {
             let current = sweep.next().await?;
             children.push(Keys { sweep, current });
         }
-        let mut exclusive = 0;
         while children.iter().all(|child| child.current.is_some())
             && let Some(extent) = own.next().await?
         {
@@ -199,8 +298,13 @@ impl PageMap {
             for child in &mut children {
                 is_exclusive &= child.has(extent.start).await?;
             }
-            exclusive += u64::from(is_exclusive);
+            if let Some(Cell::Data(entry)) = extent.cell
+                && is_exclusive
+                && !visit(extent.start, &entry)
+            {
+                break;
+            }
         }
-        Ok((self.layers.borrow().prunings == prunings).then_some(exclusive))
+        Ok(self.layers.borrow().prunings == prunings)
     }
 }

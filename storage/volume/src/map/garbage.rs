@@ -13,11 +13,16 @@ use std::rc::Rc;
 use weft_proto::id::BandId;
 use weft_proto::units::Lba;
 
+use super::block::FormatError;
 use super::counts::BandCounts;
 use super::leaf::Item;
+use super::packed::{self, Table};
 use super::pages::Pages;
 use super::slot::{Cell, Slot, Slots};
-use super::{Run, run};
+use super::{PageMap, Run, run};
+
+/// The tag of the root's section. It is even, since a reader can do without it.
+pub(crate) const GARBAGE_TAG: u16 = 24;
 
 /// Of so many blocks of a run one is looked up, while there is space, and where it is short: a lookup costs a tenth of what
 /// it costs to write a block.
@@ -77,6 +82,30 @@ impl Garbage {
 
     pub(crate) fn forget(&mut self, band: BandId) {
         self.0.remove(&band);
+    }
+}
+
+impl PageMap {
+    /// Returns the section that goes with [`Self::snapshot`] of the same moment, unless the counts are exact. Without it,
+    /// the next owner would take all garbage in the runs for live data.
+    pub(crate) fn garbage_section(&self) -> Option<Vec<u8>> {
+        (!self.is_merged()).then(|| {
+            let garbage = self.garbage.borrow();
+            let counts = self.record_counts.borrow();
+            let rows = garbage.0.iter().map(|(band, dead)| [band.0, *dead as u64]);
+            let rows = Vec::from_iter(rows.filter(|[band, dead]| *dead > 0 && counts.of(BandId(*band)) > 0));
+            let mut section = Vec::new();
+            packed::encode(&mut section, &rows);
+            section
+        })
+    }
+
+    /// Gives a map that has just been loaded the section of its root.
+    pub(crate) fn load_garbage(&self, mut section: &[u8]) -> Result<(), FormatError> {
+        let rows = Table::take(&mut section)?;
+        let dead = rows.map(|[band, dead]| (BandId(band), dead.min(u32::MAX.into()) as f64));
+        self.garbage.replace(Garbage(dead.collect()));
+        Ok(())
     }
 }
 

@@ -66,7 +66,7 @@ pub(super) struct Layers {
     top_first: Sequence,
     /// The top layer, and the others that may have records in memory.
     pub(super) unwritten: RefCell<Vec<Rc<Layer>>>,
-    /// Counts joins and discards, after which records are in other layers than before.
+    /// Counts joins, discards and dropped blocks, after which a pass over several layers has to start again.
     pub(super) prunings: u64,
 }
 

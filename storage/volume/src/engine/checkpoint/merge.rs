@@ -42,6 +42,7 @@ async fn merge_step(core: &Core) -> Result<MergeProgress, VolumeError> {
     };
     if progress == MergeProgress::Done {
         // The merge has updated the counts of dead blocks.
+        crate::engine::space::accounting::note_merge(core);
         core.compaction.wake();
     }
     Ok(progress)

@@ -3,6 +3,7 @@
 //! Two copies of one block may be made at once. Both have the same sequence and contents, so either may win.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use weft_block::reply::Oneshot;
 use weft_proto::units::Lba;
@@ -13,6 +14,10 @@ use crate::band::BandState;
 use crate::engine::shared::Core;
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
+use crate::seams::DirectoryError;
+
+/// How long a relocation waits for those of other volumes to return their room.
+const ROOM_WAIT: Duration = Duration::from_secs(2);
 
 /// Relocates all live blocks of a closed band, so that the next checkpoint frees it. Returns `false` if a merge of the
 /// map still has blocks in it; the caller may retry. The future may be dropped, and the relocation then goes on.
@@ -26,10 +31,16 @@ pub(crate) async fn empty_band(core: &Rc<Core>, band: &Rc<BandState>) -> Result<
     let band = Rc::clone(band);
     run_detached(core, |core| async move {
         let is_done = || core.band(band.id).is_none() || core.compaction.progress(band.id).is_emptied;
-        if !is_done() {
-            compact(&core, &band).await?;
+        let deadline = core.deps.env.now().after(ROOM_WAIT);
+        while !is_done() {
+            match compact(&core, &band).await {
+                Err(VolumeError::Directory(DirectoryError::NoSpace)) if core.deps.env.now() < deadline => {
+                    core.sleep(core.settings.retry * 5).await;
+                }
+                result => return result.map(|_| is_done()),
+            }
         }
-        Ok(is_done())
+        Ok(true)
     })
     .await
 }

@@ -20,12 +20,13 @@ use std::time::Duration;
 use weft_proto::id::BandId;
 
 use super::relocation::{mark_emptied, relocate_band, relocate_bands};
+use super::shortage::Collector;
 use crate::band::BandState;
-use crate::engine::checkpoint;
 use crate::engine::checkpoint::Purpose;
 use crate::engine::shared::{Core, State};
+use crate::engine::{checkpoint, health, write};
 use crate::error::VolumeError;
-use crate::seams::Timestamp;
+use crate::seams::{DirectoryError, Timestamp};
 use crate::sync::{Changed, timeout_at};
 
 /// Smallest share of a band worth reclaiming when space is short: ten blocks moved for each one gained. Guessed.
@@ -93,8 +94,8 @@ enum Garbage {
 }
 
 /// A candidate for compaction.
-struct Victim {
-    band: Rc<BandState>,
+pub(super) struct Victim {
+    pub(super) band: Rc<BandState>,
     /// [`Core::live_footprint`].
     live: u64,
 }
@@ -172,6 +173,7 @@ pub(crate) async fn compaction_loop(core: &Rc<Core>) {
     let mut checked = 0;
     // The last step was one of background compaction.
     let mut has_compacted = false;
+    let mut collector = Collector::default();
     loop {
         // Not `core.changed`: checking all bands after every stripe would cost too much.
         let changed = core.compaction.wakeup.changed();
@@ -188,7 +190,9 @@ pub(crate) async fn compaction_loop(core: &Rc<Core>) {
             .bands
             .borrow_mut()
             .retain(|id, _| core.band(*id).is_some());
-        let result = if core.space.is_wanted() {
+        let result = if let Some(step) = collector.plan(core) {
+            collector.run(core, step).await
+        } else if core.space.is_wanted() {
             find_space(core).await
         } else if std::mem::take(&mut has_compacted) && must_free_emptied_bands(core) {
             checkpoint::run(core, Purpose::Ordinary).await.map(drop)
@@ -199,9 +203,13 @@ pub(crate) async fn compaction_loop(core: &Rc<Core>) {
                     compact_in_background(core, &bands).await
                 }
                 Some(Garbage::Hidden) => {
+                    let was_short = core.space.is_short();
                     let again = core.deps.env.now().after(WHOLE_MERGE_INTERVAL);
                     core.compaction.next_whole_merge.set(again);
-                    checkpoint::merge_whole_map(core, || core.space.is_wanted()).await
+                    checkpoint::merge_whole_map(core, || {
+                        core.space.is_wanted() || core.space.is_short() && !was_short
+                    })
+                    .await
                 }
                 None => match checkpoint_due(core) {
                     Some(due) if due <= core.deps.env.now() => {
@@ -222,14 +230,17 @@ pub(crate) async fn compaction_loop(core: &Rc<Core>) {
             if core.is_stopped() {
                 return;
             }
-            tracing::warn!(volume = %core.volume, %error, "compaction failed; retrying");
+            // Other volumes' relocations have the room for now.
+            if error != DirectoryError::NoSpace.into() {
+                tracing::warn!(volume = %core.volume, %error, "compaction failed; retrying");
+            }
             core.sleep(core.settings.retry * 10).await;
         }
     }
 }
 
 /// Returns how many bands may be emptied before a root frees them.
-fn emptied_max(core: &Core) -> usize {
+pub(super) fn emptied_max(core: &Core) -> usize {
     (core.bands.borrow().len() / BANDS_PER_EMPTIED).clamp(EMPTIED_MIN, EMPTIED_MAX)
 }
 
@@ -310,9 +321,14 @@ fn find_garbage(core: &Core) -> Option<Garbage> {
     if is_hidden && may_merge {
         return Some(Garbage::Hidden);
     }
+    let is_asked = core.space.is_low()
+        || core
+            .space
+            .pressure()
+            .is_some_and(|pressure| pressure.collect_percent > 0);
     let gain_min = if garbage > most {
         GAIN_MIN_BACKGROUND
-    } else if core.space.is_low() && garbage > core.settings.garbage_max.wanted * capacity {
+    } else if is_asked && garbage > core.settings.garbage_max.wanted * capacity {
         GAIN_MIN_AHEAD
     } else {
         return None;
@@ -418,6 +434,8 @@ async fn compact_in_background(core: &Rc<Core>, bands: &[Rc<BandState>]) -> Resu
             .update_progress(band.id, |progress| progress.retry_at = retry_at);
     };
     if map_pass_is_cheaper(core, bands) {
+        let _room =
+            write::reserve_for_copies(core, bands.iter().map(|band| core.live_footprint(band)).sum()).await?;
         match relocate_bands(core, bands).await {
             Ok(true) => return Ok(()),
             // Fall back to the band's headers.
@@ -432,7 +450,10 @@ async fn compact_in_background(core: &Rc<Core>, bands: &[Rc<BandState>]) -> Resu
         return Ok(());
     };
     let compacted = compact(core, band).await;
-    if !matches!(compacted, Ok(Some(_))) {
+    if !matches!(
+        compacted,
+        Ok(Some(_)) | Err(VolumeError::Directory(DirectoryError::NoSpace))
+    ) {
         defer(band);
     }
     compacted.map(drop)
@@ -447,7 +468,9 @@ fn map_pass_is_cheaper(core: &Core, bands: &[Rc<BandState>]) -> bool {
 /// Relocates the live blocks of one band, and returns the share of a band gained. Returns `None` if the band cannot be
 /// emptied yet, because a merge in progress has blocks in it or a map block could not be moved.
 pub(super) async fn compact(core: &Rc<Core>, band: &Rc<BandState>) -> Result<Option<f64>, VolumeError> {
-    let share = gain(band, core.live_footprint(band));
+    let live = core.live_footprint(band);
+    let share = gain(band, live);
+    let _room = write::reserve_for_copies(core, live).await?;
     if relocate_band(core, band).await? {
         return Ok(mark_emptied(core, band).then_some(share));
     }
@@ -456,7 +479,7 @@ pub(super) async fn compact(core: &Rc<Core>, band: &Rc<BandState>) -> Result<Opt
     Ok((!core.map().has_unfinished_runs()).then_some(0.0))
 }
 
-fn list_victims(core: &Core) -> Vec<Victim> {
+pub(super) fn list_victims(core: &Core) -> Vec<Victim> {
     core.bands
         .borrow()
         .values()
@@ -469,7 +492,7 @@ fn list_victims(core: &Core) -> Vec<Victim> {
 }
 
 /// Returns the victim with the best cost-benefit score among those that gain at least `gain_min`.
-fn best_victim(core: &Core, victims: Vec<Victim>, gain_min: f64) -> Option<Rc<BandState>> {
+pub(super) fn best_victim(core: &Core, victims: Vec<Victim>, gain_min: f64) -> Option<Rc<BandState>> {
     let scored = score_victims(core, victims, gain_min);
     let best = scored.into_iter().max_by(|(a, _), (b, _)| a.total_cmp(b));
     best.map(|(_, victim)| victim.band)
@@ -494,6 +517,11 @@ fn score_victims(core: &Core, victims: Vec<Victim>, gain_min: f64) -> Vec<(f64, 
     let now = core.bands_opened.get() + 1;
     let scored = victims.into_iter().filter_map(|victim| {
         let share = gain(&victim.band, victim.live);
+        let share = if share >= gain_min {
+            1.0 - (1.0 - share) * outage_cost(core, &victim.band)
+        } else {
+            share
+        };
         let age = (now - victim.band.order.get().min(now)) as f64 + 1.0;
         let score = share * age.sqrt() / (2.0 - share);
         (share >= gain_min).then_some((score, victim))
@@ -501,10 +529,24 @@ fn score_victims(core: &Core, victims: Vec<Victim>, gain_min: f64) -> Vec<(f64, 
     scored.collect()
 }
 
+/// Returns by what factor the blocks of `band` would take more space on the drives in service after a relocation. In a pool
+/// that is low on space, a band with offline drives is worth emptying only if it has that much more garbage.
+fn outage_cost(core: &Core, band: &BandState) -> f64 {
+    if !core.space.is_low() || core.space.pressure().is_none() {
+        return 1.0;
+    }
+    let offline = health::excluded_columns(core, band).0.count();
+    if offline == 0 {
+        return 1.0;
+    }
+    let new = core.write.granted_geometry().unwrap_or(core.geometry);
+    let now = f64::from((band.geometry.n() - offline).max(1)) / f64::from(band.geometry.k);
+    (f64::from(new.n()) / f64::from(new.k) / now).max(1.0)
+}
+
 /// Returns the share of a band that is gained by relocating its `live` blocks into full stripes.
 fn gain(band: &BandState, live: u64) -> f64 {
-    let capacity = band.capacity_blocks() as f64;
-    // A full stripe is 32 rows of payload under a header row.
-    let best = capacity * 32.0 / 33.0;
+    let (blocks, rows) = band.geometry.full_stripe();
+    let best = f64::from(band.rows) * blocks as f64 / rows as f64;
     (1.0 - live as f64 / best).max(0.0)
 }

@@ -96,5 +96,6 @@ impl Opening {
 fn start_background_tasks(core: &Rc<Core>) {
     core.spawn_with(|core| async move { checkpoint::checkpoint_loop(&core).await });
     core.spawn_with(|core| async move { compaction::compaction_loop(&core).await });
+    core.spawn_with(crate::engine::space::accounting::accounting_loop);
     crate::engine::salvage::start_evacuation(core);
 }

@@ -168,24 +168,30 @@ fn drop_superseded(core: &Rc<Core>, stream: &Stream) {
 }
 
 /// Handles the front of the queue when the pool is full: a write fails, and a zero record goes to the internal stream,
-/// which may use the reserve. During a planned move the host is told to retry, since the next owner may find space.
+/// which may use the reserve.
 fn fail_or_divert(core: &Rc<Core>, stream: &Stream) {
     let Some(work) = stream.queue.borrow_mut().pop_front() else {
         return;
     };
     match work {
         Work::Block(block) if block.abandoned_in.is_empty() => {
-            if core.is_quiescing() {
-                block.target.fail(BlockError::NotReady);
-            } else {
-                core.counters.full.add(1);
-                block.target.fail(BlockError::CapacityExceeded);
-            }
+            core.space.note_failure(core.deps.env.now());
+            refuse(core, &block);
         }
         // A block of an abandoned stripe must be written anyway: it may already be durable.
         work @ (Work::Block(_) | Work::Zeroes(_)) => {
             enqueue(core, BandPurpose::Internal, work);
         }
+    }
+}
+
+/// Fails a write for lack of space. During a planned move the host is told to retry, since the next owner may find space.
+pub(super) fn refuse(core: &Core, block: &BlockWork) {
+    if core.is_quiescing() {
+        block.target.fail(BlockError::NotReady);
+    } else {
+        core.counters.full.add(1);
+        block.target.fail(BlockError::CapacityExceeded);
     }
 }
 

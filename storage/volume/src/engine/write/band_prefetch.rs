@@ -10,9 +10,11 @@ use std::time::Duration;
 
 use weft_proto::band::{BandPurpose, ChunkSize};
 use weft_proto::id::BandId;
+use weft_proto::space::Stall;
 
 use super::append::divert_reappends;
 use super::lookahead;
+use super::reservation::is_slow;
 use super::stream::Stream;
 use super::work::Work;
 use crate::band::{BandState, Phase};
@@ -32,6 +34,12 @@ const READY_MAX: usize = 2;
 
 /// How long to keep ready bands that have too many drives offline. By then the cluster knows too, and grants others.
 const UNUSABLE_BAND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Host writes that have waited this long ask as [`BandPurpose::Overdue`]. It is half the interval of their requests.
+const OVERDUE_AFTER: Duration = Duration::from_millis(50);
+
+/// While the pool makes progress, a write waits for up to so many times `Settings::space_wait`.
+const PROGRESS_WAIT_FACTOR: u32 = 8;
 
 /// Where a stream's next stripe can go.
 pub(super) enum NextBand {
@@ -108,7 +116,7 @@ pub(super) fn next_band(core: &Rc<Core>, stream: &Stream) -> NextBand {
         drop(writer);
         // If no band was requested when this one was opened, request one now, in time for a search for space.
         let ahead = stream.purpose == BandPurpose::User && rows_left <= band.rows / 2;
-        if ahead && stream.ready.borrow().is_empty() {
+        if ahead && stream.ready.borrow().is_empty() && !(core.space.is_short() && is_slow(core, stream)) {
             request_band(core, stream);
         }
         stream.starved_since.set(None);
@@ -136,13 +144,31 @@ fn wait_for_band(core: &Core, stream: &Stream, is_held_up: bool) -> NextBand {
     let now = core.deps.env.now();
     let since = stream.starved_since.get().unwrap_or(now);
     stream.starved_since.set(Some(since));
-    // An error with a reason serves the host better than its own timeout.
-    let too_long = now >= since.after(core.settings.space_wait);
-    // Compaction cannot run without a band for internal work.
-    let stuck = core.write.internal.no_space.get() && core.write.internal.current.borrow().is_none();
-    let is_hopeless = !is_held_up && (stuck || core.space.is_exhausted());
+    let waited = now.since(since);
+    let is_hopeless = match core.space.pressure() {
+        Some(pressure) => {
+            // A TRIM is the way out of a full pool, and may use the reserve.
+            let is_trim = matches!(stream.queue.borrow().front(), Some(Work::Zeroes(_)));
+            let is_exhausted =
+                pressure.stall == Stall::Exhausted && !core.space.may_open(now, Duration::ZERO);
+            let limit = if !is_trim && !is_exhausted {
+                core.settings.space_wait * PROGRESS_WAIT_FACTOR
+            } else if is_held_up {
+                core.settings.space_wait
+            } else {
+                OVERDUE_AFTER * 5
+            };
+            waited >= limit
+        }
+        None => {
+            // Compaction cannot run without a band for internal work.
+            let stuck = core.write.internal.no_space.get() && core.write.internal.current.borrow().is_none();
+            // An error with a reason serves the host better than its own timeout.
+            waited >= core.settings.space_wait || !is_held_up && (stuck || core.space.is_exhausted())
+        }
+    };
     // The search stops when the engine quiesces, so a planned move must not wait for it.
-    if too_long || is_hopeless || core.is_quiescing() {
+    if is_hopeless || core.is_quiescing() {
         return NextBand::Full;
     }
     divert_reappends(core, stream);
@@ -286,6 +312,44 @@ pub(super) fn request_band(core: &Rc<Core>, stream: &Stream) {
     });
 }
 
+/// Asks the directory once, and adds the bands to those that are ready. Returns their number. The caller has set
+/// [`Stream::requesting`].
+pub(super) async fn obtain_bands(
+    core: &Core,
+    purpose: BandPurpose,
+    size: ChunkSize,
+    count: u32,
+) -> Result<usize, DirectoryError> {
+    let stream = core.write.stream(purpose);
+    stream.grant_calls.update(|calls| calls + 1);
+    stream.pending_grant.set(Some(stream.grant_calls.get()));
+    let result = core
+        .deps
+        .directory
+        .grant_bands(core.volume, core.epoch, size, count, purpose)
+        .await;
+    stream.pending_grant.set(None);
+    let bands = result?;
+    let count = bands.len();
+    for band in bands {
+        core.counters.bands_granted.add(1);
+        core.write.granted_geometry.set(Some(band.geometry));
+        stream.granted.set(stream.granted.get() + 1);
+        stream
+            .ready
+            .borrow_mut()
+            .push_back(core.add_band(band, Phase::Granted));
+    }
+    stream.no_space.set(false);
+    stream.starved_since.set(None);
+    core.space.allow_search();
+    if core.space.admission().is_closed() {
+        // The pool may have counted the bands as new data.
+        core.compaction.wake();
+    }
+    Ok(count)
+}
+
 async fn run_band_request(core: &Rc<Core>, purpose: BandPurpose) {
     let stream = core.write.stream(purpose);
     let mut size = next_chunk_size(core, stream);
@@ -294,40 +358,20 @@ async fn run_band_request(core: &Rc<Core>, purpose: BandPurpose) {
             return;
         }
         let freed = core.space.freed();
-        stream.grant_calls.update(|calls| calls + 1);
-        stream.pending_grant.set(Some(stream.grant_calls.get()));
-        let result = core
-            .deps
-            .directory
-            .grant_bands(
-                core.volume,
-                core.epoch,
-                size,
-                lookahead::bands_wanted(core, stream),
-                purpose,
-            )
-            .await;
-        stream.pending_grant.set(None);
-        match result {
-            Ok(bands) => {
-                let is_surplus = bands.len() > 1;
-                for band in bands {
-                    core.counters.bands_granted.add(1);
-                    stream.granted.set(stream.granted.get() + 1);
-                    let band = core.add_band(band, Phase::Granted);
-                    stream.ready.borrow_mut().push_back(band);
-                }
-                stream.no_space.set(false);
-                stream.starved_since.set(None);
-                core.space.allow_search();
-                if is_surplus {
+        let is_overdue = purpose == BandPurpose::User
+            && core.space.pressure().is_some()
+            && core.write.host_wait(core.deps.env.now()) >= OVERDUE_AFTER;
+        let urgency = if is_overdue { BandPurpose::Overdue } else { purpose };
+        match obtain_bands(core, urgency, size, lookahead::bands_wanted(core, stream)).await {
+            Ok(count) => {
+                if count > 1 {
                     lookahead::watch_surplus(core);
                 }
                 break;
             }
             Err(error) if core.check_epoch_ended(&error).is_some() => return,
             Err(DirectoryError::NoSpace | DirectoryError::TooFewDomains { .. })
-                if size != ChunkSize::Mib1 =>
+                if size != ChunkSize::Mib1 && core.space.pressure().is_none() =>
             {
                 size = match size {
                     ChunkSize::Mib64 => ChunkSize::Mib8,
@@ -339,7 +383,7 @@ async fn run_band_request(core: &Rc<Core>, purpose: BandPurpose) {
                 if error == DirectoryError::NoSpace {
                     stream.no_space.set(true);
                     // Skip the search if the last one failed and nothing was trimmed, granted or freed since.
-                    if !core.space.is_exhausted() {
+                    if !core.space.is_exhausted() || core.space.pressure().is_some() {
                         core.space.request();
                         core.compaction.wake();
                     }
@@ -366,7 +410,7 @@ async fn run_band_request(core: &Rc<Core>, purpose: BandPurpose) {
     core.write.wake();
 }
 
-fn next_chunk_size(core: &Core, stream: &Stream) -> ChunkSize {
+pub(super) fn next_chunk_size(core: &Core, stream: &Stream) -> ChunkSize {
     let grown = match stream.granted.get() - stream.returned.get() {
         0..SMALL_BANDS => ChunkSize::Mib1,
         granted if granted < 2 * SMALL_BANDS => ChunkSize::Mib8,

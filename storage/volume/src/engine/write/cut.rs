@@ -1,9 +1,10 @@
 //! What a snapshot needs of the write path: holding new writes back, and waiting for those below its cut.
 
-use weft_proto::band::BandPurpose;
+use std::rc::Rc;
+
 use weft_proto::id::Sequence;
 
-use super::append::enqueue;
+use super::admission::admit;
 use super::work::{Target, Work};
 use crate::engine::base::INHERITED;
 use crate::engine::shared::Core;
@@ -16,19 +17,19 @@ pub(crate) fn hold(core: &Core) {
 }
 
 /// Queues the work that was held, in its order.
-pub(crate) fn release(core: &Core) {
+pub(crate) fn release(core: &Rc<Core>) {
     for work in core.write.held.take().into_iter().flatten() {
-        enqueue(core, BandPurpose::User, work);
+        admit(core, work);
     }
     core.changed.notify();
 }
 
 /// Queues the work of a host command, or holds it.
 #[inline]
-pub(super) fn enqueue_or_hold(core: &Core, work: Work) {
+pub(super) fn enqueue_or_hold(core: &Rc<Core>, work: Work) {
     match &mut *core.write.held.borrow_mut() {
         Some(held) => held.push(work),
-        None => enqueue(core, BandPurpose::User, work),
+        None => admit(core, work),
     }
 }
 
@@ -50,6 +51,7 @@ pub(crate) async fn wait_for_writes_below(core: &Core, cut: Sequence) -> Result<
         let is_queued = streams
             .iter()
             .any(|stream| stream.queue.borrow().iter().any(is_below))
+            || core.write.unadmitted.borrow().iter().any(is_below)
             || core.write.held.borrow().iter().flatten().any(is_below);
         // All of them are in stripes then. One that is abandoned stays open until its work is written again.
         if !is_queued && *last_stripe.get_or_insert(core.write.last_stripe()) <= core.write.closed_through() {

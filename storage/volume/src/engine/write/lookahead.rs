@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use weft_proto::band::BandPurpose;
+use weft_proto::space::Admission;
 
 use super::band_prefetch::{request_band, return_bands};
 use super::stream::Stream;
@@ -38,7 +39,7 @@ pub(super) fn refill(core: &Rc<Core>, stream: &Stream) {
 
 /// Returns how many bands the next request asks for.
 pub(super) fn bands_wanted(core: &Core, stream: &Stream) -> u32 {
-    let ahead = if core.space.is_low() {
+    let ahead = if core.space.is_low() || core.space.admission() != Admission::Open {
         1
     } else {
         stream.ahead.get()

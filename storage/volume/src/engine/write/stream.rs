@@ -75,6 +75,15 @@ impl Stream {
         }
     }
 
+    /// Returns its open band, and those that are ready.
+    pub(super) fn bands(&self) -> impl Iterator<Item = Rc<BandState>> + use<> {
+        self.current
+            .borrow()
+            .clone()
+            .into_iter()
+            .chain(self.ready.borrow().clone())
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.in_flight.get() == 0 && self.queue.borrow().is_empty()
     }

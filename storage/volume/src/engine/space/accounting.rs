@@ -1,0 +1,208 @@
+//! Keeps the pool informed of the space that the volume needs.
+//!
+//! Each root carries the map's estimate. This module adds roots where the pool waits for a figure, and corrects the
+//! estimate by a merge of the whole map where writes could fail by it.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use weft_proto::space::{Admission, SpaceUsage, Stall};
+use weft_proto::units::MIB;
+
+use crate::engine::checkpoint::{self, Purpose};
+use crate::engine::shared::Core;
+use crate::engine::snapshots::{free_hidden_blocks, host_changes};
+use crate::engine::stats::estimate_data;
+use crate::map::{GARBAGE_TAG, Neighbours, Root};
+use crate::seams::Timestamp;
+use crate::sync::timeout_at;
+
+/// A map of up to so many records is merged in a fraction of a second, so the pool can wait for exact counts.
+const SMALL_MAP_RECORDS: u64 = 1 << 19;
+
+/// The pause after a recount: so many times its duration, and at least [`RECOUNT_PAUSE_MIN`].
+const RECOUNT_PAUSE_FACTOR: u32 = 20;
+const RECOUNT_PAUSE_MIN: Duration = Duration::from_secs(5);
+
+/// The pause after a root that only carries the usage.
+const ROOT_PAUSE: Duration = Duration::from_millis(50);
+
+#[derive(Default)]
+pub(super) struct Accounting {
+    /// What the last root said, and the number of bands that hosts had been granted by then.
+    published: Cell<Option<(SpaceUsage, u32)>>,
+    /// The map came from a root without garbage estimates, and has not been merged since.
+    lacks_estimates: Cell<bool>,
+    /// A merge has changed the counts since the last root.
+    has_merged: Cell<bool>,
+    is_recounting: Cell<bool>,
+    next_recount: Cell<Option<Timestamp>>,
+    /// The value of [`host_changes`] at the last merge of the whole map.
+    merged_at: Cell<Option<u64>>,
+    /// The same at the last recount, and the hidden branches then.
+    swept: RefCell<(u64, Vec<Neighbours>)>,
+}
+
+/// What a root's usage takes from the moment of its capture.
+#[derive(Clone, Copy)]
+pub(crate) struct Captured {
+    is_final: bool,
+    host_bands: u32,
+    open_bytes: u64,
+}
+
+impl Captured {
+    pub(crate) fn now(core: &Core) -> Self {
+        let awaits_recount = || {
+            (core.space.accounting.is_recounting.get() || is_rested(core) && needs_merge(core))
+                && core.map().stats().run_records <= SMALL_MAP_RECORDS
+        };
+        let is_closed = core.space.admission().is_closed();
+        Self {
+            is_final: is_closed && !awaits_recount(),
+            host_bands: core.write.host_bands_granted(),
+            open_bytes: if is_closed {
+                0
+            } else {
+                core.write.host_room_bytes()
+            },
+        }
+    }
+
+    /// Returns the usage for a root whose run has been written.
+    pub(crate) fn usage(self, core: &Core) -> Option<SpaceUsage> {
+        core.space.accounting.has_merged.set(false);
+        has_estimates(core).then(|| {
+            let estimate = estimate_data(core, core.map(), false);
+            SpaceUsage {
+                stored_bytes: estimate.stored_bytes,
+                live_bytes: estimate.raw_bytes,
+                open_bytes: self.open_bytes,
+                is_final: self.is_final,
+            }
+        })
+    }
+
+    pub(crate) fn published(self, core: &Core, usage: Option<SpaceUsage>) {
+        core.space
+            .accounting
+            .published
+            .set(usage.map(|usage| (usage, self.host_bands)));
+    }
+}
+
+fn has_estimates(core: &Core) -> bool {
+    core.space.pressure().is_some() && !core.space.accounting.lacks_estimates.get()
+}
+
+/// Loads the estimates of `root` into the map. Malformed ones count as missing.
+pub(crate) fn read_root(core: &Core, root: &Root) {
+    let section = root.extensions.get(&GARBAGE_TAG);
+    let is_loaded = section.is_some_and(|section| core.map().load_garbage(section).is_ok());
+    core.space
+        .accounting
+        .lacks_estimates
+        .set(!is_loaded && !core.map().is_merged());
+}
+
+pub(crate) fn root_section(core: &Core) -> Option<(u16, Vec<u8>)> {
+    Some((
+        GARBAGE_TAG,
+        has_estimates(core).then(|| core.map().garbage_section())??,
+    ))
+}
+
+pub(crate) fn note_merge(core: &Core) {
+    core.space.accounting.has_merged.set(true);
+}
+
+/// Starts the recounts and publishes the roots that are due, while the engine serves.
+pub(crate) async fn accounting_loop(core: Rc<Core>) {
+    let state = &core.space.accounting;
+    while core.is_serving() {
+        let woken = core.compaction.woken();
+        let has_new_branches = core.map().hidden_branches() != state.swept.borrow().1;
+        let has_old_sweep =
+            !state.swept.borrow().1.is_empty() && state.swept.borrow().0 != host_changes(&core);
+        let wants_recount = has_old_sweep || needs_merge(&core);
+        if (has_new_branches || wants_recount && is_rested(&core)) && !state.is_recounting.replace(true) {
+            core.spawn_with(recount);
+        }
+        if is_root_due(&core) {
+            if let Err(error) = checkpoint::run(&core, Purpose::Ordinary).await {
+                tracing::debug!(volume = %core.volume, %error, "the volume's usage was not published; retrying");
+            }
+            core.sleep(ROOT_PAUSE).await;
+            continue;
+        }
+        match state
+            .next_recount
+            .get()
+            .filter(|_| wants_recount && !is_rested(&core))
+        {
+            Some(due) => _ = timeout_at(&*core.deps.env, due, Box::pin(woken)).await,
+            None => woken.await,
+        }
+    }
+}
+
+fn is_rested(core: &Core) -> bool {
+    core.space
+        .accounting
+        .next_recount
+        .get()
+        .is_none_or(|due| core.deps.env.now() >= due)
+}
+
+fn needs_merge(core: &Core) -> bool {
+    let state = &core.space.accounting;
+    core.space.pressure().is_some_and(|pressure| {
+        let matters = pressure.admission >= Admission::HostsOnly || pressure.stall != Stall::None;
+        state.lacks_estimates.get()
+            || matters && state.merged_at.get() != Some(host_changes(core)) && !core.map().is_exact()
+    })
+}
+
+fn is_root_due(core: &Core) -> bool {
+    let state = &core.space.accounting;
+    let Some((published, host_bands)) = state.published.get() else {
+        return has_estimates(core);
+    };
+    let admission = core.space.admission();
+    if admission == Admission::Open {
+        return false;
+    }
+    let is_counted = published.is_final && host_bands == core.write.host_bands_granted();
+    let has_shrunk = || estimate_data(core, core.map(), false).raw_bytes + MIB < published.live_bytes;
+    admission == Admission::Counting && !is_counted && Captured::now(core).is_final
+        || admission >= Admission::HostsOnly && core.space.has_uncounted_trims()
+        || state.has_merged.take() && has_shrunk()
+}
+
+/// Finds the garbage that the estimates miss.
+async fn recount(core: Rc<Core>) {
+    let state = &core.space.accounting;
+    let started = core.deps.env.now();
+    let changes = host_changes(&core);
+    state.swept.replace((changes, core.map().hidden_branches()));
+    let mut result = free_hidden_blocks(&core).await;
+    if result.is_err() {
+        state.swept.borrow_mut().0 = u64::MAX;
+    } else if core.is_serving() && needs_merge(&core) {
+        result = checkpoint::merge_whole_map(&core, || false).await;
+        if result.is_ok() {
+            state.lacks_estimates.set(false);
+            state.merged_at.set(Some(changes));
+        }
+    }
+    if let Err(error) = result {
+        tracing::debug!(volume = %core.volume, %error, "the volume's garbage was not counted; retrying");
+    }
+    let now = core.deps.env.now();
+    state.next_recount.set(Some(
+        now.after(RECOUNT_PAUSE_MIN.max(now.since(started) * RECOUNT_PAUSE_FACTOR)),
+    ));
+    state.is_recounting.set(false);
+    core.compaction.wake();
+}
