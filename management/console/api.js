@@ -6,6 +6,7 @@
  * @typedef {{severity: string, message: string, action: string}} Check
  * @typedef {{status: string, checks: Check[]}} Health
  * @typedef {{name: string | null, ec: string, usable_bytes: number, stored_bytes: number | null,
+ *   outage_bytes: number | null, rebuild_room_bytes: number | null,
  *   free_for_hosts_bytes: number}} Capacity
  * @typedef {{done: boolean, remaining_bytes: number, done_bytes: number, bytes_per_second: number,
  *   seconds_left: number | null, waiting: string | null, blocked: string | null}} Recovery

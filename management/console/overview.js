@@ -29,7 +29,8 @@ function capacity(status) {
       h("div", { class: "row" }, h("span", {}, pool.name ?? ""), muted(pool.ec)),
       h("div", { class: "figure" }, `${bytes(pool.free_for_hosts_bytes)} free`),
       bar(used, `Fill of pool ${pool.name}`, used > 0.9 ? "error" : used > 0.8 ? "warning" : ""),
-      muted(`${bytes(pool.stored_bytes)} stored of ${bytes(pool.usable_bytes)}`));
+      muted(`${bytes(pool.stored_bytes)} stored of ${bytes(pool.usable_bytes)}`),
+      h("div", {}, muted(`With a server down: ${bytes(pool.outage_bytes)}. Rebuild room: ${bytes(pool.rebuild_room_bytes)}`)));
   });
   return card("Capacity", ...pools);
 }

@@ -121,7 +121,7 @@ impl Work {
             }
             Self::Flatten => {
                 let progress = client.flatten_progress(subject).await?;
-                (progress.done, Some(progress.remaining_bytes), None)
+                (progress.done, Some(progress.remaining_bytes), progress.blocked)
             }
             Self::Reencode => {
                 let progress = client.reencode_progress(subject).await?;

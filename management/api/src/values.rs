@@ -11,6 +11,7 @@ use weft_client::{RoleSpec, parse, validate};
 use weft_proto::band::{DriveClass, Geometry};
 use weft_proto::compression::Compression;
 use weft_proto::nqn::Nqn;
+use weft_state::admission::RebuildRoom;
 use weft_state::map::DomainLevel;
 use weft_state::security::LIFETIME_SECONDS;
 
@@ -201,6 +202,14 @@ choice!(
         ("drive", DomainLevel::Drive),
         ("node", DomainLevel::Node),
         ("rack", DomainLevel::Rack)
+    ]
+);
+choice!(
+    Room(RebuildRoom),
+    [
+        ("domain", RebuildRoom::Domain),
+        ("drive", RebuildRoom::Drive),
+        ("none", RebuildRoom::None)
     ]
 );
 choice!(

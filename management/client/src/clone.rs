@@ -1,14 +1,16 @@
 //! Clones: creating and flattening them.
 
 use serde::Serialize;
+use weft_state::ClusterMap;
+use weft_state::map::Volume;
 use weft_state::services::ServiceCommand;
 
 use crate::snapshot::snapshot_named;
 use crate::volume::volume_named;
-use crate::{Client, Result, VolumeSpec, view};
+use crate::{Client, Error, Result, VolumeSpec, format_bytes, view};
 
 /// How far a clone is from being independent.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, schemars::JsonSchema)]
 #[non_exhaustive]
 pub struct FlattenProgress {
     /// Its name.
@@ -17,6 +19,8 @@ pub struct FlattenProgress {
     pub done: bool,
     /// The part of the base that has not been looked at, data or not.
     pub remaining_bytes: u64,
+    /// Why it makes no progress.
+    pub blocked: Option<String>,
 }
 
 impl Client {
@@ -63,13 +67,72 @@ impl Client {
     }
 
     /// Has a clone copy what it reads from its base, in the background. Any other volume is independent already.
+    ///
+    /// # Errors
+    /// `Refused` if the pool has no room for the copies.
     pub async fn flatten_volume(&self, name: &str) -> Result<FlattenProgress> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
-        if volume.services.base.is_some() {
+        if volume.services.base.is_some_and(|base| !base.is_flattening) {
+            self.check_room_to_flatten(&map, volume).await?;
             self.propose(ServiceCommand::Flatten { volume: volume.id }.into())
                 .await?;
         }
+        self.flatten_progress(name).await
+    }
+
+    /// Refuses only what is sure not to fit. The owner pauses any other flattening in time.
+    async fn check_room_to_flatten(&self, map: &ClusterMap, clone: &Volume) -> Result<()> {
+        let base = clone.services.base.and_then(|base| map.base(&base));
+        let (Some((source, snapshot)), Ok(health)) = (base, self.assessment(map).await) else {
+            return Ok(());
+        };
+        let room = health
+            .pools
+            .get(&clone.pool)
+            .and_then(|pool| pool.free_for_copies_bytes);
+        let Some(room) =
+            room.filter(|room| *room < snapshot.size_bytes && clone.services.compression.is_off())
+        else {
+            return Ok(());
+        };
+        let data_of = |volume: &Volume| {
+            health
+                .volumes
+                .get(&volume.id)
+                .and_then(|status| status.logical_bytes)
+        };
+        let contents = self
+            .contents(&format!("{}@{}", source.name, snapshot.name))
+            .await?;
+        let mut inherited = 0;
+        let mut next = Some(0);
+        while let Some(offset) = next {
+            let ranges;
+            (ranges, next) = contents.changes(None, offset).await?;
+            inherited += ranges.iter().map(|range| range.length).sum::<u64>();
+        }
+        let needed = inherited
+            .min(data_of(source).unwrap_or(0))
+            .saturating_sub(data_of(clone).unwrap_or(0));
+        if needed <= room {
+            return Ok(());
+        }
+        let message = format!(
+            "flattening volume {} copies {}, and pool {} has room for {}",
+            clone.name,
+            format_bytes(needed),
+            view::pool_name(map, clone.pool),
+            format_bytes(room)
+        );
+        Err(Error::refused(message).with_hint("add drives or delete data first"))
+    }
+
+    /// Stops a flattening. The clone keeps its base and what it has copied, so a later one copies only the rest.
+    pub async fn cancel_flatten(&self, name: &str) -> Result<FlattenProgress> {
+        let volume = volume_named(&self.map().await?, name)?.id;
+        self.propose(ServiceCommand::CancelFlatten { volume }.into())
+            .await?;
         self.flatten_progress(name).await
     }
 
@@ -84,7 +147,19 @@ impl Client {
         {
             remaining_bytes = remaining_bytes.saturating_sub(agent.flattened_bytes(volume.id));
         }
+        let pool = map
+            .pools
+            .get(&volume.pool)
+            .filter(|pool| pool.pressure.admission.refuses_copies());
+        let blocked = match volume.services.base {
+            Some(base) if base.is_flattening => {
+                pool.map(|pool| format!("the rest of pool {} is kept for hosts", pool.name))
+            }
+            Some(_) => Some("it is not being flattened".to_owned()),
+            None => None,
+        };
         Ok(FlattenProgress {
+            blocked,
             volume: name.to_owned(),
             done: volume.services.base.is_none(),
             remaining_bytes,

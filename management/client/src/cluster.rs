@@ -108,12 +108,20 @@ pub struct PoolStatus {
     pub free_for_hosts_bytes: u64,
     /// Space that was freed and cannot be reused until its last writer is fenced.
     pub quarantined_bytes: u64,
-    /// Space reserved for rebuilds, compaction, takeovers and checkpoints.
+    /// Space reserved for compaction, takeovers and checkpoints, and below level 7 for rebuilds.
     pub reserved_bytes: u64,
     /// Host data that the pool can store in all.
     pub usable_bytes: u64,
     /// Host data that is stored; `None` if the leader's release does not report it.
     pub stored_bytes: Option<u64>,
+    /// The part of `usable_bytes` that a rebuild would need; `None` if the pool plans for none, or has no spare domain.
+    pub rebuild_room_bytes: Option<u64>,
+    /// Host data that can still be overwritten while one server is down; `None` if the pool would not be writable.
+    pub outage_bytes: Option<u64>,
+    /// The same after the worst failures that the volumes tolerate.
+    pub worst_outage_bytes: Option<u64>,
+    /// The pool's limit on host data, if it has one.
+    pub quota_bytes: Option<u64>,
     /// The erasure code that the figures of host data assume: the least efficient one of the pool's volumes.
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
@@ -376,6 +384,10 @@ impl PoolStatus {
             reserved_bytes: space.reserve_mib() << 20,
             usable_bytes: capacity.map_or(space.usable_bytes(), |capacity| capacity.total_bytes),
             stored_bytes: capacity.map(|capacity| capacity.stored_bytes),
+            rebuild_room_bytes: capacity.and_then(PoolCapacity::rebuild_room_bytes),
+            outage_bytes: capacity.and_then(|capacity| capacity.outage_bytes),
+            worst_outage_bytes: capacity.and_then(|capacity| capacity.worst_outage_bytes),
+            quota_bytes: pool.map(|pool| pool.quota_bytes).filter(|bytes| *bytes > 0),
             capacity_ec: capacity.map_or(space.geometry, |capacity| capacity.geometry),
             too_few_domains: pool
                 .and_then(|pool| refusal::unusable_default(map, pool))

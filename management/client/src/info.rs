@@ -193,6 +193,10 @@ pub struct PoolInfo {
     pub compression: weft_proto::compression::Compression,
     /// For how long it keeps deleted volumes; 0 if it has no trash.
     pub trash_seconds: u64,
+    /// Most data that its volumes may store, after compression and without parity; 0 for no limit.
+    pub quota_bytes: u64,
+    /// The loss after which its data should still fit.
+    pub rebuild_room: weft_state::admission::RebuildRoom,
 }
 
 impl PoolInfo {
@@ -208,6 +212,8 @@ impl PoolInfo {
             low_space: pool.tight,
             compression: pool.compression,
             trash_seconds: pool.trash_seconds,
+            quota_bytes: pool.quota_bytes,
+            rebuild_room: pool.rebuild_room,
             volumes: map
                 .volumes
                 .values()

@@ -8,14 +8,18 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::band::Band;
 use weft_proto::id::{DriveId, NodeId};
+use weft_state::capacity::Forecast;
 use weft_state::healing::HealCommand;
-use weft_state::map::{DomainLevel, Drive, DriveHome, Phase, Volume};
+use weft_state::health::ClusterHealth;
+use weft_state::map::{DomainLevel, Drive, DriveHome, Phase, Pool, Volume};
 use weft_state::redundancy::MissingDrives;
 use weft_state::{ClusterMap, Command};
 
 use crate::agent::AgentState;
 use crate::node::node_named;
-use crate::{Client, Error, ErrorKind, Result, format_count, format_duration, quorum, unix_now, view};
+use crate::{
+    Client, Error, ErrorKind, Result, format_bytes, format_count, format_duration, quorum, unix_now, view,
+};
 
 /// The longest maintenance. It has an end, so that a forgotten one does not hold rebuilds back for ever.
 pub const MAINTENANCE_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -120,6 +124,12 @@ impl Client {
         verdict
             .reasons
             .extend(quorum::shortfall(&map, &status, &outage.absent));
+        let health = self.assessment(&map).await?;
+        verdict.warnings.extend(
+            map.pools
+                .values()
+                .filter_map(|pool| outage.shortage(pool, &health)),
+        );
         for volume in map.volumes.values() {
             let bands = self.explain(self.metadata.bands(volume.id).await).await?;
             verdict
@@ -153,6 +163,35 @@ impl<'a> Outage<'a> {
             absent: absent.collect(),
             agents,
         }
+    }
+
+    /// Warns if the data of `pool` would not fit the drives that are left.
+    fn shortage(&self, pool: &Pool, health: &ClusterHealth) -> Option<String> {
+        let stored = |volume: &Volume| {
+            health
+                .volumes
+                .get(&volume.id)
+                .and_then(|status| status.stored_bytes)
+                .unwrap_or(0)
+        };
+        let forecast = Forecast::new(self.map, pool, stored);
+        let is_absent =
+            |drive: &&Drive| matches!(drive.home, DriveHome::Node(node) if self.absent.contains(&node));
+        let fitting = forecast.without(
+            &view::drives(self.map)
+                .filter(is_absent)
+                .map(|drive| drive.id)
+                .collect(),
+        )?;
+        (fitting < forecast.stored_bytes()).then(|| {
+            format!(
+                "pool {} stores {}, and the drives that are left hold {}: in a long outage even overwrites can fail \
+                 with Capacity Exceeded",
+                pool.name,
+                format_bytes(forecast.stored_bytes()),
+                format_bytes(fitting)
+            )
+        })
     }
 
     /// Explains why `volume` would not be readable and writable, if that is so.

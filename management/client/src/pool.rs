@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
+use weft_state::admission::{RebuildRoom, SpaceCommand};
 use weft_state::command::NewPool;
 use weft_state::map::{DomainLevel, DriveClass, Pool};
 use weft_state::rule::PlacementCommand;
@@ -14,7 +15,7 @@ use weft_state::{ClusterMap, Command};
 
 use crate::plan::{APPLIED, Plan};
 use crate::text::as_display;
-use crate::{Client, Error, PoolInfo, Result, existing, refusal, validate};
+use crate::{Client, Error, PoolInfo, Result, existing, format_bytes, refusal, validate};
 
 /// A pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -54,6 +55,10 @@ pub struct PoolChange {
     pub domain: Option<DomainLevel>,
     /// Most shards of a stripe in one failure domain.
     pub shards_per_domain: Option<u8>,
+    /// Most data that the pool's volumes may store; 0 for no limit.
+    pub quota_bytes: Option<u64>,
+    /// The loss after which the pool's data should still fit.
+    pub rebuild_room: Option<RebuildRoom>,
 }
 
 impl PoolChange {
@@ -72,6 +77,12 @@ impl PoolChange {
                 "compression",
                 ServiceCommand::SetPoolCompression { pool, compression },
             );
+        }
+        if let Some(bytes) = self.quota_bytes {
+            plan.add("quota", SpaceCommand::SetQuota { pool, bytes });
+        }
+        if let Some(room) = self.rebuild_room {
+            plan.add("rebuild room", SpaceCommand::SetRebuildRoom { pool, room });
         }
         if self.domain.is_some() || self.shards_per_domain.is_some() {
             plan.add(
@@ -234,6 +245,30 @@ impl Client {
         self.pool(&changed.pool)
             .await
             .map_err(|error| error.with_detail(APPLIED))
+    }
+
+    /// Checks that a pool has room for an import or a restore of up to `bytes`, and returns a warning if it has less. Only
+    /// the copy shows how much of that is zeroes.
+    ///
+    /// # Errors
+    /// `Refused` if it has no room at all.
+    pub async fn check_room_for_copy(&self, name: &str, bytes: u64) -> Result<Option<String>> {
+        let map = self.map().await?;
+        let pool = pool_named(&map, name)?;
+        if pool.pressure.admission.refuses_copies() {
+            let message = format!("pool {name} is full, or the rest of it is kept for hosts");
+            return Err(Error::refused(message).with_hint("see `weft health` for ways to make room"));
+        }
+        // The owner stops the copy in time, so a caller who may not read the health can do without it.
+        let health = self.assessment(&map).await.ok();
+        let room = health.and_then(|health| health.pools.get(&pool.id)?.free_for_copies_bytes);
+        Ok(room.filter(|room| *room < bytes).map(|room| {
+            format!(
+                "pool {name} has room for {} of the {}; the copy stops if it has more data than that",
+                format_bytes(room),
+                format_bytes(bytes)
+            )
+        }))
     }
 
     /// Deletes a pool.

@@ -99,6 +99,12 @@ impl<'a> Import<'a> {
         let Self {
             client, image, spec, ..
         } = self;
+        if let Some(warning) = client
+            .check_room_for_copy(&spec.pool, image.bytes.unwrap_or(0))
+            .await?
+        {
+            observer.note(&warning);
+        }
         let contents = client.contents(&spec.name).await?;
         let refused = |problem: String| Err(Error::refused(format!("{} {problem}", image.label)));
         let (mut offset, mut batch) = (0, source.next_batch().await?);

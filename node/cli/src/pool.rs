@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::json;
-use weft_client::{PoolChange, PoolSummary, format_count};
+use weft_client::{PoolChange, PoolSummary, format_bytes, format_count};
 use weft_proto::band::{Geometry, PARITY_SHARDS_MAX};
 use weft_proto::compression::Compression;
+use weft_state::admission::RebuildRoom;
 use weft_state::map::DomainLevel;
 use weft_state::services::format_interval;
 
-use super::values::{one_of, parse_geometry, parse_period};
+use super::values::{one_of, parse_geometry, parse_period, parse_size_limit};
 use super::volume::CODECS;
 use super::{Result, Session};
 
@@ -52,8 +53,8 @@ pub(crate) enum PoolCommand {
         /// Pool name.
         pool: String,
     },
-    /// Change a pool's defaults for new volumes, its placement rule, or its trash. Its volumes keep their settings.
-    #[command(group(clap::ArgGroup::new("change").args(["ec", "trash", "compression", "domain", "shards_per_domain"]).required(true).multiple(true)))]
+    /// Change a pool's defaults for new volumes, its placement rule, its quota, or its trash. Its volumes keep their settings.
+    #[command(group(clap::ArgGroup::new("change").args(["ec", "trash", "compression", "domain", "shards_per_domain", "quota", "rebuild_room"]).required(true).multiple(true)))]
     Set {
         /// Pool name.
         pool: String,
@@ -72,6 +73,12 @@ pub(crate) enum PoolCommand {
         /// Most shards of a stripe in one node or rack. A volume never has more there than its M.
         #[arg(long, value_name = "N", value_parser = shards())]
         shards_per_domain: Option<u8>,
+        /// Most data that its volumes may store, after compression and without parity, or off. Overwrites go on above it.
+        #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
+        quota: Option<u64>,
+        /// The loss after which the data should still fit. Health warns when data has taken that room.
+        #[arg(long, value_name = "LOSS", value_parser = one_of(RebuildRoom::ALL))]
+        rebuild_room: Option<RebuildRoom>,
     },
     /// Delete a pool that has no volumes.
     Delete {
@@ -119,8 +126,12 @@ impl Session {
                 compression,
                 domain,
                 shards_per_domain,
+                quota,
+                rebuild_room,
             } => {
                 let mut change = PoolChange::default();
+                change.quota_bytes = quota;
+                change.rebuild_room = rebuild_room;
                 change.geometry = ec;
                 change.trash_period = trash;
                 change.compression = compression;
@@ -152,8 +163,16 @@ impl Session {
                             1 => String::new(),
                             shards => format!(" shards-per-domain {shards}"),
                         };
+                        let quota = match pool.quota_bytes {
+                            0 => String::new(),
+                            bytes => format!(" quota {}", format_bytes(bytes)),
+                        };
+                        let room = match pool.rebuild_room {
+                            RebuildRoom::Domain => String::new(),
+                            room => format!(" rebuild-room {room}"),
+                        };
                         format!(
-                            "{} {} domain {}{shards}{trash}{compression}\n",
+                            "{} {} domain {}{shards}{trash}{compression}{quota}{room}\n",
                             pool.name, pool.geometry, pool.domain
                         )
                     });
@@ -206,6 +225,20 @@ impl Session {
                 format_count(shards, "shard")
             );
             result["shards_per_domain"] = json!(shards);
+        }
+        if let Some(bytes) = change.quota_bytes {
+            text += &match bytes {
+                0 => format!("pool {pool} has no quota\n"),
+                _ => format!("pool {pool} takes new data up to {}\n", format_bytes(bytes)),
+            };
+            result["quota_bytes"] = json!(bytes);
+        }
+        if let Some(room) = change.rebuild_room {
+            text += &match room {
+                RebuildRoom::None => format!("pool {pool} plans no room for a rebuild\n"),
+                _ => format!("pool {pool} plans room to rebuild its largest {room}\n"),
+            };
+            result["rebuild_room"] = json!(room);
         }
         self.output.one(&result, |_| text.clone());
         Ok(())

@@ -269,6 +269,19 @@ impl Session {
         Ok(())
     }
 
+    pub(super) async fn cancel_flatten(&self, name: &str) -> Result<()> {
+        self.output
+            .one(&self.client.cancel_flatten(name).await?, |progress| {
+                let state = if progress.done {
+                    "is independent already"
+                } else {
+                    "stays a clone"
+                };
+                format!("volume {name} {state}\n")
+            });
+        Ok(())
+    }
+
     pub(super) async fn flatten(&self, name: &str, args: WaitArgs) -> Result<()> {
         let mut progress = self.client.flatten_volume(name).await?;
         if args.wait {
@@ -278,7 +291,7 @@ impl Session {
                 args.timeout,
             )?;
             while !progress.done {
-                wait.show(Progress::bytes(progress.remaining_bytes));
+                wait.show(Progress::bytes(progress.remaining_bytes).blocked(progress.blocked));
                 progress = wait
                     .poll(async || self.client.flatten_progress(name).await)
                     .await?;

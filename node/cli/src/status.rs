@@ -125,6 +125,24 @@ fn pool_lines(pool: &PoolStatus) -> String {
         );
     }
     text += ")\n";
+    let limits = [
+        (pool.quota_bytes, "quota"),
+        (pool.rebuild_room_bytes, "rebuild room"),
+        (pool.outage_bytes, "capacity with a server down"),
+        (
+            pool.worst_outage_bytes
+                .filter(|bytes| Some(*bytes) != pool.outage_bytes),
+            "after the worst tolerated failures",
+        ),
+    ];
+    let limits = Vec::from_iter(
+        limits
+            .iter()
+            .filter_map(|(bytes, name)| Some(format!("{name} {}", format_bytes((*bytes)?)))),
+    );
+    if !limits.is_empty() {
+        text += &format!("         {}\n", limits.join(", "));
+    }
     text.extend(
         pool.too_few_domains
             .iter()

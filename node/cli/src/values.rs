@@ -80,6 +80,14 @@ pub(super) fn parse_rate_limit(text: &str) -> Result<u64, String> {
     }
 }
 
+/// Parses a size, or `off` as zero.
+pub(super) fn parse_size_limit(text: &str) -> Result<u64, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "off" | "0" => Ok(0),
+        _ => parse_size(text).map_err(|error| format!("{error}, or off")),
+    }
+}
+
 /// Parses a count, or `off` as zero.
 pub(super) fn parse_budget(text: &str) -> Result<u64, String> {
     match text.to_ascii_lowercase().as_str() {

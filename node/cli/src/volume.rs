@@ -87,6 +87,9 @@ pub(crate) enum VolumeCommand {
     Flatten {
         /// Volume name.
         name: String,
+        /// Stop flattening. The clone keeps its snapshot, and what it has copied.
+        #[arg(long, conflicts_with = "wait")]
+        cancel: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -216,7 +219,8 @@ impl Session {
                 self.create_volume(&spec, if_not_exists).await?;
             }
             VolumeCommand::Clone(args) => self.clone_volume(args).await?,
-            VolumeCommand::Flatten { name, wait } => self.flatten(&name, wait).await?,
+            VolumeCommand::Flatten { name, cancel: true, .. } => self.cancel_flatten(&name).await?,
+            VolumeCommand::Flatten { name, wait, .. } => self.flatten(&name, wait).await?,
             VolumeCommand::Import(args) => self.import(args).await?,
             VolumeCommand::Export(args) => self.export(args).await?,
             VolumeCommand::Show { name } => output.one(&client.volume(&name).await?, details_text),

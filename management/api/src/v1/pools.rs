@@ -9,7 +9,7 @@ use weft_state::map::DomainLevel;
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation};
 use crate::paging::Paging;
-use crate::values::{Bounded, Codec, Domain, ErasureCode, INTEGER_MAX, Name};
+use crate::values::{Bounded, Codec, Domain, ErasureCode, INTEGER_MAX, Name, Room};
 
 type Shards = Bounded<1, { PARITY_SHARDS_MAX as u64 }>;
 
@@ -43,7 +43,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "PATCH /pools/{pool}",
             "changePool",
             &["pool set"],
-            "Change a pool's defaults, its placement rule, or its trash",
+            "Change a pool's defaults, its placement rule, its quota, or its trash",
             change,
         ),
         Operation::new(
@@ -97,6 +97,10 @@ struct Change {
     domain: Option<Domain>,
     /// Most shards of a stripe in one failure domain.
     shards_per_domain: Option<Shards>,
+    /// Most data that its volumes may store, after compression and without parity; 0 for no limit.
+    quota_bytes: Option<Bounded<0, INTEGER_MAX>>,
+    /// The loss after which its data should still fit.
+    rebuild_room: Option<Room>,
 }
 
 async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
@@ -106,6 +110,8 @@ async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
     change.compression = given.compression.map(|codec| codec.0);
     change.domain = given.domain.map(|domain| domain.0);
     change.shards_per_domain = given.shards_per_domain.map(|shards| shards.0 as u8);
+    change.quota_bytes = given.quota_bytes.map(|bytes| bytes.0);
+    change.rebuild_room = given.rebuild_room.map(|room| room.0);
     let changed = call.client().change_pool(&call["pool"], &change).await?;
     Ok(Json(call.client().pool_after(&changed).await?.info))
 }

@@ -85,6 +85,13 @@ pub(super) fn operations() -> Vec<Operation> {
             },
         ),
         Operation::new(
+            "DELETE /volumes/{volume}/flatten",
+            "cancelFlatten",
+            &["volume flatten"],
+            "Stop flattening a clone",
+            async |call, _: Nothing| Ok(Json(call.client().cancel_flatten(&call["volume"]).await?)),
+        ),
+        Operation::new(
             "POST /volumes/{volume}/flatten",
             "flattenVolume",
             &["volume flatten"],

@@ -98,6 +98,9 @@ impl Backups {
             ));
         }
         map.require(Feature::Contents)?;
+        if let Some(warning) = client.check_room_for_copy(&spec.pool, backup.size_bytes).await? {
+            observer.note(&warning);
+        }
         match map.volume_named(&partial) {
             Some(known)
                 if known.size_bytes != spec.size_bytes || known.services.key.is_some() != spec.encrypt =>
