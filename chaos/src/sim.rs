@@ -30,7 +30,8 @@
 //! once the faults are over, that every block can be read through several nodes, and that the history is linearizable.
 //! `snapshots`, `clones` and `sharing` have checks of their own.
 //! `recovery` takes all metadata away before that. `losses` then takes drives away for good, and checks that every band becomes whole.
-//! On a small cluster `outages` takes its place, and destroys as much as health says may fail.
+//! On a small cluster `outages` takes its place, and destroys as much as health says may fail. `filling` first writes
+//! as much as status says is free.
 
 mod agent;
 mod association;
@@ -41,6 +42,7 @@ mod cluster;
 mod command;
 mod connection;
 mod drive;
+mod filling;
 mod host;
 mod losses;
 mod multipath;
@@ -106,6 +108,12 @@ const HEALED: Duration = Duration::from_secs(90);
 #[must_use]
 pub fn is_small_cluster(seed: u64) -> bool {
     plan::Plan::draw(seed).shape.is_small()
+}
+
+/// Whether `seed` fills its pool.
+#[must_use]
+pub fn fills_pool(seed: u64) -> bool {
+    plan::Plan::draw(seed).fills
 }
 
 /// Runs one seed to its end.

@@ -32,6 +32,10 @@ pub(super) fn run(cluster: &Rc<Cluster>, host: &Rc<Host>) -> Result<(), String> 
     pass(&cluster.world(), FAULTS_END);
     outages.grow()?;
     outages.await_a_server_to_spare()?;
+    if cluster.plan.fills {
+        super::filling::run(cluster, host)?;
+        outages.await_a_server_to_spare()?;
+    }
     if outages.servers().len() == 2 {
         outages.cut_links()?;
         outages.await_a_server_to_spare()?;

@@ -82,6 +82,8 @@ pub(super) struct Plan {
     pub(super) on_demand: bool,
     /// Whether a drive hangs with writes in it, and is drained meanwhile.
     pub(super) drains_hung_drive: bool,
+    /// Whether hosts fill the pool after the faults.
+    pub(super) fills: bool,
 }
 
 /// Blocks that one task of a host with several paths has for itself in each volume.
@@ -127,7 +129,7 @@ impl Plan {
             hosts: rng.between(2, 4) as u16,
             depth: rng.between(2, 6),
             think_us: [50_000, 150_000, 400_000][rng.index(3)],
-            drive_mib: [24, 32, 40][rng.index(3)],
+            drive_mib: [40, 48, 56][rng.index(3)],
             garbage_max: [0.1, 0.3, 0.5][rng.index(3)],
             volatile_write_cache: rng.chance(1, 2),
             tear_bytes: if rng.chance(1, 2) { 512 } else { 4096 },
@@ -169,6 +171,7 @@ impl Plan {
             threads: rng.between(1, 2) as usize,
             on_demand: rng.chance(1, 3),
             drains_hung_drive: rng.chance(1, 6) && is_intact && nodes > u32::from(k + m),
+            fills: false,
         };
         if plan.drains_hung_drive {
             (plan.volumes, plan.threads, plan.length) = (2, 2, Duration::from_secs(17));
@@ -187,6 +190,16 @@ impl Plan {
         self.nodes = self.shape.drives_mib.len() as u32;
         // Such a cluster grows after the faults.
         self.joins = false;
+        self.fills = rng.chance(1, 5);
+        if self.fills {
+            // Garbage stays until the pool asks for it, as in an agent. The rest would only make the run longer.
+            self.garbage_max = 0.5;
+            self.log_budget_bytes = [16 << 20, 128 << 20][rng.index(2)];
+            self.scrub_period_seconds = 0;
+            self.rebuild_ms = None;
+            self.encrypts = false;
+            self.interventions = 0;
+        }
     }
 
     /// Returns how many servers may be hurt at any time without an error at a host. Of two servers, each may hold the only
@@ -201,7 +214,7 @@ impl Plan {
 
     /// Each volume takes a few bands and adds to the pool's reserve, so the smallest drives hold three volumes.
     pub(super) fn clones_max(&self) -> u16 {
-        if self.drive_mib > 24 { 2 } else { 3 - self.volumes }
+        if self.drive_mib > 40 { 2 } else { 3 - self.volumes }
     }
 
     /// Of a volume, with the lanes behind the blocks that everybody writes.

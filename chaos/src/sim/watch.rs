@@ -254,7 +254,15 @@ impl Watch {
         };
         for volume in after.layouts.keys() {
             let (old, new) = (written(before, volume), written(after, volume));
-            if new < old {
+            // An empty volume gives its root up in a pool without space.
+            let is_empty = || {
+                !self
+                    .places
+                    .borrow()
+                    .keys()
+                    .any(|(block, ..)| super::host::volume_id(block.volume) == *volume)
+            };
+            if new < old && !(new.is_none() && is_empty()) {
                 self.violation(format!("the root of {volume} goes back from {old:?} to {new:?}"));
             }
         }
