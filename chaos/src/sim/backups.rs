@@ -6,6 +6,8 @@ use std::rc::Rc;
 
 use weft_proto::id::{DriveId, HostId, NodeId};
 use weft_proto::nvme::reservation::ReservationStatus;
+use weft_state::ClusterState;
+use weft_state::map::Registration;
 
 use super::cluster::Cluster;
 use super::drive::LocalDrive;
@@ -71,6 +73,19 @@ impl Cluster {
         // The last backup is the one that `end_agent` has just taken.
         let index = self.draw(0, tables.len().saturating_sub(2) as u64) as usize;
         self.replace_drive(node, drive.with_table(&tables[index]));
+    }
+
+    /// Stops expecting that restored tables lose the registrants which `backup` of the metadata has not fenced. With both
+    /// copies outdated, the drive's agent fences them anew, as dead incarnations.
+    pub(super) fn forget_fences_since(&self, backup: &ClusterState) {
+        for (drive, expected) in self.backups.expected.borrow_mut().iter_mut() {
+            let registrations = backup.map.drives.get(drive).map(|drive| &drive.registrations);
+            for known in backup.map.incarnations.values() {
+                if registrations.and_then(|all| all.get(&known.id)) != Some(&Registration::Fenced) {
+                    expected.fenced.remove(&known.host_id);
+                }
+            }
+        }
     }
 
     /// Checks a restored table when its drive starts to serve: it has lost no live incarnation, and regained no fenced one.

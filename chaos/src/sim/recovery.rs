@@ -97,6 +97,7 @@ fn is_noticed(cluster: &Rc<Cluster>, backup: ClusterState) -> bool {
     cluster
         .world()
         .note(|| "the metadata goes back to a backup".to_owned());
+    cluster.forget_fences_since(&backup);
     cluster.raft.replace_state(cluster, backup);
     cluster.is_halted.set(false);
     heal_all(cluster);

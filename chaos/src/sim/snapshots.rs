@@ -277,10 +277,15 @@ pub(super) fn verify(cluster: &Rc<Cluster>) -> Vec<String> {
     let deadline = world.now().after(HEALED);
     let check = async move {
         let process = operator.host.process.clone();
-        let goes_on = || process.now() < deadline;
+        // Each read has its own deadline, since every command that goes to a lost server waits for its timeout.
+        let start_read = || {
+            let (process, deadline) = (&process, process.now().after(HEALED));
+            move || process.now() < deadline
+        };
         let mut failures = Vec::new();
         let kept = this.snapshots.groups.borrow().concat();
         for taken in kept.iter().filter(|taken| !taken.is_deleted.get()) {
+            let goes_on = start_read();
             let is_read = operator.read(taken, || goes_on() && taken.exists(&this)).await;
             if !is_read && (taken.exists(&this) || !this.snapshots.may_be_forgotten.get()) {
                 failures.push(format!(
@@ -291,7 +296,7 @@ pub(super) fn verify(cluster: &Rc<Cluster>) -> Vec<String> {
         }
         let clones = this.snapshots.clones.borrow().clone();
         for clone in clones {
-            if !clone.check(&mut operator, goes_on).await {
+            if !clone.check(&mut operator, start_read()).await {
                 failures.push(format!("the clone {} cannot be read", clone.volume));
             }
         }
