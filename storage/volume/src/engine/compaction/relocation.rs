@@ -93,7 +93,12 @@ pub(crate) async fn blocks_outside(
 
 /// Relocates the live blocks of `bands`, found in one pass over the map. Returns `false` if the pass gave no result.
 pub(crate) async fn relocate_bands(core: &Rc<Core>, bands: &[Rc<BandState>]) -> Result<bool, VolumeError> {
-    let ids = bands.iter().map(|band| band.id).collect();
+    // A checkpoint may have freed some since they were chosen, and their records are no longer counted.
+    let ids = bands
+        .iter()
+        .map(|band| band.id)
+        .filter(|id| core.band(*id).is_some())
+        .collect();
     let Some(live_blocks) = while_serving(core, core.map().residents(&ids)).await?? else {
         return Ok(false);
     };
