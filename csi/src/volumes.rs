@@ -179,12 +179,13 @@ pub(crate) async fn collect_garbage(client: &Client, deleted: Option<&str>) -> R
     /// The clone of a younger snapshot may be about to be created.
     const CREATION_SECONDS: u64 = 3600;
     let (map, own) = (client.map().await.map_err(status)?, deleted.map(names::base));
+    let now = client.cluster_time().await.map_err(status)?;
     for (volume, id, snapshot) in map
         .snapshots()
         .filter(|(_, _, snapshot)| snapshot.name.starts_with(names::BASE_PREFIX))
     {
         let is_due = own.as_ref() == Some(&snapshot.name)
-            || snapshot.created_at.saturating_add(CREATION_SECONDS) < weft_client::unix_now();
+            || snapshot.created_at.saturating_add(CREATION_SECONDS) < now;
         if is_due && map.clones_of(volume.id, Some(id)).next().is_none() {
             unless_gone(client.delete_snapshot(&volume.name, &snapshot.name, false).await)?;
         }

@@ -62,6 +62,8 @@ const DEADLINE: Duration = Duration::from_secs(10);
 const ATTEMPT: Duration = Duration::from_secs(2);
 /// Between attempts while nobody leads.
 const PAUSE: Duration = Duration::from_millis(50);
+/// A credential has expired once so many members say so, or one says it twice.
+const EXPIRY_OPINIONS: usize = 3;
 /// Silence after which a connection is tested, and after which it is given up. A leader that vanished without a word
 /// must not hold up a watch.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(1000));
@@ -526,7 +528,7 @@ impl MetadataClient {
     where
         F: Future<Output = Result<Attempt<T>, tonic::Status>>,
     {
-        let mut was_denied = false;
+        let mut denied_by = BTreeSet::new();
         let until = Instant::now() + self.deadline;
         let mut last = "no member is known".to_owned();
         loop {
@@ -562,7 +564,7 @@ impl MetadataClient {
                             self.failed(&address);
                         }
                         if let Some(reason) = denial_reason(&status)
-                            && !self.may_pass_later(reason, std::mem::replace(&mut was_denied, true))
+                            && !self.may_pass_later(reason, &address, &mut denied_by)
                         {
                             let (reason, message) = (reason.to_owned(), status.message().to_owned());
                             return Err(ClientError::Denied { reason, message });
@@ -591,13 +593,16 @@ impl MetadataClient {
         }
     }
 
-    /// Whether a call that was denied for `reason` is worth repeating.
-    fn may_pass_later(&self, reason: &str, was_denied_before: bool) -> bool {
+    /// Notes that the member at `address` has denied a call for `reason`. Returns whether the call is worth repeating.
+    fn may_pass_later(&self, reason: &str, address: &str, denied_by: &mut BTreeSet<String>) -> bool {
+        let was_denied_before = !denied_by.is_empty();
+        // That member's clock may be wrong.
+        let asks_another = denied_by.insert(address.to_owned()) && denied_by.len() < EXPIRY_OPINIONS;
         // The connection may be from before the cluster required TLS.
         let was_plain = reason == Denial::NoCertificate.reason() && self.identity.dials_tls();
         // An agent's certificate is renewed while it waits.
-        let is_renewed = reason == Denial::Expired.reason() && self.identity.trust_list().is_some();
-        was_plain && !was_denied_before || is_renewed
+        let is_renewed = self.identity.trust_list().is_some();
+        was_plain && !was_denied_before || reason == Denial::Expired.reason() && (is_renewed || asks_another)
     }
 
     fn pick(&self) -> Option<(String, Stub)> {

@@ -433,7 +433,7 @@ impl MetadataService {
     /// This member does not lead, or the state refuses.
     pub fn commit(&self, command: Command) -> BoxFuture<'_, Result<Reply, ServiceError>> {
         let stamp = weft_state::events::Stamp {
-            time: policies::unix_now(),
+            time: weft_security::unix_now(),
             ..Default::default()
         };
         self.write(command.stamped(self.shared.level(), stamp)).boxed()

@@ -124,6 +124,9 @@ pub struct Status {
     /// Whether any agent has reported busy hosts in the last seconds.
     #[serde(default)]
     pub hosts_active: bool,
+    /// The cluster time, in seconds since 1970. A leader of an older release states none.
+    #[serde(default)]
+    pub time: Option<u64>,
 }
 
 /// How full a drive is, in MiB.
@@ -165,6 +168,7 @@ impl Status {
             drives,
             pools,
             hosts_active: false,
+            time: None,
         }
     }
 }

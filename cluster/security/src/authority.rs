@@ -121,6 +121,7 @@ pub fn sign(
         authority: *number,
         issued_at,
         expires_at,
+        has_ended: false,
     };
     Ok((holder.key.clone(), certificate))
 }

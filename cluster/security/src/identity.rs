@@ -261,16 +261,19 @@ impl Identity {
     /// # Errors
     /// [`Denial::Expired`].
     pub fn check_expiry(&self, peer: &Peer) -> Result<(), Denial> {
-        let mut expires_at = peer.claims.expires_at;
+        let now = unix_now();
         // Whoever has a former authority's key must not be able to extend a credential.
         if let (Some(trust), Some(_)) = (self.trust_list(), &peer.role)
             && let Some(registered) = trust
                 .holder(&peer.claims.subject)
                 .and_then(|own| own.certificate.as_ref())
+            && registered.is_expired(now)
         {
-            expires_at = expires_at.min(registered.expires_at);
+            return Err(Denial::Expired);
         }
-        (unix_now() < expires_at).then_some(()).ok_or(Denial::Expired)
+        (now < peer.claims.expires_at)
+            .then_some(())
+            .ok_or(Denial::Expired)
     }
 
     /// Checks that a peer has not been revoked or removed since its handshake. Expiry does not count.

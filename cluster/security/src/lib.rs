@@ -9,6 +9,7 @@
 
 pub mod authority;
 mod certificate;
+pub mod clock;
 mod credential;
 pub mod denials;
 pub mod files;
@@ -21,9 +22,8 @@ pub mod testing;
 mod tests;
 mod tls;
 
-use std::time::SystemTime;
-
 pub use certificate::{Claims, fingerprint};
+pub use clock::unix_now;
 pub use credential::Credential;
 pub use denials::Denial;
 pub use identity::Identity;
@@ -41,11 +41,4 @@ impl From<rcgen::Error> for Error {
     fn from(error: rcgen::Error) -> Self {
         Self(format!("cannot make a certificate: {error}"))
     }
-}
-
-/// Returns the seconds since 1970.
-#[expect(clippy::disallowed_methods, reason = "certificates expire by the time of day")]
-#[must_use]
-pub fn unix_now() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }

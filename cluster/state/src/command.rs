@@ -348,6 +348,13 @@ pub enum Command {
     Placement(crate::rule::PlacementCommand),
     /// Changes how a pool's space is used. Level 7.
     Space(crate::admission::SpaceCommand),
+    /// Advances the [uptime](crate::time), and starts and ends the periods that run by it. The leader proposes it. Level 7.
+    Tick {
+        /// In seconds.
+        uptime: u64,
+        /// The cluster time.
+        time: u64,
+    },
 }
 
 /// A server as the operator names it.

@@ -101,6 +101,7 @@ impl ClusterMap {
             secrets: BTreeMap::new(),
             cluster_key: self.cluster_key.clone(),
             is_partial: self.is_partial,
+            uptime: self.uptime,
         }
     }
 
@@ -121,6 +122,7 @@ impl ClusterMap {
     pub fn changed_volumes(&self, newer: &Self) -> Option<BTreeSet<VolumeId>> {
         let head = Self {
             version: self.version,
+            uptime: self.uptime,
             ..newer.head()
         };
         let is_rest_equal = head == self.head()

@@ -49,7 +49,7 @@ pub const ACTOR_BYTES_MAX: usize = 64;
 pub struct Event {
     /// Counts the cluster's events, from 1. It gives their order, which the time does not if a clock is wrong.
     pub sequence: u64,
-    /// The leader's clock, in seconds since 1970.
+    /// The cluster time, in seconds since 1970.
     pub time: u64,
     /// A stable code, such as `volume_deleted`. It is text, so that clients can show the kinds of later releases.
     pub kind: String,
@@ -115,7 +115,7 @@ impl MoveCause {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stamp {
-    /// The leader's clock, in seconds since 1970.
+    /// The cluster time, in seconds since 1970.
     pub time: u64,
     /// The operator who sent the command.
     pub actor: Option<Actor>,
@@ -246,6 +246,7 @@ impl Command {
             | Self::PublishRoot { .. }
             | Self::FinishTakeover { .. }
             | Self::RaiseLevel { .. }
+            | Self::Tick { .. }
             | Self::SetFabricEndpoints { .. }
             | Self::Placement(PlacementCommand::FinishSeparation { .. })
             | Self::Space(SpaceCommand::SetStall { .. } | SpaceCommand::ReleaseBands { .. })

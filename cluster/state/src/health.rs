@@ -24,6 +24,7 @@ use crate::capacity::PoolCapacity;
 use crate::recovery::Outdated;
 use crate::redundancy::VolumeHealth;
 use crate::report::{AgentReport, HealingProgress, IoRates, Reports};
+use crate::time::Clocks;
 use crate::{ClusterMap, ClusterState};
 
 use check::Findings;
@@ -90,6 +91,9 @@ pub struct ClusterHealth {
     /// The drives whose absence lowers the redundancy of a volume.
     #[serde(default)]
     pub missing_drives: BTreeSet<DriveId>,
+    /// The seconds by which each node's clock is ahead of the cluster time.
+    #[serde(default)]
+    pub clock_offsets: BTreeMap<NodeId, i64>,
 }
 
 /// The health and the activity of one volume.
@@ -163,6 +167,9 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     let map = &state.map;
     let mut found = Findings::default();
     check_current(map, &mut found);
+    let clocks = Clocks::compare(unix_now, map, reports);
+    let unix_now = clocks.time;
+    nodes::check_clocks(map, &clocks, &mut found);
     let voters_to_spare = nodes::check_voters(map, reports, raft, &mut found);
     let mut volumes = volumes::assess_all(
         state,
@@ -181,7 +188,10 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     security::check(state, unix_now, &mut found);
     secrets::check(map, &mut found);
     let pools = pools::assess_all(state, reports, &mut found);
-    ClusterHealth::new(found, volumes, pools)
+    ClusterHealth {
+        clock_offsets: clocks.offsets,
+        ..ClusterHealth::new(found, volumes, pools)
+    }
 }
 
 /// Assesses what the agent of `node` knows without a leader: the volumes that it serves, its own resources, and the
@@ -232,6 +242,7 @@ impl ClusterHealth {
             volumes,
             pools,
             missing_drives,
+            clock_offsets: BTreeMap::new(),
         }
     }
 }

@@ -200,6 +200,8 @@ features! {
         PartialQos,
         /// Roots carry their volume's usage, by which pools admit new data and collect garbage. Pools have quotas.
         SpaceAccounting,
+        /// The leader commits the cluster's uptime, by which the trash, retention and credentials run too.
+        Uptime,
     }
 }
 
@@ -289,6 +291,7 @@ impl Command {
             Self::Secret(_) => Level::SECURITY,
             Self::Service(ServiceCommand::ChangeQos { .. }) => Feature::PartialQos.level(),
             Self::Service(_) => Level::SERVICES,
+            Self::Tick { .. } => Feature::Uptime.level(),
             Self::Placement(_) => Level::SMALL_CLUSTERS,
         }
     }

@@ -54,6 +54,7 @@ pub mod security;
 pub mod services;
 pub mod space;
 pub mod subsystems;
+pub mod time;
 pub mod working_set;
 
 mod bands;
@@ -322,6 +323,7 @@ impl ClusterState {
             Command::Service(command) => self.change_services(command),
             Command::Placement(command) => self.change_placement(command),
             Command::Space(command) => self.change_space(command),
+            Command::Tick { uptime, time } => Ok(self.tick(uptime, time)),
             Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }
     }

@@ -71,6 +71,13 @@ pub struct ClusterMap {
     /// This is one node's [view](crate::delta::NodeView), so a volume that it lacks may still exist. Never stored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_partial: bool,
+    /// Seconds for which the cluster has had a leader, or fewer: see [`crate::time`]. Level 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub uptime: u64,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Default for ClusterMap {
@@ -91,6 +98,7 @@ impl Default for ClusterMap {
             secrets: BTreeMap::new(),
             cluster_key: None,
             is_partial: false,
+            uptime: 0,
         }
     }
 }

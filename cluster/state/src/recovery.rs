@@ -74,6 +74,7 @@ impl ClusterMap {
                 | Command::RecordRegistrations { .. }
                 | Command::RecordFenced { .. }
                 | Command::Security(_)
+                | Command::Tick { .. }
         );
         match &self.outdated {
             Some(outdated) if !is_harmless => {

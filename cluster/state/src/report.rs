@@ -92,6 +92,8 @@ pub struct AgentStatus {
     /// The vital task that has failed and the reason, while the agent waits to restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_task: Option<String>,
+    /// Its server's clock, in seconds since 1970. The leader adds the report's age.
+    pub clock: Option<u64>,
 }
 
 impl AgentReport {

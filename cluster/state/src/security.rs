@@ -12,6 +12,7 @@ pub(crate) mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use crate::time::{Deadlines, SKEW_SECONDS_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{ClusterId, NodeId, PoolId};
@@ -162,9 +163,18 @@ pub struct Certificate {
     pub issued_at: u64,
     /// When it expires.
     pub expires_at: u64,
+    /// It is a credential's, and its lifetime has passed by the cluster's [uptime](crate::time). Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_ended: bool,
 }
 
 impl Certificate {
+    /// Whether it has expired by either of the cluster's clocks.
+    #[must_use]
+    pub fn is_expired(&self, unix_now: u64) -> bool {
+        self.has_ended || self.expires_at <= unix_now
+    }
+
     /// Whether less than `thirds` thirds of its lifetime are left.
     #[must_use]
     pub fn has_less_left_than(&self, thirds: u64, unix_now: u64) -> bool {
@@ -254,13 +264,14 @@ impl TrustList {
         found.map(|(id, token)| (id.as_str(), token))
     }
 
-    /// Returns the nodes whose certificate is missing, of a former authority, past a third of its lifetime, or longer
-    /// than certificates should be now.
+    /// Returns the nodes whose certificate is missing, of a former authority, past a third of its lifetime, from
+    /// the future, or longer than certificates should be now.
     pub fn nodes_due(&self, unix_now: u64) -> impl Iterator<Item = NodeId> {
         let current = self.authority().map(|authority| authority.number);
         let is_due = move |certificate: &Certificate| {
             Some(certificate.authority) != current
                 || certificate.has_less_left_than(2, unix_now)
+                || certificate.issued_at > unix_now.saturating_add(SKEW_SECONDS_MAX)
                 || certificate.expires_at.saturating_sub(certificate.issued_at) != self.node_lifetime_seconds
         };
         let nodes = self.nodes.iter();
@@ -278,6 +289,9 @@ pub struct Security {
     pub trust: TrustList,
     /// The keys of the trusted authorities, by number. No call returns them.
     pub keys: BTreeMap<u32, AuthorityKey>,
+    /// When credentials and tokens end at the latest. Level 7.
+    #[serde(skip_serializing_if = "Deadlines::is_empty")]
+    pub deadlines: Deadlines,
 }
 
 impl Security {

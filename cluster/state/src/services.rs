@@ -86,6 +86,11 @@ impl Services {
         services.reservations.notices.clear();
         for snapshot in services.snapshots.values_mut() {
             snapshot.state = SnapshotState::Cut;
+            snapshot.uptime = None;
+        }
+        // The uptime starts again after a recovery.
+        if let Some(trashed) = &mut services.trashed {
+            trashed.uptime = None;
         }
         services
     }
@@ -384,6 +389,11 @@ impl ClusterMap {
             .into_iter()
             .chain(self.due_purges(unix_now));
         commands.map(Command::from).collect()
+    }
+
+    /// Whether a period that ends at the uptime `end` is over.
+    fn has_reached(&self, end: Option<u64>) -> bool {
+        !self.supports(Feature::Uptime) || end.is_some_and(|end| end <= self.uptime)
     }
 
     /// Returns the volumes that are not being deleted. Those in the trash are among them.

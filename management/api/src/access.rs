@@ -185,7 +185,12 @@ impl Authenticator {
             ));
         }
         let credential = Credential::from_trust_list(key, &trust).map_err(|_| unknown())?;
-        if credential.claims().expires_at <= unix_now() {
+        if grant
+            .holder
+            .certificate
+            .as_ref()
+            .is_none_or(|own| own.is_expired(unix_now()))
+        {
             return Err(Denial::Expired);
         }
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);

@@ -181,6 +181,11 @@ impl Client {
         self.explain(self.metadata.status().await).await
     }
 
+    /// Returns the cluster time, in seconds since 1970. Under a leader of an older release it is this machine's.
+    pub async fn cluster_time(&self) -> Result<u64> {
+        Ok(self.metadata_status().await?.time.unwrap_or_else(crate::unix_now))
+    }
+
     /// Proposes a command and waits until it is applied.
     pub(crate) async fn propose(&self, command: Command) -> Result<Reply> {
         self.explain(self.metadata.propose(command).await).await

@@ -17,9 +17,7 @@ use weft_state::{ClusterMap, Command};
 
 use crate::agent::AgentState;
 use crate::node::node_named;
-use crate::{
-    Client, Error, ErrorKind, Result, format_bytes, format_count, format_duration, quorum, unix_now, view,
-};
+use crate::{Client, Error, ErrorKind, Result, format_bytes, format_count, format_duration, quorum, view};
 
 /// The longest maintenance. It has an end, so that a forgotten one does not hold rebuilds back for ever.
 pub const MAINTENANCE_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -73,7 +71,8 @@ impl Client {
 
     async fn set_maintenance(&self, name: &str, duration: Option<Duration>) -> Result<Maintenance> {
         let node = node_named(&self.map().await?, name)?.id;
-        let until = duration.map(|duration| unix_now() + duration.as_secs());
+        let now = self.cluster_time().await?;
+        let until = duration.map(|duration| now + duration.as_secs());
         let command = Command::Heal(HealCommand::SetMaintenance { node, until });
         Ok(Maintenance {
             node: name.to_owned(),

@@ -39,7 +39,13 @@ impl MetadataClient {
             let (address, mut stub) = self.pick().ok_or("no member is known")?;
             let report = report.clone();
             let redirect = match stub.report(grpc::ReportRequest { report }).await {
-                Ok(reply) => reply.into_inner().redirect,
+                Ok(reply) => {
+                    let reply = reply.into_inner();
+                    if let Some(time) = reply.cluster_time {
+                        weft_security::clock::follow(time);
+                    }
+                    reply.redirect
+                }
                 Err(status) if status.code() == Code::Unimplemented => None,
                 Err(status) => {
                     if matches!(status.code(), Code::Unavailable | Code::Unauthenticated) {

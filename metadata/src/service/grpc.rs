@@ -14,17 +14,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status as GrpcStatus, Streaming};
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::id::IncarnationId;
+use weft_security::unix_now;
 use weft_state::events::Observation;
 use weft_state::map::node_of;
-use weft_state::propose;
 use weft_state::report::AgentReport;
-use weft_state::{ClusterState, Command, Level, Refusal, Reply};
+use weft_state::{ClusterState, Command, Level, Refusal, Reply, propose};
 
 use super::addresses::Addresses;
 use super::driver::Event;
 use super::follower::Follower;
 use super::monitor::Monitor;
-use super::policies::unix_now;
 use super::reports::{REPORT_BYTES_MAX, ReportStore};
 use super::rounds::Rounds;
 use super::{RaftGroup, has_stopped, rights};
@@ -87,7 +86,7 @@ impl ClientService {
     async fn write_checked(
         &self,
         caller: &Caller,
-        command: Command,
+        mut command: Command,
     ) -> Result<Result<Reply, GrpcStatus>, Redirected> {
         if command.raises_level() {
             return Ok(Ok(Reply::Refused(Refusal::Invalid {
@@ -103,6 +102,7 @@ impl ClientService {
             })));
         }
         let stamp = caller.stamp(unix_now(), &command);
+        command.set_request_time(stamp.time);
         let level = self.shared.level();
         if command.level() <= level {
             return self.write(command.stamped(level, stamp)).await;
@@ -346,6 +346,7 @@ impl ClientService {
             voters: voters(&metrics).into_iter().filter_map(node).collect(),
             learners: membership.learner_ids().filter_map(node).collect(),
             hosts_active: self.reports.hosts_active(tokio::time::Instant::now()),
+            time: Some(unix_now()),
             ..Status::of(state)
         }
     }
@@ -462,7 +463,11 @@ impl grpc::metadata_server::Metadata for ClientService {
             let map = Arc::clone(&self.shared.watch_map().borrow());
             self.reports.insert(tokio::time::Instant::now(), &map, report);
         }
-        Ok(Response::new(grpc::ReportReply { redirect }))
+        let cluster_time = self.reports.agreed_time().filter(|_| redirect.is_none());
+        Ok(Response::new(grpc::ReportReply {
+            redirect,
+            cluster_time,
+        }))
     }
 
     type WatchStream = ReceiverStream<Result<grpc::WatchReply, GrpcStatus>>;

@@ -8,17 +8,16 @@ use futures_util::future::BoxFuture;
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver as _;
 use weft_proto::id::NodeId;
-use weft_security::authority;
+use weft_security::{authority, unix_now};
 use weft_state::events::{Actor, Stamp};
 use weft_state::map::node_of;
 use weft_state::security::{
     CREDENTIAL_LIFETIME_SECONDS, Certificate, Grant, Holder, PublicKey, Role, SecurityCommand, Subject,
     TrustList,
 };
-use weft_state::{Command, Refusal, Reply};
+use weft_state::{Command, Feature, Refusal, Reply};
 
 use super::membership::settled_voters;
-use super::policies::unix_now;
 use super::{RaftGroup, ServiceError};
 use crate::raft::Proposal;
 use crate::store::Shared;
@@ -260,7 +259,12 @@ impl Issuer {
                 .nodes
                 .keys()
                 .filter(|node| !state.map.nodes.contains_key(node));
-            let expired = trust.tokens.iter().filter(|(_, token)| token.expires_at <= now);
+            // With an uptime, ticks remove them.
+            let tokens = trust
+                .tokens
+                .iter()
+                .filter(|_| !state.map.supports(Feature::Uptime));
+            let expired = tokens.filter(|(_, token)| token.expires_at <= now);
             let exposed = trust
                 .authority()
                 .filter(|own| own.is_exposed && state.rotation_obstacle(now).is_none());

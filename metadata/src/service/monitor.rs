@@ -6,12 +6,12 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
 use tokio::time::Instant;
+use weft_security::unix_now;
 use weft_state::health::{ClusterHealth, RaftView, assess};
 use weft_state::map::node_of;
 
 use super::RaftGroup;
 use super::grpc::voters;
-use super::policies::unix_now;
 use super::reports::ReportStore;
 use crate::raft::TypeConfig;
 use crate::store::Shared;

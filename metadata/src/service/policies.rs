@@ -2,14 +2,16 @@
 //! that a slow proposal never delays the detection of a dead incarnation.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, MissedTickBehavior};
+use weft_security::unix_now;
 use weft_state::events::{EVENTS_MAX, Stamp};
 use weft_state::leader::drives::{DECISION_INTERVAL, DrivePolicy};
 use weft_state::leader::owners::{Move, OwnerPolicy};
 use weft_state::map::node_of;
+use weft_state::time::Clocks;
 use weft_state::{ClusterMap, Command, Reply};
 
 use super::driver::{Driver, Leadership};
@@ -65,6 +67,11 @@ impl Driver {
     async fn decide(&self, now: Duration, policies: &mut Policies) {
         let map = Arc::clone(&self.shared.watch_map().borrow());
         let reports = self.reports.current(Instant::now(), &map);
+        let clocks = Clocks::compare(unix_now(), &map, &reports);
+        if clocks.is_agreed {
+            weft_security::clock::follow(clocks.time);
+        }
+        self.reports.set_time_agreed(clocks.is_agreed);
         let leader = node_of(*self.raft.node_id());
         let voters = settled_voters(&self.raft.metrics().borrow_watched());
         let (mut commands, mut observations) = self.shared.read(|state| {
@@ -141,10 +148,4 @@ impl Driver {
             tracing::info!(event = event.kind, actor = event.actor, "{}", event.message);
         }
     }
-}
-
-/// Returns the seconds since 1970.
-#[expect(clippy::disallowed_methods, reason = "for dates, never for intervals")]
-pub(super) fn unix_now() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }

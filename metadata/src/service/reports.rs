@@ -1,6 +1,7 @@
 //! The agents' reports, which the leader keeps in memory: one for each node, from its live incarnation.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::time::Instant;
@@ -11,9 +12,13 @@ use weft_state::report::{AgentReport, REPORT_LIFETIME, Reports, collect_host_com
 /// Largest encoded report. A volume takes some 400 bytes, so this is enough for 10,000 volumes on one node.
 pub(super) const REPORT_BYTES_MAX: usize = 4 << 20;
 
-/// The latest report of each node, and when it arrived.
+/// What this leader has heard from the agents.
 #[derive(Debug, Default)]
-pub(super) struct ReportStore(Mutex<BTreeMap<NodeId, (Instant, AgentReport)>>);
+pub(super) struct ReportStore {
+    /// The latest report of each node, and when it arrived.
+    latest: Mutex<BTreeMap<NodeId, (Instant, AgentReport)>>,
+    is_time_agreed: AtomicBool,
+}
 
 impl ReportStore {
     /// Keeps `report` if a live incarnation has sent it.
@@ -42,7 +47,12 @@ impl ReportStore {
         }
         let mut current = reports
             .iter()
-            .map(|(node, (_, report))| (*node, report.clone()))
+            .map(|(node, (at, report))| {
+                let mut report = report.clone();
+                let age = now.saturating_duration_since(*at).as_secs();
+                report.agent.clock = report.agent.clock.map(|clock| clock.saturating_add(age));
+                (*node, report)
+            })
             .collect();
         collect_host_commands(&mut current);
         current
@@ -72,9 +82,21 @@ impl ReportStore {
     /// Discards all reports.
     pub(super) fn clear(&self) {
         self.lock().clear();
+        self.set_time_agreed(false);
+    }
+
+    pub(super) fn set_time_agreed(&self, is_agreed: bool) {
+        self.is_time_agreed.store(is_agreed, Ordering::Release);
+    }
+
+    /// Returns the cluster time, if most clocks agree on it. A leader's own must not spread to other nodes.
+    pub(super) fn agreed_time(&self) -> Option<u64> {
+        self.is_time_agreed
+            .load(Ordering::Acquire)
+            .then(weft_security::unix_now)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, AgentReport)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

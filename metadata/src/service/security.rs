@@ -2,13 +2,12 @@
 
 use tonic::{Request, Response, Status};
 use weft_proto::grpc::metadata as grpc;
-use weft_security::{Access, Denial};
+use weft_security::{Access, Denial, unix_now};
 use weft_state::events::Actor;
 use weft_state::security::{Phase, Role, SecurityCommand, TrustList, check_lifetime};
 use weft_state::{ClusterState, Refusal, Reply};
 
 use super::issuer::Issuer;
-use super::policies::unix_now;
 use super::{ClientService, ServiceError, rights};
 use crate::access::{Origin, is_administrator};
 use crate::actor::Caller;

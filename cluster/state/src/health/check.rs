@@ -162,6 +162,7 @@ codes! {
     WritesWaitForSpace = "writes_wait_for_space", "pools in which writes wait for compaction";
     CopyStalled = "copy_stalled", "volumes whose flattening, import or restore makes no progress";
     TooManyBands = "too_many_bands", "volumes that are near the largest number of bands";
+    ClockSkew = "clock_skew", "nodes whose clock differs from the cluster time";
 }
 
 /// Collects findings, and groups them by code and severity.

@@ -8,6 +8,7 @@ use super::RaftView;
 use super::check::{Code, Findings, Severity, format_seconds, list};
 use crate::map::{Node, NodeState};
 use crate::report::{AgentStatus, Reports};
+use crate::time::{Clocks, SKEW_SECONDS_MAX};
 use crate::{ClusterMap, Feature};
 
 /// A data directory with less free space is full: the next snapshot or log segment may not fit. Guessed.
@@ -36,6 +37,28 @@ pub(super) fn check_nodes(map: &ClusterMap, unix_now: u64, found: &mut Findings)
             let action = format!("when the work is done, run `weft node maintenance stop {name}`");
             found.add(Code::NodeMaintenance, Severity::Warning, name, &detail, &action);
         }
+    }
+}
+
+pub(super) fn check_clocks(map: &ClusterMap, clocks: &Clocks, found: &mut Findings) {
+    let wrong = clocks
+        .offsets
+        .iter()
+        .filter(|(_, offset)| offset.unsigned_abs() > SKEW_SECONDS_MAX);
+    for (node, offset) in wrong.filter_map(|(id, offset)| Some((map.nodes.get(id)?, *offset))) {
+        // Rounded, since the clocks are read at different moments.
+        let distance = format_seconds(offset.unsigned_abs().saturating_add(2) / 5 * 5);
+        let detail = format!("{distance} {}", if offset > 0 { "ahead" } else { "behind" });
+        let action = match clocks.is_agreed {
+            true => format!(
+                "repair the time service (NTP) of {}; the cluster ignores its clock meanwhile",
+                node.name
+            ),
+            false => {
+                "check the time service (NTP) of every node: no majority of the clocks agrees".to_owned()
+            }
+        };
+        found.add(Code::ClockSkew, Severity::Warning, &node.name, &detail, &action);
     }
 }
 

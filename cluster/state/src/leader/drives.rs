@@ -4,7 +4,7 @@
 //! - An absent drive is marked out after a delay that depends on the redundancy left, and in again when it returns.
 //! - A drive beyond its error budget is drained, once the pool can do without it.
 //! - A volume gets a scrub pass in time to finish within the period.
-//! - Schedules and the trash are [due](ClusterMap::due_services) by the same clock.
+//! - Schedules and the trash are [due](ClusterMap::due_services) by the [cluster's clocks](crate::time).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,8 +16,9 @@ use super::stalls::Stalls;
 use crate::healing::HealCommand;
 use crate::health::owner_report;
 use crate::map::{ClusterMap, Drive, DriveCondition, DriveHome, DriveState, NodeState, Origin, Phase};
-use crate::report::{AgentReport, Reports};
+use crate::report::{AgentReport, REPORT_LIFETIME, Reports};
 use crate::rule::PlacementCommand;
+use crate::time::{Clocks, Ticker};
 use crate::{ClusterState, Command, Feature};
 
 /// Interval at which the leader calls [`DrivePolicy::decide`].
@@ -35,6 +36,9 @@ pub struct DrivePolicy {
     /// Since when each drive that is not out has been out of service.
     absent_since: BTreeMap<DriveId, Duration>,
     stalls: Stalls,
+    ticker: Ticker,
+    /// The time of the first decision.
+    began: Option<Duration>,
 }
 
 impl DrivePolicy {
@@ -56,19 +60,43 @@ impl DrivePolicy {
         let mut commands = self.update_conditions(now, map, reports, split.map(|split| split.excluded));
         commands.extend(self.mark_out_or_in(now, map, reports));
         commands.extend(drain_worn_drive(state));
-        for node in map.nodes.values() {
-            if node.maintenance_until.is_some_and(|until| until <= unix_now) {
-                let (node, now) = (node.id, unix_now);
-                commands.push(HealCommand::ExpireMaintenance { node, now });
-            }
-        }
         let commands = commands.into_iter().map(Command::Heal);
         commands
             .chain(split.and_then(|split| split.fail_over(map)))
             .chain(self.stalls.decide(now, map, reports))
             .chain(finish_separations(state, reports))
-            .chain(start_scrubs(unix_now, map))
-            .chain(map.due_services(unix_now))
+            .chain(self.decide_by_time(now, unix_now, state, reports))
+            .collect()
+    }
+
+    fn decide_by_time(
+        &mut self,
+        now: Duration,
+        estimate: u64,
+        state: &ClusterState,
+        reports: &Reports,
+    ) -> Vec<Command> {
+        let map = &state.map;
+        let Clocks { time, is_agreed, .. } = Clocks::compare(estimate, map, reports);
+        // After a start of the whole cluster, the estimate is the leader's own clock.
+        let is_new = now.saturating_sub(*self.began.get_or_insert(now)) < REPORT_LIFETIME;
+        if is_new && !is_agreed && map.supports(Feature::Uptime) {
+            return Vec::new();
+        }
+        let expired = map
+            .nodes
+            .values()
+            .filter(|node| node.maintenance_until.is_some_and(|until| until <= time));
+        expired
+            .map(|node| {
+                Command::Heal(HealCommand::ExpireMaintenance {
+                    node: node.id,
+                    now: time,
+                })
+            })
+            .chain(self.ticker.decide(now, time, state))
+            .chain(start_scrubs(time, map))
+            .chain(map.due_services(time))
             .collect()
     }
 

@@ -98,6 +98,7 @@ impl Checked {
             subject: Subject::Credential("admin".into()),
             key: key(100),
             certificate: Certificate {
+                has_ended: false,
                 der: Vec::new(),
                 authority,
                 issued_at: 0,

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{SnapshotId, VolumeId};
 
-use super::{NewSnapshot, ServiceCommand, conflict};
+use super::{NewSnapshot, ServiceCommand, Snapshot, conflict};
 use crate::map::{Phase, Volume};
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
 
@@ -28,6 +28,15 @@ pub struct Schedule {
 impl Schedule {
     /// The largest value of [`Self::keep`].
     pub const KEEP_MAX: u32 = 1000;
+}
+
+impl Snapshot {
+    /// Returns the earliest uptime at which its schedule can have replaced it with right clocks, once that is known.
+    pub(crate) fn retained_until(&self, every: u64, schedule: &Schedule) -> Option<u64> {
+        // It may be from the very end of its interval.
+        let period = every.saturating_mul(schedule.keep.saturating_sub(1).into());
+        Some(period.saturating_add_signed(self.uptime?))
+    }
 }
 
 /// Formats an interval in the largest unit that divides it, such as `90m` or `7d`.
@@ -90,7 +99,8 @@ impl ClusterMap {
                 let is_idle = own.clone().all(|(_, snapshot)| snapshot.is_ready());
                 let old = own
                     .filter(|(_, snapshot)| snapshot.is_ready())
-                    .skip(schedule.keep as usize);
+                    .skip(schedule.keep as usize)
+                    .filter(|(_, snapshot)| self.has_reached(snapshot.retained_until(*every, schedule)));
                 let unused = old
                     .filter(|(id, old)| old.allowed_hosts.is_empty() && !bases.contains(&(volume.id, **id)));
                 commands.extend(unused.map(|(id, _)| ServiceCommand::DeleteSnapshot {

@@ -48,6 +48,9 @@ pub struct Snapshot {
     /// The hosts that may read it.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub allowed_hosts: BTreeSet<Nqn>,
+    /// The cluster's [uptime](crate::time) when a schedule took it. It is negative if that was before the count began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uptime: Option<i64>,
 }
 
 impl Snapshot {
@@ -202,6 +205,7 @@ impl ClusterState {
                 group,
                 schedule: new.schedule,
                 allowed_hosts: BTreeSet::new(),
+                uptime: None,
             };
             let services = &mut volume.services;
             services.last_snapshot += 1;

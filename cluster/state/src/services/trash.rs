@@ -23,6 +23,19 @@ pub struct Trashed {
     pub at: u64,
     /// From when on it is purged, as soon as it has no clones.
     pub until: u64,
+    /// The cluster's [uptime](crate::time) shortly after the deletion. Level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uptime: Option<u64>,
+}
+
+impl Trashed {
+    /// Returns the uptime at which its period ends, once that has started.
+    pub(crate) fn retained_until(&self) -> Option<u64> {
+        match self.until.saturating_sub(self.at) {
+            0 => Some(0),
+            period => Some(self.uptime?.saturating_add(period)),
+        }
+    }
 }
 
 impl ClusterState {
@@ -63,6 +76,7 @@ impl ClusterState {
             ),
             at,
             until: at.saturating_add(period),
+            uptime: None,
         });
         volume.allowed_hosts.clear();
         for snapshot in volume.services.snapshots.values_mut() {
@@ -100,7 +114,8 @@ impl ClusterState {
 
 impl ClusterMap {
     pub(super) fn due_purges(&self, unix_now: u64) -> impl Iterator<Item = ServiceCommand> {
-        let is_over = move |trashed: &Trashed| trashed.until <= unix_now;
+        let is_over =
+            move |trashed: &Trashed| trashed.until <= unix_now && self.has_reached(trashed.retained_until());
         self.existing_volumes()
             .filter(move |volume| volume.services.trashed.as_ref().is_some_and(is_over))
             .filter(|volume| self.clones_of(volume.id, None).next().is_none())

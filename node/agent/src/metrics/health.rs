@@ -64,6 +64,8 @@ weft_proto::metrics! {
     MAY_FAIL = "weft_health_may_fail", Gauge, "failures", ["unit", "outcome"],
         "Further `servers` or `drives` that may fail with the data of every volume `intact`, or with every volume \
          `served`. Only the leader exports it.";
+    CLOCK_OFFSET = "weft_node_clock_offset_seconds", Gauge, "seconds", ["server"],
+        "How far a node's clock is ahead of the cluster time, to within two seconds. Only the leader exports it.";
     HOST_COMMANDS = "weft_volume_host_commands_total", Counter, "commands", ["volume", "op"],
         "Reads and writes that a volume completed since this agent took it over. An owner exports it for its \
          250 oldest volumes.";
@@ -130,6 +132,11 @@ impl Snapshot {
             add_verdict(&mut series, health);
             self.add_volumes(&mut series, health);
             self.add_drives_and_pools(&mut series, health);
+            for (id, offset) in &health.clock_offsets {
+                if let Some(node) = self.map.nodes.get(id) {
+                    series.add(CLOCK_OFFSET, &[&node.name], offset);
+                }
+            }
         }
         let mut text = String::new();
         for metric in METRICS {
