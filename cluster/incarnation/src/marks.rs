@@ -17,7 +17,6 @@ use weft_block::Device;
 use weft_block::label::marks::{self, Slot};
 use weft_proto::band::GrantMark;
 use weft_proto::id::{ClusterId, DriveId, NodeId};
-use weft_state::leader::SILENCE;
 use weft_state::map::{Drive, Volume};
 use weft_state::recovery::RecoveryCommand;
 use weft_state::{ClusterMap, Command, Feature, Reply};
@@ -30,8 +29,8 @@ use crate::time::{sleep, within};
 /// How long a new incarnation waits for drives that are away before it opens volumes without having checked them.
 const CHECK_WAIT: Duration = Duration::from_secs(10);
 
-/// By then the leader has declared the incarnations dead that only outdated metadata holds to be live.
-const OTHERS_WAIT: Duration = SILENCE.saturating_mul(3);
+/// So long after the node timeout, the leader has declared the incarnations dead that only outdated metadata holds to be live.
+const OTHERS_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a grant waits for its marks. Drives that take longer are skipped by stripes too.
 const WRITE_WAIT: Duration = Duration::from_millis(300);
@@ -160,7 +159,8 @@ impl Marks {
             return true;
         }
         // Where agents register on demand, the checks of the others count. A registration is committed after its check.
-        let counts_others = map.registers_on_demand() && self.env.now() >= self.began.after(OTHERS_WAIT);
+        let counts_others = map.registers_on_demand()
+            && self.env.now() >= self.began.after(map.policy.node_timeout() + OTHERS_WAIT);
         let is_checked = |drive: &Drive| {
             self.checks.passed.contains(&drive.id)
                 || counts_others && drive.registrations.keys().any(|id| map.is_live(*id))

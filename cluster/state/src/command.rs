@@ -355,6 +355,8 @@ pub enum Command {
         /// The cluster time.
         time: u64,
     },
+    /// Changes what speaks against a node as an owner. Level 7.
+    Fitness(crate::fitness::FitnessCommand),
 }
 
 /// A server as the operator names it.

@@ -94,6 +94,8 @@ pub enum MoveCause {
     FollowingHosts,
     /// Its owner has more volumes than the other node.
     Spreading,
+    /// Its owner cannot serve it, or cannot be reached. Level 7.
+    UnfitOwner,
 }
 
 impl MoveCause {
@@ -107,6 +109,7 @@ impl MoveCause {
             Self::Pin => "pin",
             Self::FollowingHosts => "following_hosts",
             Self::Spreading => "spreading",
+            Self::UnfitOwner => "unfit_owner",
         }
     }
 }
@@ -277,6 +280,7 @@ impl Command {
             | Self::Handover { .. }
             | Self::Salvage(SalvageCommand::Answer { .. } | SalvageCommand::RecordLoss { .. })
             | Self::Drive(_)
+            | Self::Fitness(_)
             | Self::Heal(_) => Some(Sender::Cluster),
             Self::Recovery(command) => command.sender(),
             Self::Security(command) => command.sender(),

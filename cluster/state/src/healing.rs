@@ -105,7 +105,9 @@ impl ClusterState {
             HealCommand::SetNodeDraining { node, draining } => self.set_node_draining(node, draining)?,
             HealCommand::SetMaintenance { node, until } => {
                 let node = self.map.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode(node))?;
-                std::mem::replace(&mut node.maintenance_until, until) != until
+                // The operator says that the node is repaired.
+                let had_penalty = until.is_none() && std::mem::take(&mut node.fitness.penalty) > 0;
+                std::mem::replace(&mut node.maintenance_until, until) != until || had_penalty
             }
             HealCommand::ExpireMaintenance { node, now } => {
                 let node = self.map.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode(node))?;

@@ -4,6 +4,7 @@
 
 mod check;
 mod drives;
+mod fitness;
 mod nodes;
 mod pools;
 mod secrets;
@@ -184,6 +185,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     drives::check(map, reports, |drive| Some(state.used_mib(drive)), &mut found);
     nodes::check_nodes(map, unix_now, &mut found);
     nodes::check_agents(map, reports, &mut found);
+    fitness::check(map, reports, &mut found);
     nodes::check_releases(map, reports, &mut found);
     security::check(state, unix_now, &mut found);
     secrets::check(map, &mut found);
@@ -205,6 +207,7 @@ pub fn assess_agent(map: &ClusterMap, node: NodeId, report: &AgentReport, unix_n
     drives::check(map, &reports, |_| None, &mut found);
     nodes::check_nodes(map, unix_now, &mut found);
     nodes::check_agents(map, &reports, &mut found);
+    fitness::check(map, &reports, &mut found);
     ClusterHealth::new(found, volumes, BTreeMap::new())
 }
 

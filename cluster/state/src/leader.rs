@@ -1,11 +1,11 @@
 //! What a leader decides: who is dead, and who owns what. Pure: time comes in with each call.
 //!
 //! - An incarnation whose process has ended is dead at once: its session breaks, and its control port refuses.
-//! - One that is silent for longer than [`SILENCE`] is dead. A new leader gives sessions as long to come, and asks
+//! - One that is silent for longer than the node timeout is dead. A new leader gives sessions as long to come, and asks
 //!   every control port at once, that of the former leader among them.
 //! - The volumes of the dead go to live nodes that are heard, evenly, in one batch with the declarations of death.
 //! - Volumes without an owner get one: the node that they are to move to, are pinned to or prefer, or the one with the
-//!   fewest. A node that is draining or in maintenance gets one only if no other node can serve it.
+//!   fewest. A node that is draining, in maintenance or [unfit](crate::fitness) gets one only if no other node can serve it.
 //!
 //! A decision is a command like any other: it is checked again when it is applied, and a wrong one costs time and never
 //! data, because the dead are fenced on the drives before anybody serves in their place.
@@ -13,6 +13,8 @@
 //! `docs/design/metadata.md`, "The leader's duties".
 
 pub mod drives;
+mod eviction;
+mod fitness;
 pub mod owners;
 mod split;
 mod stalls;
@@ -25,11 +27,12 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{Epoch, IncarnationId, NodeId, VolumeId};
 
 use crate::Command;
+use crate::fitness::Fitness;
 use crate::map::{
     ClusterMap, DomainLevel, Drive, DriveHome, IncarnationState, NodeState, Phase, Presentation, Volume,
 };
 
-/// An incarnation that is silent for longer is dead. Five heartbeats.
+/// The default and the least [node timeout](crate::healing::Policy::node_timeout). Five heartbeats.
 pub const SILENCE: Duration = Duration::from_millis(1000);
 /// Between the heartbeats of a session.
 pub const HEARTBEAT: Duration = Duration::from_millis(200);
@@ -82,6 +85,8 @@ pub struct LeaderCore {
     declared: BTreeMap<IncarnationId, Duration>,
     /// When this leader last ran.
     awake_at: Option<Duration>,
+    /// The node timeout at the last decision.
+    timeout: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -126,7 +131,7 @@ impl LeaderCore {
         let paused = self
             .awake_at
             .replace(now)
-            .is_some_and(|at| now.saturating_sub(at) > SILENCE / 2);
+            .is_some_and(|at| now.saturating_sub(at) > self.timeout.max(SILENCE) / 2);
         if paused {
             for heard in self.heard.values_mut() {
                 heard.since = now;
@@ -164,7 +169,10 @@ impl LeaderCore {
     /// news from an incarnation, no probe answered, no change of the map.
     #[must_use]
     pub fn due(&self, now: Duration) -> Duration {
-        let silences = self.heard.values().map(|heard| heard.last() + SILENCE);
+        let silences = self
+            .heard
+            .values()
+            .map(|heard| heard.last() + self.timeout.max(SILENCE));
         let probes = self
             .heard
             .values()
@@ -189,6 +197,7 @@ impl LeaderCore {
     /// What to do now.
     #[must_use]
     pub fn decide(&mut self, now: Duration, map: &ClusterMap) -> Decisions {
+        self.timeout = map.policy.node_timeout();
         self.heard.retain(|id, _| map.incarnations.contains_key(id));
         self.declared.retain(|id, _| map.is_live(*id));
         self.assigned.retain(|id, _| map.volumes.contains_key(id));
@@ -216,7 +225,7 @@ impl LeaderCore {
             }
             let cause = if heard.refused {
                 Some(Cause::Refused)
-            } else if now.saturating_sub(heard.last()) > SILENCE {
+            } else if now.saturating_sub(heard.last()) > self.timeout {
                 Some(Cause::Silent)
             } else {
                 None
@@ -418,6 +427,7 @@ fn candidates(
                 volumes: owned.get(&incarnation).copied().unwrap_or(0),
                 is_draining: map.nodes[&node].draining,
                 is_in_maintenance: map.nodes[&node].maintenance_until.is_some(),
+                fitness: map.nodes[&node].fitness,
             };
             (node, candidate)
         })
@@ -461,11 +471,15 @@ struct Candidate {
     volumes: usize,
     is_draining: bool,
     is_in_maintenance: bool,
+    fitness: Fitness,
 }
 
 impl Candidate {
     fn is_avoided(&self) -> bool {
-        self.is_draining || self.is_in_maintenance
+        self.is_draining
+            || self.is_in_maintenance
+            || self.fitness.is_unreachable
+            || self.fitness.is_flapping()
     }
 }
 
@@ -486,9 +500,11 @@ fn choose<'a>(
             let wished = volume.move_to == Some(**node);
             let preferred = volume.phase == Phase::Unowned && volume.preferred == Some(**node);
             (
+                candidate.fitness.is_unreachable,
                 Reverse(count(&candidate.reached).min(enough)),
                 // A node in maintenance may stop at any moment, while a draining one goes on serving.
                 candidate.is_in_maintenance,
+                candidate.fitness.is_flapping(),
                 candidate.is_draining,
                 !wished,
                 volume.pinned != Some(**node),

@@ -13,6 +13,7 @@ use weft_proto::band::BandPurpose;
 use weft_proto::id::{IncarnationId, NodeId};
 
 use crate::command::DriveCommand;
+use crate::healing::{HealCommand, PolicySetting};
 use crate::services::ServiceCommand;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
@@ -202,6 +203,8 @@ features! {
         SpaceAccounting,
         /// The leader commits the cluster's uptime, by which the trash, retention and credentials run too.
         Uptime,
+        /// Agents probe each other. Nodes that are unreachable or flap own no volumes, and their timeout is a setting.
+        Fitness,
     }
 }
 
@@ -238,6 +241,8 @@ impl Command {
             Self::GrantBands { purpose: BandPurpose::Overdue | BandPurpose::Relocation, .. }
             | Self::Service(ServiceCommand::CancelFlatten { .. })
             | Self::Space(_) => Feature::SpaceAccounting.level(),
+            Self::Heal(HealCommand::SetPolicy { setting: PolicySetting::NodeTimeoutSeconds, .. })
+            | Self::Fitness(_) => Feature::Fitness.level(),
             Self::Init(_)
             | Self::SetSettings(_)
             | Self::AddNode(_)

@@ -33,6 +33,7 @@ pub mod constants;
 pub mod delta;
 pub mod endpoints;
 pub mod events;
+pub mod fitness;
 pub mod healing;
 pub mod health;
 pub mod invariants;
@@ -323,6 +324,7 @@ impl ClusterState {
             Command::Service(command) => self.change_services(command),
             Command::Placement(command) => self.change_placement(command),
             Command::Space(command) => self.change_space(command),
+            Command::Fitness(command) => self.change_fitness(&command),
             Command::Tick { uptime, time } => Ok(self.tick(uptime, time)),
             Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }

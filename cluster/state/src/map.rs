@@ -20,6 +20,7 @@ use weft_proto::space::Pressure;
 use crate::admission::RebuildRoom;
 use crate::constants::Constants;
 use crate::endpoints::FabricEndpoints;
+use crate::fitness::Fitness;
 use crate::healing::Policy;
 use crate::level::Level;
 use crate::recovery::Outdated;
@@ -205,6 +206,9 @@ pub struct Node {
     /// It only votes: it has no drives, and neither owns nor presents volumes. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
+    /// What speaks against it as an owner. Level 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub fitness: Fitness,
 }
 
 impl Node {

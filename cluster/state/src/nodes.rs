@@ -108,6 +108,7 @@ impl ClusterState {
                 maintenance_until: None,
                 fabric: Default::default(),
                 witness: false,
+                fitness: Default::default(),
             },
         );
         self.map_changed();
@@ -280,6 +281,7 @@ impl ClusterState {
 
     /// Declares an incarnation dead, and gone at once where it is on record nowhere.
     fn kill(&mut self, id: IncarnationId) {
+        let is_failure = self.map.is_live(id) && self.map.supports(Feature::Fitness);
         let Some(incarnation) = self.map.incarnations.get_mut(&id) else {
             return;
         };
@@ -288,6 +290,9 @@ impl ClusterState {
             && node.incarnation == Some(id)
         {
             node.state = NodeState::Down;
+            if is_failure {
+                node.note_failure();
+            }
         }
         self.bury_if_fenced(id);
     }

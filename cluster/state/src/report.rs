@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
 
 use crate::Level;
+use crate::fitness::Link;
 use crate::redundancy::Redundancy;
 
 /// Longest interval between two reports of an agent.
@@ -59,6 +60,9 @@ pub struct AgentReport {
     /// The cluster keys that volumes need and this agent does not have.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub missing_keys: BTreeSet<String>,
+    /// The other nodes that it probes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<NodeId, Link>,
 }
 
 /// Fills each volume's [`VolumeReport::commands_by_node`] from the reports of all nodes. An owner cannot tell the nodes
@@ -102,6 +106,7 @@ impl AgentReport {
     pub fn new(incarnation: IncarnationId) -> Self {
         Self {
             missing_keys: BTreeSet::new(),
+            links: BTreeMap::new(),
             incarnation,
             drives: DriveObservations::default(),
             volumes: BTreeMap::new(),

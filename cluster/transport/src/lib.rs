@@ -2,7 +2,8 @@
 //!
 //! - [`tls`]: a mutual TLS 1.3 handshake over TCP, followed by TLS records or, if both sides ask for it, by plain bytes;
 //! - [`quic`]: one connection for an association, and one stream for each queue pair;
-//! - [`hello`]: tells a member's handshake from a host's connection on a shared port.
+//! - [`hello`]: tells a member's handshake from a host's connection on a shared port;
+//! - [`probe`]: checks the way to a data port.
 //!
 //! In TLS 1.3 the client finishes before the server has judged its certificate. So the server states its verdict after
 //! every handshake, and the client sends nothing before that. There is no 0-RTT data, which could be replayed.
@@ -11,6 +12,7 @@
 //! the peer's certificate. `docs/design/transports.md` has the reasons for the design.
 
 pub mod hello;
+pub mod probe;
 pub mod quic;
 pub mod tls;
 

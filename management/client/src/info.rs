@@ -44,6 +44,10 @@ pub struct NodeInfo {
     pub draining: bool,
     /// Whether it only votes.
     pub witness: bool,
+    /// Whether most other nodes cannot use its data port.
+    pub unreachable: bool,
+    /// Whether it has failed again and again, and gets no volumes for a while.
+    pub flapping: bool,
     /// The end of its maintenance, in seconds since 1970.
     pub maintenance_until: Option<u64>,
     /// Number of its local drives.
@@ -66,6 +70,8 @@ impl NodeInfo {
             out: drives().next().is_some() && drives().all(|drive| drive.out.is_some()),
             draining: node.draining,
             witness: node.witness,
+            unreachable: node.fitness.is_unreachable,
+            flapping: node.fitness.is_flapping(),
             maintenance_until: node.maintenance_until,
             drives: drives().count(),
             volumes: owners.filter(|owner| owner.node == node.id).count(),

@@ -51,6 +51,8 @@ pub struct SettingsChange {
     pub rebalance_data: Option<bool>,
     /// [`Policy::rebalance_owners`].
     pub rebalance_owners: Option<bool>,
+    /// [`Policy::node_timeout_seconds`].
+    pub node_timeout: Option<Duration>,
 }
 
 impl Client {
@@ -137,6 +139,12 @@ impl SettingsChange {
         let [data, owners] = [self.rebalance_data, self.rebalance_owners].map(|on| on.map(u64::from));
         set(Setting::RebalanceData, "switch", data, count)?;
         set(Setting::RebalanceOwners, "switch", owners, count)?;
+        set(
+            Setting::NodeTimeoutSeconds,
+            "node timeout",
+            seconds(self.node_timeout),
+            time,
+        )?;
         Ok(commands)
     }
 

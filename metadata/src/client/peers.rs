@@ -31,6 +31,8 @@ pub(super) struct Peers {
     pub(super) level: Level,
     /// The cluster that requests are for, once that is known.
     pub(super) cluster: Option<ClusterId>,
+    /// The cluster's node timeout, or 0 while it is unknown.
+    pub(super) node_timeout_seconds: u32,
     /// The presumed leader.
     pub(super) leader: Option<String>,
     /// Whether the leader itself has replied, and was not only named in a redirect.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use weft_proto::grpc::metadata as grpc;
@@ -79,6 +80,11 @@ impl MetadataClient {
         }
     }
 
+    /// Stretches a timeout that suits a node timeout of one second, so that a slow leader is not taken for a lost one.
+    fn scaled(&self, timeout: Duration) -> Duration {
+        timeout * self.lock().node_timeout_seconds.max(1)
+    }
+
     /// Asks one member for a session; it has begun with the first answer.
     async fn try_session(
         &self,
@@ -99,7 +105,7 @@ impl MetadataClient {
             let reply = replies.message().await?;
             Ok::<_, tonic::Status>((replies, reply))
         };
-        let Ok(Ok((replies, reply))) = tokio::time::timeout(SESSION_ATTEMPT, first).await else {
+        let Ok(Ok((replies, reply))) = tokio::time::timeout(self.scaled(SESSION_ATTEMPT), first).await else {
             self.failed(&address);
             return None;
         };
@@ -129,6 +135,7 @@ impl MetadataClient {
                 if !reply.voter_addresses.is_empty() {
                     self.lock().voters = reply.voter_addresses.into_iter().collect();
                 }
+                self.lock().node_timeout_seconds = ack.node_timeout_seconds;
                 self.leads(address);
                 Some(ack)
             }
@@ -159,8 +166,8 @@ impl MetadataClient {
                 () = tokio::time::sleep_until(due) => {
                     due = Instant::now() + HEARTBEAT;
                     // A leader that answers none of several heartbeats is not there any more.
-                    let full = beats.try_send(heartbeat).is_err();
-                    if full || answered.elapsed() > SESSION_SILENCE {
+                    let is_closed = matches!(beats.try_send(heartbeat), Err(TrySendError::Closed(_)));
+                    if is_closed || answered.elapsed() > self.scaled(SESSION_SILENCE) {
                         return self.failed(&address);
                     }
                 }

@@ -569,16 +569,21 @@ impl Session {
                 // otherwise.
                 None if !holds_lease => continue,
                 None => {
-                    let (live, map_version) = self.service.shared.read(|state| {
+                    let (live, map_version, timeout) = self.service.shared.read(|state| {
                         // An incarnation that this member has not applied yet is not dead.
                         let unknown = incarnation.0 >= state.next.incarnation;
-                        (unknown || state.map.is_live(incarnation), state.map.version.0)
+                        (
+                            unknown || state.map.is_live(incarnation),
+                            state.map.version.0,
+                            state.map.policy.node_timeout(),
+                        )
                     });
                     let next_round = self.service.rounds.until_next(tokio::time::Instant::now());
                     grpc::heartbeat_reply::Result::Ack(grpc::HeartbeatAck {
                         live,
                         map_version,
                         next_round_us: next_round.as_micros() as u32,
+                        node_timeout_seconds: timeout.as_secs() as u32,
                     })
                 }
             };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, MissedTickBehavior};
 use weft_security::unix_now;
-use weft_state::events::{EVENTS_MAX, Stamp};
+use weft_state::events::{EVENTS_MAX, MoveCause, Stamp};
 use weft_state::leader::drives::{DECISION_INTERVAL, DrivePolicy};
 use weft_state::leader::owners::{Move, OwnerPolicy};
 use weft_state::map::node_of;
@@ -89,8 +89,15 @@ impl Driver {
         if commands.is_empty() && observations.is_empty() {
             return;
         }
+        let evicts =
+            |command: &Command| matches!(command, Command::RequestMove { .. } | Command::MarkDead { .. });
         let stamp = Stamp {
             observations,
+            move_cause: if commands.iter().any(evicts) {
+                MoveCause::UnfitOwner
+            } else {
+                MoveCause::default()
+            },
             ..Stamp::default()
         };
         let Some(Reply::Batch(replies)) = self.commit(Command::Batch(commands.clone()), stamp).await else {

@@ -9,6 +9,7 @@ mod identity;
 mod incarnation;
 mod inspector;
 mod key_store;
+mod links;
 mod management;
 mod membership;
 mod recovery;

@@ -168,6 +168,8 @@ impl Session {
 fn state_text(node: &Node, is_out: bool) -> String {
     let mut parts = vec![node.state.to_string()];
     parts.extend(node.witness.then(|| "witness".to_owned()));
+    parts.extend(node.fitness.is_unreachable.then(|| "unreachable".to_owned()));
+    parts.extend(node.fitness.is_flapping().then(|| "flapping".to_owned()));
     parts.extend(is_out.then(|| "out".to_owned()));
     parts.extend(node.draining.then(|| "draining".to_owned()));
     parts.extend(node.maintenance_until.map(|until| {

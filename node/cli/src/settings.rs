@@ -54,6 +54,10 @@ pub(crate) struct SettingsArgs {
     /// Whether volumes change their owner, to spread over the nodes and to follow their hosts. Initially on.
     #[arg(long, value_name = "SWITCH", value_parser = one_of(SWITCH))]
     pub(crate) rebalance_owners: Option<bool>,
+    /// Silence after which an agent counts as dead, and its volumes fail over: 1s to 20s. Raise it where workloads can
+    /// starve the agents of CPU. Initially 1s.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) node_timeout: Option<Duration>,
 }
 
 impl Session {
@@ -78,6 +82,7 @@ fn change(args: &SettingsArgs) -> SettingsChange {
     change.drive_error_budget = args.drive_error_budget;
     change.rebalance_data = args.rebalance_data;
     change.rebalance_owners = args.rebalance_owners;
+    change.node_timeout = args.node_timeout;
     change
 }
 
@@ -109,6 +114,7 @@ fn settings_text(settings: &ClusterSettings) -> String {
         ("drive-error-budget", or_off(budget, budget.to_string())),
         ("rebalance-data", switch(policy.rebalance_data)),
         ("rebalance-owners", switch(policy.rebalance_owners)),
+        ("node-timeout", time(policy.node_timeout_seconds)),
     ];
     let mut text = format!("cluster {}, level {}\n\n", settings.name, settings.level);
     text += &table(

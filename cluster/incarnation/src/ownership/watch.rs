@@ -21,9 +21,9 @@ const BOUNDS_LOOK: Duration = Duration::from_millis(200);
 /// Between two looks at who has a lease.
 const LEASE_LOOK: Duration = Duration::from_millis(500);
 
-/// How long an owner hopes for most drives to answer again before it leaves its volumes to others. They then take
-/// longer to serve than such a short break would have lasted.
-const CUT_OFF: Duration = Duration::from_secs(5);
+/// How long beyond the node timeout an owner hopes for most drives to answer again before it leaves its volumes to others.
+/// They then take longer to serve than such a short break would have lasted.
+const CUT_OFF: Duration = Duration::from_secs(4);
 
 impl Ownership {
     /// Keeps what all volumes of this node take together within bounds, for as long as the incarnation lives.
@@ -127,7 +127,8 @@ impl Ownership {
             .values()
             .filter(|drive| map.in_service(drive) && fabric.wants(&map, drive.id))
         {
-            *homes.entry(map.home(drive)).or_insert(true) &= fabric.has_lost(drive.id, CUT_OFF);
+            *homes.entry(map.home(drive)).or_insert(true) &=
+                fabric.has_lost(drive.id, map.policy.node_timeout() + CUT_OFF);
         }
         2 * homes.values().filter(|is_lost| **is_lost).count() > homes.len()
     }

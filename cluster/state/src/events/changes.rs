@@ -158,7 +158,8 @@ impl Changes<'_> {
             scrub_period_seconds,
             drive_error_budget,
             rebalance_data,
-            rebalance_owners
+            rebalance_owners,
+            node_timeout_seconds
         );
         if let Some(id) = after
             .cluster_key
@@ -207,10 +208,27 @@ impl Changes<'_> {
                 let (cause, why) = match old.incarnation.and_then(|id| stamp.deaths.get(&id)) {
                     Some(Cause::Refused) => ("exited", "its agent has exited"),
                     Some(Cause::Silent) => ("timeout", "its heartbeats timed out"),
+                    None if stamp.move_cause == MoveCause::UnfitOwner => (
+                        "evicted",
+                        "its agent could not serve its volumes, and has to start again",
+                    ),
                     None => ("declared", "its agent was declared dead"),
                 };
                 node.add_caused("node_down", cause, None, &format!("is down: {why}"));
             }
+            _ => {}
+        }
+        match (old.fitness.is_unreachable, new.fitness.is_unreachable) {
+            (false, true) => node.add(
+                "node_unreachable",
+                "is up, but most nodes cannot use its data port",
+            ),
+            (true, false) => node.add("node_reachable", "can be reached again"),
+            _ => {}
+        }
+        match (old.fitness.is_flapping(), new.fitness.is_flapping()) {
+            (false, true) => node.add("node_flapping", "keeps failing, and gets no volumes for a while"),
+            (true, false) => node.add("node_steady", "gets volumes again"),
             _ => {}
         }
         match (old.draining, new.draining) {
@@ -427,6 +445,7 @@ impl Subject<'_> {
             let why = match cause {
                 MoveCause::Operator => "an operator moved it".to_owned(),
                 MoveCause::Shutdown => format!("the agent on {from} is stopping"),
+                MoveCause::UnfitOwner => format!("{from} cannot serve it to its hosts"),
                 MoveCause::Drain => format!("{from} is being drained"),
                 MoveCause::Pin => format!("it is pinned to {to}"),
                 MoveCause::FollowingHosts => format!("its hosts use it only through {to}"),

@@ -1,10 +1,12 @@
 //! The settings of self-healing. They steer decisions only; `apply` computes with none of them.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::leader::SILENCE;
 use crate::{Refusal, invalid};
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
@@ -30,6 +32,8 @@ pub struct Policy {
     pub rebalance_data: bool,
     /// Whether the leader moves volumes, to spread their owners and to follow their hosts.
     pub rebalance_owners: bool,
+    /// An agent that has been silent for longer counts as dead, and its volumes fail over. Level 7.
+    pub node_timeout_seconds: u64,
 }
 
 impl Default for Policy {
@@ -43,6 +47,7 @@ impl Default for Policy {
             drive_error_budget: 50,
             rebalance_data: true,
             rebalance_owners: true,
+            node_timeout_seconds: SILENCE.as_secs(),
         }
     }
 }
@@ -60,6 +65,7 @@ pub enum PolicySetting {
     DriveErrorBudget,
     RebalanceData,
     RebalanceOwners,
+    NodeTimeoutSeconds,
 }
 
 impl PolicySetting {
@@ -73,11 +79,23 @@ impl PolicySetting {
             Self::ScrubPeriodSeconds => 0..=366 * DAY_SECONDS,
             Self::DriveErrorBudget => 0..=1_000_000,
             Self::RebalanceData | Self::RebalanceOwners => 0..=1,
+            // A Linux host gives a command up after 30 s.
+            Self::NodeTimeoutSeconds => 1..=20,
         }
     }
 }
 
 impl Policy {
+    /// Returns [`Self::node_timeout_seconds`].
+    #[must_use]
+    pub fn node_timeout(&self) -> Duration {
+        Duration::from_secs(
+            self.node_timeout_seconds
+                .min(*PolicySetting::NodeTimeoutSeconds.range().end()),
+        )
+        .max(SILENCE)
+    }
+
     /// Changes one setting, and returns whether it had another value.
     pub(super) fn set(&mut self, setting: PolicySetting, value: u64) -> Result<bool, Refusal> {
         let accepted = setting.range();
@@ -95,6 +113,7 @@ impl Policy {
             PolicySetting::DriveErrorBudget => self.drive_error_budget = value,
             PolicySetting::RebalanceData => self.rebalance_data = value == 1,
             PolicySetting::RebalanceOwners => self.rebalance_owners = value == 1,
+            PolicySetting::NodeTimeoutSeconds => self.node_timeout_seconds = value,
         }
         Ok(*self != before)
     }

@@ -163,6 +163,9 @@ codes! {
     CopyStalled = "copy_stalled", "volumes whose flattening, import or restore makes no progress";
     TooManyBands = "too_many_bands", "volumes that are near the largest number of bands";
     ClockSkew = "clock_skew", "nodes whose clock differs from the cluster time";
+    NodeUnreachable = "node_unreachable", "nodes that are up, and whose data port most other nodes cannot use";
+    NodeFlapping = "node_flapping", "nodes that are flapping, and get no volumes for a while";
+    LinkFault = "link_fault", "faulty network links";
 }
 
 /// Collects findings, and groups them by code and severity.

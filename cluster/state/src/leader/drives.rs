@@ -3,6 +3,7 @@
 //! - A drive's condition follows the majority of the agents that report on it.
 //! - An absent drive is marked out after a delay that depends on the redundancy left, and in again when it returns.
 //! - A drive beyond its error budget is drained, once the pool can do without it.
+//! - An owner that cannot serve loses its volumes to one that can.
 //! - A volume gets a scrub pass in time to finish within the period.
 //! - Schedules and the trash are [due](ClusterMap::due_services) by the [cluster's clocks](crate::time).
 
@@ -11,8 +12,11 @@ use std::time::Duration;
 
 use weft_proto::id::{DriveId, NodeId};
 
+use super::eviction::Evictions;
+use super::fitness::FitnessTimers;
 use super::split::Split;
 use super::stalls::Stalls;
+use crate::fitness::unreachable_nodes;
 use crate::healing::HealCommand;
 use crate::health::owner_report;
 use crate::map::{ClusterMap, Drive, DriveCondition, DriveHome, DriveState, NodeState, Origin, Phase};
@@ -37,6 +41,8 @@ pub struct DrivePolicy {
     absent_since: BTreeMap<DriveId, Duration>,
     stalls: Stalls,
     ticker: Ticker,
+    fitness: FitnessTimers,
+    evictions: Evictions,
     /// The time of the first decision.
     began: Option<Duration>,
 }
@@ -60,13 +66,32 @@ impl DrivePolicy {
         let mut commands = self.update_conditions(now, map, reports, split.map(|split| split.excluded));
         commands.extend(self.mark_out_or_in(now, map, reports));
         commands.extend(drain_worn_drive(state));
+        let of_owners = match split {
+            Some(split) => Vec::from_iter(split.fail_over(map)),
+            None => self.replace_unfit_owners(now, state, reports),
+        };
         let commands = commands.into_iter().map(Command::Heal);
         commands
-            .chain(split.and_then(|split| split.fail_over(map)))
+            .chain(of_owners)
             .chain(self.stalls.decide(now, map, reports))
             .chain(finish_separations(state, reports))
             .chain(self.decide_by_time(now, unix_now, state, reports))
             .collect()
+    }
+
+    fn replace_unfit_owners(
+        &mut self,
+        now: Duration,
+        state: &ClusterState,
+        reports: &Reports,
+    ) -> Vec<Command> {
+        if !state.map.supports(Feature::Fitness) {
+            return Vec::new();
+        }
+        let unreachable = unreachable_nodes(&state.map, reports);
+        let mut commands = self.fitness.decide(now, &state.map, &unreachable);
+        commands.extend(self.evictions.decide(now, state, reports, &unreachable));
+        commands
     }
 
     fn decide_by_time(

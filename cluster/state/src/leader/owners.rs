@@ -155,8 +155,13 @@ impl OwnerPolicy {
             .filter(|(_, report)| map.is_live(report.incarnation))
         {
             let node = map.nodes.get(id);
-            let takes_volumes =
-                node.is_some_and(|node| !node.draining && !node.witness && node.maintenance_until.is_none());
+            let takes_volumes = node.is_some_and(|node| {
+                !node.draining
+                    && !node.witness
+                    && node.maintenance_until.is_none()
+                    && !node.fitness.is_unreachable
+                    && !node.fitness.is_flapping()
+            });
             let since = self
                 .steady_since
                 .get(&report.incarnation)
@@ -291,14 +296,17 @@ fn spread<'a>(
 }
 
 impl Movable<'_> {
-    /// Returns the move to `to`, if that agent has settled and can use every drive that the owner can.
+    /// Returns the move to `to`, if that agent has settled, has the key, and can use every drive that the owner can.
     fn to(&self, agents: &Agents, to: NodeId, cause: MoveCause) -> Option<Move> {
         let (owner, target) = (agents.get(&self.owner)?, agents.get(&to)?);
         let settle_time = match cause {
             MoveCause::Drain => DRAIN_SETTLE_TIME,
             _ => SETTLE_TIME,
         };
-        let is_fit = target.steady_for >= Some(settle_time) && target.unusable.is_subset(&owner.unusable);
+        let key = self.volume.services.key.as_ref();
+        let is_fit = target.steady_for >= Some(settle_time)
+            && target.unusable.is_subset(&owner.unusable)
+            && key.is_none_or(|key| !target.report.missing_keys.contains(&key.cluster_key));
         let volume = self.volume.id;
         (is_fit && to != self.owner).then_some(Move { volume, to, cause })
     }

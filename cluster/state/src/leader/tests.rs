@@ -33,6 +33,7 @@ fn map(nodes: u32) -> ClusterMap {
                 maintenance_until: None,
                 fabric: Default::default(),
                 witness: false,
+                fitness: Default::default(),
                 state: NodeState::Up,
                 incarnation: Some(incarnation),
             },

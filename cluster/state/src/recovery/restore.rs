@@ -92,6 +92,7 @@ impl ClusterState {
                 maintenance_until: None,
                 fabric: Default::default(),
                 witness: false,
+                fitness: Default::default(),
             });
             restored.witness = node.witness;
         }

@@ -7,6 +7,7 @@ use weft_proto::id::{DriveId, Epoch, HostId, IncarnationId, NodeId, PoolId, Volu
 use super::{Role, SecurityCommand};
 use crate::admission::SpaceCommand;
 use crate::command::{DriveCommand, NewVolume};
+use crate::fitness::FitnessCommand;
 use crate::healing::HealCommand;
 use crate::map::DriveHome;
 use crate::recovery::RecoveryCommand;
@@ -37,6 +38,7 @@ impl ClusterMap {
                 ..
             } => *named == node && is_own(incarnation),
             Command::MarkDead { incarnation }
+            | Command::Fitness(FitnessCommand::AnnounceStop { incarnation })
             | Command::RecordRegistrations { incarnation, .. }
             | Command::SetFabricEndpoints { by: incarnation, .. }
             | Command::Heal(HealCommand::ReleaseQuarantine { incarnation, .. })

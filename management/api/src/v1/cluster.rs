@@ -210,6 +210,7 @@ struct Change {
     drive_error_budget: Option<within!(PolicySetting::DriveErrorBudget.range())>,
     rebalance_data: Option<bool>,
     rebalance_owners: Option<bool>,
+    node_timeout_seconds: Option<within!(PolicySetting::NodeTimeoutSeconds.range())>,
 }
 
 async fn change_settings(call: Call, given: Change) -> Result<Json<ClusterSettings>> {
@@ -222,5 +223,6 @@ async fn change_settings(call: Call, given: Change) -> Result<Json<ClusterSettin
     change.scrub_period = given.scrub_period_seconds.map(Bounded::seconds);
     change.drive_error_budget = given.drive_error_budget.map(|budget| budget.0);
     (change.rebalance_data, change.rebalance_owners) = (given.rebalance_data, given.rebalance_owners);
+    change.node_timeout = given.node_timeout_seconds.map(Bounded::seconds);
     Ok(Json(call.client().change_settings(&change).await?))
 }

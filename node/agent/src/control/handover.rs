@@ -11,9 +11,10 @@ use futures_util::future::join_all;
 use weft_client::{Client, view};
 use weft_metadata::MetadataClient;
 use weft_proto::id::{NodeId, VolumeId};
+use weft_state::fitness::FitnessCommand;
 use weft_state::leader::plan_moves;
 use weft_state::map::{Phase, Volume};
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Feature};
 
 use super::Membership;
 
@@ -86,6 +87,18 @@ async fn move_volumes(client: &MetadataClient, node: NodeId) -> anyhow::Result<(
         Phase::Recovering { owner, .. } | Phase::Serving { owner } => owner.node == node,
         Phase::Unowned | Phase::Deleting { .. } => false,
     };
+    let map = client.map().await?;
+    if let Some(incarnation) = map
+        .nodes
+        .get(&node)
+        .and_then(|own| own.incarnation)
+        .filter(|_| map.supports(Feature::Fitness))
+    {
+        // Without it, the stop only counts as a failure.
+        let _ = client
+            .propose(FitnessCommand::AnnounceStop { incarnation }.into())
+            .await;
+    }
     loop {
         let map = client.map().await?;
         let owned: Vec<&Volume> = map.volumes.values().filter(|volume| is_here(volume)).collect();

@@ -13,7 +13,8 @@ use tokio::sync::watch;
 use weft_client::{IN_NO_CLUSTER, unix_now};
 use weft_common::supervisor;
 use weft_metadata::service::{MetadataService, Monitor};
-use weft_proto::id::PoolId;
+use weft_proto::id::{NodeId, PoolId};
+use weft_state::fitness::Link;
 use weft_state::health::assess_agent;
 use weft_state::report::REPORT_LIFETIME;
 use weft_state::{ClusterMap, Level};
@@ -43,6 +44,8 @@ struct ControlState {
     data_dir_free_bytes: Option<u64>,
     /// What keeps the agent from its certificate, or from confirming the security phase.
     security_obstacle: Option<String>,
+    /// The latest probes of other nodes, and the map that they were made with.
+    links: (BTreeMap<NodeId, Link>, Arc<ClusterMap>),
     /// The latest report, and when it was taken.
     sample: Option<(Instant, Arc<Sample>)>,
 }

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use weft_common::supervisor;
 use weft_metadata::client::MetadataClient;
-use weft_state::Level;
 use weft_state::report::{AgentStatus, REPORT_INTERVAL};
+use weft_state::{ClusterMap, Level};
 
 use super::Inspector;
+use crate::control::links::{self, PROBE_INTERVAL, Prober};
 use crate::data::thread::DataThreadStopped;
 
 /// Interval at which the reporter checks whether the data plane has started. The leader misses its report until then.
@@ -24,6 +25,7 @@ impl Inspector {
     pub(super) async fn report_periodically(self) -> Result<(), DataThreadStopped> {
         let (client, data_dir) = self.wait_for_data_plane().await?;
         supervisor::spawn("free-space-watcher", self.clone().watch_free_space(data_dir));
+        supervisor::spawn("link-prober", self.clone().probe_links());
         let mut tick = interval(REPORT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -37,6 +39,10 @@ impl Inspector {
             };
             sample.report.agent = self.agent_status();
             sample.report.stopping = self.control().stopping;
+            sample.report.links = {
+                let (probed, map) = &self.control().links;
+                links::current(probed, map, &sample.map)
+            };
             let report = sample.report.clone();
             self.control().sample = Some((Instant::now(), Arc::new(sample)));
             if let Err(error) = client.report(report).await {
@@ -71,6 +77,24 @@ impl Inspector {
                 Some(monitor) => monitor.raft_error(),
                 None => Some("its metadata service cannot start".to_owned()),
             },
+        }
+    }
+
+    async fn probe_links(self) {
+        let mut prober = Prober::default();
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            let Some(sample) = self.control().current_sample() else {
+                continue;
+            };
+            let probed = prober.probe(&sample.map, sample.node).await;
+            self.control().links = (
+                probed,
+                Arc::new(ClusterMap {
+                    nodes: sample.map.nodes.clone(),
+                    ..ClusterMap::default()
+                }),
+            );
         }
     }
 

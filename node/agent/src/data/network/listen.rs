@@ -152,7 +152,10 @@ fn note_failure(from: SocketAddr, error: &io::Error) {
 }
 
 impl Port {
-    async fn handshake(self, socket: TcpStream, from: SocketAddr) -> io::Result<Accepted> {
+    async fn handshake(self, mut socket: TcpStream, from: SocketAddr) -> io::Result<Accepted> {
+        if self.serves_members && weft_transport::probe::answer(&mut socket).await? {
+            return Err(io::Error::other("it was another node's probe"));
+        }
         let gate = &self.gate;
         let Network { security, config, .. } = &*self.network;
         let (stream, party) = if hello::is_member(&socket).await? {

@@ -1,0 +1,138 @@
+//! What agents find when they probe each other, and what follows from it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::NodeId;
+
+use crate::ClusterMap;
+use crate::map::{Drive, DriveHome, DriveState, NodeState};
+use crate::report::{AgentReport, Reports};
+
+/// The way from one agent to another node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Link {
+    /// The addresses that have failed their probes for some seconds.
+    pub faults: Vec<LinkFault>,
+    /// Whether those are all its data addresses.
+    pub is_down: bool,
+}
+
+/// An address that does not work.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkFault {
+    /// What it is for.
+    pub port: Port,
+    /// As `host:port`.
+    pub address: String,
+    /// What fails.
+    pub symptom: Symptom,
+}
+
+/// What a port is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Port {
+    /// Drive I/O and forwarded commands.
+    Data,
+    /// Raft and management.
+    Control,
+}
+
+/// How a probe fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Symptom {
+    /// The connection is refused.
+    Refused,
+    /// The connection times out, or there is no route.
+    NoConnection,
+    /// The connection is accepted, and no agent answers on it.
+    NoAnswer,
+    /// A short message is answered, and a long one is not.
+    LargeFramesLost,
+}
+
+impl fmt::Display for LinkFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let port = match self.port {
+            Port::Data => "data",
+            Port::Control => "control",
+        };
+        let symptom = match self.symptom {
+            Symptom::Refused => "connections are refused",
+            Symptom::NoConnection => "connections get no reply",
+            Symptom::NoAnswer => "connections open, but no agent answers",
+            Symptom::LargeFramesLost => "large frames are lost, small ones pass; check the MTU",
+        };
+        write!(f, "{port} port {}: {symptom}", self.address)
+    }
+}
+
+impl AgentReport {
+    /// Whether its probes of all data addresses of `node` fail.
+    pub(crate) fn has_lost_link(&self, node: NodeId) -> bool {
+        self.links.get(&node).is_some_and(|link| link.is_down)
+    }
+
+    /// Whether it reaches `node`, whose `drives` work for that node's own agent. `None` if it has not tried.
+    fn reaches(&self, node: NodeId, drives: &[&Drive]) -> Option<bool> {
+        let is_lost = |drive: &&Drive| self.drives.unreachable.contains(&drive.id);
+        let is_used = |drive: &&Drive| drive.is_registered(self.incarnation) && !is_lost(drive);
+        let uses_a_drive = drives.iter().any(is_used);
+        if self.has_lost_link(node) || !uses_a_drive && drives.iter().any(is_lost) {
+            return Some(false);
+        }
+        (uses_a_drive || self.links.contains_key(&node)).then_some(true)
+    }
+}
+
+/// Returns the nodes that are up, and that most of the servers which try cannot reach.
+pub(crate) fn unreachable_nodes(map: &ClusterMap, reports: &Reports) -> BTreeSet<NodeId> {
+    let observers = || reports.iter().filter(|(node, _)| !map.is_witness(**node));
+    let mut suspects: BTreeMap<NodeId, Vec<&Drive>> = BTreeMap::new();
+    for (_, report) in observers() {
+        let by_drives = report
+            .drives
+            .unreachable
+            .iter()
+            .filter_map(|id| match map.drives.get(id)?.home {
+                DriveHome::Node(node) => Some(node),
+                DriveHome::ThirdParty { .. } => None,
+            });
+        let by_probes = report
+            .links
+            .keys()
+            .copied()
+            .filter(|node| report.has_lost_link(*node));
+        suspects.extend(by_drives.chain(by_probes).map(|node| (node, Vec::new())));
+    }
+    suspects.retain(|node, _| {
+        map.nodes
+            .get(node)
+            .is_some_and(|node| node.state == NodeState::Up)
+    });
+    for drive in map
+        .drives
+        .values()
+        .filter(|drive| drive.state == DriveState::Online)
+    {
+        if let DriveHome::Node(node) = &drive.home
+            && let (Some(working), Some(own)) = (suspects.get_mut(node), reports.get(node))
+            && !own.drives.unreachable.contains(&drive.id)
+            && !own.drives.failing.contains(&drive.id)
+        {
+            working.push(drive);
+        }
+    }
+    suspects.retain(|node, drives| {
+        let others = observers().filter(|(other, _)| *other != node);
+        let votes = others.filter_map(|(_, report)| report.reaches(*node, drives));
+        votes
+            .map(|is_reached| if is_reached { -1 } else { 1 })
+            .sum::<i32>()
+            > 0
+    });
+    suspects.into_keys().collect()
+}

@@ -1,0 +1,54 @@
+//! The checks of nodes that are half alive, and of the links between nodes.
+
+use super::check::{Code, Findings, Severity, format_seconds};
+use crate::ClusterMap;
+use crate::fitness::{STEADY_TIME, Symptom};
+use crate::map::NodeState;
+use crate::report::Reports;
+
+pub(super) fn check(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
+    for node in map.nodes.values() {
+        let name = &node.name;
+        if node.fitness.is_unreachable && node.state == NodeState::Up {
+            let owned = node
+                .incarnation
+                .map_or(0, |incarnation| map.owned_by(incarnation).count());
+            let (severity, detail) = match owned {
+                0 => (Severity::Warning, String::new()),
+                _ => (Severity::Error, format!("volumes that it still owns: {owned}")),
+            };
+            let action = format!("check the firewall, the MTU and the network of {name}");
+            found.add(Code::NodeUnreachable, severity, name, &detail, &action);
+        }
+        if node.fitness.is_flapping() {
+            let action = format!(
+                "`weft events` says how {name} failed; if its CPUs are overloaded, raise `weft cluster set --node-timeout`. \
+                 This ends after {} without a failure, or with `weft node maintenance stop {name}`",
+                format_seconds(STEADY_TIME.as_secs())
+            );
+            found.add(Code::NodeFlapping, Severity::Warning, name, "", &action);
+        }
+        let links = reports.get(&node.id).into_iter().flat_map(|report| &report.links);
+        for (to, link) in links.filter_map(|(to, link)| Some((map.nodes.get(to)?, link))) {
+            // Lost frames may be why the node is down. All other symptoms follow from that.
+            let faults = link
+                .faults
+                .iter()
+                .filter(|fault| to.state == NodeState::Up || fault.symptom == Symptom::LargeFramesLost);
+            let detail = Vec::from_iter(faults.map(ToString::to_string)).join("; ");
+            if !detail.is_empty() {
+                let action = format!(
+                    "check the firewalls, the routes and the MTU of every port between {name} and {}",
+                    to.name
+                );
+                found.add(
+                    Code::LinkFault,
+                    Severity::Warning,
+                    &format!("{name} to {}", to.name),
+                    &detail,
+                    &action,
+                );
+            }
+        }
+    }
+}

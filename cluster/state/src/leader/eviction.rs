@@ -1,0 +1,291 @@
+//! Takes volumes from a live owner that cannot serve them, if another node can.
+//!
+//! An owner that still holds its lease hands over. Any other is declared dead, so that it can be fenced, and its agent
+//! starts a new incarnation. A wrong decision costs a failover and never data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
+
+use crate::health::owner_report;
+use crate::map::{Drive, DriveHome, DriveState, Node, Volume};
+use crate::redundancy::VolumeHealth;
+use crate::report::{AgentReport, Reports};
+use crate::{ClusterMap, ClusterState, Command};
+
+/// How long the reasons must hold. Agents do not notice a fault at the same moment.
+const CONFIRMATION: Duration = Duration::from_secs(2);
+/// The same for an owner that should be able to serve with the drives that it reaches. It may be recovering.
+const UNEXPLAINED: Duration = Duration::from_secs(15);
+/// How long a handover may take.
+const HANDOVER: Duration = Duration::from_secs(5);
+/// A node is declared dead at most once in this time, in case the successors do no better.
+const BACKOFF: Duration = Duration::from_secs(30);
+/// Nodes that are considered as successors. Each costs a pass over the drives.
+const SUCCESSORS_MAX: usize = 16;
+
+/// The timers of one leadership.
+#[derive(Debug, Default)]
+pub(super) struct Evictions {
+    /// Since when each epoch has had a better owner.
+    since: BTreeMap<(VolumeId, Epoch), Duration>,
+    evicted_at: BTreeMap<NodeId, Duration>,
+}
+
+/// What one agent can do.
+struct Agent<'a> {
+    node: &'a Node,
+    report: &'a AgentReport,
+    is_unreachable: bool,
+    usable: BTreeSet<DriveId>,
+    volumes: usize,
+}
+
+impl Evictions {
+    /// The reports call the nodes in `unreachable` so.
+    pub(super) fn decide(
+        &mut self,
+        now: Duration,
+        state: &ClusterState,
+        reports: &Reports,
+        unreachable: &BTreeSet<NodeId>,
+    ) -> Vec<Command> {
+        let map = &state.map;
+        let before = std::mem::take(&mut self.since);
+        self.evicted_at.retain(|_, at| now.saturating_sub(*at) < BACKOFF);
+        let is_cut_off = |node: &NodeId| unreachable.contains(node) && map.nodes[node].fitness.is_unreachable;
+        let mut troubled: BTreeMap<(NodeId, IncarnationId), Vec<&Volume>> = BTreeMap::new();
+        for volume in map.existing_volumes() {
+            if let Some(owner) = volume
+                .phase
+                .owner()
+                .filter(|owner| map.is_live(owner.incarnation))
+                && (is_cut_off(&owner.node)
+                    || reports.get(&owner.node).is_some_and(has_handicap) && !is_served(volume, reports))
+            {
+                troubled
+                    .entry((owner.node, owner.incarnation))
+                    .or_default()
+                    .push(volume);
+            }
+        }
+        if troubled.is_empty() || map.outdated.is_some() {
+            return Vec::new();
+        }
+        let mut successors = successors(map, reports, unreachable);
+        let mut commands = Vec::new();
+        for ((node, incarnation), volumes) in troubled {
+            let owner = reports
+                .get(&node)
+                .map(|report| Agent::new(map, &map.nodes[&node], report, false));
+            let mut must_end = false;
+            for volume in volumes {
+                let able = owner.as_ref().filter(|owner| owner.can_serve(state, volume));
+                let is_better = |other: &Agent| match able {
+                    None => true,
+                    Some(_) if is_cut_off(&node) => !other.is_unreachable,
+                    Some(owner) => {
+                        !other.is_unreachable
+                            && other.usable != owner.usable
+                            && other.usable.is_superset(&owner.usable)
+                    }
+                };
+                let Some((to, _)) = choose(&mut successors, state, volume, is_better) else {
+                    continue;
+                };
+                let since = before.get(&(volume.id, volume.epoch)).copied().unwrap_or(now);
+                self.since.insert((volume.id, volume.epoch), since);
+                let patience = match able {
+                    // The owner may be able to serve once that node's drives are out of service.
+                    _ if unreachable.contains(&to) => UNEXPLAINED.max(map.policy.node_timeout()),
+                    _ if is_cut_off(&node) => Duration::ZERO,
+                    None => CONFIRMATION.max(map.policy.node_timeout()),
+                    Some(_) => UNEXPLAINED.max(map.policy.node_timeout()),
+                };
+                let Some(overdue) = now.saturating_sub(since).checked_sub(patience) else {
+                    continue;
+                };
+                let can_hand_over = owner_report(volume, reports).is_some_and(|(_, report)| report.leased);
+                if can_hand_over && volume.move_to.is_none() {
+                    commands.push(Command::RequestMove {
+                        volume: volume.id,
+                        to: Some(to),
+                    });
+                }
+                must_end |= overdue
+                    >= if can_hand_over {
+                        HANDOVER
+                    } else {
+                        CONFIRMATION.saturating_sub(patience)
+                    };
+            }
+            if must_end
+                && !self.evicted_at.contains_key(&node)
+                && let Some(takeovers) = plan_takeovers(&mut successors, state, reports, incarnation)
+            {
+                self.evicted_at.insert(node, now);
+                // One node at a time: its drives are away until its agent is back.
+                commands = takeovers;
+                break;
+            }
+        }
+        commands
+    }
+}
+
+/// Whether anything sets the agent apart from one that has all that it needs.
+fn has_handicap(report: &AgentReport) -> bool {
+    !report.drives.unreachable.is_empty()
+        || !report.missing_keys.is_empty()
+        || report.links.values().any(|link| link.is_down)
+}
+
+fn is_served(volume: &Volume, reports: &Reports) -> bool {
+    owner_report(volume, reports).is_some_and(|(_, report)| {
+        report.leased && !report.is_locked && report.redundancy.health < VolumeHealth::Unavailable
+    })
+}
+
+fn successors<'a>(
+    map: &'a ClusterMap,
+    reports: &'a Reports,
+    unreachable: &BTreeSet<NodeId>,
+) -> Vec<Agent<'a>> {
+    let all = reports
+        .iter()
+        .filter_map(|(id, report)| Some((map.nodes.get(id)?, report)));
+    let mut all = Vec::from_iter(
+        all.filter(|(node, report)| !node.witness && !report.stopping && map.is_live(report.incarnation)),
+    );
+    all.sort_by_key(|(_, report)| (has_handicap(report), report.volumes.len()));
+    let best = all.into_iter().take(SUCCESSORS_MAX);
+    best.map(|(node, report)| {
+        Agent::new(
+            map,
+            node,
+            report,
+            node.fitness.is_unreachable || unreachable.contains(&node.id),
+        )
+    })
+    .collect()
+}
+
+/// Returns the best other node that can serve `volume` and is `eligible`, and counts the volume for it.
+fn choose(
+    agents: &mut [Agent],
+    state: &ClusterState,
+    volume: &Volume,
+    eligible: impl Fn(&Agent) -> bool,
+) -> Option<(NodeId, IncarnationId)> {
+    let owner = volume.phase.owner()?.node;
+    agents.sort_by_key(
+        |Agent {
+             node,
+             is_unreachable,
+             volumes,
+             ..
+         }| {
+            let is_avoided = node.draining || node.maintenance_until.is_some() || node.fitness.is_flapping();
+            (
+                *is_unreachable,
+                is_avoided,
+                volume.pinned != Some(node.id),
+                !volume.presentation.includes(node.id),
+                *volumes,
+            )
+        },
+    );
+    let chosen = agents
+        .iter_mut()
+        .find(|agent| agent.node.id != owner && eligible(agent) && agent.can_serve(state, volume))?;
+    chosen.volumes += 1;
+    Some((chosen.node.id, chosen.report.incarnation))
+}
+
+/// Returns the commands that end `incarnation` and give its volumes away, unless only it can serve one of them.
+fn plan_takeovers(
+    agents: &mut [Agent],
+    state: &ClusterState,
+    reports: &Reports,
+    incarnation: IncarnationId,
+) -> Option<Vec<Command>> {
+    let mut takeovers: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for volume in state.map.owned_by(incarnation) {
+        match choose(agents, state, volume, |_| true) {
+            Some(successor) => takeovers
+                .entry(successor)
+                .or_default()
+                .push((volume.id, volume.epoch)),
+            None if is_served(volume, reports) => return None,
+            None => {}
+        }
+    }
+    let takeovers = takeovers
+        .into_iter()
+        .map(|((node, incarnation), volumes)| Command::BeginTakeover {
+            node,
+            incarnation,
+            volumes,
+        });
+    Some(
+        std::iter::once(Command::MarkDead { incarnation })
+            .chain(takeovers)
+            .collect(),
+    )
+}
+
+impl<'a> Agent<'a> {
+    fn new(map: &ClusterMap, node: &'a Node, report: &'a AgentReport, is_unreachable: bool) -> Self {
+        let is_usable = |drive: &&Drive| {
+            let may_register = map.registers_on_demand() && map.in_service(drive) && drive.has_room();
+            drive.state == DriveState::Online
+                && map.is_home_up(drive)
+                && (drive.is_registered(report.incarnation) || may_register)
+                && !report.drives.unreachable.contains(&drive.id)
+                && !matches!(drive.home, DriveHome::Node(home) if report.has_lost_link(home))
+        };
+        Self {
+            node,
+            report,
+            is_unreachable,
+            usable: map
+                .drives
+                .values()
+                .filter(is_usable)
+                .map(|drive| drive.id)
+                .collect(),
+            volumes: report.volumes.len(),
+        }
+    }
+
+    /// Whether it has the volume's key, could be granted a band, and can read every band.
+    fn can_serve(&self, state: &ClusterState, volume: &Volume) -> bool {
+        let map = &state.map;
+        let key = volume.services.key.as_ref();
+        let has_key = key.is_none_or(|key| !self.report.missing_keys.contains(&key.cluster_key));
+        let can_write = map.pools.get(&volume.pool).is_some_and(|pool| {
+            let drives = map
+                .installed_drives(pool)
+                .filter(|drive| map.in_service(drive) && self.usable.contains(&drive.id));
+            map.spread(pool, drives)
+                .columns(map.rule(pool).grant_limit(volume.geometry))
+                > volume.geometry.m.into()
+        });
+        let mut records = state
+            .layouts
+            .get(&volume.id)
+            .into_iter()
+            .flat_map(|layout| layout.bands.values());
+        has_key
+            && can_write
+            && records.all(|record| {
+                let readable = record
+                    .band
+                    .columns
+                    .iter()
+                    .filter(|chunk| self.usable.contains(&chunk.drive));
+                readable.count() >= record.band.geometry.k.into()
+            })
+    }
+}

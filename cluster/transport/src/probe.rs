@@ -1,0 +1,53 @@
+//! Probes of a node's data port, which tell a closed port, a silent agent and lost large frames apart.
+//!
+//! A probe is a marker, followed by padding if it is a long one. The agent reads it all and returns one byte. It needs no
+//! certificate, since it reveals and changes nothing.
+
+use std::io;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+/// No PDU and no TLS record begins like these.
+const SHORT: &[u8; 8] = b"WEFTPING";
+const LONG: &[u8; 8] = b"WEFTLONG";
+/// More than one jumbo frame, and less than TCP's initial window of standard frames.
+const LONG_BYTES: usize = 10_000;
+const ANSWER: u8 = b'W';
+
+/// Sends a probe, and waits for its answer.
+///
+/// # Errors
+/// The socket's, or the peer is no agent.
+pub async fn send(socket: &mut TcpStream, is_long: bool) -> io::Result<()> {
+    let (marker, bytes) = if is_long {
+        (LONG, LONG_BYTES)
+    } else {
+        (SHORT, SHORT.len())
+    };
+    let mut probe = marker.to_vec();
+    probe.resize(bytes, 0);
+    socket.set_nodelay(true)?;
+    socket.write_all(&probe).await?;
+    match socket.read_u8().await? {
+        ANSWER => Ok(()),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+/// Answers if the peer has sent a probe, and returns whether it has. Otherwise all bytes stay in the socket.
+///
+/// # Errors
+/// The socket's.
+pub async fn answer(socket: &mut TcpStream) -> io::Result<bool> {
+    let mut marker = [0; 8];
+    socket.peek(&mut marker).await?;
+    let bytes = match &marker {
+        SHORT => SHORT.len(),
+        LONG => LONG_BYTES,
+        _ => return Ok(false),
+    };
+    socket.read_exact(&mut vec![0; bytes]).await?;
+    socket.write_u8(ANSWER).await?;
+    Ok(true)
+}
