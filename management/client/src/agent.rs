@@ -30,6 +30,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for reading an agent's live state.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The same where a slow agent must not be taken for an absent one: longer than the longest node timeout.
+const PATIENT_TIMEOUT: Duration = Duration::from_secs(25);
+
 /// The live state of an agent.
 ///
 /// It serializes to the JSON tree that the agent sent, including fields of other Weft versions. The methods read the
@@ -203,6 +206,15 @@ pub(crate) async fn channel(address: &str, identity: &Identity) -> Result<Channe
 
 /// Reads the live state of the agent at `address`.
 pub(crate) async fn inspect(address: &str, identity: &Identity) -> Result<AgentState> {
+    inspect_within(address, identity, INSPECT_TIMEOUT).await
+}
+
+/// The same, for a caller whose next step depends on the answer.
+pub(crate) async fn inspect_patiently(address: &str, identity: &Identity) -> Result<AgentState> {
+    inspect_within(address, identity, PATIENT_TIMEOUT).await
+}
+
+async fn inspect_within(address: &str, identity: &Identity, timeout: Duration) -> Result<AgentState> {
     let request = async {
         let result = connect(address, identity).await?.inspect(InspectRequest {}).await;
         serde_json::from_str(&reply(address, result)?.json).map_err(|error| {
@@ -210,11 +222,11 @@ pub(crate) async fn inspect(address: &str, identity: &Identity) -> Result<AgentS
             Error::new(ErrorKind::Other, message)
         })
     };
-    match tokio::time::timeout(INSPECT_TIMEOUT, request).await {
+    match tokio::time::timeout(timeout, request).await {
         Ok(result) => result,
         Err(_) => Err(Error::unreachable(format!(
             "the agent at {address} did not reply within {} s",
-            INSPECT_TIMEOUT.as_secs()
+            timeout.as_secs()
         ))),
     }
 }

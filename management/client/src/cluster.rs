@@ -246,7 +246,7 @@ impl Client {
         };
         match agent::connect(agent, &identity).await {
             // The agent can say what it lacks better than a failed handshake can.
-            Err(error) if needs_tls => match agent::inspect(agent, &Identity::default()).await {
+            Err(error) if needs_tls => match agent::inspect_patiently(agent, &Identity::default()).await {
                 Err(denied) if denied.kind() == ErrorKind::Refused && self.bootstrap_secret.is_none() => {
                     Err(denied)
                 }
@@ -268,11 +268,13 @@ impl Client {
     /// As [`Client::init`].
     pub async fn join(&self, agent: &str, force: bool) -> Result<Membership> {
         validate::address(agent)?;
-        let is_new = async || {
-            let state = agent::inspect(agent, &self.identity_for_any_agent()).await;
-            state.is_ok_and(|state| state.state() == Some(IN_NO_CLUSTER))
+        // An agent that gives no answer may be new. If it is not, its token expires unused.
+        let may_be_new = async || match agent::inspect_patiently(agent, &self.identity_for_any_agent()).await
+        {
+            Ok(state) => state.state() == Some(IN_NO_CLUSTER),
+            Err(error) => error.kind() == ErrorKind::Unreachable,
         };
-        if !self.identity().dials_tls() || !is_new().await || self.map().await?.security.is_open() {
+        if !self.identity().dials_tls() || !may_be_new().await || self.map().await?.security.is_open() {
             return self.send_join(agent, force, None).await;
         }
         let (_, token) = self.create_token(JOIN_TIMEOUT).await?;

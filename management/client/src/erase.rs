@@ -65,7 +65,7 @@ impl Client {
                 "the node of drive {name} has been removed, so no agent can erase the drive"
             ))
         })?;
-        if let Err(error) = self.inspect(&node.control_address).await {
+        if let Err(error) = agent::inspect_patiently(&node.control_address, self.identity()).await {
             let message = format!("drive {name} cannot be erased: {}", error.message());
             let hint = format!(
                 "start the agent of {}, or remove the drive without --erase",

@@ -192,7 +192,7 @@ pub(crate) async fn node_at<'a>(client: &Client, map: &'a ClusterMap, address: &
     if let Some(node) = map.nodes.values().find(|node| node.control_address == address) {
         return Some(node);
     }
-    let agent = client.inspect(address).await.ok()?;
+    let agent = agent::inspect_patiently(address, client.identity()).await.ok()?;
     let incarnation = agent.incarnation()?;
     let mut nodes = map.nodes.values();
     nodes.find(|node| node.incarnation.is_some_and(|id| id.to_string() == incarnation))
