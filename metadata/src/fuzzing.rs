@@ -204,6 +204,7 @@ fn commands() -> Vec<Command> {
             freed: Vec::new(),
             unsettled: Vec::new(),
             usage: None,
+            coverage: Default::default(),
         },
         recovered: None,
         ended_at: StripeNumber(0),

@@ -263,6 +263,9 @@ pub struct RootUpdate {
     /// The space that the volume needs, if the owner can tell. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<crate::space::SpaceUsage>,
+    /// The bands that a recovery no longer has to scan for. Level 7.
+    #[serde(default, skip_serializing_if = "crate::scan_set::Coverage::is_empty")]
+    pub coverage: crate::scan_set::Coverage,
 }
 
 /// What a scan of a drive has found of one column of one band, at one place.

@@ -20,6 +20,7 @@ pub mod id;
 pub mod metric;
 pub mod nqn;
 pub mod nvme;
+pub mod scan_set;
 pub mod space;
 pub mod tcp;
 pub mod units;

@@ -19,12 +19,15 @@ use crate::batching::Batcher;
 use crate::fabric::Fabric;
 use crate::marks::note_grant;
 use crate::metadata::{Metadata, MetadataError, RETRY, insist};
+use crate::scan_sets;
 use crate::time::sleep;
 
 /// How long an owner waits for its registrations before it takes narrower bands, and for how long it then takes
 /// them at once: a drive in service may be out of this node's reach. Guessed.
 const PATIENCE: Duration = Duration::from_secs(2);
 const IMPATIENCE: Duration = Duration::from_secs(10);
+/// The same for a drive's next scan set, which takes two commands and two writes.
+const SCAN_SET_PATIENCE: Duration = Duration::from_secs(1);
 
 /// See the module.
 pub struct RaftDirectory {
@@ -137,6 +140,13 @@ impl Directory for RaftDirectory {
                         } else {
                             return Err(DirectoryError::Unavailable);
                         }
+                    }
+                    Err(MetadataError::Refused(Refusal::AwaitsScanSet { drive, needed_mib })) => {
+                        if request.patient && env.now() >= asked.after(SCAN_SET_PATIENCE) {
+                            tracing::warn!(%volume, %drive, "the drive's scan set is not renewed; avoiding the drive");
+                            impatient_until.set(Some(env.now().after(PATIENCE)));
+                        }
+                        scan_sets::request(&*env, &*metadata, drive, needed_mib, asked).await;
                     }
                     // The state moved on between the proposal and its commit.
                     Err(MetadataError::Refused(Refusal::ProposalConflict { .. })) => {
@@ -266,7 +276,14 @@ impl Directory for RaftDirectory {
                             .for_each(|fabric| fabric.want(drives.iter().copied()));
                         sleep(&*env, RETRY).await;
                     }
-                    Err(Refusal::RegisterFirst { .. }) => return Err(DirectoryError::Unavailable),
+                    Err(Refusal::AwaitsScanSet { drive, needed_mib })
+                        if env.now() < asked.after(PATIENCE) =>
+                    {
+                        scan_sets::request(&*env, &*metadata, drive, needed_mib, asked).await;
+                    }
+                    Err(Refusal::RegisterFirst { .. } | Refusal::AwaitsScanSet { .. }) => {
+                        return Err(DirectoryError::Unavailable);
+                    }
                     // The state moved on between the proposal and its commit.
                     Err(Refusal::ProposalConflict { .. }) => sleep(&*env, RETRY).await,
                     Err(refusal) => return Err(replacement_error(band, refusal)),

@@ -47,6 +47,7 @@ pub mod published;
 pub mod reach;
 pub mod recovery;
 pub mod reservations;
+pub mod scan_sets;
 pub mod scrub;
 pub mod silenced;
 mod strays;

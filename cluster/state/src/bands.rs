@@ -132,6 +132,7 @@ impl ClusterState {
             self.next.band += 1;
             for chunk in &band.columns {
                 self.note_grant(chunk.drive);
+                self.count_granted(chunk.drive, size);
             }
             self.note_exposure(pool_id, &band);
             granted.push(band);
@@ -220,16 +221,13 @@ impl ClusterState {
         for proposal in proposals {
             let mut columns = Vec::with_capacity(proposal.drives.len());
             for &drive in &proposal.drives {
-                let offset = self
-                    .chunks_mut(drive)
-                    .and_then(|chunks| chunks.space.allocate(size));
-                match offset {
-                    Some(offset_mib) => columns.push(ChunkAddress { drive, offset_mib }),
-                    None => {
+                match self.allocate_chunk(drive, size, proposals.len()) {
+                    Ok(chunk) => columns.push(chunk),
+                    Err(refusal) => {
                         for chunk in bands.iter().flatten().chain(&columns) {
                             self.release(*chunk, size);
                         }
-                        return Err(Refusal::ProposalConflict { drive });
+                        return Err(refusal);
                     }
                 }
             }
@@ -281,7 +279,7 @@ impl ClusterState {
     }
 
     pub(super) fn publish_root(&mut self, update: &RootUpdate) -> Result<Reply, Refusal> {
-        self.owner_at(update.volume, update.epoch)?;
+        let owner = self.owner_at(update.volume, update.epoch)?;
         if !matches!(
             self.volume(update.volume)?.phase,
             super::map::Phase::Serving { .. }
@@ -289,7 +287,10 @@ impl ClusterState {
             // A root of an epoch that does not serve yet comes with the end of its takeover.
             return Err(Refusal::WrongPhase(update.volume));
         }
-        self.record_root(update)
+        let reply = self.record_root(update)?;
+        // An epoch's first root covers nothing, since a recovery may go back to the epoch before.
+        self.cover(update, owner.incarnation);
+        Ok(reply)
     }
 
     /// Compare-and-swap of the root, and the bands freed with it. The caller has checked the epoch.

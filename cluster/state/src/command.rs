@@ -357,6 +357,8 @@ pub enum Command {
     },
     /// Changes what speaks against a node as an owner. Level 7.
     Fitness(crate::fitness::FitnessCommand),
+    /// Renews a drive's scan set. Level 7.
+    ScanSet(crate::scan_sets::ScanSetCommand),
 }
 
 /// A server as the operator names it.
@@ -504,6 +506,8 @@ pub enum Reply {
     WriteMark(u64),
     /// To [`DriveCommand::CheckRecovery`] and [`DriveCommand::CheckRebuild`]: a band whose drives have to be waited for.
     AwaitedBand(Option<BandId>),
+    /// The set that has been prepared for a drive.
+    ScanSet(weft_proto::scan_set::ScanSet),
 }
 
 impl Reply {
@@ -798,6 +802,14 @@ pub enum Refusal {
     /// The command does not fit the state of a volume's data services. The message names the way out. Level 5.
     #[error("{0}")]
     Conflict(String),
+    /// The drive has room, but not within its scan set. The owner asks for a new set, and tries again. Level 7.
+    #[error("the scan set of {drive} has no {needed_mib} MiB of free space left")]
+    AwaitsScanSet {
+        /// The drive.
+        drive: DriveId,
+        /// What the grant needs there at most.
+        needed_mib: u64,
+    },
 }
 
 fn suggestion(fits: Option<Geometry>) -> String {

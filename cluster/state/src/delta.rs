@@ -102,6 +102,7 @@ impl ClusterMap {
             cluster_key: self.cluster_key.clone(),
             is_partial: self.is_partial,
             uptime: self.uptime,
+            scan_sets_due: self.scan_sets_due.clone(),
         }
     }
 
@@ -117,12 +118,13 @@ impl ClusterMap {
         }
     }
 
-    /// Returns the volumes that differ in `newer`, or `None` if something else differs too.
+    /// Returns the volumes that differ in `newer`, or `None` if something else differs that concerns them.
     #[must_use]
     pub fn changed_volumes(&self, newer: &Self) -> Option<BTreeSet<VolumeId>> {
         let head = Self {
             version: self.version,
             uptime: self.uptime,
+            scan_sets_due: self.scan_sets_due.clone(),
             ..newer.head()
         };
         let is_rest_equal = head == self.head()

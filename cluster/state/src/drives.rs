@@ -84,6 +84,7 @@ impl ClusterState {
                 quarantine: BTreeMap::new(),
                 last_serial: self.last_serial(),
                 write_mark: 0,
+                scan: None,
             },
         );
         self.touched.drives.insert(id);

@@ -250,6 +250,7 @@ impl Command {
             | Self::FinishTakeover { .. }
             | Self::RaiseLevel { .. }
             | Self::Tick { .. }
+            | Self::ScanSet(_)
             | Self::SetFabricEndpoints { .. }
             | Self::Placement(PlacementCommand::FinishSeparation { .. })
             | Self::Space(SpaceCommand::SetStall { .. } | SpaceCommand::ReleaseBands { .. })

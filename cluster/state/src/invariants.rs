@@ -42,6 +42,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         crate::admission::usage_counts_every_band,
         crate::sums::the_sums_are_current,
         crate::presentation::slots_are_unique,
+        crate::scan_sets::roots_are_uncovered,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(state))

@@ -111,6 +111,9 @@ pub struct DriveChunks {
     /// The highest write mark that was durable on the drive. 0 before the first.
     #[serde(default)]
     pub write_mark: u64,
+    /// Its scan set, once one has been prepared. Level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scan: Option<crate::scan_sets::ScanState>,
 }
 
 /// A freed chunk that must not be reused yet.

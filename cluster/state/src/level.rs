@@ -205,6 +205,8 @@ features! {
         Uptime,
         /// Agents probe each other. Nodes that are unreachable or flap own no volumes, and their timeout is a setting.
         Fitness,
+        /// Drives have scan sets, so that a recovery reads only what no root covers.
+        ScanSets,
     }
 }
 
@@ -296,6 +298,7 @@ impl Command {
             Self::Secret(_) => Level::SECURITY,
             Self::Service(ServiceCommand::ChangeQos { .. }) => Feature::PartialQos.level(),
             Self::Service(_) => Level::SERVICES,
+            Self::ScanSet(_) => Feature::ScanSets.level(),
             Self::Tick { .. } => Feature::Uptime.level(),
             Self::Placement(_) => Level::SMALL_CLUSTERS,
         }

@@ -49,6 +49,7 @@ pub mod report;
 pub mod reserve;
 pub mod rule;
 pub mod salvage;
+pub mod scan_sets;
 pub mod scrub;
 pub mod secrets;
 pub mod security;
@@ -325,6 +326,7 @@ impl ClusterState {
             Command::Placement(command) => self.change_placement(command),
             Command::Space(command) => self.change_space(command),
             Command::Fitness(command) => self.change_fitness(&command),
+            Command::ScanSet(command) => self.change_scan_set(&command),
             Command::Tick { uptime, time } => Ok(self.tick(uptime, time)),
             Command::Batch(_) | Command::Record(_) => Err(Refusal::NestedBatch),
         }

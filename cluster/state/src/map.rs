@@ -75,9 +75,12 @@ pub struct ClusterMap {
     /// Seconds for which the cluster has had a leader, or fewer: see [`crate::time`]. Level 7.
     #[serde(default, skip_serializing_if = "is_default")]
     pub uptime: u64,
+    /// The drives that need a new [scan set](crate::scan_sets). Level 7.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub scan_sets_due: BTreeSet<DriveId>,
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -100,6 +103,7 @@ impl Default for ClusterMap {
             cluster_key: None,
             is_partial: false,
             uptime: 0,
+            scan_sets_due: BTreeSet::new(),
         }
     }
 }

@@ -149,7 +149,8 @@ fn place_anywhere(
 ) -> Result<Placed, Refusal> {
     let topology = topology_of(state, owner.incarnation, state.map.drives.values(), kept);
     let place = |wanted: &placement::Request| placement::propose(&topology, wanted);
-    let (wanted, placed) = place_avoiding(&state.map, &topology, pool, wanted, BTreeSet::new(), place);
+    let avoided = stalled_drives(state, &wanted, is_patient);
+    let (wanted, placed) = place_avoiding(&state.map, &topology, pool, wanted, avoided, place);
     if is_patient && width(&placed) < wanted.geometry.k {
         let anywhere = place(&placement::Request {
             registered_only: false,
@@ -182,7 +183,7 @@ fn place_in_working_set(
             &topology,
             pool,
             wanted.clone(),
-            BTreeSet::new(),
+            stalled_drives(state, wanted, is_patient),
             place,
         )
         .1
@@ -201,6 +202,23 @@ fn place_in_working_set(
         require_registrations(owner, &set, width(&placed) < wanted.geometry.k)?;
     }
     Ok(placed)
+}
+
+/// Returns the drives for whose next scan set an owner would have to wait, if it has waited enough. Such a drive may hang.
+fn stalled_drives(state: &ClusterState, wanted: &placement::Request, is_patient: bool) -> BTreeSet<DriveId> {
+    let awaits = |drive: &DriveId| {
+        state
+            .chunks
+            .get(drive)
+            .is_some_and(|chunks| chunks.awaits_scan_set(wanted.chunk_size, wanted.count as usize))
+    };
+    state
+        .map
+        .scan_sets_due
+        .iter()
+        .copied()
+        .filter(|drive| !is_patient && awaits(drive))
+        .collect()
 }
 
 fn require_registrations(owner: Owner, set: &[&Drive], are_needed: bool) -> Result<(), Refusal> {

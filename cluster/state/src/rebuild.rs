@@ -15,7 +15,7 @@
 //! What it does not do: reconstruct a byte, or decide which column is lost. Only the owner of the volume rebuilds, and
 //! only while it serves. `docs/design/rebuild.md` says what another rebuilder would take.
 
-use weft_proto::band::{ChunkAddress, Replacement};
+use weft_proto::band::Replacement;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, VolumeId};
 
@@ -58,11 +58,8 @@ impl ClusterState {
         self.check_replacement(id, record, column, drive, owner.incarnation)?;
         let pool = &self.map.pools[&self.volume(id)?.pool];
         self.check_room_for_chunk(pool, record.band.columns[usize::from(column)].drive, drive, size)?;
-        let chunk = self
-            .chunks_mut(drive)
-            .and_then(|chunks| chunks.space.allocate(size))
-            .map(|offset_mib| ChunkAddress { drive, offset_mib })
-            .ok_or(Refusal::ProposalConflict { drive })?;
+        let chunk = self.allocate_chunk(drive, size, 1)?;
+        self.count_granted(drive, size);
         // Each attempt takes a fresh chunk, and an earlier one for this column may still be writing to its own.
         let is_earlier = |other: &Replacement| other.band == band && other.column == column;
         self.remember_aborted(id, is_earlier);

@@ -96,7 +96,7 @@ impl ClusterState {
         }
     }
 
-    fn generation(&self) -> u64 {
+    pub(crate) fn generation(&self) -> u64 {
         self.map.cluster.as_ref().map_or(0, |cluster| cluster.generation)
     }
 

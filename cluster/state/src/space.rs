@@ -8,10 +8,14 @@
 //!
 //! [`ChunkAddress`]: weft_proto::band::ChunkAddress
 
+mod scanning;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weft_proto::band::ChunkSize;
+
+pub(crate) use scanning::Area;
 
 /// MiB of a slab: the largest chunk.
 pub const SLAB_MIB: u32 = 64;
@@ -34,6 +38,9 @@ pub struct DriveSpace {
     /// The first free slab, or how many there are if none is free.
     #[serde(skip_serializing)]
     first_free: u32,
+    /// The slabs with a chunk that no root covers.
+    #[serde(skip_serializing)]
+    uncovered: BTreeSet<u32>,
 }
 
 /// What is stored of a [`DriveSpace`].
@@ -69,6 +76,9 @@ struct Room {
 struct Slab {
     size: ChunkSize,
     taken: u64,
+    /// The taken chunks that a root [covers](crate::scan_sets). Level 7.
+    #[serde(default, skip_serializing_if = "crate::map::is_default")]
+    covered: u64,
 }
 
 impl DriveSpace {
@@ -82,6 +92,7 @@ impl DriveSpace {
             allocated_mib: 0,
             carved: Default::default(),
             first_free: 0,
+            uncovered: BTreeSet::new(),
         }
     }
 
@@ -148,7 +159,11 @@ impl DriveSpace {
         let carved = self.carved[size as usize].slabs.first().copied();
         let free = || Some(self.first_free).filter(|&index| self.slots(index, size) > 0);
         let index = carved.or_else(free)?;
-        let mut slab = self.slabs.get(&index).copied().unwrap_or(Slab { size, taken: 0 });
+        let mut slab = self.slabs.get(&index).copied().unwrap_or(Slab {
+            size,
+            taken: 0,
+            covered: 0,
+        });
         let slot = slab.taken.trailing_ones();
         slab.taken |= 1 << slot;
         self.replace(index, Some(slab));
@@ -161,7 +176,11 @@ impl DriveSpace {
         let Some((index, slot)) = self.locate(offset_mib, size) else {
             return false;
         };
-        let mut slab = self.slabs.get(&index).copied().unwrap_or(Slab { size, taken: 0 });
+        let mut slab = self.slabs.get(&index).copied().unwrap_or(Slab {
+            size,
+            taken: 0,
+            covered: 0,
+        });
         if slab.size != size || slab.taken & (1 << slot) != 0 {
             return false;
         }
@@ -191,6 +210,7 @@ impl DriveSpace {
         };
         let slab = self.slabs.get(&index).map(|slab| Slab {
             taken: slab.taken & !(1 << slot),
+            covered: slab.covered & !(1 << slot),
             ..*slab
         });
         self.replace(index, slab.filter(|slab| slab.taken != 0));
@@ -212,6 +232,10 @@ impl DriveSpace {
         let before = match slab {
             Some(slab) => self.slabs.insert(index, slab),
             None => self.slabs.remove(&index),
+        };
+        match slab.is_some_and(|slab| slab.taken != slab.covered) {
+            true => self.uncovered.insert(index),
+            false => self.uncovered.remove(&index),
         };
         if let Some(before) = before {
             let left = self.left(index, before);

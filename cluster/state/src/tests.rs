@@ -190,6 +190,7 @@ impl Checked {
             freed: freed.to_vec(),
             unsettled: vec![],
             usage: None,
+            coverage: Default::default(),
         }
     }
 

@@ -522,6 +522,7 @@ fn a_volume_of_very_many_bands_is_granted_with_all_of_them() {
         freed: Vec::new(),
         unsettled: Vec::new(),
         usage: None,
+        coverage: Default::default(),
     };
     cluster.propose(Command::FinishTakeover {
         update,

@@ -246,6 +246,7 @@ impl DataPlane {
             "external-fencing",
             shard.ownership.clone().fence_on_third_parties(),
         );
+        supervisor::spawn_local("scan-set-keeper", shard.ownership.clone().keep_scan_sets());
         drives.start_tasks();
         guests.restore();
         Ok(Rc::new(Self {

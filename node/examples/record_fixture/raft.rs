@@ -431,6 +431,7 @@ impl Driver {
             freed: freed.iter().map(|band| band.id).collect(),
             unsettled: chunks.filter(|_| self.random.random_bool(0.05)).collect(),
             usage: None,
+            coverage: Default::default(),
         };
         let command = match volume.phase {
             Phase::Recovering { recover, .. } => Command::FinishTakeover {

@@ -24,6 +24,7 @@ mod foreign;
 mod grow;
 mod layout;
 pub mod marks;
+pub mod scan_set;
 pub mod write_mark;
 
 use weft_buffer::{AlignedBuf, Bytes};

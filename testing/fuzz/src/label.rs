@@ -75,6 +75,7 @@ pub fn run(data: &[u8]) {
         };
         put(last_mib, last);
         let _ = label::marks::decode(&first, ClusterId([1; 16]));
+        let _ = label::scan_set::decode(&first, weft_proto::id::DriveUuid([1; 16]));
         put(0, first);
         check(&drive);
     });

@@ -108,6 +108,7 @@ impl ClusterState {
             }
             let chunks = DriveChunks {
                 write_mark: 0,
+                scan: None,
                 space: DriveSpace::new(drive.start_mib, drive.end_mib),
                 quarantine: BTreeMap::new(),
                 last_serial: 0,

@@ -12,6 +12,7 @@ use crate::healing::HealCommand;
 use crate::map::DriveHome;
 use crate::recovery::RecoveryCommand;
 use crate::salvage::SalvageCommand;
+use crate::scan_sets::ScanSetCommand;
 use crate::services::{Acts, ServiceCommand};
 use crate::{ClusterMap, Command};
 
@@ -47,6 +48,9 @@ impl ClusterMap {
             ) => is_own(incarnation),
             Command::AddDrive(drive) => serves(&drive.home),
             Command::SetDriveState { drive, .. }
+            | Command::ScanSet(
+                ScanSetCommand::Prepare { drive, .. } | ScanSetCommand::Confirm { drive, .. },
+            )
             | Command::Drive(
                 DriveCommand::Grow { drive, .. }
                 | DriveCommand::RecordWriteMark { drive, .. }
@@ -54,6 +58,7 @@ impl ClusterMap {
             ) => serves_drive(drive),
             // Observations of drives, which every agent uses.
             Command::RecordFenced { .. }
+            | Command::ScanSet(ScanSetCommand::Request { .. })
             | Command::Heal(HealCommand::RecordDriveErrors { .. })
             | Command::Recovery(RecoveryCommand::CheckMarks(_))
             | Command::Drive(DriveCommand::CheckRecovery { .. } | DriveCommand::CheckRebuild { .. }) => true,

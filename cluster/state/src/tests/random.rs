@@ -241,6 +241,7 @@ fn draw(random: &mut Seeded, state: &ClusterState, step: u64) -> Command {
                     .collect(),
                 unsettled: some_chunks(random),
                 usage: None,
+                coverage: Default::default(),
             };
             match found.map(|volume| volume.phase) {
                 Some(Phase::Recovering { recover, .. }) => Command::FinishTakeover {

@@ -18,6 +18,8 @@
 
 mod merge;
 
+mod coverage;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -78,6 +80,7 @@ pub(crate) struct CheckpointState {
     description: RefCell<Option<Description>>,
     /// The published root lacks the latest description or size.
     is_due: Cell<bool>,
+    covered: coverage::Covered,
 }
 
 impl CheckpointState {
@@ -97,6 +100,7 @@ impl CheckpointState {
             tables_from: Cell::new(0),
             description: RefCell::new(None),
             is_due: Cell::new(false),
+            covered: coverage::Covered::default(),
         }
     }
 
@@ -156,6 +160,24 @@ pub(crate) fn count_log_bytes(core: &Core, bytes: u64) {
     let budget = core.settings.log_budget_bytes;
     if before < budget && before + bytes >= budget {
         core.changed.notify();
+    }
+}
+
+/// Scan sets come with the cluster level at which pools state their pressure.
+fn has_scan_sets(core: &Core) -> bool {
+    core.space.pressure().is_some()
+}
+
+/// Records that a column of `band` has a new chunk, which a recovery has to scan until a root lists it.
+pub(crate) fn column_replaced(core: &Core, band: &BandState) {
+    /// A volume that is only rebuilt publishes a root after so many log budgets.
+    const BUDGETS: u64 = 8;
+    core.checkpoint.covered.note_replacement(band.id);
+    if has_scan_sets(core) {
+        count_log_bytes(
+            core,
+            u64::from(band.rows) * weft_proto::units::BLOCK_BYTES as u64 / BUDGETS,
+        );
     }
 }
 
@@ -311,6 +333,13 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
         first_of_epoch,
         extensions,
     };
+    // A final root lists the bands as sealed that are about to take its own blocks.
+    let covers = matches!(purpose, Purpose::Ordinary | Purpose::Confirm) && has_scan_sets(core);
+    let coverage = if covers {
+        core.checkpoint.covered.next(core.epoch, &root.bands)
+    } else {
+        Default::default()
+    };
     let tables_from = map.next_run_number();
     let blocks = root.write(&map, ROOT_INLINE_MAX, ROOT_BLOCKS_MAX).await?;
     let pointer = write::write_root(core, blocks).await?;
@@ -323,16 +352,18 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
         freed: freed.clone(),
         unsettled,
         usage,
+        coverage: coverage.clone(),
     };
     let version = commit_root(core, update, purpose).await?;
     core.checkpoint.root.set((version, Some(pointer)));
     accounted.published(core, usage);
+    let has_more_to_cover = core.checkpoint.covered.published(&coverage, &freed);
     core.checkpoint.tables_from.set(tables_from);
     let is_current =
         *core.checkpoint.description.borrow() == description && core.size_bytes.get() == size_bytes;
     core.checkpoint
         .is_due
-        .set(defers_freeing || !is_current || map.can_prune());
+        .set(defers_freeing || has_more_to_cover || !is_current || map.can_prune());
     for band in &freed {
         core.bands.borrow_mut().remove(band);
         map.forget(*band);

@@ -265,6 +265,7 @@ async fn install(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt) -> Re
                 if band.band.borrow().version < now.version {
                     *band.band.borrow_mut() = Rc::new(now);
                 }
+                crate::engine::checkpoint::column_replaced(core, band);
                 core.changed.notify();
                 return Ok(());
             }

@@ -89,6 +89,7 @@ fn update(epoch: u64, expected_version: u64, root: RootPointer, freed: &[BandId]
         freed: freed.to_vec(),
         unsettled: vec![],
         usage: None,
+        coverage: Default::default(),
     }
 }
 

@@ -1,0 +1,276 @@
+//! Keeps every chunk that no root covers within its drive's scan set (`docs/design/recovery.md`, "Scan sets").
+//!
+//! An agent [prepares](ScanSetCommand::Prepare) a set, writes it to the drive, and [confirms](ScanSetCommand::Confirm) it. In
+//! between the drive may have either set, so chunks are granted only from the free space that both have.
+
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::band::{ChunkAddress, ChunkSize, RootUpdate};
+use weft_proto::id::{DriveId, IncarnationId};
+use weft_proto::scan_set::{RANGES_MAX, ScanSet};
+
+use crate::invariants::Violation;
+use crate::layout::DriveChunks;
+use crate::space::Area;
+use crate::{ClusterState, Command, Feature, Refusal, Reply};
+
+/// The most free space that an agent can ask for.
+pub const SPARE_MIB_MAX: u64 = 16 << 10;
+
+/// What the state knows of a drive's scan set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ScanState {
+    /// The numbers of the last set that was prepared, and of the last that was confirmed.
+    prepared: u64,
+    confirmed: u64,
+    /// The free space of the prepared set, until that is confirmed.
+    pending: Option<Area>,
+    /// Where chunks may be granted.
+    allowed: Area,
+    /// The next set is due when so much more has been granted, or has been covered.
+    grants_left_mib: u64,
+    covers_left_mib: u64,
+    /// The free space that a refused grant needs.
+    needed_mib: u64,
+}
+
+/// A step in the renewal of a drive's scan set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the variants describe their fields")]
+pub enum ScanSetCommand {
+    /// Asks for a new set, after [`Refusal::AwaitsScanSet`].
+    Request { drive: DriveId, needed_mib: u64 },
+    /// Makes a set with `spare_mib` of free space for each chunk size. Replies [`Reply::ScanSet`].
+    Prepare { drive: DriveId, spare_mib: u64 },
+    /// States which set the drive has, or 0. If that is not the expected one, grants wait for a new one.
+    Confirm { drive: DriveId, number: u64 },
+}
+
+impl From<ScanSetCommand> for Command {
+    fn from(command: ScanSetCommand) -> Self {
+        Self::ScanSet(command)
+    }
+}
+
+impl DriveChunks {
+    /// Whether the drive has free chunks of `size`, and fewer than `count` of them can be granted before its next set.
+    pub(crate) fn awaits_scan_set(&self, size: ChunkSize, count: usize) -> bool {
+        let count = count.min(self.space.available(size) as usize);
+        self.scan
+            .as_ref()
+            .is_some_and(|scan| self.space.free_within(&scan.allowed, size).take(count).count() < count)
+    }
+}
+
+impl ClusterState {
+    pub(crate) fn change_scan_set(&mut self, command: &ScanSetCommand) -> Result<Reply, Refusal> {
+        let (ScanSetCommand::Request { drive, .. }
+        | ScanSetCommand::Prepare { drive, .. }
+        | ScanSetCommand::Confirm { drive, .. }) = *command;
+        let (generation, next_band) = (self.generation(), self.next.band);
+        let DriveChunks { space, scan, .. } = self.chunks_mut(drive).ok_or(Refusal::NoSuchDrive(drive))?;
+        let before = scan.clone();
+        let is_due = match (command, &mut *scan) {
+            (ScanSetCommand::Prepare { spare_mib, .. }, scan) => {
+                let is_first = scan.is_none();
+                let scan = scan.get_or_insert_default();
+                let spare_mib = (*spare_mib).clamp(1, SPARE_MIB_MAX).max(scan.needed_mib);
+                let area = space.choose_area(spare_mib, &scan.allowed);
+                let ranges = space.scanned_with(&area).at_most(RANGES_MAX);
+                scan.prepare(area, spare_mib, is_first);
+                let set = ScanSet {
+                    generation,
+                    number: scan.prepared,
+                    previous: scan.confirmed,
+                    next_band,
+                    ranges,
+                };
+                self.set_scan_set_due(drive, true);
+                return Ok(Reply::ScanSet(set));
+            }
+            (_, None) => true,
+            (ScanSetCommand::Request { needed_mib, .. }, Some(scan)) => {
+                scan.needed_mib = scan.needed_mib.max(space.capacity_mib().min(*needed_mib));
+                true
+            }
+            (ScanSetCommand::Confirm { number, .. }, Some(scan))
+                if *number == scan.confirmed && *number > 0 =>
+            {
+                return Ok(Reply::Unchanged);
+            }
+            (ScanSetCommand::Confirm { number, .. }, Some(scan)) => scan.confirm(*number),
+        };
+        let has_changed = *scan != before;
+        Ok(if self.set_scan_set_due(drive, is_due) || has_changed {
+            Reply::Applied
+        } else {
+            Reply::Unchanged
+        })
+    }
+
+    /// Returns whether that is a change.
+    fn set_scan_set_due(&mut self, drive: DriveId, is_due: bool) -> bool {
+        let due = &mut self.map.scan_sets_due;
+        let has_changed = if is_due {
+            due.insert(drive)
+        } else {
+            due.remove(&drive)
+        };
+        if has_changed {
+            due.retain(|drive| self.chunks.contains_key(drive));
+            self.map_changed();
+        }
+        has_changed
+    }
+
+    /// Takes a chunk within the drive's scan set, for a grant that needs `count` there.
+    pub(crate) fn allocate_chunk(
+        &mut self,
+        drive: DriveId,
+        size: ChunkSize,
+        count: usize,
+    ) -> Result<ChunkAddress, Refusal> {
+        let conflict = || Refusal::ProposalConflict { drive };
+        let DriveChunks { space, scan, .. } = self.chunks_mut(drive).ok_or_else(conflict)?;
+        let offset_mib = match scan {
+            Some(scan) if space.available(size) > 0 => {
+                let needed_mib = count as u64 * u64::from(size.mib());
+                let first = space.free_within(&scan.allowed, size).next();
+                first
+                    .filter(|offset| space.take(*offset, size))
+                    .ok_or(Refusal::AwaitsScanSet { drive, needed_mib })?
+            }
+            _ => space.allocate(size).ok_or_else(conflict)?,
+        };
+        Ok(ChunkAddress { drive, offset_mib })
+    }
+
+    /// Counts a granted chunk towards the drive's next set.
+    pub(crate) fn count_granted(&mut self, drive: DriveId, size: ChunkSize) {
+        self.count_down(drive, size, |scan| &mut scan.grants_left_mib);
+    }
+
+    fn count_down(&mut self, drive: DriveId, size: ChunkSize, counter: fn(&mut ScanState) -> &mut u64) {
+        if let Some(left) = self
+            .chunks_mut(drive)
+            .and_then(|chunks| chunks.scan.as_mut())
+            .map(counter)
+        {
+            *left = left.saturating_sub(size.mib().into());
+            if *left == 0 {
+                self.set_scan_set_due(drive, true);
+            }
+        }
+    }
+
+    /// Notes the chunks that the root of `update` covers, which `owner` has just published.
+    pub(crate) fn cover(&mut self, update: &RootUpdate, owner: IncarnationId) {
+        let Some(layout) = self
+            .layouts
+            .get(&update.volume)
+            .filter(|_| self.map.supports(Feature::ScanSets))
+        else {
+            return;
+        };
+        let coverage = &update.coverage;
+        let named = coverage.bands.iter().filter_map(|(band, version)| {
+            layout
+                .bands
+                .get(band)
+                .filter(|record| record.band.version == *version && *band != update.root.band)
+        });
+        let all = coverage
+            .earlier_epochs
+            .then(|| layout.bands.values())
+            .into_iter()
+            .flatten();
+        let earlier = all.filter(|record| record.band.epoch < update.epoch);
+        let mut covered = Vec::new();
+        for (record, is_named) in named
+            .map(|record| (record, true))
+            .chain(earlier.map(|record| (record, false)))
+        {
+            let size = record.band.chunk_size;
+            for (column, chunk) in (0..).zip(&record.band.columns) {
+                // This owner may have replaced the column after it captured the root.
+                let is_listed = is_named
+                    || record
+                        .replaced
+                        .get(&column)
+                        .is_none_or(|replaced| replaced.writer != owner);
+                let is_new = self
+                    .chunks
+                    .get(&chunk.drive)
+                    .is_some_and(|chunks| chunks.space.is_uncovered(chunk.offset_mib, size));
+                covered.extend((is_listed && is_new).then_some((*chunk, size)));
+            }
+        }
+        for (chunk, size) in covered {
+            if let Some(chunks) = self.chunks_mut(chunk.drive) {
+                chunks.space.cover(chunk.offset_mib, size);
+            }
+            self.count_down(chunk.drive, size, |scan| &mut scan.covers_left_mib);
+        }
+    }
+}
+
+impl ScanState {
+    fn prepare(&mut self, area: Area, spare_mib: u64, is_first: bool) {
+        // A drive without a set is scanned whole.
+        if is_first {
+            self.allowed = area.clone();
+        }
+        self.allowed.retain(|slab, bits| {
+            *bits &= area.get(slab).unwrap_or(&0);
+            *bits != 0
+        });
+        let free_mib: u64 = area.values().map(|bits| u64::from(bits.count_ones())).sum();
+        self.grants_left_mib = (spare_mib.min(free_mib) / 2).max(1);
+        self.covers_left_mib = spare_mib;
+        self.needed_mib = 0;
+        self.prepared += 1;
+        self.pending = Some(area);
+    }
+
+    /// Returns whether another set is due.
+    fn confirm(&mut self, number: u64) -> bool {
+        let Some(area) = self.pending.take().filter(|_| number == self.prepared) else {
+            // Two agents may have written at once, so the prepared set is in doubt too.
+            self.allowed.clear();
+            self.confirmed = 0;
+            return true;
+        };
+        (self.allowed, self.confirmed) = (area, number);
+        self.grants_left_mib == 0 || self.covers_left_mib == 0
+    }
+}
+
+/// A recovery finds each volume's root by scanning, and also the chunks that rebuilds are writing.
+pub(crate) fn roots_are_uncovered(state: &ClusterState) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for (volume, layout) in &state.layouts {
+        let band = layout
+            .root
+            .and_then(|root| layout.bands.get(&root.band))
+            .map(|record| &record.band);
+        let of_root = band
+            .into_iter()
+            .flat_map(|band| band.columns.iter().map(|chunk| (*chunk, band.chunk_size)));
+        let granted = layout
+            .replacements
+            .iter()
+            .map(|granted| (granted.replacement.chunk, granted.size));
+        for (chunk, size) in of_root.chain(granted) {
+            let is_covered = state
+                .chunks
+                .get(&chunk.drive)
+                .is_some_and(|chunks| !chunks.space.is_uncovered(chunk.offset_mib, size));
+            violations.extend(is_covered.then(|| format!("{chunk:?} of {volume} would not be scanned")));
+        }
+    }
+    violations
+}
