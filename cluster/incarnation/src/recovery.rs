@@ -7,6 +7,7 @@
 
 mod placing;
 mod roots;
+mod scanning;
 mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +30,8 @@ use weft_volume::seams::Env;
 
 use placing::Draft;
 use roots::{Newest, Scanned};
+use scanning::{Partial, Unscanned};
+pub use scanning::{Scanner, scan_and_plan};
 use topology::Topology;
 
 /// How far above the highest that was found the new identifiers and epochs begin. Those in between may have been used
@@ -152,13 +155,36 @@ struct Chosen {
     newest: Newest,
 }
 
-/// Works out the metadata. It reads only roots. If a read fails, the volume is reported as lost, so the caller has to
+/// Works out the metadata from drives that were scanned whole. It reads only roots. If a read fails, the volume is reported as lost, so the caller has to
 /// discard the plan after any error of a device that is not a medium error.
 pub fn plan(env: Rc<dyn Env>, survey: Survey, choices: Choices) -> LocalBoxFuture<'static, Plan> {
     async move {
-        let mut topology = Topology::new(&*env, &survey);
-        let scanned = roots::by_volume(&survey, &topology);
+        match attempt(&env, &survey, &choices, &Partial::default()).await {
+            Ok(plan) => plan,
+            Err(_) => unreachable!("all drives were scanned whole"),
+        }
+    }
+    .boxed_local()
+}
+
+/// Works out the metadata, unless more has to be scanned first.
+fn attempt<'a>(
+    env: &Rc<dyn Env>,
+    survey: &'a Survey,
+    choices: &'a Choices,
+    partial: &'a Partial,
+) -> LocalBoxFuture<'a, Result<Plan, Unscanned>> {
+    let env = Rc::clone(env);
+    async move {
+        let mut topology = Topology::new(&*env, survey);
+        let scanned = roots::by_volume(survey, &topology);
         let mut next = topology.next_ids();
+        // Freed bands may have had higher IDs than any that was scanned.
+        next.band = partial
+            .sets
+            .values()
+            .map(|set| set.next_band)
+            .fold(next.band, u64::max);
         raise_above(&mut next, &scanned);
         let (mut findings, mut deleted) = (Vec::new(), BTreeSet::new());
         let mut chosen: BTreeMap<VolumeId, Chosen> = BTreeMap::new();
@@ -178,9 +204,9 @@ pub fn plan(env: Rc<dyn Env>, survey: Survey, choices: Choices) -> LocalBoxFutur
                 verdict: Verdict::Complete,
                 notes: Vec::new(),
             };
-            let newest = roots::newest(&env, &survey, &topology, scanned.get(&id)).await;
+            let newest = roots::newest(&env, survey, &topology, scanned.get(&id), partial).await;
             let found = match newest {
-                Ok(newest) => examine(&*env, &topology, &choices, &chosen, newest, &mut finding),
+                Ok(newest) => examine(&*env, &topology, choices, &chosen, newest, &mut finding),
                 Err(reason) => {
                     finding.worsen(Verdict::Lost, reason);
                     None
@@ -206,8 +232,26 @@ pub fn plan(env: Rc<dyn Env>, survey: Survey, choices: Choices) -> LocalBoxFutur
                 check_missing(&topology, found, &drafts, finding);
             }
         }
+        let doubtful = findings
+            .iter()
+            .find(|finding| matches!(finding.verdict, Verdict::Doubtful | Verdict::Lost));
+        if let Some(finding) = doubtful.filter(|_| !partial.sets.is_empty()) {
+            return Err(Unscanned::Everything(finding.name.clone()));
+        }
+        let in_doubt = placing::chunks_in_doubt(&drafts);
+        if !in_doubt.is_empty() {
+            return Err(Unscanned::Chunks(in_doubt));
+        }
         let bands = placing::place(&*env, &mut topology, drafts);
-        finish(topology, next, findings, deleted, chosen, bands, survey.unix_now)
+        Ok(finish(
+            topology,
+            next,
+            findings,
+            deleted,
+            chosen,
+            bands,
+            survey.unix_now,
+        ))
     }
     .boxed_local()
 }

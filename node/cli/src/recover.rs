@@ -31,6 +31,9 @@ pub(crate) struct RecoverArgs {
     /// Make the recovered cluster secure even if it was open. A secure one stays secure without this.
     #[arg(long)]
     pub(crate) secure: bool,
+    /// Read every block of every drive, and not only what was written recently. That takes hours on large drives.
+    #[arg(long)]
+    pub(crate) full_scan: bool,
     /// Leave a volume out, by name or ID. Its space is reused. May be repeated.
     #[arg(long, value_name = "VOLUME")]
     pub(crate) without: Vec<String>,
@@ -111,6 +114,7 @@ pub(super) async fn run(
     let secrets = read_secrets(&args)?;
     let mut site = Site::find(client, addresses).await?;
     site.given_secrets = secrets;
+    site.scans_everything = args.full_scan;
     if let Some(working) = site.working_agent() {
         return finish_interrupted(output, &site, working, args.dry_run).await;
     }

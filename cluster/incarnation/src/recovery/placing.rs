@@ -3,19 +3,22 @@
 //! A column that was moved may be found more than once, and its old copy may lie where another band is now. A column
 //! that was never written, or is on a missing drive, is not found at all.
 
+mod presumed;
 #[cfg(test)]
 mod tests;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use weft_proto::band::{Band, ChunkAddress, ChunkSize, FoundChunk, WINDOW_ROWS_DEFAULT};
-use weft_proto::id::DriveId;
+use weft_proto::id::{DriveId, DriveUuid};
 use weft_state::map::{Domain, DomainLevel};
 use weft_state::space::{DriveSpace, SLAB_MIB};
 use weft_volume::seams::Env;
 
 use super::topology::Topology;
+pub(super) use presumed::chunks_in_doubt;
 
 /// Copies of one column that are considered, best first.
 const COPIES_MAX: usize = 4;
@@ -53,6 +56,10 @@ pub(super) struct Draft {
     /// By column, best first.
     copies: Vec<Vec<Copy>>,
     chosen: Vec<Option<Copy>>,
+    /// The listed chunks whose copies are only [presumed].
+    unscanned: Vec<(DriveUuid, Range<u32>)>,
+    /// The root is not enough to go by.
+    is_doubted: bool,
 }
 
 impl Draft {
@@ -92,6 +99,8 @@ impl Draft {
             damaged: 0,
             copies,
             chosen: Vec::new(),
+            unscanned: Vec::new(),
+            is_doubted: false,
         };
         draft.choose();
         draft

@@ -9,12 +9,13 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 use weft_volume::engine::RootReader;
-use weft_volume::map::Root;
+use weft_volume::map::{Root, RootBandState};
 use weft_volume::seams::{Drives, Env};
 use weft_volume::settings::VolumeIdentity;
 
 use super::Survey;
 use super::placing::Draft;
+use super::scanning::Partial;
 use super::topology::Topology;
 
 /// The chunks of one volume, by band.
@@ -74,6 +75,7 @@ pub(super) async fn newest(
     survey: &Survey,
     topology: &Topology,
     scanned: Option<&Scanned<'_>>,
+    partial: &Partial,
 ) -> Result<Newest, String> {
     let no_root = || "no root was found: it was never opened, or its drives are missing".to_owned();
     let scanned = scanned.ok_or_else(no_root)?;
@@ -121,7 +123,10 @@ pub(super) async fn newest(
     }
     let (pointer, head) = chosen.ok_or_else(no_root)?;
     let root = reader.load(head).await.map_err(unreadable)?;
-    let bands = bands_of(topology, scanned, &root, pointer, &mut doubts);
+    if partial.is_newer_than(topology, &root) {
+        doubts.push("the scan sets belong to a later root".into());
+    }
+    let bands = bands_of(topology, scanned, partial, &root, pointer, &mut doubts);
     let chunks = || scanned.values().flatten().map(|(_, chunk)| chunk);
     Ok(Newest {
         last_epoch: epochs.keys().copied().fold(root.epoch, Epoch::max),
@@ -181,6 +186,7 @@ fn reader(
 fn bands_of(
     topology: &Topology,
     scanned: &Scanned<'_>,
+    partial: &Partial,
     root: &Root,
     pointer: RootPointer,
     doubts: &mut Vec<String>,
@@ -196,10 +202,13 @@ fn bands_of(
     let mut vanished = 0;
     for listed in &root.bands {
         let copies = scanned.get(&listed.band.id).map_or(&[][..], Vec::as_slice);
+        let mut draft = Draft::listed(topology, &listed.band, copies);
+        let is_found =
+            draft.presume(topology, partial, listed.state == RootBandState::Sealed) || !copies.is_empty();
         // A band without a stripe is left out. Its owner may have returned it.
-        if !copies.is_empty() || counted.contains(&listed.band.id) {
-            vanished += usize::from(copies.is_empty());
-            drafts.push(Draft::listed(topology, &listed.band, copies));
+        if is_found || counted.contains(&listed.band.id) {
+            vanished += usize::from(!is_found);
+            drafts.push(draft);
         }
     }
     if vanished > 0 {

@@ -176,6 +176,17 @@ impl DataThreadState {
 
 async fn describe(device: &Device, label: &Label) -> anyhow::Result<LabelReport> {
     let mark = marks::read(device, label.cluster).await?;
+    let generation = label
+        .cluster_generation
+        .max(mark.map(|mark| mark.generation))
+        .unwrap_or(0);
+    // An interrupted recovery has begun a generation without granting anything.
+    let is_unused = mark
+        == Some(GrantMark {
+            generation,
+            serial: 0,
+        });
+    let scan_set = label::scan_set::read(device, label.drive_uuid).await?;
     let info = device.info();
     Ok(LabelReport {
         cluster: label.cluster,
@@ -184,10 +195,8 @@ async fn describe(device: &Device, label: &Label) -> anyhow::Result<LabelReport>
         id: label.drive,
         class: label.class,
         area_mib: label.chunks_start_mib..label.chunks_end_mib,
-        generation: label
-            .cluster_generation
-            .max(mark.map(|mark| mark.generation))
-            .unwrap_or(0),
+        generation,
+        scan_set: scan_set.filter(|set| set.generation >= generation.saturating_sub(is_unused.into())),
         catalog: catalog_in(label),
         block_bytes: info.block_bytes,
         blocks: info.blocks,

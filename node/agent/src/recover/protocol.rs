@@ -5,6 +5,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use weft_proto::band::DriveClass;
 use weft_proto::id::{ClusterId, DriveId, DriveUuid};
+use weft_proto::scan_set::ScanSet;
 use weft_state::ClusterMap;
 use weft_state::map::Cluster;
 use weft_state::recovery::{Catalog, CatalogDrive, CatalogNode};
@@ -94,6 +95,8 @@ pub(crate) struct LabelReport {
     pub(crate) area_mib: Range<u32>,
     pub(crate) generation: u64,
     pub(crate) catalog: Option<Catalog>,
+    /// Its scan set, if that is of the last generation that has written to it.
+    pub(crate) scan_set: Option<ScanSet>,
     pub(crate) block_bytes: u32,
     pub(crate) blocks: u64,
     pub(crate) transfer_bytes_max: u32,

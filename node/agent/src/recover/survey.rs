@@ -1,13 +1,14 @@
 //! Finds the agents and drives of a cluster that has lost its metadata, and scans the drives. Changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
 use indicatif::ProgressBar;
-use weft_incarnation::recovery::{self, Choices, FoundDrive, Place, Plan};
+use weft_incarnation::recovery::{self, Choices, FoundDrive, Place, Plan, Scanner};
 use weft_proto::band::FoundChunk;
-use weft_proto::id::ClusterId;
+use weft_proto::id::{ClusterId, DriveUuid};
 use weft_proto::units::MIB;
 use weft_security::unix_now;
 use weft_state::map::DriveHome;
@@ -40,6 +41,8 @@ pub struct Site {
     pub skipped: Vec<String>,
     /// The operator's secrets for external drives.
     pub given_secrets: GivenSecrets,
+    /// Whether to ignore the scan sets, and read every block.
+    pub scans_everything: bool,
     /// Those with which a target was opened.
     pub(super) proven_secrets: BTreeMap<Holder, SecretSet>,
 }
@@ -88,6 +91,7 @@ impl Site {
             client: client.clone(),
             skipped: Vec::new(),
             given_secrets: GivenSecrets::default(),
+            scans_everything: false,
             proven_secrets: BTreeMap::new(),
         };
         for surveyed in try_join_all(agents.into_iter().map(survey_agent)).await? {
@@ -243,7 +247,7 @@ impl Site {
     }
 
     /// Returns the drives that take part.
-    pub fn drive_uuids(&self) -> BTreeSet<weft_proto::id::DriveUuid> {
+    pub fn drive_uuids(&self) -> BTreeSet<DriveUuid> {
         self.drives.iter().map(|drive| drive.label.uuid).collect()
     }
 
@@ -263,16 +267,9 @@ impl Site {
             .ok_or_else(|| Error::Refused("no drive of the cluster was found".into()))?
             .label;
         bar.reset();
-        bar.set_length(
-            self.drives
-                .iter()
-                .map(|drive| drive.label.area_mib.len() as u64 * MIB)
-                .sum(),
-        );
-        let scans = try_join_all(self.drives.iter().map(|drive| scan(drive, bar))).await;
-        bar.finish_and_clear();
+        bar.set_length(0);
         let failure = Rc::default();
-        let drives = self.drives.iter().zip(scans?).map(|(drive, chunks)| FoundDrive {
+        let drives = self.drives.iter().map(|drive| FoundDrive {
             place: drive.place.clone(),
             name: drive.name.clone(),
             uuid: drive.label.uuid,
@@ -286,7 +283,7 @@ impl Site {
                 label: drive.label.clone(),
                 failure: Rc::clone(&failure),
             }),
-            chunks,
+            chunks: Vec::new(),
         });
         let reports = self.agents.iter().map(|(_, report)| report);
         let survey = recovery::Survey {
@@ -297,16 +294,56 @@ impl Site {
             hints: reports.filter_map(|report| report.hint.clone()).collect(),
             unix_now: unix_now(),
         };
-        let plan = recovery::plan(Rc::new(TokioEnv::new()), survey, choices.clone()).await;
-        failure.take().map_or(Ok(plan), Err)
+        let labels = self
+            .drives
+            .iter()
+            .map(|drive| &drive.label)
+            .filter(|_| !self.scans_everything);
+        let sets = labels
+            .filter_map(|label| Some((label.uuid, label.scan_set.clone()?)))
+            .collect();
+        let scans = Scans {
+            drives: &self.drives,
+            bar,
+        };
+        let plan = recovery::scan_and_plan(Rc::new(TokioEnv::new()), survey, choices, sets, &scans).await;
+        bar.finish_and_clear();
+        failure.take().map_or(plan, Err)
     }
 }
 
-async fn scan(drive: &Drive, bar: &ProgressBar) -> Result<Vec<FoundChunk>, Error> {
-    let area = &drive.label.area_mib;
+/// Has the agents scan their drives.
+struct Scans<'a> {
+    drives: &'a [Drive],
+    bar: &'a ProgressBar,
+}
+
+impl Scanner for Scans<'_> {
+    type Error = Error;
+
+    fn expect(&self, mib: u64) {
+        self.bar.inc_length(mib * MIB);
+    }
+
+    fn falls_back(&self, volume: &str) {
+        self.bar.suspend(|| {
+            eprintln!("volume {volume:?} is in doubt, so every block of every drive is read; --without leaves a volume out");
+        });
+    }
+
+    fn scan(&self, uuid: DriveUuid, mib: Range<u32>) -> LocalBoxFuture<'_, Result<Vec<FoundChunk>, Error>> {
+        let drive = self.drives.iter().find(|drive| drive.label.uuid == uuid);
+        Box::pin(scan(drive.expect("a drive of the survey"), mib, self.bar))
+    }
+}
+
+async fn scan(drive: &Drive, mut left: Range<u32>, bar: &ProgressBar) -> Result<Vec<FoundChunk>, Error> {
     let mut chunks = Vec::new();
-    for start in area.clone().step_by(SCAN_MIB_MAX as usize) {
-        let mib = start..area.end.min(start.saturating_add(SCAN_MIB_MAX));
+    while !left.is_empty() {
+        // Steps end between slabs, so that they cut no chunk.
+        let into_step = (left.start - drive.label.area_mib.start) % SCAN_MIB_MAX;
+        let mib = left.start..left.end.min(left.start.saturating_add(SCAN_MIB_MAX - into_step));
+        left.start = mib.end;
         let bytes = mib.len() as u64 * MIB;
         let step = Step::Scan {
             drive: drive.label.uuid,
