@@ -8,7 +8,7 @@ use weft_security::{Credential, JoinToken, Key, fingerprint};
 use weft_state::security::{Grant, Holder, Role, SecurityCommand, TrustList};
 use weft_state::{ClusterMap, Command};
 
-use crate::{Client, Error, Result, unix_now, validate, view};
+use crate::{Client, Error, Result, validate, view};
 
 /// What a new credential may do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -168,10 +168,11 @@ impl Client {
     /// Lists the join tokens that have not expired.
     pub async fn tokens(&self) -> Result<Vec<TokenInfo>> {
         let (map, trust) = self.trust_list().await?;
+        let now = self.cluster_time().await?;
         let valid = trust
             .tokens
             .into_iter()
-            .filter(|(_, token)| unix_now() < token.expires_at);
+            .filter(|(_, token)| now < token.expires_at);
         let info = valid.map(|(id, token)| TokenInfo {
             id,
             expires_at: token.expires_at,

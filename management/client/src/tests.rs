@@ -117,6 +117,7 @@ fn status_has_the_released_json() {
         "free_for_hosts_bytes": (space.available_mib(BandPurpose::User) << 20) / 6 * 4,
         "stored_bytes": null, "capacity_ec": "4+2",
         "reserved_bytes": space.reserve_mib() << 20, "usable_bytes": space.usable_bytes(),
+        "outage_bytes": null, "worst_outage_bytes": null, "quota_bytes": null, "rebuild_room_bytes": null,
         "too_few_domains": "a 4+2 volume needs 6 servers with drives, and there are 1: add some",
     });
     let shown = ClusterStatus::new(&map(), &status, &Owners::default(), &health(json!({})));

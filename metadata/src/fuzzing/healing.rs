@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use weft_proto::band::Geometry;
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, PoolId, VolumeId};
+use weft_state::admission::SpaceCommand;
 use weft_state::events::{Actor, MoveCause, Observation, Stamp, VolumeCondition};
+use weft_state::fitness::FitnessCommand;
 use weft_state::healing::{HealCommand, PolicySetting, QuarantinedChunk};
 use weft_state::health::{RaftView, assess};
 use weft_state::leader::Cause;
@@ -14,6 +16,7 @@ use weft_state::leader::owners::OwnerPolicy;
 use weft_state::map::{DriveCondition, Origin};
 use weft_state::report::{AgentReport, Reports, VolumeReport, collect_host_commands};
 use weft_state::rule::PlacementCommand;
+use weft_state::scan_sets::ScanSetCommand;
 use weft_state::scrub::ScrubProgress;
 use weft_state::{ClusterState, Command, Level};
 
@@ -70,6 +73,23 @@ pub(super) fn commands() -> Vec<Command> {
         }
         .into(),
         PlacementCommand::SetWitness { node, witness: true }.into(),
+        SpaceCommand::SetQuota { pool, bytes: 1 << 20 }.into(),
+        Command::Tick { uptime: 1, time: 1 },
+        FitnessCommand::SetUnreachable {
+            node,
+            is_unreachable: true,
+        }
+        .into(),
+        ScanSetCommand::Prepare {
+            drive: chunk.drive,
+            spare_mib: 8,
+        }
+        .into(),
+        ScanSetCommand::Confirm {
+            drive: chunk.drive,
+            number: 1,
+        }
+        .into(),
         Command::SetGeometry { volume, geometry },
         Command::SetPin {
             volume,

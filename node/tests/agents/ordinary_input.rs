@@ -42,7 +42,7 @@ fn commands_take_ordinary_input_and_may_be_repeated() {
         assert_eq!(pool, json!({ "pool": "Fast_1", "existed": existed }));
         assert_eq!(
             volume,
-            json!({ "volume": "vm_1", "bytes": 3 << 29, "existed": existed })
+            json!({ "volume": "vm_1", "bytes": 3 << 29, "ec": "2+1", "existed": existed })
         );
     }
     failure(&agents, "volume create vm_1 --size 1.5Gi --pool Fast_1", 4);

@@ -67,6 +67,7 @@ impl Cluster {
                 data_dir_free_bytes: Some(10 << 30),
                 raft_error: None,
                 failed_task: None,
+                clock: Some(NOW),
             };
             report.missing_drives = missing.missing.clone();
             for volume in map.owned_by(report.incarnation) {
@@ -169,8 +170,7 @@ fn thin_volumes_a_wide_default_and_a_small_cluster_are_only_notes() {
             "too_few_voters",
             "pool_overcommitted",
             "pool_geometry",
-            "no_failover",
-            "no_spare_domain"
+            "no_failover"
         ]
     );
     assert_eq!(cluster.health().status, HealthStatus::Ok);
@@ -466,16 +466,25 @@ fn a_voter_that_is_down_lags_or_cannot_persist_is_none_to_spare() {
 fn a_filling_pool_is_overcommitted_then_nearly_full_then_full() {
     let mut cluster = Cluster::new(3, 128, geometry(2, 1));
     let empty = cluster.capacity();
-    // 384 MiB raw, less a tenth in reserve, a third for parity, and a tenth of the rest.
-    assert_eq!(empty.total_bytes / MIB, 203);
+    // 384 MiB raw, less the reserve and the open bands, a third for parity, and a tenth of the rest.
+    assert_eq!(empty.total_bytes / MIB, 190);
     assert_eq!(cluster.check(Code::PoolOvercommitted).severity, Severity::Note);
+    let of_fill = |cluster: &Cluster| {
+        Vec::from_iter(
+            cluster
+                .codes()
+                .into_iter()
+                .filter(|code| code.starts_with("pool_")),
+        )
+    };
     cluster.fill(70);
-    assert_eq!(cluster.codes(), ["pool_overcommitted"]);
+    assert_eq!(of_fill(&cluster), ["pool_overcommitted"]);
     assert_eq!(cluster.health().status, HealthStatus::Warning);
     cluster.fill(85);
-    assert_eq!(cluster.codes(), ["pool_nearly_full", "pool_overcommitted"]);
-    cluster.fill(100);
-    assert_eq!(cluster.codes(), ["pool_full", "pool_overcommitted"]);
+    assert_eq!(of_fill(&cluster), ["pool_nearly_full", "pool_overcommitted"]);
+    // A little more than the stated capacity is admitted.
+    cluster.fill(101);
+    assert_eq!(of_fill(&cluster), ["pool_full", "pool_overcommitted"]);
     assert_eq!(cluster.capacity().free_bytes, 0);
 
     // The same bands, but mostly garbage.

@@ -235,7 +235,15 @@ fn each_feature_keeps_its_released_level() {
         ),
         (
             7,
-            &[PlacementRules, AutomaticGeometry, PartialQos, SpaceAccounting],
+            &[
+                PlacementRules,
+                AutomaticGeometry,
+                PartialQos,
+                SpaceAccounting,
+                Uptime,
+                Fitness,
+                ScanSets,
+            ],
         ),
     ];
     for &feature in Feature::ALL {

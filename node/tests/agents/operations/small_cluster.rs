@@ -55,6 +55,8 @@ fn a_cluster_of_three_is_set_up_restarted_and_lost_with_truthful_output() {
 }
 
 fn pools_and_erasure_codes(agents: &Agents) {
+    expect(agents, "status", 0, "default 2+1");
+    expect(agents, "pool set default --ec 4+2", 0, "needs 6 servers");
     expect(agents, "status", 0, "weft pool set default --ec 2+1");
     expect(agents, "pool set default --ec 2+0", 2, "no parity");
     expect(

@@ -443,7 +443,8 @@ fn snapshots_never_change_whatever_happens_around_them() {
 #[test]
 fn a_snapshot_copies_nothing_and_returns_what_it_alone_holds_in_any_order() {
     for order in [[0, 1, 2], [1, 2, 0], [2, 0, 1]] {
-        let scene = Scene::new(1, spec(2, 1), false);
+        // An even seed, so that blocks are not compressed.
+        let scene = Scene::new(2, spec(2, 1), false);
         let owner = scene.open(None).unwrap();
         let snapshots = scene.run(&owner, |owner| async move {
             let mut snapshots = Vec::new();

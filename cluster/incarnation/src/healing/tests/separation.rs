@@ -64,7 +64,7 @@ fn a_band_that_is_too_wide_for_the_servers_is_relocated_while_there_is_space() {
         tasks(&planned(&map, &bands, false)),
         [(1, Reason::Separate, Action::Relocate)]
     );
-    map.pools.get_mut(&PoolId(1)).unwrap().tight = true;
+    map.pools.get_mut(&PoolId(1)).unwrap().pressure.is_short = true;
     assert_eq!(
         planned(&map, &bands, false).progress.blocked,
         Some(Blocked::NoSpareDomain)
