@@ -16,7 +16,7 @@ use std::rc::Rc;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use weft_block::Device;
-use weft_proto::band::{Band, DriveClass, FoundChunk, Geometry};
+use weft_proto::band::{Band, DriveClass, FoundChunk, Geometry, RootPointer};
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::map::{Cluster, ClusterMap, DriveHome, Origin};
@@ -30,8 +30,8 @@ use weft_volume::seams::Env;
 
 use placing::Draft;
 use roots::{Newest, Scanned};
+pub use scanning::{DeviceScanner, Scanner, scan_and_plan};
 use scanning::{Partial, Unscanned};
-pub use scanning::{Scanner, scan_and_plan};
 use topology::Topology;
 
 /// How far above the highest that was found the new identifiers and epochs begin. Those in between may have been used
@@ -145,6 +145,18 @@ pub struct Plan {
     pub drive_ids: BTreeMap<DriveUuid, DriveId>,
     /// The commands that restore the complete and the doubtful volumes. They follow `Init` and the raise of the level.
     pub commands: Vec<Command>,
+}
+
+impl Plan {
+    /// Returns the root from which each volume is restored.
+    #[must_use]
+    pub fn roots(&self) -> BTreeMap<VolumeId, RootPointer> {
+        let roots = self.commands.iter().filter_map(|command| match command {
+            Command::Recovery(RecoveryCommand::RestoreVolume(volume)) => Some((volume.id, volume.root)),
+            _ => None,
+        });
+        roots.collect()
+    }
 }
 
 /// A volume that is going to be restored, before its bands are placed.

@@ -1,5 +1,6 @@
 //! Tests of the state: one cluster built by commands, and every invariant after each of them.
 
+pub(crate) mod led;
 mod level;
 mod ownership;
 mod random;

@@ -1,15 +1,19 @@
 //! Decides what a recovery reads: the scan sets, then the chunks that the roots leave in doubt, and everything if a
 //! volume is doubtful.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
 use futures_util::future::{LocalBoxFuture, try_join_all};
+use weft_block::Device;
 use weft_proto::band::FoundChunk;
-use weft_proto::id::DriveUuid;
+use weft_proto::id::{ClusterId, DriveUuid};
 use weft_proto::scan_set::{MibRanges, ScanSet};
+use weft_volume::format::header::HeaderKey;
 use weft_volume::seams::Env;
+use weft_volume::survey::SurveyError;
 
 use super::{Choices, Plan, Survey, attempt};
 
@@ -22,10 +26,10 @@ pub trait Scanner {
     type Error;
 
     /// So many more MiB are about to be scanned.
-    fn expect(&self, mib: u64);
+    fn expect(&self, _mib: u64) {}
 
     /// The scan sets are not enough for `volume`, so all drives are about to be scanned whole.
-    fn falls_back(&self, volume: &str);
+    fn falls_back(&self, _volume: &str) {}
 
     /// Returns the chunks in a part of a drive.
     fn scan(
@@ -33,6 +37,50 @@ pub trait Scanner {
         drive: DriveUuid,
         mib: Range<u32>,
     ) -> LocalBoxFuture<'_, Result<Vec<FoundChunk>, Self::Error>>;
+}
+
+/// Scans the devices of a survey in this process.
+pub struct DeviceScanner {
+    cluster: ClusterId,
+    key: HeaderKey,
+    devices: BTreeMap<DriveUuid, Device>,
+    scanned_mib: Cell<u64>,
+}
+
+impl DeviceScanner {
+    /// Returns a scanner for the drives of `survey`.
+    #[must_use]
+    pub fn new(survey: &Survey) -> Self {
+        Self {
+            cluster: survey.cluster,
+            key: survey.key,
+            devices: survey
+                .drives
+                .iter()
+                .map(|drive| (drive.uuid, drive.device.clone()))
+                .collect(),
+            scanned_mib: Cell::new(0),
+        }
+    }
+
+    /// Returns how much it has scanned.
+    #[must_use]
+    pub fn scanned_mib(&self) -> u64 {
+        self.scanned_mib.get()
+    }
+}
+
+impl Scanner for DeviceScanner {
+    type Error = SurveyError;
+
+    fn scan(
+        &self,
+        drive: DriveUuid,
+        mib: Range<u32>,
+    ) -> LocalBoxFuture<'_, Result<Vec<FoundChunk>, SurveyError>> {
+        self.scanned_mib.update(|before| before + mib.len() as u64);
+        weft_volume::survey::scan(self.devices[&drive].clone(), self.cluster, self.key, mib)
+    }
 }
 
 /// What is known of the drives that have not been scanned whole.

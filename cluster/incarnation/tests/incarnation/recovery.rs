@@ -2,15 +2,17 @@
 //! drives are lost with it. The volume is recovered from the rest, and the checker judges what it returns.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
+use weft_block::label::scan_set;
 use weft_block::{BlockDevice as _, Durability};
 use weft_incarnation::directory::RaftDirectory;
 use weft_incarnation::metadata::{Answer, Metadata, MetadataError};
-use weft_incarnation::recovery::{self, Choices, FoundDrive, Place, Survey, Verdict};
+use weft_incarnation::recovery::{self, Choices, DeviceScanner, FoundDrive, Place, Plan, Survey, Verdict};
+use weft_incarnation::scan_sets;
 use weft_proto::band::{Band, ChunkSize, DriveClass, EpochGrant, Geometry, Replacement};
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, HostId, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_proto::units::{Lba, LbaRange};
@@ -21,9 +23,8 @@ use weft_state::recovery::{Catalog, VolumeRecord};
 use weft_state::{BandPage, ClusterState, Command, Level, Refusal, Reply, invariants};
 use weft_volume::engine::{Engine, Opening};
 use weft_volume::format::header::HeaderKey;
-use weft_volume::seams::Seams;
+use weft_volume::seams::{Env as _, Seams};
 use weft_volume::settings::{Description, Settings, VolumeIdentity};
-use weft_volume::survey::scan;
 use weft_volume::testing::World;
 use weft_volume::testing::cluster::{add_drives, seams};
 use weft_volume::testing::drive::{DriveSpec, Health};
@@ -37,7 +38,7 @@ const CLUSTER: ClusterId = ClusterId([1; 16]);
 const KEY: [u8; 32] = [2; 32];
 const GEOMETRY: Geometry = Geometry { k: 2, m: 2 };
 const DRIVES: u32 = 5;
-const DRIVE_MIB: u32 = 12;
+const DRIVE_MIB: u32 = 24;
 const BLOCKS: u64 = 128;
 
 /// The real state, which commits at once.
@@ -231,12 +232,40 @@ impl Scene {
             name: "volume".into(),
             record: serde_json::to_vec(&VolumeRecord::of(&state.map.volumes[&VOLUME])).unwrap(),
         });
+        opening.set_pressure(Default::default());
+        self.keep_scan_sets(process);
         let engine = self
             .world
             .block_on(process, async move { opening.open().await })?
             .unwrap();
         self.recorder.borrow_mut().settle();
         Ok((process, engine))
+    }
+
+    /// Gives each drive a set with little free space, whenever one is due.
+    fn keep_scan_sets(&self, process: IncarnationId) {
+        let drives = self.service.0.borrow().map.drives.clone();
+        for drive in drives
+            .into_values()
+            .filter(|drive| drive.state == DriveState::Online)
+        {
+            let (env, service, device) = (
+                self.world.env(process),
+                self.service.clone(),
+                self.world.drive(drive.id).handle(process),
+            );
+            self.world.env(process).spawn(Box::pin(async move {
+                loop {
+                    scan_sets::renew(&*env, &service, &drive, &device, 3)
+                        .await
+                        .unwrap();
+                    while !service.0.borrow().map.scan_sets_due.contains(&drive.id) {
+                        env.sleep_until(env.now().after(std::time::Duration::from_millis(1)))
+                            .await;
+                    }
+                }
+            }));
+        }
     }
 
     /// Starts writes and a TRIM at once, and returns when all are acknowledged.
@@ -330,18 +359,28 @@ impl Scene {
         self.world.block_on(process, self.io(&engine, 11, 4))
     }
 
-    /// Replaces the state with what the drives other than `missing` hold. Returns false if they have no volume.
-    fn recover(&self, missing: &[DriveId]) -> bool {
+    /// Returns what the drives other than `missing` hold, and the MiB that were scanned for it.
+    fn plan(&self, missing: &[DriveId], uses_sets: bool) -> (Plan, u64) {
         let process = self.world.incarnation();
         let catalog = Catalog::of(&self.service.0.borrow().map, None).unwrap();
         let mut drives = Vec::new();
+        let mut sets = BTreeMap::new();
         for drive in &catalog.drives {
             let medium = self.world.drive(drive.id);
             if missing.contains(&drive.id) {
                 medium.set_health(Health::Dead);
                 continue;
             }
-            let scanned = scan(medium.handle(process), CLUSTER, HeaderKey(KEY), 1..DRIVE_MIB);
+            let (device, uuid) = (medium.handle(process), drive.uuid);
+            let set = self
+                .world
+                .block_on(process, async move { scan_set::read(&device, uuid).await })
+                .unwrap()
+                .unwrap();
+            sets.extend(
+                set.filter(|set| uses_sets && set.generation == catalog.cluster.generation)
+                    .map(|set| (uuid, set)),
+            );
             drives.push(FoundDrive {
                 place: Place::Server(format!("n{}", drive.id.0)),
                 name: drive.name.clone(),
@@ -352,7 +391,7 @@ impl Scene {
                 generation: 0,
                 catalog: Some(catalog.clone()),
                 device: medium.handle(process),
-                chunks: self.world.block_on(process, scanned).unwrap().unwrap(),
+                chunks: Vec::new(),
             });
         }
         let survey = Survey {
@@ -368,8 +407,21 @@ impl Scene {
             block_bytes: Default::default(),
             nqn_of: |_, _| panic!("the root has the NQN"),
         };
-        let planned = recovery::plan(self.world.env(process), survey, choices);
-        let plan = self.world.block_on(process, planned).unwrap();
+        let (env, scanner) = (self.world.env(process), DeviceScanner::new(&survey));
+        let planned = async move {
+            let plan = recovery::scan_and_plan(env, survey, &choices, sets, &scanner)
+                .await
+                .unwrap();
+            (plan, scanner.scanned_mib())
+        };
+        self.world.block_on(process, planned).unwrap()
+    }
+
+    /// Replaces the state with what the drives other than `missing` hold. Returns false if they have no volume.
+    fn recover(&self, missing: &[DriveId], uses_sets: bool) -> bool {
+        let (quick, full) = (self.plan(missing, true).0, self.plan(missing, false).0);
+        assert_eq!((&quick.findings, quick.roots()), (&full.findings, full.roots()));
+        let plan = if uses_sets { quick } else { full };
         let is_opened = self.service.0.borrow().layouts[&VOLUME].root.is_some();
         if !is_opened && plan.findings[0].verdict == Verdict::Lost {
             return false;
@@ -387,8 +439,12 @@ impl Scene {
 fn every_acknowledged_write_returns_wherever_the_metadata_is_lost() {
     let whole = Scene::new();
     whole.script(u64::MAX).unwrap();
+    let effects = whole.world.effects();
+    whole.crash();
+    let [quick_mib, full_mib] = [true, false].map(|uses_sets| whole.plan(&[], uses_sets).1);
+    assert!(quick_mib * 2 < full_mib, "{quick_mib} of {full_mib} MiB");
     let (mut stopped, mut recovered) = (0, 0);
-    for effect in 1..=whole.world.effects() {
+    for effect in 1..=effects {
         let scene = Scene::new();
         // The script's own crash passes over the writes that land in it.
         stopped += u32::from(scene.script(effect).is_err());
@@ -401,7 +457,7 @@ fn every_acknowledged_write_returns_wherever_the_metadata_is_lost() {
         println!("effect {effect}, without {missing:?}");
         // The second time, the drives also hold what the first recovery has written.
         for round in [20, 21] {
-            if !scene.recover(&missing) {
+            if !scene.recover(&missing, (effect + round) % 4 > 0) {
                 break;
             }
             scene.restart_agents();
@@ -419,7 +475,7 @@ fn every_acknowledged_write_returns_wherever_the_metadata_is_lost() {
         }
     }
     assert!(
-        u64::from(stopped) + 10 > whole.world.effects() && recovered > 160,
+        u64::from(stopped) + 10 > effects && recovered > 160,
         "{stopped} crash points, {recovered} recoveries"
     );
 }

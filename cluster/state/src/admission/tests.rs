@@ -1,1 +1,153 @@
+//! Pools that fill up, with owners that publish their usage.
 
+use weft_proto::band::{BandPurpose, ChunkSize};
+use weft_proto::id::{PoolId, VolumeId};
+use weft_proto::space::{Admission, SpaceUsage};
+use weft_proto::units::MIB;
+
+use super::*;
+use crate::capacity::PoolCapacity;
+use crate::command::NewVolume;
+use crate::propose::{BandRequest, propose_bands};
+use crate::report::Reports;
+use crate::tests::{Checked, geometry, new_volume};
+use crate::{Command, Level};
+
+const POOL: PoolId = PoolId(1);
+
+/// Volumes of 2+1 on three servers.
+struct Pool(Checked);
+
+impl Pool {
+    fn new(volumes: u8, drive_mib: u32) -> Self {
+        let mut pool = Self(Checked::cluster(3, drive_mib, geometry(2, 1)));
+        pool.0.state.map.level = Level::MAX;
+        for number in 1..=volumes {
+            pool.0.accept(Command::CreateVolume(NewVolume {
+                uuid: [number; 16],
+                ..new_volume(&format!("v{number}"))
+            }));
+            pool.0.serve(VolumeId(number.into()), 1);
+            pool.publish(VolumeId(number.into()), 0);
+        }
+        pool
+    }
+
+    fn volumes(&self) -> Vec<VolumeId> {
+        self.0.state.map.volumes.keys().copied().collect()
+    }
+
+    fn admission(&self) -> Admission {
+        self.0.state.map.pools[&POOL].pressure.admission
+    }
+
+    fn capacity(&self) -> PoolCapacity {
+        self.0
+            .state
+            .pool_capacity(&self.0.state.map.pools[&POOL], &Reports::new())
+    }
+
+    fn grant(&mut self, volume: VolumeId, purpose: BandPurpose) -> bool {
+        let state = &mut self.0.state;
+        let (epoch, request) = (state.map.volumes[&volume].epoch, (1 << 32) + state.next.band);
+        let request = BandRequest {
+            volume,
+            epoch,
+            request,
+            purpose,
+            chunk_size: ChunkSize::Mib1,
+            count: 1,
+            patient: false,
+        };
+        propose_bands(state, &request).is_ok_and(|command| state.apply(command).accepted().is_ok())
+    }
+
+    /// Publishes a root, by which `percent` of the volume's bands besides that of the root are live.
+    fn publish(&mut self, volume: VolumeId, percent: u64) {
+        let layout = &self.0.state.layouts[&volume];
+        let live_bytes = (layout.held_mib() - 3) * MIB * percent / 100;
+        let mut update = self.0.root(volume, layout.root.unwrap().band, &[]);
+        let stored_bytes = geometry(2, 1).data_bytes(live_bytes);
+        update.usage = Some(SpaceUsage {
+            stored_bytes,
+            live_bytes,
+            open_bytes: 0,
+            is_final: self.admission().is_closed(),
+        });
+        self.0
+            .state
+            .apply(Command::PublishRoot { update })
+            .accepted()
+            .unwrap();
+    }
+
+    /// Adds data to the volumes in turn, until the pool refuses it.
+    fn fill(&mut self) {
+        for volume in self.volumes().into_iter().cycle() {
+            match self.admission() {
+                Admission::Full => return,
+                Admission::Counting => {}
+                _ => assert!(self.grant(volume, BandPurpose::User), "{:?}", self.capacity()),
+            }
+            self.publish(volume, 100);
+        }
+    }
+}
+
+#[test]
+fn the_stated_capacity_can_be_written_and_a_full_pool_has_room_for_overwrites_and_takeovers() {
+    for volumes in [2, 200] {
+        let mut pool = Pool::new(volumes, 2048);
+        let stated = pool.capacity().free_bytes;
+        pool.fill();
+        let full = pool.capacity();
+        assert!(
+            full.full && (stated..stated / 10 * 11).contains(&full.stored_bytes),
+            "{stated}, {full:?}"
+        );
+        let refusal = pool.0.refuse(Command::CreateVolume(NewVolume {
+            uuid: [0; 16],
+            ..new_volume("more")
+        }));
+        assert!(refusal.to_string().contains("is full"), "{refusal}");
+        let overwrites = std::iter::repeat_with(|| pool.grant(VolumeId(1), BandPurpose::Overdue))
+            .take_while(|granted| *granted);
+        assert!(overwrites.count() > 100);
+        for volume in pool.volumes() {
+            assert!(pool.grant(volume, BandPurpose::Internal));
+        }
+    }
+}
+
+#[test]
+fn a_pool_whose_bands_are_mostly_garbage_asks_all_volumes_to_collect() {
+    let mut pool = Pool::new(2, 512);
+    while pool.grant(VolumeId(1), BandPurpose::User) {
+        pool.publish(VolumeId(1), 40);
+    }
+    let pressure = pool.0.state.map.pools[&POOL].pressure;
+    assert!(
+        pressure.is_short && (40..=50).contains(&pressure.collect_percent),
+        "{pressure:?}"
+    );
+    assert_eq!(pressure.admission, Admission::Open);
+    assert!(pool.capacity().free_bytes > pool.capacity().total_bytes / 2);
+}
+
+#[test]
+fn a_quota_closes_a_pool_until_it_is_raised() {
+    let mut pool = Pool::new(2, 2048);
+    pool.0.accept(
+        SpaceCommand::SetQuota {
+            pool: POOL,
+            bytes: 100 * MIB,
+        }
+        .into(),
+    );
+    assert_eq!(pool.capacity().free_bytes, 100 * MIB);
+    pool.fill();
+    assert!((100 * MIB..104 * MIB).contains(&pool.capacity().stored_bytes));
+    pool.0
+        .accept(SpaceCommand::SetQuota { pool: POOL, bytes: 0 }.into());
+    assert_eq!(pool.admission(), Admission::Open);
+}

@@ -93,7 +93,7 @@ impl Checked {
         })
     }
 
-    fn certify_admin(&mut self, authority: u32, expires_at: u64) -> Result<Reply, Refusal> {
+    pub(crate) fn certify_admin(&mut self, authority: u32, expires_at: u64) -> Result<Reply, Refusal> {
         self.change(SecurityCommand::Certify {
             subject: Subject::Credential("admin".into()),
             key: key(100),

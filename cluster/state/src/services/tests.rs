@@ -35,7 +35,7 @@ impl Checked {
             .collect()
     }
 
-    fn confirm(&mut self, volume: VolumeId) -> SnapshotId {
+    pub(crate) fn confirm(&mut self, volume: VolumeId) -> SnapshotId {
         let (epoch, snapshot) = (Epoch(1), SnapshotId(self.services(volume).last_snapshot));
         self.accept(
             C::ConfirmSnapshot {
