@@ -37,6 +37,7 @@ mod agent;
 mod association;
 mod backups;
 mod client;
+mod clocks;
 mod clones;
 mod cluster;
 mod command;

@@ -270,6 +270,9 @@ impl Agent {
         self.process.spawn(Rc::clone(&ownership).keep_within_bounds());
         self.process.spawn(Rc::clone(&ownership).watch_leases());
         self.process.spawn(Rc::clone(&ownership).heal());
+        if thread.index() == 0 {
+            self.process.spawn(Rc::clone(&ownership).keep_scan_sets());
+        }
         Shard {
             thread,
             fabric,
@@ -299,7 +302,8 @@ impl Agent {
     async fn keep_reporting(self: Rc<Self>) {
         loop {
             self.process.sleep(REPORT_INTERVAL).await;
-            if let Some(report) = self.report() {
+            if let Some(mut report) = self.report() {
+                report.agent.clock = Some(self.cluster.time_of_day(self.node));
                 self.client.report(report).await;
             }
         }

@@ -74,6 +74,8 @@ pub(super) struct Cluster {
     pub(super) is_halted: Cell<bool>,
     /// How wrong clocks go, in parts in a million.
     pub(super) drift_ppm: Cell<u64>,
+    /// The seconds by which the time of day of some servers is ahead.
+    pub(super) clock_offsets: RefCell<BTreeMap<NodeId, i64>>,
 }
 
 impl Cluster {
@@ -94,6 +96,7 @@ impl Cluster {
             watch: Watch::new(plan.encrypts),
             coverage: RefCell::default(),
             backups: Backups::default(),
+            clock_offsets: RefCell::default(),
             snapshots: Snapshots::default(),
             servers: RefCell::default(),
             rng: RefCell::new(rng.fork(23)),

@@ -154,7 +154,7 @@ impl Cluster {
             if *lost.borrow() || silenced {
                 return;
             }
-            if cluster.network.is_cut(from.0, to) {
+            if cluster.network.is_cut(from.0, to) || cluster.network.is_data_blocked(from.0, to) {
                 let again = cluster.network.repetition();
                 cluster.carry_after(again, from, to, lost, arrives);
                 return;
@@ -193,7 +193,7 @@ impl Connection {
             Kind::Host => HOST_CONNECT_TIMEOUT,
             Kind::Forwarder => forwarding::CONNECT_TIMEOUT,
         };
-        let accepted = cluster.call(process, to, timeout, move |agent| {
+        let accepted = cluster.call_data(process, to, timeout, move |agent| {
             let socket = Socket::new(sender, view);
             async move { (agent.accept(&socket, kind, kato), socket) }.boxed_local()
         });

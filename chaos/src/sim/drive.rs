@@ -277,15 +277,17 @@ impl RemoteDrive {
         }
         let (host, drive, attempt) = ((self.host, self.thread), self.drive, path.attempts.get() + 1);
         path.attempts.set(attempt);
-        let connected = self.cluster.call(&self.process, self.home, limit, move |agent| {
-            async move {
-                match agent.served_drive(drive) {
-                    Some(local) => local.host(host).connect(attempt).await,
-                    None => false,
+        let connected = self
+            .cluster
+            .call_data(&self.process, self.home, limit, move |agent| {
+                async move {
+                    match agent.served_drive(drive) {
+                        Some(local) => local.host(host).connect(attempt).await,
+                        None => false,
+                    }
                 }
-            }
-            .boxed_local()
-        });
+                .boxed_local()
+            });
         path.association
             .set((connected.await == Ok(true)).then_some(attempt));
         path.is_connecting.set(false);
@@ -300,15 +302,17 @@ impl RemoteDrive {
         command: impl FnOnce(Rc<LocalDrive>) -> LocalBoxFuture<'static, T> + 'static,
     ) -> Result<T, NoAnswer> {
         let (host, drive) = ((self.host, self.thread), self.drive);
-        let called = self.cluster.call(&self.process, self.home, limit, move |agent| {
-            async move {
-                let is_served =
-                    |local: &Rc<LocalDrive>| local.host(host).association.get() == Some(association);
-                let local = agent.served_drive(drive).filter(is_served);
-                Ok(command(local.ok_or(NoAnswer::Refused)?).await)
-            }
-            .boxed_local()
-        });
+        let called = self
+            .cluster
+            .call_data(&self.process, self.home, limit, move |agent| {
+                async move {
+                    let is_served =
+                        |local: &Rc<LocalDrive>| local.host(host).association.get() == Some(association);
+                    let local = agent.served_drive(drive).filter(is_served);
+                    Ok(command(local.ok_or(NoAnswer::Refused)?).await)
+                }
+                .boxed_local()
+            });
         let result = called.await.and_then(|served| served);
         if matches!(result, Err(NoAnswer::Refused)) {
             self.give_up(association);

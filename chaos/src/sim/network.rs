@@ -36,6 +36,8 @@ pub(super) struct Network {
     cuts: RefCell<BTreeSet<(NodeId, NodeId)>>,
     /// Their requests to metadata are lost: control traffic often has a network of its own.
     without_metadata: RefCell<BTreeSet<NodeId>>,
+    /// The first server cannot use the data port of the second. Control traffic passes.
+    blocked: RefCell<BTreeSet<(NodeId, NodeId)>>,
     /// One message in so many is lost, late by far, or asked for twice; 0 for none.
     pub(super) bad_one_in: Cell<u64>,
 }
@@ -51,6 +53,7 @@ impl Network {
         Self {
             rng: RefCell::new(rng),
             cuts: RefCell::default(),
+            blocked: RefCell::default(),
             without_metadata: RefCell::default(),
             bad_one_in: Cell::new(0),
         }
@@ -76,7 +79,16 @@ impl Network {
         self.without_metadata.borrow().contains(&node)
     }
 
+    pub(super) fn block_data(&self, from: NodeId, to: NodeId) {
+        self.blocked.borrow_mut().insert((from, to));
+    }
+
+    pub(super) fn is_data_blocked(&self, from: NodeId, to: NodeId) -> bool {
+        self.blocked.borrow().contains(&(from, to))
+    }
+
     pub(super) fn mend_all(&self) {
+        self.blocked.borrow_mut().clear();
         self.cuts.borrow_mut().clear();
         self.without_metadata.borrow_mut().clear();
         self.bad_one_in.set(0);
@@ -85,7 +97,7 @@ impl Network {
     /// Whether anything but delays is to be expected of it.
     pub(super) fn is_troubled(&self) -> bool {
         let cut = !self.cuts.borrow().is_empty() || !self.without_metadata.borrow().is_empty();
-        cut || self.bad_one_in.get() > 0
+        cut || !self.blocked.borrow().is_empty() || self.bad_one_in.get() > 0
     }
 
     pub(super) fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
@@ -163,6 +175,21 @@ impl Cluster {
         from.within(limit, answered)
             .await
             .unwrap_or(Err(NoAnswer::Silence))
+    }
+
+    /// Does [`Self::call`] on the data port.
+    pub(super) async fn call_data<T: 'static>(
+        self: &Rc<Self>,
+        from: &Process,
+        to: NodeId,
+        limit: Duration,
+        serve: impl FnOnce(Rc<Agent>) -> LocalBoxFuture<'static, T> + 'static,
+    ) -> Result<T, NoAnswer> {
+        if self.network.is_data_blocked(from.node, to) {
+            from.sleep(limit).await;
+            return Err(NoAnswer::Silence);
+        }
+        self.call(from, to, limit, serve).await
     }
 
     /// Sends one message.

@@ -40,6 +40,12 @@ pub(super) fn run(cluster: &Rc<Cluster>, host: &Rc<Host>) -> Result<(), String> 
         outages.cut_links()?;
         outages.await_a_server_to_spare()?;
     }
+    match cluster.draw(0, 3) {
+        0 => super::clocks::jump(cluster)?,
+        1 | 2 => outages.block_data_ports()?,
+        _ => {}
+    }
+    outages.await_a_server_to_spare()?;
     for _ in 0..cluster.draw(1, 3) {
         outages.stop_servers()?;
     }
@@ -183,6 +189,58 @@ impl Outages<'_> {
         failures.pop().map_or(Ok(()), |failure| {
             Err(format!("with the links {links:?} cut: {failure}"))
         })
+    }
+
+    /// Blocks the data traffic to an owner, from it, or both, perhaps from a start of all agents on. The leader still hears it.
+    fn block_data_ports(&self) -> Result<(), String> {
+        let cluster = self.cluster;
+        let owner = || {
+            let owner = cluster
+                .raft
+                .inspect(|state| state.map.volumes.values().next()?.phase.owner());
+            owner
+                .map(|owner| owner.node)
+                .ok_or("the first volume has no owner")
+        };
+        let (victim, ways) = (owner()?, cluster.draw(1, 3));
+        let situation = format!(
+            "with the data traffic {} {victim} blocked",
+            ["to", "from", "to and from"][ways as usize - 1]
+        );
+        cluster.world().note(|| situation.clone());
+        let mut others = self.servers();
+        others.retain(|node| *node != victim);
+        for other in cluster.nodes().into_iter().filter(|node| *node != victim) {
+            for (way, from, to) in [(1, other, victim), (2, victim, other)] {
+                if ways & way != 0 {
+                    cluster.network.block_data(from, to);
+                }
+            }
+        }
+        if cluster.draw(0, 2) == 0 {
+            cluster
+                .nodes()
+                .into_iter()
+                .for_each(|node| cluster.lose_power(node, (10, 500)));
+        }
+        pass(&cluster.world(), 2 * LINK_FAILOVER);
+        // Of two servers, either may be the one to go on.
+        let paths = if self.servers().len() > 2 {
+            others
+        } else {
+            vec![owner()?]
+        };
+        let mut failures = Vec::new();
+        settle_through(cluster, self.host, &paths, &mut failures);
+        cluster.network.mend_all();
+        cluster
+            .nodes()
+            .into_iter()
+            .for_each(|node| cluster.note_hurt(node));
+        pass(&cluster.world(), FAULTS_END);
+        failures
+            .pop()
+            .map_or(Ok(()), |failure| Err(format!("{situation}: {failure}")))
     }
 
     /// Stops as many servers as health allows. If that is none, one stops all the same: the others may then wait, and the

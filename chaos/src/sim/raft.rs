@@ -291,7 +291,7 @@ impl Cluster {
             .collect()
     }
 
-    /// The leader's decisions about drives, scrubs and owners. The simulated clock stands in for the time of day.
+    /// The leader's decisions about drives, scrubs and owners. Its estimate of the cluster time is its own clock.
     async fn run_policies(self: Rc<Self>, term: u64, agent: Rc<Agent>) {
         let (mut drives, mut owners) = (DrivePolicy::default(), OwnerPolicy::default());
         loop {
@@ -304,7 +304,12 @@ impl Cluster {
             }
             let now = Duration::from_nanos(agent.process.now().0);
             let reports = self.reports();
-            let mut commands = drives.decide(now, now.as_secs(), &self.raft.state.borrow(), &reports);
+            let mut commands = drives.decide(
+                now,
+                self.time_of_day(agent.node),
+                &self.raft.state.borrow(),
+                &reports,
+            );
             commands.extend(owners.decide(now, &self.raft.state.borrow().map, &reports));
             if !commands.is_empty() {
                 self.commit(&agent, term, Command::Batch(commands)).await;

@@ -4,18 +4,18 @@
 //! drives by the product's code, with up to m of them gone. This module stands in for `node/agent/src/recover`.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use weft_incarnation::recovery::{self, Choices, FoundDrive, Place, Plan, Survey, Verdict};
+use weft_block::label::scan_set;
+use weft_incarnation::recovery::{self, Choices, DeviceScanner, FoundDrive, Place, Plan, Survey, Verdict};
 use weft_proto::band::{DriveClass, WINDOW_ROWS_DEFAULT};
 use weft_proto::id::{DriveId, DriveUuid, NodeId};
 use weft_state::map::Phase;
 use weft_state::recovery::{Catalog, CatalogNode};
 use weft_state::{ClusterState, Command, Level, Reply, invariants};
 use weft_volume::format::header::HeaderKey;
-use weft_volume::survey::scan;
 
 use super::cluster::Cluster;
 use super::nemesis::heal_all;
@@ -143,7 +143,18 @@ fn recover(cluster: &Rc<Cluster>, lost: &ClusterState, backup: &ClusterState) ->
         1 if backup.map.drives.len() == lost.map.drives.len() => Catalog::of(&backup.map, None),
         _ => Catalog::of(&lost.map, None),
     };
-    let plan = plan(cluster, lost, catalog)?;
+    let (quick, full) = (
+        plan(cluster, lost, catalog.clone(), true)?,
+        plan(cluster, lost, catalog, false)?,
+    );
+    if quick.roots() != full.roots() {
+        return Err(format!(
+            "the scan sets lead to {:?}, and the full scan to {:?}",
+            quick.roots(),
+            full.roots()
+        ));
+    }
+    let plan = if cluster.draw(0, 3) > 0 { quick } else { full };
     cluster
         .world()
         .note(|| format!("recovery finds {:?}", plan.findings));
@@ -171,34 +182,40 @@ fn recover(cluster: &Rc<Cluster>, lost: &ClusterState, backup: &ClusterState) ->
     Ok(())
 }
 
-fn plan(cluster: &Rc<Cluster>, lost: &ClusterState, catalog: Option<Catalog>) -> Result<Plan, String> {
+fn plan(
+    cluster: &Rc<Cluster>,
+    lost: &ClusterState,
+    catalog: Option<Catalog>,
+    uses_sets: bool,
+) -> Result<Plan, String> {
     let world = cluster.world();
     let process = Process::start(&world, NodeId(1));
     let identity = lost.map.cluster.as_ref().expect("a cluster with an identity");
     let key = HeaderKey(identity.authentication_key);
     let mut drives = Vec::new();
+    let mut sets = BTreeMap::new();
     for node in cluster.nodes().into_iter().filter(|node| !cluster.is_lost(*node)) {
         let (device, area_mib) = (
             cluster.local_drive(node).medium.handle(process.id),
             1..cluster.plan.drive_mib,
         );
-        let scanned = world.block_on(
-            process.id,
-            scan(device.clone(), identity.id, key, area_mib.clone()),
-        );
+        let (medium, uuid) = (device.clone(), DriveUuid([node.0 as u8; 16]));
+        let set = world.block_on(process.id, async move { scan_set::read(&medium, uuid).await });
+        let set = set
+            .expect("nobody asks the world to stop")
+            .map_err(|error| error.to_string())?;
+        sets.extend(set.filter(|_| uses_sets).map(|set| (uuid, set)));
         drives.push(FoundDrive {
             place: Place::Server(lost.map.nodes[&node].name.clone()),
             name: format!("drive-{}", node.0),
-            uuid: DriveUuid([node.0 as u8; 16]),
+            uuid,
             id: Some(DriveId(node.0)),
             class: DriveClass::Tlc,
             area_mib,
             generation: 0,
             catalog: catalog.clone(),
             device,
-            chunks: scanned
-                .expect("nobody asks the world to stop")
-                .map_err(|error| error.to_string())?,
+            chunks: Vec::new(),
         });
     }
     let servers: Vec<CatalogNode> = Catalog::of(&lost.map, None)
@@ -229,9 +246,13 @@ fn plan(cluster: &Rc<Cluster>, lost: &ClusterState, catalog: Option<Catalog>) ->
                 .expect("a valid NQN")
         },
     };
-    let plan = world.block_on(process.id, recovery::plan(process.env(), survey, choices));
+    let (env, scanner) = (process.env(), DeviceScanner::new(&survey));
+    let plan = world.block_on(process.id, async move {
+        recovery::scan_and_plan(env, survey, &choices, sets, &scanner).await
+    });
     world.kill(process.id);
-    Ok(plan.expect("nobody asks the world to stop"))
+    plan.expect("nobody asks the world to stop")
+        .map_err(|error| error.to_string())
 }
 
 /// Returns the state that the plan's commands make.

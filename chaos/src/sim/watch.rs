@@ -353,6 +353,9 @@ impl Watch {
             return Err(format!("{sender} was fenced there, and that was complete"));
         }
         let mib = (start / BLOCKS_PER_MIB) as u32;
+        if weft_block::label::scan_set::OFFSETS.contains(&(start * BLOCK_BYTES as u64)) && blocks.len() == 1 {
+            return Ok(());
+        }
         if mib == 0 {
             let is_mark = |block: &Option<Bytes>| {
                 let (block, cluster) = (block.as_ref()?, state.map.cluster.as_ref()?);
