@@ -135,6 +135,28 @@ impl Networks {
         self.neighbour(from, to, &mac(to))
     }
 
+    /// Drops what `node` sends from a TCP port, as a firewall would, or ends that.
+    ///
+    /// # Errors
+    /// `ip` fails.
+    pub fn set_port_blocked(&self, node: usize, port: u16, is_blocked: bool) -> anyhow::Result<()> {
+        let (verb, port) = (if is_blocked { "add" } else { "del" }, port.to_string());
+        run(
+            "ip",
+            &[
+                "-n",
+                &self.names[node],
+                "rule",
+                verb,
+                "ipproto",
+                "tcp",
+                "sport",
+                &port,
+                "blackhole",
+            ],
+        )
+    }
+
     fn neighbour(&self, from: usize, to: usize, hardware: &str) -> anyhow::Result<()> {
         if from == to {
             return Ok(());

@@ -13,9 +13,11 @@ mod interrupt;
 mod load;
 mod loss;
 mod observer;
+mod promises;
 mod recover;
 mod report;
 mod restart;
+mod shape;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -44,6 +46,9 @@ pub enum Scenario {
     Recover,
     /// Measures rebuilds on an idle cluster against sequential writes, and then under load.
     RebuildRate,
+    /// The seed draws one to seven servers. Clocks jump and links fail, hosts write all that status calls free, and all
+    /// that health allows to fail is destroyed.
+    Promises,
 }
 
 impl Scenario {
@@ -53,7 +58,7 @@ impl Scenario {
         match self {
             Self::NodeLoss | Self::Drain => 4,
             Self::DriveLoss | Self::Expand | Self::RebuildRate => 3,
-            Self::Recover => 2,
+            Self::Recover | Self::Promises => 2,
             Self::RollingRestart => cluster::NODES,
         }
     }
@@ -86,6 +91,8 @@ pub struct Settings {
     pub program: PathBuf,
     /// The transport between the agents.
     pub transport: weft_node::config::fabric::Transport,
+    /// Whether to do without network namespaces, even as root.
+    pub loopback: bool,
     /// What the hosts do.
     pub load: LoadSettings,
 }
@@ -96,7 +103,10 @@ pub struct Settings {
 /// The cluster did not form, or a signal arrived. Every other failure is in the report.
 pub fn run(settings: &Settings, directory: &Path) -> anyhow::Result<Report> {
     let interrupts = Interrupts::listen()?;
-    let mut cluster = Cluster::form(settings, directory, interrupts.clone())?;
+    let shape = (settings.scenario == Scenario::Promises)
+        .then(|| shape::Shape::draw(settings, directory))
+        .transpose()?;
+    let mut cluster = Cluster::form(settings, directory, interrupts.clone(), shape.as_ref())?;
     let outcome = cluster.fill().and_then(|write_rate| {
         let rounds = settings.rounds;
         match settings.scenario {
@@ -107,6 +117,9 @@ pub fn run(settings: &Settings, directory: &Path) -> anyhow::Result<Report> {
             Scenario::RollingRestart => restart::run(&mut cluster, rounds),
             Scenario::Recover => recover::run(&mut cluster, rounds),
             Scenario::RebuildRate => loss::measure_rate(&mut cluster, rounds, write_rate),
+            Scenario::Promises => {
+                return promises::run(&mut cluster, shape.as_ref().expect("it was drawn above"), rounds);
+            }
         }?;
         loss::lose_m_more(&mut cluster, settings.scenario == Scenario::DriveLoss)
     });

@@ -79,8 +79,8 @@ struct Args {
     /// Instead of random faults, run a rolling upgrade from this older `weft` binary: forward, back and forward again.
     #[arg(long, value_name = "WEFT", conflicts_with_all = ["weft", "minutes"])]
     upgrade_from: Option<PathBuf>,
-    /// Instead of random faults, run this scenario on seven agents with two drives each. Each scenario ends by losing two
-    /// more nodes or their drives, and reading everything back.
+    /// Instead of random faults, run this scenario. All but `promises` have seven agents with two drives each, and end by
+    /// losing two more nodes or their drives. Everything is then read back.
     #[arg(long, group = "healing")]
     scenario: Option<Scenario>,
     /// Rounds of the scenario, 1 to 32. Default: one of each of its variants, and for rolling-restart one for each node.
@@ -198,6 +198,7 @@ fn run_scenario(args: &Args, scenario: Scenario) -> anyhow::Result<bool> {
         rounds: args.rounds.map_or(scenario.default_rounds(), usize::from),
         program: program(args)?,
         transport: args.transport,
+        loopback: args.loopback,
         load: load_settings(args),
     };
     let mut folder = tempfile::Builder::new().prefix("weft-chaos-").tempdir()?;

@@ -25,6 +25,7 @@ use super::interrupt::Interrupts;
 use super::load::Load;
 use super::observer::{self, Observer};
 use super::report::Report;
+use super::shape::Shape;
 use super::{Scenario, Settings};
 
 /// Nodes at the start: one more than a band of the default pool's 4+2 has columns.
@@ -59,7 +60,7 @@ pub(super) struct Cluster {
     pub(super) observer: Observer,
     pub(super) agents: Agents,
     pub(super) report: Report,
-    random: SmallRng,
+    pub(super) random: SmallRng,
     interrupts: Interrupts,
     drive_bytes: u64,
     wait_limit: Duration,
@@ -73,9 +74,9 @@ impl Cluster {
         settings: &Settings,
         directory: &Path,
         interrupts: Interrupts,
+        shape: Option<&Shape>,
     ) -> anyhow::Result<Self> {
         let began = Instant::now();
-        let specs = settings.load.volume_specs("v")?;
         let data_mib = settings.load.data_bytes.div_ceil(MIB);
         // The bulk data and its parity fill at most half of six nodes. The rest is for the load's garbage.
         let drive_bytes = (256 + data_mib / 4) * MIB;
@@ -85,34 +86,49 @@ impl Cluster {
             engine.log_budget_mib = 8;
         }
         let options = Options {
-            program: settings.program.clone(),
+            program: shape
+                .and_then(|shape| shape.program.as_ref())
+                .unwrap_or(&settings.program)
+                .clone(),
             keep: false,
             drives: DRIVES_PER_NODE,
             drive_bytes,
             engine,
             fabric: Default::default(),
             first_address: None,
-            namespaces: Vec::new(),
+            namespaces: shape
+                .and_then(|shape| Some(shape.networks.as_ref()?.hosts()))
+                .unwrap_or_default(),
         };
         let mut agents = Agents::new(directory, options)?;
         agents.set_data_threads(&[2, 1]);
         agents.set_secure(true);
         agents.add_drive_directory(directory);
         agents.set_transport(settings.transport);
-        for _ in 0..NODES {
-            agents.add()?;
+        match shape {
+            Some(shape) => shape.start(&mut agents)?,
+            None => (0..NODES).try_for_each(|_| agents.add().map(drop))?,
         }
         if let Err(error) = agents.form(VOTERS as u32) {
             interrupts.check()?;
             return Err(agents.explain(error));
         }
         let observer = Observer::new(&agents.control_addresses(), agents.identity(), WAIT_LIMIT)?;
+        let mut load = settings.load.clone();
+        if let Some(shape) = shape {
+            if shape.servers() == 2 {
+                agents.weft_ok(&["node", "witness", "n3"])?;
+            }
+            // It has to fit during an outage too.
+            load.data_bytes = load.data_bytes.min(observer.capacity()?.total_bytes / 6);
+        }
+        let specs = load.volume_specs("v")?;
         for spec in &specs {
             observer.block_on(observer.client.create_volume(spec))?;
             agents.wait_until_served(&spec.name)?;
         }
         Ok(Self {
-            load: Load::new(&settings.load, &specs, &observer.map()?, began)?,
+            load: Load::new(&load, &specs, &observer.map()?, began)?,
             observer,
             agents,
             report: Report::new(settings.scenario.name(), settings.load.seed),
@@ -378,7 +394,10 @@ impl Cluster {
     fn update_paths(&self) {
         let paths = self
             .running()
-            .map(|node| self.agents.list[node].config.nvme_listen);
+            .map(|node| &self.agents.list[node].config)
+            // A node without drives is a witness.
+            .filter(|config| !config.drives.is_empty())
+            .map(|config| config.nvme_listen);
         self.load.watch.set_paths(paths.collect());
     }
 

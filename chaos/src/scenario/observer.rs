@@ -12,6 +12,7 @@ use weft_proto::id::DriveId;
 use weft_proto::units::MIB;
 use weft_security::Identity;
 use weft_state::ClusterMap;
+use weft_state::capacity::PoolCapacity;
 use weft_state::health::ClusterHealth;
 
 /// A connection to one cluster. It learns the addresses of all nodes from each map.
@@ -54,6 +55,15 @@ impl Observer {
             .context("read the cluster's health")
     }
 
+    /// Returns the capacity of the first pool.
+    pub(super) fn capacity(&self) -> anyhow::Result<PoolCapacity> {
+        self.health()?
+            .pools
+            .into_values()
+            .next()
+            .context("the cluster has no pool")
+    }
+
     /// Returns the bytes of chunks on each drive, without those in quarantine.
     pub(super) fn chunk_bytes(&self) -> anyhow::Result<BTreeMap<DriveId, u64>> {
         let drives = self.status()?.drives.into_iter();
@@ -90,7 +100,10 @@ impl Observer {
 
 /// Returns the NVMe/TCP addresses of the nodes that are up.
 pub(super) fn paths(map: &ClusterMap) -> Vec<SocketAddr> {
-    let up = map.nodes.values().filter(|node| view::node_is_up(node));
+    let up = map
+        .nodes
+        .values()
+        .filter(|node| view::node_is_up(node) && !node.witness);
     up.filter_map(|node| node.nvme_address.to_socket_addrs().ok()?.next())
         .collect()
 }
