@@ -323,6 +323,9 @@ fn a_busy_volume_empties_only_its_cheap_bands_when_the_pool_runs_low() {
         fixture.write_all(&Vec::from_iter(lbas.iter().map(|lba| (*lba, round))));
     }
     let kept = garbage_that_is_kept(&mut fixture);
+    let core = Rc::clone(&fixture.engine.0);
+    let mut costly = core.bands.borrow().clone();
+    costly.retain(|_, band| core.live_footprint(band) * 2 > band.capacity_blocks());
     fixture.engine.set_tight(true);
     fixture.world.run_for(std::time::Duration::from_secs(2)).unwrap();
     let busy = fixture.engine.stats();
@@ -330,7 +333,14 @@ fn a_busy_volume_empties_only_its_cheap_bands_when_the_pool_runs_low() {
         busy.allocated_bytes + 24 * MIB <= kept.allocated_bytes,
         "{kept:?} {busy:?}"
     );
-    assert!(busy.compacted_blocks < 2_048, "{busy:?}");
+    assert!(costly.len() > 16, "{kept:?}");
+    for band in costly.values() {
+        assert!(
+            core.live_footprint(band) * 2 > band.capacity_blocks(),
+            "{} was emptied",
+            band.id
+        );
+    }
     fixture.fail_over();
     fixture.check_all();
 }
