@@ -9,7 +9,7 @@
 //! clock; see [`seams`].
 
 // The fuzzer reads what is on drives. The engine it does not run, and would wait for it longest.
-#![cfg_attr(fuzzing, allow(dead_code, reason = "used by the engine"))]
+#![cfg_attr(fuzzing, allow(dead_code, unused_imports, reason = "used by the engine"))]
 
 mod band;
 #[cfg(not(fuzzing))]
