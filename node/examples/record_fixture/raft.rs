@@ -15,8 +15,11 @@ use tokio::sync::watch;
 use weft_metadata::{ClientError, MetadataClient};
 use weft_node::local_cluster::{Agents, Options};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, DriveClass, Geometry, RootPointer, RootUpdate};
-use weft_proto::id::{DriveUuid, HostId, NodeId, StripeNumber, VolumeId};
+use weft_proto::id::{DriveUuid, HostId, NodeId, PoolId, StripeNumber, VolumeId};
+use weft_proto::scan_set::Coverage;
+use weft_proto::space::SpaceUsage;
 use weft_security::Key;
+use weft_state::admission::SpaceCommand;
 use weft_state::command::DriveCommand;
 use weft_state::command::{BandProposal, NewDrive, NewNode, NewPool, NewVolume, ReplacementRequest};
 use weft_state::constants::Constant;
@@ -24,6 +27,7 @@ use weft_state::healing::HealCommand;
 use weft_state::map::{DomainLevel, DriveHome, IncarnationState, Origin, Phase, Presentation, Volume};
 use weft_state::recovery::RecoveryCommand;
 use weft_state::rule::PlacementCommand;
+use weft_state::scan_sets::ScanSetCommand;
 use weft_state::security::SecurityCommand;
 use weft_state::{ClusterMap, Command, Feature, Level, Reply};
 
@@ -282,9 +286,40 @@ impl Driver {
                 }
                 .into()
             }
+            (_, 112..118, _) if map.supports(Feature::ScanSets) => self.change_space(&map, pool).await?,
             _ => self.grant(&map, volume, BandPurpose::User),
         };
         self.propose(command).await.map(drop)
+    }
+
+    /// Draws a command of level 7: a quota, or the renewal of a scan set.
+    async fn change_space(&mut self, map: &ClusterMap, pool: PoolId) -> anyhow::Result<Command> {
+        let drive = map
+            .scan_sets_due
+            .first()
+            .or(map.drives.keys().take(2).choose(&mut self.random));
+        let drive = *drive.context("no drive")?;
+        let prepared = self
+            .propose(
+                ScanSetCommand::Prepare {
+                    drive,
+                    spare_mib: 128,
+                }
+                .into(),
+            )
+            .await?;
+        Ok(match prepared {
+            Reply::ScanSet(set) if self.random.random_bool(0.8) => ScanSetCommand::Confirm {
+                drive,
+                number: set.number,
+            }
+            .into(),
+            _ => SpaceCommand::SetQuota {
+                pool,
+                bytes: self.random.random_range(0..4) << 28,
+            }
+            .into(),
+        })
     }
 
     /// Adds commands of level 4. The simulated nodes never confirm, so the cluster stays open.
@@ -416,6 +451,7 @@ impl Driver {
         let freed: Vec<&Band> = bands.choose_multiple(&mut self.random, 2).collect();
         let chunks = freed.iter().flat_map(|band| band.columns.iter().copied());
         let stripe = StripeNumber(self.random.random_range(1..1000));
+        let live_bytes: u64 = self.random.random_range(0..8) << 26;
         let update = RootUpdate {
             volume: volume.id,
             epoch: volume.epoch,
@@ -430,8 +466,17 @@ impl Driver {
             },
             freed: freed.iter().map(|band| band.id).collect(),
             unsettled: chunks.filter(|_| self.random.random_bool(0.05)).collect(),
-            usage: None,
-            coverage: Default::default(),
+            // Earlier levels ignore both.
+            usage: Some(SpaceUsage {
+                stored_bytes: live_bytes / 2,
+                live_bytes,
+                open_bytes: 0,
+                is_final: live_bytes > 0,
+            }),
+            coverage: Coverage {
+                earlier_epochs: false,
+                bands: bands.iter().take(4).map(|band| (band.id, band.version)).collect(),
+            },
         };
         let command = match volume.phase {
             Phase::Recovering { recover, .. } => Command::FinishTakeover {

@@ -1,7 +1,10 @@
 //! The commands of operators, on real agents.
 
+mod capacity;
 mod few_servers;
+mod half_alive;
 mod healing;
+mod large_drives;
 mod small_cluster;
 
 use std::io::{BufRead as _, BufReader, Lines};
