@@ -14,6 +14,7 @@
  *   drives_online: number, volumes: number, volumes_waiting: string[], pools: Capacity[], recovery: Recovery,
  *   io: Io | null}} Status
  * @typedef {{name: string, state: string, rack: string | null, out: boolean, draining: boolean, witness: boolean,
+ *   unreachable: boolean, flapping: boolean,
  *   maintenance_until: number | null, volumes: number, control_address: string, nvme_address: string}} Server
  * @typedef {{name: string, state: string, flags: string[], node: string | null, external: {domain: string} | null,
  *   size_bytes: number, allocated_bytes: number, errors: number}} Drive

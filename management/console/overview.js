@@ -72,7 +72,8 @@ function driveTile(caller, drive) {
 
 /** @param {Caller} caller @param {Server} node @param {Drive[]} drives @param {boolean} isLeader */
 function nodeTile(caller, node, drives, isLeader) {
-  const special = node.out ? "out" : node.draining ? "draining" : node.maintenance_until ? "maintenance" : null;
+  const unfit = node.unreachable ? "unreachable" : node.flapping ? "flapping" : null;
+  const special = node.out ? "out" : node.draining ? "draining" : node.maintenance_until ? "maintenance" : unfit;
   const [tone, state] = node.state !== "up" ? ["error", node.state] : special ? ["warning", special] : ["ok", "up"];
   const click = () => manage(caller, "node", node.name, node.out || node.draining, facts([
     ["State", [node.state, special].filter(Boolean).join(", ")],
