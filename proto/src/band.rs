@@ -301,6 +301,9 @@ pub struct FoundChunk {
     pub host_blocks_end: u64,
     /// The stripes that are roots, and whether this chunk's shard of each is intact.
     pub roots: Vec<(RootPointer, bool)>,
+    /// The row of the first header.
+    #[serde(default)]
+    pub first_row: u32,
 }
 
 /// What a drive remembers of the grants on it (`docs/design/recovery.md`). Later marks compare as greater.

@@ -146,6 +146,7 @@ impl Found {
                 closed_through: StripeNumber(0),
                 host_blocks_end: 0,
                 roots: Vec::new(),
+                first_row: header.row,
             });
         chunk.shards += u32::from(is_intact);
         chunk.rows = chunk.rows.max(header.row + 1 + u32::from(header.d));

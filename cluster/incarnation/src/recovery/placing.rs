@@ -12,11 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use weft_proto::band::{Band, ChunkAddress, ChunkSize, FoundChunk, WINDOW_ROWS_DEFAULT};
-use weft_proto::id::{DriveId, DriveUuid};
+use weft_proto::id::{BandId, DriveId, DriveUuid};
 use weft_state::map::{Domain, DomainLevel};
 use weft_state::space::{DriveSpace, SLAB_MIB};
 use weft_volume::seams::Env;
 
+use super::FoundDrive;
 use super::topology::Topology;
 pub(super) use presumed::chunks_in_doubt;
 
@@ -32,9 +33,16 @@ struct Copy {
     room_mib: u32,
     /// Higher for more intact shards, and then for the place that the root lists.
     score: u64,
+    /// Whether no copy of its column is much better, and nothing seems to have written over it.
+    is_sound: bool,
 }
 
 impl Copy {
+    /// One sound copy outweighs the remains of several, which all lack the same first stripes.
+    fn weight(&self) -> u64 {
+        self.score * if self.is_sound { 4 } else { 1 }
+    }
+
     fn fits(&self, size: ChunkSize) -> bool {
         self.relative_mib.is_multiple_of(size.mib()) && self.room_mib >= size.mib()
     }
@@ -91,7 +99,18 @@ impl Draft {
                 relative_mib,
                 room_mib: area.end_mib.saturating_sub(at.offset_mib),
                 score: 2 * shards + 1 + u64::from(band.columns.get(column) == Some(&at)),
+                is_sound: !topology
+                    .overwritten
+                    .contains(&(area.uuid, at.offset_mib, chunk.band)),
             });
+        }
+        for copies in &mut copies {
+            // Within a column the score decides. Nearly as good will do, since a rebuilt copy lacks abandoned stripes.
+            if let Some(best) = copies.iter().max_by_key(|copy| copy.score).copied() {
+                copies
+                    .iter_mut()
+                    .for_each(|copy| copy.is_sound &= best.is_sound && copy.score * 10 >= best.score * 9);
+            }
         }
         let mut draft = Self {
             band: band.clone(),
@@ -201,6 +220,29 @@ impl Draft {
     }
 }
 
+/// Returns the copies on `drive` in which another band has a header before their first, or a younger band has any.
+pub(super) fn overwritten_copies(drive: &FoundDrive) -> Vec<(DriveUuid, u32, BandId)> {
+    let block = |chunk: &FoundChunk, row: u32| {
+        u64::from(chunk.offset_mib) * u64::from(ChunkSize::Mib1.rows()) + u64::from(row)
+    };
+    let first_headers = BTreeMap::from_iter(
+        drive
+            .chunks
+            .iter()
+            .map(|chunk| (block(chunk, chunk.first_row), chunk.band)),
+    );
+    let is_overwritten = |chunk: &&FoundChunk| {
+        let mut within = first_headers.range(block(chunk, 0)..block(chunk, chunk.rows));
+        within.any(|(at, band)| *at < block(chunk, chunk.first_row) || *band > chunk.band)
+    };
+    drive
+        .chunks
+        .iter()
+        .filter(is_overwritten)
+        .map(|chunk| (drive.uuid, chunk.offset_mib, chunk.band))
+        .collect()
+}
+
 fn total(chosen: &[Option<Copy>]) -> u64 {
     chosen.iter().flatten().map(|copy| copy.score).sum()
 }
@@ -208,12 +250,10 @@ fn total(chosen: &[Option<Copy>]) -> u64 {
 /// Extends `partial` by branch and bound. The first complete choice is nearly always the best.
 fn search(copies: &[Vec<Copy>], partial: &mut Vec<Option<Copy>>, best: &mut (u64, Vec<Option<Copy>>)) {
     let rest = &copies[partial.len()..];
-    let bound = total(partial)
-        + rest
-            .iter()
-            .filter_map(|copies| copies.first())
-            .map(|copy| copy.score)
-            .sum::<u64>();
+    let heaviest = rest
+        .iter()
+        .filter_map(|copies| copies.iter().map(Copy::weight).max());
+    let bound = partial.iter().flatten().map(Copy::weight).chain(heaviest).sum();
     if bound <= best.0 {
         return;
     }

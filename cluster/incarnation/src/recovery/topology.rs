@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_proto::band::{DriveClass, Geometry};
-use weft_proto::id::{DriveId, DriveUuid, HostId, MapVersion, NodeId, PoolId, VolumeId};
+use weft_proto::id::{BandId, DriveId, DriveUuid, HostId, MapVersion, NodeId, PoolId, VolumeId};
 use weft_state::NextIds;
 use weft_state::command::NewPool;
 use weft_state::constants::Constants;
@@ -13,7 +13,7 @@ use weft_state::recovery::{Catalog, CatalogDrive, CatalogNode};
 use weft_state::rule::Spread;
 use weft_volume::seams::Env;
 
-use super::placing::Draft;
+use super::placing::{Draft, overwritten_copies};
 use super::{Place, Survey};
 
 /// The node that begins a Raft group has this ID.
@@ -39,6 +39,8 @@ pub(super) struct Topology {
     is_known: bool,
     /// The catalog came from a label.
     pub(super) has_labelled_catalog: bool,
+    /// The copies that another band seems to have written over.
+    pub(super) overwritten: BTreeSet<(DriveUuid, u32, BandId)>,
 }
 
 pub(super) fn random_uuid(env: &dyn Env) -> [u8; 16] {
@@ -63,6 +65,7 @@ impl Topology {
         let mut this = Self {
             is_known: known.is_some(),
             has_labelled_catalog,
+            overwritten: survey.drives.iter().flat_map(overwritten_copies).collect(),
             catalog: known.unwrap_or_else(|| blank_catalog(env, survey)),
             hint,
             missing: BTreeSet::new(),

@@ -67,6 +67,7 @@ impl Draft {
                     relative_mib: at.offset_mib.saturating_sub(area.start_mib),
                     room_mib: area.end_mib.saturating_sub(at.offset_mib),
                     score: 1,
+                    is_sound: true,
                 });
             }
         }

@@ -1,10 +1,10 @@
 use weft_block::memory::MemoryDrive;
 use weft_proto::band::{DriveClass, Geometry};
-use weft_proto::id::{BandId, ClusterId, DriveUuid, Epoch, LayerId, StripeNumber, VolumeId};
+use weft_proto::id::{ClusterId, Epoch, LayerId, StripeNumber, VolumeId};
 use weft_volume::format::header::HeaderKey;
 use weft_volume::testing::World;
 
-use super::super::{FoundDrive, Place, Survey};
+use super::super::{Place, Survey};
 use super::*;
 
 /// A copy: drive, offset in MiB, column and intact shards.
@@ -37,6 +37,9 @@ fn placed(bands: &[(u32, &[Seen])]) -> Vec<(u32, Vec<(u32, u32)>)> {
     };
     let mut topology = Topology::new(&*env, &survey);
     topology.add_missing(&*env, DriveId(9));
+    topology
+        .overwritten
+        .extend((1..=4).map(|id| (DriveUuid([id; 16]), 40, BandId(1))));
     let draft = |(id, (rows, seen)): (u64, &(u32, &[Seen]))| {
         let chunk = |&(drive, offset_mib, column, shards): &Seen| {
             let chunk = FoundChunk {
@@ -56,6 +59,7 @@ fn placed(bands: &[(u32, &[Seen])]) -> Vec<(u32, Vec<(u32, u32)>)> {
                 closed_through: StripeNumber(0),
                 host_blocks_end: 0,
                 roots: Vec::new(),
+                first_row: 0,
             };
             (DriveId(drive), chunk)
         };
@@ -139,4 +143,11 @@ fn a_damaged_second_copy_is_no_reason_to_give_way() {
     let moved = [(1, 1, 0, 30), (2, 1, 1, 60), (3, 1, 2, 60)];
     let rebuilt = [(1, 1, 0, 20), (4, 1, 0, 19), (2, 2, 1, 20)];
     assert_eq!(placed(&[(256, &moved), (100, &rebuilt)])[1].1[0], (1, 1));
+}
+
+#[test]
+fn the_remains_of_two_old_copies_do_not_displace_a_complete_one() {
+    // Column 0 moved from drive 1 to the missing one, column 1 from 2 to 1, and both old chunks were reused.
+    let seen = [(1, 40, 0, 50), (2, 40, 1, 50), (1, 2, 1, 60), (3, 1, 2, 60)];
+    assert_eq!(placed(&[(256, &seen)])[0].1, [(9, 1), (1, 2), (3, 1)]);
 }
