@@ -51,6 +51,9 @@ pub(super) fn run(cluster: &Rc<Cluster>, host: &Rc<Host>) -> Result<(), String> 
     }
     if cluster.draw(0, 2) > 0 {
         outages.await_a_server_to_spare()?;
+        if cluster.draw(0, 2) == 0 {
+            return outages.lose_metadata();
+        }
     }
     outages.destroy()
 }
@@ -262,6 +265,14 @@ impl Outages<'_> {
         stopped.iter().for_each(|node| self.cluster.return_server(*node));
         self.pause_up_to([300, 4_000][self.cluster.draw(0, 1) as usize]);
         Ok(())
+    }
+
+    fn lose_metadata(&self) -> Result<(), String> {
+        let stale = self.draw_some(self.servers(), 1)[0];
+        self.cluster.stop_server(stale);
+        self.expect_service(&format!("health allowed {stale} to stop"))?;
+        super::recovery::lose_metadata_in_outage(self.cluster, stale)?;
+        self.expect_service("after a recovery")
     }
 
     fn destroy(&self) -> Result<(), String> {

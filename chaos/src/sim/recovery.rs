@@ -11,11 +11,12 @@ use std::time::Duration;
 use weft_block::label::scan_set;
 use weft_incarnation::recovery::{self, Choices, DeviceScanner, FoundDrive, Place, Plan, Survey, Verdict};
 use weft_proto::band::{DriveClass, WINDOW_ROWS_DEFAULT};
-use weft_proto::id::{DriveId, DriveUuid, NodeId};
-use weft_state::map::Phase;
+use weft_proto::id::NodeId;
+use weft_state::map::{DriveHome, Phase};
 use weft_state::recovery::{Catalog, CatalogNode};
 use weft_state::{ClusterState, Command, Level, Reply, invariants};
 use weft_volume::format::header::HeaderKey;
+use weft_volume::testing::drive::Health;
 
 use super::cluster::Cluster;
 use super::nemesis::heal_all;
@@ -143,6 +144,37 @@ fn recover(cluster: &Rc<Cluster>, lost: &ClusterState, backup: &ClusterState) ->
         1 if backup.map.drives.len() == lost.map.drives.len() => Catalog::of(&backup.map, None),
         _ => Catalog::of(&lost.map, None),
     };
+    recover_with(cluster, lost, catalog, missing)
+}
+
+/// Loses the metadata and one drive while the server `stale` is away. That server is back for the recovery, and another
+/// one starts late.
+pub(super) fn lose_metadata_in_outage(cluster: &Rc<Cluster>, stale: NodeId) -> Result<(), String> {
+    halt(cluster);
+    cluster.return_server(stale);
+    let lost = cluster.raft.inspect(Clone::clone);
+    let drives = Vec::from_iter(lost.map.drives.values());
+    let drive = drives[cluster.draw(0, drives.len() as u64 - 1) as usize];
+    cluster.world().drive(drive.id).set_health(Health::Dead);
+    recover_with(cluster, &lost, Catalog::of(&lost.map, None), 1)?;
+    cluster.is_halted.set(false);
+    for is_late in [false, true] {
+        let nodes = cluster
+            .nodes()
+            .into_iter()
+            .filter(|node| (drive.home == DriveHome::Node(*node)) == is_late);
+        nodes.for_each(|node| cluster.start_agent(node));
+        pass(&cluster.world(), HALT / 2);
+    }
+    Ok(())
+}
+
+fn recover_with(
+    cluster: &Rc<Cluster>,
+    lost: &ClusterState,
+    catalog: Option<Catalog>,
+    missing: u64,
+) -> Result<(), String> {
     let (quick, full) = (
         plan(cluster, lost, catalog.clone(), true)?,
         plan(cluster, lost, catalog, false)?,
@@ -194,12 +226,20 @@ fn plan(
     let key = HeaderKey(identity.authentication_key);
     let mut drives = Vec::new();
     let mut sets = BTreeMap::new();
-    for node in cluster.nodes().into_iter().filter(|node| !cluster.is_lost(*node)) {
+    for drive in lost
+        .map
+        .drives
+        .values()
+        .filter(|drive| world.drive(drive.id).health() != Health::Dead)
+    {
+        let DriveHome::Node(node) = drive.home else {
+            continue;
+        };
         let (device, area_mib) = (
-            cluster.local_drive(node).medium.handle(process.id),
-            1..cluster.plan.drive_mib,
+            world.drive(drive.id).handle(process.id),
+            drive.start_mib..drive.end_mib,
         );
-        let (medium, uuid) = (device.clone(), DriveUuid([node.0 as u8; 16]));
+        let (medium, uuid) = (device.clone(), drive.uuid);
         let set = world.block_on(process.id, async move { scan_set::read(&medium, uuid).await });
         let set = set
             .expect("nobody asks the world to stop")
@@ -207,9 +247,9 @@ fn plan(
         sets.extend(set.filter(|_| uses_sets).map(|set| (uuid, set)));
         drives.push(FoundDrive {
             place: Place::Server(lost.map.nodes[&node].name.clone()),
-            name: format!("drive-{}", node.0),
+            name: drive.name.clone(),
             uuid,
-            id: Some(DriveId(node.0)),
+            id: Some(drive.id),
             class: DriveClass::Tlc,
             area_mib,
             generation: 0,

@@ -395,8 +395,14 @@ impl Space {
             .collect();
         open.sort_by_key(|column| !draft.is_used(*column));
         for column in open {
+            // The last write to a column may never have landed, and more than m missing columns would block the volume.
+            let missing = columns
+                .iter()
+                .flatten()
+                .filter(|chunk| topology.missing.contains(&chunk.drive));
+            let is_missing = draft.is_used(column) && missing.count() < draft.band.geometry.m.into();
             columns[column] = Some(loop {
-                if let Some(chunk) = self.allocate(topology, &columns, size, draft.is_used(column)) {
+                if let Some(chunk) = self.allocate(topology, &columns, size, is_missing) {
                     break chunk;
                 }
                 topology.add_missing(env, DriveId(topology.next_ids().drive));
@@ -426,10 +432,9 @@ impl Space {
             .filter(|(drive, (space, _))| !drives.contains(drive) && space.available(size) > 0);
         let (drive, (space, _)) = usable.min_by_key(|(drive, (space, domain))| {
             let (is_missing, is_shared) = (topology.missing.contains(drive), domains.contains(domain));
-            // Two missing columns in one domain could make more than m.
             (
+                is_missing != prefers_missing,
                 is_shared,
-                is_missing != (prefers_missing && !is_shared),
                 Reverse(space.free_mib()),
             )
         })?;

@@ -7,7 +7,7 @@ use weft_proto::band::Band;
 use weft_proto::id::{BandId, DriveId, IncarnationId, NodeId, VolumeId};
 
 use crate::map::{Drive, DriveHome, DriveState, Origin, Phase};
-use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
+use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid};
 
 /// A change of a drive that an agent has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,17 +179,27 @@ impl ClusterState {
         let Phase::Recovering { recover, .. } = self.map.volumes.get(&volume)?.phase else {
             return None;
         };
-        let records = self.layouts.get(&volume)?.bands.values();
-        records
+        let layout = self.layouts.get(&volume)?;
+        // A recovery may have given a column an empty or outdated chunk, so every drive that it has found is needed.
+        let needs_all = layout.root_from_drives && self.map.supports(Feature::ScanSets);
+        let lacks_found_drive = |band: &Band| {
+            let unread = band.columns.iter().filter(|chunk| unread.contains(&chunk.drive));
+            let mut drives = unread.filter_map(|chunk| self.map.drives.get(&chunk.drive));
+            drives.any(|drive| may_return(drive) && drive.out != Some(Origin::Operator))
+        };
+        let mut recovered = layout
+            .bands
+            .values()
             .map(|record| &record.band)
-            .find(|band| Some(band.epoch) == recover && self.awaits_drives(band, unread, |_| true))
+            .filter(|band| Some(band.epoch) == recover);
+        recovered
+            .find(|band| self.awaits_drives(band, unread, |_| true) || needs_all && lacks_found_drive(band))
             .map(|band| band.id)
     }
 
     /// A failed drive is not waited for: the band's other stripes need their redundancy back.
     fn awaited_rebuild(&self, volume: VolumeId, id: BandId, unread: &BTreeSet<DriveId>) -> Option<BandId> {
         let band = &self.layouts.get(&volume)?.bands.get(&id)?.band;
-        let may_return = |drive: &Drive| !matches!(drive.state, DriveState::Failed | DriveState::Removed);
         self.awaits_drives(band, unread, may_return).then_some(id)
     }
 
@@ -230,6 +240,10 @@ impl ClusterState {
         self.map_changed();
         Ok(Reply::Applied)
     }
+}
+
+fn may_return(drive: &Drive) -> bool {
+    !matches!(drive.state, DriveState::Failed | DriveState::Removed)
 }
 
 #[cfg(test)]

@@ -132,6 +132,29 @@ fn recovery_does_not_take_the_stale_one_of_two_servers_for_current() {
 }
 
 #[test]
+fn recovery_returns_what_one_server_wrote_alone_although_it_has_lost_a_drive() {
+    let directory = folder();
+    let mut agents = servers(directory.path(), &[2, 2, 0]);
+    expect(&agents, "volume create v --size 64MiB", 0, "1+1");
+    let subnqn = attach(&agents);
+    expect(&agents, "volume move v --to n2", 0, "");
+    append(&agents, &subnqn, 0..8);
+    agents.kill(0).unwrap();
+    append(&agents, &subnqn, 8..48);
+    for index in 0..3 {
+        let _ = agents.kill(index);
+        std::fs::remove_dir_all(&agents.list[index].config.data_dir).unwrap();
+    }
+    std::fs::remove_file(&agents.list[1].config.drives[1].path).unwrap();
+    for index in 0..3 {
+        agents.start(index).unwrap();
+    }
+    eventually(&agents, "recover --dry-run", 0, "3 drives found on n1, n2, n3");
+    expect(&agents, "recover --yes", 0, "complete");
+    append(&agents, &subnqn, 48..56);
+}
+
+#[test]
 fn one_server_grows_to_three_and_is_then_lost() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[3]);
