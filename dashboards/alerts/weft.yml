@@ -216,7 +216,7 @@ groups:
           summary: "volume {{ $labels.subject }} has no failure to spare"
           runbook: "docs/operating/alerts.md#weftvolumecritical"
       - alert: WeftVolumeDegraded
-        expr: "max by (subject) (weft_health_check{code=~\"volume_degraded|shared_domain\"})"
+        expr: "max by (subject) (weft_health_check{code=~\"volume_degraded|shared_domain|no_server_to_spare\", severity=\"warning\"})"
         for: 30m
         labels:
           severity: warning
@@ -478,3 +478,75 @@ groups:
         annotations:
           summary: "the cluster does not heal itself, because its upgrade is not finished"
           runbook: "docs/operating/alerts.md#wefthealingoff"
+      - alert: WeftNoRoomForFailure
+        expr: "max by (subject) (weft_health_check{code=~\"rebuild_room_used|outage_capacity\", severity=\"warning\"})"
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "pool {{ $labels.subject }} holds more data than would fit after a failure"
+          runbook: "docs/operating/alerts.md#weftnoroomforfailure"
+      - alert: WeftWritesWaitForSpace
+        expr: "max by (subject) (weft_health_check{code=\"writes_wait_for_space\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "writes in pool {{ $labels.subject }} wait for compaction"
+          runbook: "docs/operating/alerts.md#weftwriteswaitforspace"
+      - alert: WeftCopyStalled
+        expr: "max by (subject) (weft_health_check{code=\"copy_stalled\"})"
+        for: 30m
+        labels:
+          severity: info
+        annotations:
+          summary: "the copy into volume {{ $labels.subject }} makes no progress"
+          runbook: "docs/operating/alerts.md#weftcopystalled"
+      - alert: WeftTooManyBands
+        expr: "max by (subject) (weft_health_check{code=\"too_many_bands\"})"
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "volume {{ $labels.subject }} is near its largest number of bands"
+          runbook: "docs/operating/alerts.md#wefttoomanybands"
+      - alert: WeftSmallCluster
+        expr: "max by (subject) (weft_health_check{code=~\"no_failover|no_spare_domain\"})"
+        for: 30m
+        labels:
+          severity: info
+        annotations:
+          summary: "{{ $labels.subject }} lacks a spare server"
+          runbook: "docs/operating/alerts.md#weftsmallcluster"
+      - alert: WeftClockSkew
+        expr: "max by (subject) (weft_health_check{code=\"clock_skew\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the clock of node {{ $labels.subject }} is wrong"
+          runbook: "docs/operating/alerts.md#weftclockskew"
+      - alert: WeftNodeUnreachable
+        expr: "max by (subject) (weft_health_check{code=\"node_unreachable\"})"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the data port of node {{ $labels.subject }} cannot be used"
+          runbook: "docs/operating/alerts.md#weftnodeunreachable"
+      - alert: WeftLinkFault
+        expr: "max by (subject) (weft_health_check{code=\"link_fault\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the link from {{ $labels.subject }} is faulty"
+          runbook: "docs/operating/alerts.md#weftlinkfault"
+      - alert: WeftNodeFlapping
+        expr: "max by (subject) (weft_health_check{code=\"node_flapping\"})"
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "node {{ $labels.subject }} keeps failing"
+          runbook: "docs/operating/alerts.md#weftnodeflapping"
