@@ -72,6 +72,10 @@ fn a_quota_stops_new_data_and_a_deleted_branch_point_returns_its_space() {
     );
     eventually(&agents, "health", 2, "v@before");
     expect(&agents, "volume clone v@abandoned c", 4, "quota");
+    for node in ["n2", "n3"] {
+        expect(&agents, &format!("volume move v --to {node}"), 0, node);
+        eventually(&agents, "health", 2, "pool_full");
+    }
     let stored = || {
         json(&agents, "status")["pools"][0]["stored_bytes"]
             .as_u64()

@@ -184,6 +184,11 @@ impl PageMap {
             .collect()
     }
 
+    /// Returns how often layers have been removed.
+    pub(crate) fn prunings(&self) -> u64 {
+        self.layers.borrow().prunings
+    }
+
     fn neighbours_of(&self, layer: LayerNumber) -> Neighbours {
         let layers = self.layers.borrow();
         let children: Vec<LayerNumber> = layers.tree.children(layer).collect();

@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::select;
 use weft_proto::space::{Admission, SpaceUsage, Stall};
 use weft_proto::units::MIB;
 
@@ -16,7 +17,7 @@ use crate::engine::snapshots::{free_hidden_blocks, host_changes};
 use crate::engine::stats::estimate_data;
 use crate::map::{GARBAGE_TAG, Neighbours, Root};
 use crate::seams::Timestamp;
-use crate::sync::timeout_at;
+use crate::sync::{Notify, timeout_at};
 
 /// A map of up to so many records is merged in a fraction of a second, so the pool can wait for exact counts.
 const SMALL_MAP_RECORDS: u64 = 1 << 19;
@@ -32,6 +33,8 @@ const ROOT_PAUSE: Duration = Duration::from_millis(50);
 pub(super) struct Accounting {
     /// What the last root said, and the number of bands that hosts had been granted by then.
     published: Cell<Option<(SpaceUsage, u32)>>,
+    /// Notified after each root. It may be one that is not final, or the first without a snapshot.
+    roots: Rc<Notify>,
     /// The map came from a root without garbage estimates, and has not been merged since.
     lacks_estimates: Cell<bool>,
     /// A merge has changed the counts since the last root.
@@ -89,6 +92,7 @@ impl Captured {
             .accounting
             .published
             .set(usage.map(|usage| (usage, self.host_bands)));
+        core.space.accounting.roots.notify();
     }
 }
 
@@ -121,7 +125,7 @@ pub(crate) fn note_merge(core: &Core) {
 pub(crate) async fn accounting_loop(core: Rc<Core>) {
     let state = &core.space.accounting;
     while core.is_serving() {
-        let woken = core.compaction.woken();
+        let woken = select(core.compaction.woken(), state.roots.changed());
         let has_new_branches = core.map().hidden_branches() != state.swept.borrow().1;
         let has_old_sweep =
             !state.swept.borrow().1.is_empty() && state.swept.borrow().0 != host_changes(&core);
@@ -142,7 +146,7 @@ pub(crate) async fn accounting_loop(core: Rc<Core>) {
             .filter(|_| wants_recount && !is_rested(&core))
         {
             Some(due) => _ = timeout_at(&*core.deps.env, due, Box::pin(woken)).await,
-            None => woken.await,
+            None => _ = woken.await,
         }
     }
 }
@@ -186,8 +190,10 @@ async fn recount(core: Rc<Core>) {
     let started = core.deps.env.now();
     let changes = host_changes(&core);
     state.swept.replace((changes, core.map().hidden_branches()));
+    let prunings = core.map().prunings();
     let mut result = free_hidden_blocks(&core).await;
-    if result.is_err() {
+    // The removal of any layer ends a sweep early.
+    if result.is_err() || core.map().prunings() != prunings {
         state.swept.borrow_mut().0 = u64::MAX;
     } else if core.is_serving() && needs_merge(&core) {
         result = checkpoint::merge_whole_map(&core, || false).await;
