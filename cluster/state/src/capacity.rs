@@ -14,7 +14,7 @@ use weft_proto::space::{Admission, Stall};
 use weft_proto::units::MIB;
 
 use crate::ClusterState;
-use crate::admission::{FILL_ADMITTED, FILL_STATED, room_in};
+use crate::admission::{FILL_ADMITTED, FILL_STATED, KEPT_FOR_HOSTS_DIVISOR, room_in};
 use crate::health::owner_report;
 use crate::map::{ClusterMap, Pool, Volume};
 use crate::report::Reports;
@@ -207,11 +207,13 @@ impl ClusterState {
         if full {
             free_bytes = 0;
         }
-        let for_copies = free_bytes.saturating_sub(empty_bytes / 20);
+        let mut for_copies = free_bytes.saturating_sub(empty_bytes / KEPT_FOR_HOSTS_DIVISOR);
         // A pool with too few domains in service is unavailable, which more space would not change.
         let mut used_percent = percent(empty_bytes.saturating_sub(free_bytes), empty_bytes);
         if pool.quota_bytes > 0 {
-            free_bytes = free_bytes.min(pool.quota_bytes.saturating_sub(data_bytes));
+            let left = pool.quota_bytes.saturating_sub(data_bytes);
+            free_bytes = free_bytes.min(left);
+            for_copies = for_copies.min(left.saturating_sub(pool.quota_bytes / KEPT_FOR_HOSTS_DIVISOR));
             used_percent = used_percent.max(percent(data_bytes, pool.quota_bytes));
         }
         let total_bytes = data_bytes + free_bytes;
@@ -231,7 +233,7 @@ impl ClusterState {
             outage_bytes: within_total(forecast.without_domains(1)),
             worst_outage_bytes: within_total(forecast.worst_outage()),
             degraded_bytes,
-            free_for_copies_bytes: (ledger.reach_mib > 0).then_some(for_copies.min(free_bytes)),
+            free_for_copies_bytes: (ledger.reach_mib > 0).then_some(for_copies),
         }
     }
 }

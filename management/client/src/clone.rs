@@ -125,7 +125,8 @@ impl Client {
             view::pool_name(map, clone.pool),
             format_bytes(room)
         );
-        Err(Error::refused(message).with_hint("add drives or delete data first"))
+        Err(Error::refused(message)
+            .with_hint("add drives or delete data first, or raise the pool's quota if it has one"))
     }
 
     /// Stops a flattening. The clone keeps its base and what it has copied, so a later one copies only the rest.

@@ -129,7 +129,9 @@ pub enum VolumeError {
     #[error("the volume is encrypted, and its owner lacks the cluster key; see `weft key status`")]
     Locked,
     /// The pool has no space for a background copy.
-    #[error("the pool is full, or the rest of it is kept for hosts; add drives or delete data")]
+    #[error(
+        "the pool is full, or the rest of it is kept for hosts; add drives or delete data, or raise its quota if it has one"
+    )]
     PoolFull,
     /// The epoch has ended, and the engine has stopped.
     #[error("the volume is fenced: its epoch has ended, or the drives refuse this incarnation")]

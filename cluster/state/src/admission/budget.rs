@@ -2,7 +2,6 @@
 
 use weft_proto::band::{BandPurpose, ChunkSize, Geometry};
 use weft_proto::id::DriveId;
-use weft_proto::space::Admission;
 use weft_proto::units::{MIB, format_bytes};
 
 use super::{FILL_ADMITTED, Reserve};
@@ -191,7 +190,7 @@ impl ClusterState {
                 format_bytes(needed_mib * MIB)
             )));
         }
-        if pool.quota_bytes > 0 && pool.pressure.admission == Admission::Full {
+        if (1..=self.volume_sums(pool).usage.stored_bytes).contains(&pool.quota_bytes) {
             return Err(Refusal::Conflict(format!(
                 "pool {name} is full: it has reached its quota of {}; raise that with `weft pool set {name} --quota`, or \
                  delete data",

@@ -4,7 +4,7 @@
 use weft_proto::space::{Admission, Pressure, Stall};
 use weft_proto::units::MIB;
 
-use super::{FILL_ADMITTED, FILL_BY_COPIES, Ledger};
+use super::{FILL_ADMITTED, FILL_BY_COPIES, KEPT_FOR_HOSTS_DIVISOR, Ledger};
 use crate::map::Pool;
 use crate::{ClusterMap, ClusterState, Feature};
 
@@ -78,10 +78,16 @@ impl ClusterState {
         let usage = self.volume_sums(pool).usage;
         // The stored bytes include the page maps.
         let limit = pool.quota_bytes.saturating_add(pool.quota_bytes / 100);
-        if limit == 0 || usage.stored_bytes + usage.open_bytes < limit {
+        let for_copies = limit - pool.quota_bytes / KEPT_FOR_HOSTS_DIVISOR;
+        let claimed_bytes = usage.stored_bytes + usage.open_bytes;
+        if limit == 0 || claimed_bytes < for_copies {
             Admission::Open
-        } else {
+        } else if claimed_bytes >= limit {
             closed(usage.growing)
+        } else if usage.stored_bytes < for_copies {
+            Admission::NearLimit
+        } else {
+            Admission::HostsOnly
         }
     }
 }

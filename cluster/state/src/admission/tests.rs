@@ -145,6 +145,13 @@ fn a_quota_closes_a_pool_until_it_is_raised() {
         .into(),
     );
     assert_eq!(pool.capacity().free_bytes, 100 * MIB);
+    assert_eq!(pool.capacity().free_for_copies_bytes, Some(95 * MIB));
+    while !pool.admission().refuses_copies() {
+        assert!(pool.grant(VolumeId(1), BandPurpose::User));
+        pool.publish(VolumeId(1), 100);
+    }
+    assert_eq!(pool.admission(), Admission::HostsOnly);
+    assert_eq!(pool.capacity().stored_bytes, 96 * MIB);
     pool.fill();
     assert!((100 * MIB..104 * MIB).contains(&pool.capacity().stored_bytes));
     pool.0

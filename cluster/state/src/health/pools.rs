@@ -73,7 +73,11 @@ fn check_capacity(pool: &Pool, capacity: &PoolCapacity, advice: impl Fn() -> Str
             format_bytes(capacity.provisioned_bytes),
             format_bytes(capacity.total_bytes)
         );
-        let action = "add drives (`weft drive add`) before hosts fill their volumes";
+        let action = if (1..capacity.provisioned_bytes).contains(&pool.quota_bytes) {
+            "raise the quota (`weft pool set --quota`) before hosts fill their volumes"
+        } else {
+            "add drives (`weft drive add`) before hosts fill their volumes"
+        };
         found.add(Code::PoolOvercommitted, severity, name, &detail, action);
     }
 }
@@ -174,7 +178,10 @@ fn check_volumes(state: &ClusterState, pool: &Pool, reports: &Reports, found: &m
             && pool.pressure.admission.refuses_copies()
         {
             let detail = format!("the rest of pool {} is kept for hosts", pool.name);
-            let action = format!("add drives or delete data, or run `weft volume flatten {name} --cancel`");
+            let action = format!(
+                "{}; or run `weft volume flatten {name} --cancel`",
+                advice(state, pool, reports)
+            );
             found.add(Code::CopyStalled, Severity::Warning, name, &detail, &action);
         }
         // The clients that fill these volumes rename them at the end.

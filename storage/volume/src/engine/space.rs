@@ -29,7 +29,7 @@ pub(super) const STALLED_AFTER: Duration = Duration::from_secs(1);
 const FAILURE_REMEMBERED: Duration = Duration::from_secs(5);
 
 /// Near the pool's limit, a background copy publishes its usage after so many bytes on the drives.
-const COPY_LOG_BYTES: u64 = 4 << 20;
+const COPY_LOG_BYTES: u64 = 1 << 20;
 
 /// State of the search for space.
 #[derive(Default)]
