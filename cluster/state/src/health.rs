@@ -183,7 +183,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     services::check_keys(map, reports, &mut found);
     services::check_schedules(map, unix_now, &mut found);
     drives::check(map, reports, |drive| Some(state.used_mib(drive)), &mut found);
-    nodes::check_nodes(map, unix_now, &mut found);
+    nodes::check_nodes(map, reports, unix_now, &mut found);
     nodes::check_agents(map, reports, &mut found);
     fitness::check(map, reports, &mut found);
     nodes::check_releases(map, reports, &mut found);
@@ -205,7 +205,7 @@ pub fn assess_agent(map: &ClusterMap, node: NodeId, report: &AgentReport, unix_n
     check_current(map, &mut found);
     let volumes = volumes::assess_reported(map, &reports, unix_now, &mut found);
     drives::check(map, &reports, |_| None, &mut found);
-    nodes::check_nodes(map, unix_now, &mut found);
+    nodes::check_nodes(map, &reports, unix_now, &mut found);
     nodes::check_agents(map, &reports, &mut found);
     fitness::check(map, &reports, &mut found);
     ClusterHealth::new(found, volumes, BTreeMap::new())

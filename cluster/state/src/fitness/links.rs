@@ -20,6 +20,13 @@ pub struct Link {
     pub is_down: bool,
 }
 
+impl Link {
+    /// Whether the control port accepts connections, although no data port has worked for some seconds.
+    pub(crate) fn has_only_control(&self) -> bool {
+        self.is_down && self.faults.iter().all(|fault| fault.port == Port::Data)
+    }
+}
+
 /// An address that does not work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkFault {

@@ -58,6 +58,11 @@ fn an_unreachable_owner_is_asked_to_hand_over_and_is_ended_if_it_does_not() {
     );
     led.run(5, &first_port_is_blocked);
     assert_ne!(led.owner(volume), FIRST);
+    let down = led.check("node_down").unwrap();
+    assert!(
+        down.message.contains("node-1 (its control port is open)"),
+        "{down:?}"
+    );
     led.cluster.start(FIRST);
     led.run(9, NO_FAULT);
     assert!(

@@ -6,6 +6,7 @@ use weft_proto::units::{MIB, format_bytes};
 
 use super::RaftView;
 use super::check::{Code, Findings, Severity, format_seconds, list};
+use crate::fitness::Link;
 use crate::map::{Node, NodeState};
 use crate::report::{AgentStatus, Reports};
 use crate::time::{Clocks, SKEW_SECONDS_MAX};
@@ -22,13 +23,26 @@ fn status<'a>(node: &Node, reports: &'a Reports) -> Option<&'a AgentStatus> {
     reports.get(&node.id).map(|report| &report.agent)
 }
 
-pub(super) fn check_nodes(map: &ClusterMap, unix_now: u64, found: &mut Findings) {
+pub(super) fn check_nodes(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &mut Findings) {
     for node in map.nodes.values() {
         let name = &node.name;
-        if node.state == NodeState::Down {
+        let mut links = reports.values().filter_map(|report| report.links.get(&node.id));
+        if node.state == NodeState::Down && links.any(Link::has_only_control) {
             let action = format!(
-                "start the agent on {name}; if the node is gone for good, run `weft node out {name}`, and \
-                 `weft node remove {name}` after the rebuild"
+                "the agent on {name} runs, but hangs or cannot reach the leader; read its log, and check the firewalls and \
+                 the MTU of every port on its way"
+            );
+            found.add(
+                Code::NodeDown,
+                Severity::Warning,
+                name,
+                "its control port is open",
+                &action,
+            );
+        } else if node.state == NodeState::Down {
+            let action = format!(
+                "start the agent on {name}, or check its network if it runs; if the node is gone for good, run \
+                 `weft node out {name}`, and `weft node remove {name}` after the rebuild"
             );
             found.add(Code::NodeDown, Severity::Warning, name, "", &action);
         }
