@@ -31,6 +31,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the command waits for the volumes to be served, after the last one that was.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How far clocks may differ while new certificates are issued. Far below their lifetime, and above any time zone.
+const SKEW_DAYS_MAX: u64 = 2;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a recovery has stopped.
@@ -52,6 +55,15 @@ impl Site {
     pub fn working_agent(&self) -> Option<&str> {
         let working = self.agents.iter().find(|(_, report)| report.is_working);
         working.map(|(agent, _)| agent.address.as_str())
+    }
+
+    /// Checks that no clock would take the certificates of a secure generation for expired. There is no cluster time yet.
+    pub fn check_clocks(&self) -> Result<(), Error> {
+        let clocks = self
+            .agents
+            .iter()
+            .map(|(_, report)| (report.node.name.as_str(), report.clock));
+        compare_clocks(weft_security::unix_now(), clocks)
     }
 
     /// Joins the agents that an interrupted recovery has prepared to the generation that it has begun at `working`.
@@ -152,6 +164,21 @@ impl Site {
     }
 }
 
+fn compare_clocks<'a>(own: u64, clocks: impl Iterator<Item = (&'a str, u64)>) -> Result<(), Error> {
+    let wrong = Vec::from_iter(clocks.filter_map(|(name, clock)| {
+        let days = clock.abs_diff(own) / 86_400;
+        let side = if clock < own { "behind" } else { "ahead" };
+        (days >= SKEW_DAYS_MAX).then(|| format!("{name} is {days} days {side}"))
+    }));
+    if wrong.is_empty() {
+        return Ok(());
+    }
+    Err(Error::Refused(format!(
+        "new certificates need clocks that agree with this machine's: {}; set the wrong clocks, and run the command again",
+        wrong.join(", ")
+    )))
+}
+
 /// Waits until every volume is served. Returns the names of those that are not.
 pub async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
     let (mut fewest, mut deadline) = (usize::MAX, Instant::now());
@@ -169,5 +196,22 @@ pub async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
             return Ok(waiting);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_time_zone_passes_and_a_wrong_year_does_not() {
+        let (now, day) = (1_800_000_000, 86_400);
+        let clocks = [("s1", now + day), ("s2", now - 400 * day), ("s3", now + 2 * day)];
+        compare_clocks(now, clocks.into_iter().take(1)).unwrap();
+        let message = compare_clocks(now, clocks.into_iter()).unwrap_err().to_string();
+        assert!(
+            message.contains(": s2 is 400 days behind, s3 is 2 days ahead;"),
+            "{message}"
+        );
     }
 }

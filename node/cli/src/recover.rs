@@ -118,6 +118,9 @@ pub(super) async fn run(
     if let Some(working) = site.working_agent() {
         return finish_interrupted(output, &site, working, args.dry_run).await;
     }
+    if args.secure || site.was_secure() {
+        site.check_clocks()?;
+    }
     site.open_drives().await?;
     let choices = Choices {
         without: args.without.iter().cloned().collect(),

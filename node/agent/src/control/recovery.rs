@@ -290,6 +290,7 @@ impl ControlPlane {
             progress: self.progress(),
             is_working: working.is_some(),
             is_secure: self.security.trust_list().is_some(),
+            clock: weft_security::unix_now(),
             hint: match working {
                 None => self.hint().await?,
                 some => some,

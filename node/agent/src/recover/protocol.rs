@@ -70,6 +70,9 @@ pub(crate) struct AgentReport {
     pub(crate) is_working: bool,
     /// Whether it has a certificate.
     pub(crate) is_secure: bool,
+    /// Its time, in seconds since 1970.
+    #[serde(default)]
+    pub(crate) clock: u64,
     /// The last map that it knows.
     pub(crate) hint: Option<ClusterMap>,
     pub(crate) drives: Vec<DriveReport>,
