@@ -19,7 +19,7 @@ pub struct EnsuredVolume {
     pub volume: String,
     /// Whether it existed before the call.
     pub existed: bool,
-    /// The erasure code that it got, if it was created now and is no clone.
+    /// Its erasure code, unless a clone was asked for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ec: Option<String>,
 }
@@ -32,20 +32,21 @@ impl Client {
     /// As [`Client::create_volume`]. `Refused`, with each difference, if the existing volume differs.
     pub async fn create_volume_if_not_exists(&self, spec: &VolumeSpec) -> Result<EnsuredVolume> {
         // Creating first leaves no gap in which another client could take the name.
-        let created = match self.create_volume(spec).await {
-            Ok(created) => Some(created),
+        let (existed, ec) = match self.create_volume(spec).await {
+            Ok(created) => (false, created.ec),
             Err(error) if error.kind() == ErrorKind::Refused && !error.is_denial() => {
                 let map = self.map().await?;
-                compare_volume(&map, map.volume_named(&spec.name).ok_or(error)?, spec)?;
-                None
+                let found = map.volume_named(&spec.name).ok_or(error)?;
+                compare_volume(&map, found, spec)?;
+                (true, Some(found.geometry.to_string()))
             }
             Err(error) => return Err(error),
         };
         Ok(EnsuredVolume {
             bytes: spec.size_bytes,
             volume: spec.name.clone(),
-            existed: created.is_none(),
-            ec: created.and_then(|created| created.ec),
+            existed,
+            ec,
         })
     }
 }
