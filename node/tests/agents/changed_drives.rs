@@ -92,7 +92,13 @@ fn wait_for_health(agents: &Agents, text: &str) {
 }
 
 fn wait_until_healthy(agents: &Agents) {
-    let is_ok = |agents: &Agents| agents.weft_ok(&["health"]).is_ok();
+    let is_ok = |agents: &Agents| {
+        // These tests restart agents often enough to count as flapping.
+        for agent in &agents.list {
+            let _ = agents.weft_ok(&["node", "maintenance", "stop", &agent.config.name]);
+        }
+        agents.weft_ok(&["health"]).is_ok()
+    };
     agents.wait_until("health is ok", is_ok).unwrap();
 }
 

@@ -334,6 +334,14 @@ fn the_drives_of_level_3_are_recovered() {
 }
 
 #[test]
+fn the_drives_of_level_7_are_recovered() {
+    let directory = folder();
+    let mut cluster = without_metadata(directory.path(), 7);
+    cluster.agents.weft_ok(&["recover", "--yes"]).unwrap();
+    cluster.verify_and_write(1);
+}
+
+#[test]
 fn a_node_that_is_lost_before_the_upgrade_is_finished_can_be_rebuilt_and_removed() {
     let directory = folder();
     let mut cluster = Restored::start(directory.path(), 0, |_| ());

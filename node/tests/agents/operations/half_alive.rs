@@ -9,7 +9,7 @@ use crate::common::{cluster, folder, serves, volume_with};
 fn a_pause_within_the_node_timeout_is_no_failure_and_three_crashes_are_flapping() {
     let directory = folder();
     let mut agents = cluster(directory.path(), 3, 128);
-    expect(&agents, "cluster set --node-timeout 1m", 2, "use 1s to 20s");
+    expect(&agents, "cluster set --node-timeout 1m", 1, "use 1s to 20s");
     expect(&agents, "cluster set --node-timeout 20s", 0, "20s");
     volume_with(&agents, "v", "64MiB", "2+1");
     let owner = agents.owner("v").unwrap();
