@@ -268,8 +268,9 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     // A failed attempt may have left a frozen delta.
     write_frozen(core, purpose).await?;
     let trims = core.space.trims();
-    let capture = capture_state(core, purpose);
+    // First, because a frozen delta makes the counts look inexact.
     let accounted = accounting::Captured::now(core);
+    let capture = capture_state(core, purpose);
     write_frozen(core, purpose).await?;
     core.space.set_trims_counted(trims);
     let floor = core.checkpoint.floor.get();
