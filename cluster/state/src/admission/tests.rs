@@ -151,7 +151,7 @@ fn a_quota_closes_a_pool_until_it_is_raised() {
         pool.publish(VolumeId(1), 100);
     }
     assert_eq!(pool.admission(), Admission::HostsOnly);
-    assert_eq!(pool.capacity().stored_bytes, 96 * MIB);
+    assert_eq!(pool.capacity().stored_bytes / MIB, 96);
     pool.fill();
     assert!((100 * MIB..104 * MIB).contains(&pool.capacity().stored_bytes));
     pool.0

@@ -492,10 +492,7 @@ fn a_filling_pool_is_overcommitted_then_nearly_full_then_full() {
     cluster.reported().stored_bytes = 50 * MIB;
     assert_eq!(cluster.health().status, HealthStatus::Ok);
     let free = cluster.capacity().free_bytes;
-    assert!(
-        (100 * MIB..empty.total_bytes - 50 * MIB).contains(&free),
-        "{free}"
-    );
+    assert!(free.abs_diff(empty.total_bytes - 50 * MIB) < 2 * MIB, "{free}");
 
     // A report from before bands were freed.
     cluster.reported().allocated_bytes += 60 * MIB;
