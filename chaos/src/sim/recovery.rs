@@ -141,7 +141,13 @@ fn recover(cluster: &Rc<Cluster>, lost: &ClusterState, backup: &ClusterState) ->
     // Labels may lag. Without a catalog a missing drive's server is unknown, which the simulator cannot connect to.
     let catalog = match cluster.draw(0, 2) {
         0 if missing == 0 => None,
-        1 if backup.map.drives.len() == lost.map.drives.len() => Catalog::of(&backup.map, None),
+        1 if backup.map.drives.len() == lost.map.drives.len() => {
+            // A parity that has been raised since would rightly make the volume doubtful.
+            let parity = Catalog::of(&lost.map, None)
+                .map(|now| now.parity)
+                .unwrap_or_default();
+            Catalog::of(&backup.map, None).map(|old| Catalog { parity, ..old })
+        }
         _ => Catalog::of(&lost.map, None),
     };
     recover_with(cluster, lost, catalog, missing)

@@ -375,6 +375,7 @@ fn check_missing(topology: &Topology, volume: &Chosen, drafts: &[Draft], finding
     let own = drafts.iter().filter(|draft| draft.band.volume == finding.id);
     let parity = own
         .map(|draft| draft.band.geometry.m)
+        .chain(topology.catalog.parity.get(&finding.id).copied())
         .fold(volume.newest.root.geometry.m, u8::min);
     let missing = topology.missing_columns(volume.record.pool, parity);
     if missing > usize::from(parity) {
@@ -398,11 +399,12 @@ fn finish(
     let topological = topology.next_ids();
     (next.node, next.drive) = (topological.node, topological.drive);
     let Topology {
-        catalog,
+        mut catalog,
         missing,
         ids,
         ..
     } = topology;
+    catalog.parity.clear();
     let names = catalog.drives.iter().filter(|drive| missing.contains(&drive.id));
     let missing_drives = names.map(|drive| drive.name.clone()).collect();
     let cluster = catalog.cluster.clone();

@@ -297,6 +297,7 @@ fn blank_catalog(env: &dyn Env, survey: &Survey) -> Catalog {
         is_secure: false,
         constants: Constants::INITIAL,
         volumes: BTreeSet::new(),
+        parity: BTreeMap::new(),
         last_volume: VolumeId(0),
         is_partial: false,
         authentication: BTreeMap::new(),

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, DriveUuid, MapVersion, NodeId, PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 
+use crate::Feature;
 use crate::constants::Constants;
 use crate::healing::Policy;
 use crate::map::{Cluster, ClusterMap, DriveClass, DriveHome, DriveState, Phase, Pool, Volume};
@@ -33,6 +34,9 @@ pub struct Catalog {
     pub constants: Constants,
     /// The volumes that exist.
     pub volumes: BTreeSet<VolumeId>,
+    /// The parity of each of them, or of its next code if that has less. Missing drives may hide the roots that tell it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub parity: BTreeMap<VolumeId, u8>,
     /// The highest volume that is known to have existed. Those up to it that are not in `volumes` were deleted.
     pub last_volume: VolumeId,
     /// `volumes` has only those that its agent knew of.
@@ -108,7 +112,15 @@ impl Catalog {
             .volumes
             .values()
             .filter(|volume| !matches!(volume.phase, Phase::Deleting { .. }));
+        let parity = existing
+            .clone()
+            .filter(|_| map.supports(Feature::ScanSets))
+            .map(|volume| {
+                let next = volume.next_geometry.unwrap_or(volume.geometry);
+                (volume.id, next.m.min(volume.geometry.m))
+            });
         Some(Self {
+            parity: parity.collect(),
             version: map.version,
             cluster: map.cluster.clone()?,
             nodes: nodes.collect(),

@@ -155,6 +155,36 @@ fn recovery_returns_what_one_server_wrote_alone_although_it_has_lost_a_drive() {
 }
 
 #[test]
+fn recovery_learns_of_a_lower_parity_from_every_label() {
+    let directory = folder();
+    let mut agents = servers(directory.path(), &[1, 1, 1, 1, 1]);
+    expect(&agents, "volume create v --size 64MiB --ec 3+2", 0, "3+2");
+    append(&agents, &attach(&agents), 0..1);
+    expect(&agents, "volume set v --ec 1+1 --wait", 0, "");
+    let has_parity = |path: &std::path::PathBuf| {
+        let mut label = vec![0; 1 << 20];
+        std::io::Read::read_exact(&mut std::fs::File::open(path).unwrap(), &mut label).unwrap();
+        String::from_utf8_lossy(&label).contains(r#""parity":{"1":1}"#)
+    };
+    let all_have = |agents: &Agents| {
+        agents
+            .list
+            .iter()
+            .all(|agent| has_parity(&agent.config.drives[0].path))
+    };
+    agents
+        .wait_until("the labels have the new parity", all_have)
+        .unwrap();
+    for index in 0..5 {
+        agents.kill(index).unwrap();
+        std::fs::remove_dir_all(&agents.list[index].config.data_dir).unwrap();
+    }
+    agents.list.truncate(3);
+    (0..3).for_each(|index| agents.start(index).unwrap());
+    eventually(&agents, "recover --yes", 4, "--accept-loss");
+}
+
+#[test]
 fn one_server_grows_to_three_and_is_then_lost() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[3]);
