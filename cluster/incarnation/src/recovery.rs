@@ -141,6 +141,8 @@ pub struct Plan {
     pub deleted: BTreeSet<VolumeId>,
     /// The names of the drives that the cluster had and that were not found.
     pub missing_drives: Vec<String>,
+    /// The missing servers may have gone on alone, and hold volumes that are not among the findings.
+    pub may_lack_volumes: bool,
     /// The ID of each drive that was found.
     pub drive_ids: BTreeMap<DriveUuid, DriveId>,
     /// The commands that restore the complete and the doubtful volumes. They follow `Init` and the raise of the level.
@@ -384,6 +386,9 @@ fn check_missing(topology: &Topology, volume: &Chosen, drafts: &[Draft], finding
              unreadable or have older contents"
         );
         finding.worsen(Verdict::Doubtful, note);
+    } else if topology.may_be_left_behind() {
+        let note = "the missing servers may have gone on without these, so blocks may have older contents";
+        finding.worsen(Verdict::Doubtful, note.into());
     }
 }
 
@@ -396,6 +401,7 @@ fn finish(
     bands: Vec<Band>,
     unix_now: u64,
 ) -> Plan {
+    let may_lack_volumes = topology.may_be_left_behind();
     let topological = topology.next_ids();
     (next.node, next.drive) = (topological.node, topological.drive);
     let Topology {
@@ -456,6 +462,7 @@ fn finish(
         findings,
         deleted,
         missing_drives,
+        may_lack_volumes,
         drive_ids: ids,
         commands: commands
             .into_iter()

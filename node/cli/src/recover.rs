@@ -278,6 +278,10 @@ impl Report {
                 "not every acknowledged write can be returned; bring missing agents and drives back, leave deleted volumes \
                  out with --without, or add --accept-loss",
             )
+        } else if plan.may_lack_volumes && !accepts_loss {
+            Some(
+                "the missing servers may hold volumes that these drives do not know of; bring them back, or add --accept-loss",
+            )
         } else {
             None
         };

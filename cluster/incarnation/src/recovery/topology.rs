@@ -264,6 +264,18 @@ impl Topology {
         Spread::of(missing.map(|drive| self.domain(drive, limit.level))).columns(limit)
     }
 
+    /// Whether the servers of which no drive was found can have had a leader and taken writes without the others.
+    pub(super) fn may_be_left_behind(&self) -> bool {
+        let (mut servers, mut found) = (BTreeSet::new(), BTreeSet::new());
+        for drive in &self.catalog.drives {
+            if let DriveHome::Node(node) = drive.home {
+                servers.insert(node);
+                found.extend((!self.missing.contains(&drive.id)).then_some(node));
+            }
+        }
+        !servers.is_empty() && 2 * found.len() <= servers.len() && 2 * found.len() < self.catalog.nodes.len()
+    }
+
     /// Returns the identifiers after those in the catalog.
     pub(super) fn next_ids(&self) -> NextIds {
         let catalog = &self.catalog;

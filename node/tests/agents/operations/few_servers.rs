@@ -154,6 +154,18 @@ fn recovery_returns_what_one_server_wrote_alone_although_it_has_lost_a_drive() {
     append(&agents, &subnqn, 48..56);
 }
 
+/// Waits until the catalog of every drive has `text`.
+fn wait_for_labels(agents: &Agents, text: &str) {
+    for drive in agents.list.iter().flat_map(|agent| &agent.config.drives) {
+        let has_text = |_: &Agents| {
+            let mut label = vec![0; 1 << 20];
+            std::io::Read::read_exact(&mut std::fs::File::open(&drive.path).unwrap(), &mut label).unwrap();
+            String::from_utf8_lossy(&label).contains(text)
+        };
+        agents.wait_until(text, has_text).unwrap();
+    }
+}
+
 #[test]
 fn recovery_learns_of_a_lower_parity_from_every_label() {
     let directory = folder();
@@ -161,20 +173,7 @@ fn recovery_learns_of_a_lower_parity_from_every_label() {
     expect(&agents, "volume create v --size 64MiB --ec 3+2", 0, "3+2");
     append(&agents, &attach(&agents), 0..1);
     expect(&agents, "volume set v --ec 1+1 --wait", 0, "");
-    let has_parity = |path: &std::path::PathBuf| {
-        let mut label = vec![0; 1 << 20];
-        std::io::Read::read_exact(&mut std::fs::File::open(path).unwrap(), &mut label).unwrap();
-        String::from_utf8_lossy(&label).contains(r#""parity":{"1":1}"#)
-    };
-    let all_have = |agents: &Agents| {
-        agents
-            .list
-            .iter()
-            .all(|agent| has_parity(&agent.config.drives[0].path))
-    };
-    agents
-        .wait_until("the labels have the new parity", all_have)
-        .unwrap();
+    wait_for_labels(&agents, r#""parity":{"1":1}"#);
     for index in 0..5 {
         agents.kill(index).unwrap();
         std::fs::remove_dir_all(&agents.list[index].config.data_dir).unwrap();
@@ -182,6 +181,22 @@ fn recovery_learns_of_a_lower_parity_from_every_label() {
     agents.list.truncate(3);
     (0..3).for_each(|index| agents.start(index).unwrap());
     eventually(&agents, "recover --yes", 4, "--accept-loss");
+}
+
+#[test]
+fn recovery_does_not_drop_a_volume_that_only_the_missing_server_knows() {
+    let directory = folder();
+    let mut agents = servers(directory.path(), &[2, 2, 0]);
+    eventually(&agents, "node ok-to-stop n1", 0, "ok to stop");
+    wait_for_labels(&agents, r#""name":"n3""#);
+    agents.kill(0).unwrap();
+    eventually(&agents, "volume create v --size 64MiB --if-not-exists", 0, "");
+    agents.destroy(1).unwrap();
+    agents.destroy(2).unwrap();
+    std::fs::remove_dir_all(&agents.list[0].config.data_dir).unwrap();
+    agents.start(0).unwrap();
+    agents.list.truncate(1);
+    eventually(&agents, "recover --yes", 4, "may hold volumes");
 }
 
 #[test]
