@@ -161,6 +161,9 @@ fn load_and_check(
         report.notes.push("a signal ended the load early".to_owned());
     }
     let ended = load.now();
+    load.stop_hosts(&mut report);
+    // The last commands may have waited for a failover, and nothing can be read back through the failed node.
+    monitor.poll(&observer, &load);
     load.finish(&mut report);
     monitor.finish(&load, ended, &mut report);
     Ok(report)

@@ -159,13 +159,18 @@ impl Load {
             .map(|volume| (volume, self.timeline().pauses(volume.index)))
     }
 
-    /// Stops the hosts, reads everything back unless the run has failed already, and adds all findings to `report`.
-    pub(super) fn finish(&mut self, report: &mut Report) {
+    /// Waits for the hosts' last commands, and adds what they saw to `report`.
+    pub(super) fn stop_hosts(&mut self, report: &mut Report) {
         self.watch.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
             let harvest = thread.join().unwrap_or_else(|_| Err(anyhow!("a host panicked")));
             report.add_harvest(harvest);
         }
+    }
+
+    /// Stops the hosts, reads everything back unless the run has failed already, and adds all findings to `report`.
+    pub(super) fn finish(&mut self, report: &mut Report) {
+        self.stop_hosts(report);
         let paths = self.watch.paths();
         if report.passed() {
             say(self.watch.began, "read everything back");
