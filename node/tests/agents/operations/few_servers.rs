@@ -145,7 +145,13 @@ fn recovery_returns_what_one_server_wrote_alone_although_it_has_lost_a_drive() {
         let _ = agents.kill(index);
         std::fs::remove_dir_all(&agents.list[index].config.data_dir).unwrap();
     }
-    std::fs::remove_file(&agents.list[1].config.drives[1].path).unwrap();
+    let config = &mut agents.list[1].config;
+    config.drives.pop();
+    std::fs::write(
+        directory.path().join("n2/agent.toml"),
+        toml::to_string(config).unwrap(),
+    )
+    .unwrap();
     for index in 0..3 {
         agents.start(index).unwrap();
     }
