@@ -140,7 +140,8 @@ impl Networks {
     /// # Errors
     /// `ip` fails.
     pub fn set_port_blocked(&self, node: usize, port: u16, is_blocked: bool) -> anyhow::Result<()> {
-        let (verb, port) = (if is_blocked { "add" } else { "del" }, port.to_string());
+        let verb = if is_blocked { "add" } else { "del" };
+        let port = port.to_string();
         run(
             "ip",
             &[

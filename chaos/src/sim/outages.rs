@@ -205,7 +205,8 @@ impl Outages<'_> {
                 .map(|owner| owner.node)
                 .ok_or("the first volume has no owner")
         };
-        let (victim, ways) = (owner()?, cluster.draw(1, 3));
+        let victim = owner()?;
+        let ways = cluster.draw(1, 3);
         let situation = format!(
             "with the data traffic {} {victim} blocked",
             ["to", "from", "to and from"][ways as usize - 1]

@@ -245,7 +245,8 @@ fn plan(
             world.drive(drive.id).handle(process.id),
             drive.start_mib..drive.end_mib,
         );
-        let (medium, uuid) = (device.clone(), drive.uuid);
+        let medium = device.clone();
+        let uuid = drive.uuid;
         let set = world.block_on(process.id, async move { scan_set::read(&medium, uuid).await });
         let set = set
             .expect("nobody asks the world to stop")
@@ -292,7 +293,8 @@ fn plan(
                 .expect("a valid NQN")
         },
     };
-    let (env, scanner) = (process.env(), DeviceScanner::new(&survey));
+    let env = process.env();
+    let scanner = DeviceScanner::new(&survey);
     let plan = world.block_on(process.id, async move {
         recovery::scan_and_plan(env, survey, &choices, sets, &scanner).await
     });

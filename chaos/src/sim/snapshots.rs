@@ -279,7 +279,8 @@ pub(super) fn verify(cluster: &Rc<Cluster>) -> Vec<String> {
         let process = operator.host.process.clone();
         // Each read has its own deadline, since every command that goes to a lost server waits for its timeout.
         let start_read = || {
-            let (process, deadline) = (&process, process.now().after(HEALED));
+            let process = &process;
+            let deadline = process.now().after(HEALED);
             move || process.now() < deadline
         };
         let mut failures = Vec::new();
