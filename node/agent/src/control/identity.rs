@@ -34,7 +34,14 @@ impl NodeIdentity {
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
-    _lock: fs::File,
+    lock: fs::File,
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process shares the open file, and so the lock, between its fork and its exec.
+        let _ = self.lock.unlock();
+    }
 }
 
 impl DataDir {
@@ -54,7 +61,7 @@ impl DataDir {
         })?;
         Ok(Self {
             path: path.to_owned(),
-            _lock: lock,
+            lock,
         })
     }
 
@@ -92,6 +99,7 @@ mod tests {
         let first = DataDir::open(directory.path()).unwrap();
         let error = DataDir::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("in use by another agent"), "{error}");
+        let _inherited_by_a_child = first.lock.try_clone().unwrap();
         drop(first);
         DataDir::open(directory.path()).unwrap();
     }
