@@ -24,17 +24,17 @@ use crate::time::sleep;
 
 /// How long an owner waits for its registrations before it takes narrower bands, and for how long it then takes
 /// them at once: a drive in service may be out of this node's reach. Guessed.
-const PATIENCE: Duration = Duration::from_secs(2);
-const IMPATIENCE: Duration = Duration::from_secs(10);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
+const NO_WAIT_PERIOD: Duration = Duration::from_secs(10);
 /// The same for a drive's next scan set, which takes two commands and two writes.
-const SCAN_SET_PATIENCE: Duration = Duration::from_secs(1);
+const SCAN_SET_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// See the module.
 pub struct RaftDirectory {
     metadata: Rc<dyn Metadata>,
     env: Rc<dyn Env>,
     /// Until when narrower bands are taken at once.
-    impatient_until: Rc<Cell<Option<Timestamp>>>,
+    no_wait_until: Rc<Cell<Option<Timestamp>>>,
     /// The drives on which grants are noted before the engine gets them.
     fabric: Option<Rc<Fabric>>,
     batcher: Option<Rc<Batcher>>,
@@ -47,7 +47,7 @@ impl RaftDirectory {
         Self {
             metadata,
             env,
-            impatient_until: Rc::default(),
+            no_wait_until: Rc::default(),
             fabric: None,
             batcher: None,
         }
@@ -95,7 +95,7 @@ impl Directory for RaftDirectory {
         purpose: BandPurpose,
     ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
         let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
-        let (impatient_until, fabric) = (Rc::clone(&self.impatient_until), self.fabric.clone());
+        let (no_wait_until, fabric) = (Rc::clone(&self.no_wait_until), self.fabric.clone());
         let mut request = BandRequest {
             volume,
             epoch,
@@ -108,7 +108,7 @@ impl Directory for RaftDirectory {
         async move {
             let asked = env.now();
             loop {
-                request.patient = impatient_until.get().is_none_or(|until| env.now() >= until);
+                request.patient = no_wait_until.get().is_none_or(|until| env.now() >= until);
                 match metadata.grant_bands(request).await {
                     Ok(bands) => {
                         if let Some(fabric) = &fabric {
@@ -117,12 +117,12 @@ impl Directory for RaftDirectory {
                         return Ok(bands);
                     }
                     Err(MetadataError::Refused(refusal @ Refusal::AwaitsRegistration { .. })) => {
-                        if env.now() >= asked.after(PATIENCE) {
+                        if env.now() >= asked.after(REGISTRATION_TIMEOUT) {
                             tracing::warn!(
                                 %volume, %refusal,
                                 "timed out waiting for drive registrations; accepting narrower bands"
                             );
-                            impatient_until.set(Some(env.now().after(IMPATIENCE)));
+                            no_wait_until.set(Some(env.now().after(NO_WAIT_PERIOD)));
                         } else {
                             sleep(&*env, RETRY).await;
                         }
@@ -132,19 +132,19 @@ impl Directory for RaftDirectory {
                             .iter()
                             .for_each(|fabric| fabric.want(drives.iter().copied()));
                         if !are_needed {
-                            impatient_until.set(Some(env.now().after(PATIENCE)));
-                        } else if env.now() < asked.after(PATIENCE) {
+                            no_wait_until.set(Some(env.now().after(REGISTRATION_TIMEOUT)));
+                        } else if env.now() < asked.after(REGISTRATION_TIMEOUT) {
                             sleep(&*env, RETRY).await;
                         } else if request.patient {
-                            impatient_until.set(Some(env.now().after(IMPATIENCE)));
+                            no_wait_until.set(Some(env.now().after(NO_WAIT_PERIOD)));
                         } else {
                             return Err(DirectoryError::Unavailable);
                         }
                     }
                     Err(MetadataError::Refused(Refusal::AwaitsScanSet { drive, needed_mib })) => {
-                        if request.patient && env.now() >= asked.after(SCAN_SET_PATIENCE) {
+                        if request.patient && env.now() >= asked.after(SCAN_SET_TIMEOUT) {
                             tracing::warn!(%volume, %drive, "the drive's scan set is not renewed; avoiding the drive");
-                            impatient_until.set(Some(env.now().after(PATIENCE)));
+                            no_wait_until.set(Some(env.now().after(REGISTRATION_TIMEOUT)));
                         }
                         scan_sets::request(&*env, &*metadata, drive, needed_mib, asked).await;
                     }
@@ -270,14 +270,16 @@ impl Directory for RaftDirectory {
                         }
                         return Ok(replacement);
                     }
-                    Err(Refusal::RegisterFirst { drives, .. }) if env.now() < asked.after(PATIENCE) => {
+                    Err(Refusal::RegisterFirst { drives, .. })
+                        if env.now() < asked.after(REGISTRATION_TIMEOUT) =>
+                    {
                         fabric
                             .iter()
                             .for_each(|fabric| fabric.want(drives.iter().copied()));
                         sleep(&*env, RETRY).await;
                     }
                     Err(Refusal::AwaitsScanSet { drive, needed_mib })
-                        if env.now() < asked.after(PATIENCE) =>
+                        if env.now() < asked.after(REGISTRATION_TIMEOUT) =>
                     {
                         scan_sets::request(&*env, &*metadata, drive, needed_mib, asked).await;
                     }

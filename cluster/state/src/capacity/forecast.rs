@@ -19,7 +19,7 @@ pub struct Forecast<'a> {
     pool: &'a Pool,
     /// As [`PoolCapacity::geometry`](super::PoolCapacity::geometry).
     pub(super) geometry: Geometry,
-    /// Of the volumes of all pools that use these drives.
+    /// The totals for all pools that use these drives.
     volumes: VolumeSums,
     stored_bytes: BTreeMap<(PoolId, Geometry), u64>,
 }
