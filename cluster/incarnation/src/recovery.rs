@@ -411,6 +411,7 @@ fn finish(
         ..
     } = topology;
     catalog.parity.clear();
+    catalog.evacuated.clear();
     let names = catalog.drives.iter().filter(|drive| missing.contains(&drive.id));
     let missing_drives = names.map(|drive| drive.name.clone()).collect();
     let cluster = catalog.cluster.clone();

@@ -10,7 +10,7 @@ use super::command::{NewDrive, Refusal, Reply};
 use super::layout::DriveChunks;
 use super::map::{Drive, DriveCondition, DriveHome, DriveState, Registration};
 use super::space::DriveSpace;
-use super::{ClusterState, invalid, names};
+use super::{ClusterState, Feature, invalid, names};
 
 impl ClusterState {
     pub(super) fn add_drive(&mut self, new: NewDrive) -> Result<Reply, Refusal> {
@@ -75,6 +75,7 @@ impl ClusterState {
                 draining: None,
                 errors: 0,
                 unverified_volumes: BTreeSet::new(),
+                is_evacuated: false,
             },
         );
         self.chunks.insert(
@@ -208,6 +209,37 @@ impl ClusterState {
             let waiting = if is_foreign { 0 } else { chunks.quarantined_mib() };
             chunks.space.allocated_mib() - waiting
         })
+    }
+
+    /// Updates [`Drive::is_evacuated`] after a command. Call it before the sums forget whose chunks have changed.
+    pub(super) fn update_evacuated_drives(&mut self, has_map_changed: bool) {
+        if !self.map.supports(Feature::ScanSets) {
+            return;
+        }
+        let is_outdated = |drive: &&Drive| {
+            let is_evacuated =
+                drive.is_leaving() && !self.map.in_service(drive) && self.used_mib(drive.id) == 0;
+            drive.state != DriveState::Removed && drive.is_evacuated != is_evacuated
+        };
+        let drives = &self.map.drives;
+        let outdated: Vec<DriveId> = if has_map_changed {
+            drives
+                .values()
+                .filter(is_outdated)
+                .map(|drive| drive.id)
+                .collect()
+        } else {
+            let changed = self.sums.0.stale_chunks.iter().filter_map(|id| drives.get(id));
+            changed.filter(is_outdated).map(|drive| drive.id).collect()
+        };
+        for id in &outdated {
+            if let Some(drive) = self.drive_mut(*id) {
+                drive.is_evacuated = !drive.is_evacuated;
+            }
+        }
+        if !outdated.is_empty() && !has_map_changed {
+            self.map_changed();
+        }
     }
 
     /// Removes a drive without data, and lets go of the dead that only it had on record.

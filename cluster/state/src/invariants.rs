@@ -23,6 +23,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         space_accounting_agrees,
         columns_lie_in_distinct_failure_domains,
         names_are_unique,
+        evacuated_drives_hold_no_data,
         retired_nqns_are_not_in_use,
         places_are_unique,
         phases_agree_with_epochs,
@@ -295,6 +296,15 @@ pub fn places_are_unique(state: &ClusterState) -> Vec<Violation> {
     nodes
         .filter(|node| !places.insert(Node::place(**node)) && !state.map.supports(Feature::ManyNodes))
         .map(|node| format!("{node} has the place of another node"))
+        .collect()
+}
+
+/// Recovery does not count an evacuated drive among the missing ones.
+fn evacuated_drives_hold_no_data(state: &ClusterState) -> Vec<Violation> {
+    let drives = state.map.drives.values();
+    drives
+        .filter(|drive| drive.is_evacuated && state.used_mib(drive.id) > 0)
+        .map(|drive| format!("{} is marked as evacuated, and holds data", drive.id))
         .collect()
 }
 

@@ -213,6 +213,9 @@ impl ClusterState {
         if self.map.version != version {
             self.update_automatic_geometries();
         }
+        if result.is_ok() {
+            self.update_evacuated_drives(self.map.version != version);
+        }
         self.update_sums();
         match result {
             Ok(reply) => {

@@ -322,6 +322,9 @@ pub struct Drive {
     /// It has lost writes, and these volumes have not finished a scrub since.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unverified_volumes: BTreeSet<VolumeId>,
+    /// It is leaving, out of service and holds no data, so only its removal is left. Set from level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_evacuated: bool,
 }
 
 /// How a drive works for the agents that use it.

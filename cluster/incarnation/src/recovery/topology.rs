@@ -260,7 +260,8 @@ impl Topology {
             .map(|drive| self.domain(drive, DomainLevel::Node))
             .collect();
         let limit = pool.certain_limit(m, servers.len());
-        let missing = drives.filter(|drive| self.missing.contains(&drive.id));
+        let missing = drives
+            .filter(|drive| self.missing.contains(&drive.id) && !self.catalog.evacuated.contains(&drive.id));
         Spread::of(missing.map(|drive| self.domain(drive, limit.level))).columns(limit)
     }
 
@@ -304,6 +305,7 @@ fn blank_catalog(env: &dyn Env, survey: &Survey) -> Catalog {
         },
         nodes: Vec::new(),
         drives: Vec::new(),
+        evacuated: BTreeSet::new(),
         pools: Vec::new(),
         policy: Policy::default(),
         is_secure: false,

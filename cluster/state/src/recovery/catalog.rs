@@ -26,6 +26,9 @@ pub struct Catalog {
     pub nodes: Vec<CatalogNode>,
     /// The drives that are not removed.
     pub drives: Vec<CatalogDrive>,
+    /// Those of them that are out of service and hold no data, so that their absence hides nothing.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub evacuated: BTreeSet<DriveId>,
     /// The pools.
     pub pools: Vec<Pool>,
     /// The healing policy.
@@ -93,6 +96,7 @@ impl Catalog {
             .drives
             .values()
             .filter(|drive| drive.state != DriveState::Removed);
+        let evacuated = drives.clone().filter(|drive| drive.is_evacuated);
         let drives = drives.map(|drive| CatalogDrive {
             id: drive.id,
             uuid: drive.uuid,
@@ -125,6 +129,7 @@ impl Catalog {
             cluster: map.cluster.clone()?,
             nodes: nodes.collect(),
             drives: drives.collect(),
+            evacuated: evacuated.map(|drive| drive.id).collect(),
             pools: pools.collect(),
             policy: map.policy,
             is_secure: !map.security.is_open(),

@@ -135,6 +135,7 @@ impl ClusterState {
                 draining: None,
                 errors: 0,
                 unverified_volumes: BTreeSet::new(),
+                is_evacuated: false,
             };
             state.will_change_drive(drive.id);
             state.map.drives.insert(drive.id, drive);

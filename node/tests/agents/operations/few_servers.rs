@@ -206,6 +206,29 @@ fn recovery_does_not_drop_a_volume_that_only_the_missing_server_knows() {
 }
 
 #[test]
+fn recovery_does_not_count_missing_drives_that_hold_no_data() {
+    let directory = folder();
+    let mut agents = servers(directory.path(), &[1, 1, 1, 1, 1]);
+    expect(&agents, "volume create v --size 64MiB", 0, "2+1");
+    let subnqn = attach(&agents);
+    append(&agents, &subnqn, 0..8);
+    expect(&agents, "node drain n5 --wait", 0, "");
+    agents.kill(4).unwrap();
+    agents.list.truncate(4);
+    wait_for_labels(&agents, r#""evacuated":["#);
+    for index in 0..4 {
+        agents.kill(index).unwrap();
+        std::fs::remove_dir_all(&agents.list[index].config.data_dir).unwrap();
+    }
+    let left_out = agents.list.pop().unwrap();
+    (0..3).for_each(|index| agents.start(index).unwrap());
+    eventually(&agents, "recover --dry-run", 0, "3 drives found on n1, n2, n3");
+    expect(&agents, "recover --yes", 0, "complete");
+    append(&agents, &subnqn, 8..16);
+    drop(left_out);
+}
+
+#[test]
 fn one_server_grows_to_three_and_is_then_lost() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[3]);
