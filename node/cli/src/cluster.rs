@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use weft_client::{Client, CredentialStore, InitSpec, Membership};
+use weft_proto::id::NodeId;
 use weft_security::{JoinToken, files};
+use weft_state::map::{ClusterMap, DriveHome, DriveState};
 
 use super::exit::Exit;
 use super::{Failure, Result, Session};
@@ -107,7 +109,36 @@ impl Session {
                 format!("joined cluster {cluster} as node {node}\n")
             }
         });
+        // A join token does not allow reading the map.
+        if !joined.already_member
+            && token_file.is_none()
+            && let Ok(map) = self.client.map().await
+        {
+            warn_of_former_drives(&map, joined.node);
+        }
         Ok(())
+    }
+}
+
+/// Says what has become of the drives of a server that a recovery left out.
+fn warn_of_former_drives(map: &ClusterMap, node: NodeId) {
+    let own = map
+        .drives
+        .values()
+        .filter(|drive| drive.home == DriveHome::Node(node));
+    let is_recovered = map.cluster.as_ref().is_some_and(|cluster| cluster.generation > 0);
+    let first_online = own.clone().find(|drive| drive.state == DriveState::Online);
+    let former = Vec::from_iter(
+        own.take_while(|drive| matches!(drive.state, DriveState::Failed | DriveState::Removed))
+            .filter(|drive| drive.state == DriveState::Failed)
+            .map(|drive| drive.name.as_str()),
+    );
+    if is_recovered && first_online.is_some() && !former.is_empty() {
+        eprintln!(
+            "weft: warning: the recovered cluster does not use this server's former drives ({}), so its devices were added as empty drives; \
+             remove the former ones with `weft drive remove` once they are rebuilt",
+            former.join(", ")
+        );
     }
 }
 

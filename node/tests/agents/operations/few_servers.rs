@@ -225,7 +225,11 @@ fn recovery_does_not_count_missing_drives_that_hold_no_data() {
     eventually(&agents, "recover --dry-run", 0, "3 drives found on n1, n2, n3");
     expect(&agents, "recover --yes", 0, "complete");
     append(&agents, &subnqn, 8..16);
-    drop(left_out);
+
+    let join = format!("join --agent {}", left_out.config.control_listen);
+    agents.list.push(left_out);
+    agents.start(3).unwrap();
+    eventually(&agents, &join, 0, "its devices were added as empty drives");
 }
 
 #[test]
