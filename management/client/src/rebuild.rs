@@ -176,6 +176,9 @@ pub(crate) fn blocked(
         Some(
             match health.checks.iter().find(|check| check.code == code.label()) {
                 Some(check) => format!("blocked: {}; {}", check.message, check.action),
+                None if code == Code::VolumeUnavailable => {
+                    format!("waiting for volume {} to be opened", volume.name)
+                }
                 None => format!(
                     "blocked: the data of volume {} cannot move; see `weft health`",
                     volume.name

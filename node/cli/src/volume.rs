@@ -10,6 +10,7 @@ use weft_client::{
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
 use weft_proto::nqn::Nqn;
+use weft_state::redundancy::VolumeHealth;
 use weft_state::services::Qos;
 
 use super::attach::{AttachArgs, AttachmentArgs};
@@ -279,8 +280,19 @@ impl Session {
         let client = &self.client;
         let name = &args.name;
         let change = volume_change(&args);
+        // Asked first, since the change itself reopens the volume.
+        let is_unavailable = change.geometry.is_some()
+            && client
+                .volume(name)
+                .await
+                .is_ok_and(|volume| volume.health >= Some(VolumeHealth::Unavailable));
         let changed = client.change_volume(name, &change).await?;
         self.output.note(&change_text(&change, &changed));
+        if is_unavailable {
+            eprintln!(
+                "weft: warning: volume {name} is unavailable, and is re-encoded only once it is served again; see `weft health`"
+            );
+        }
         if args.wait.wait {
             let work = format!("the re-encoding of volume {name}");
             let mut wait = Wait::start(self.output, &work, args.wait.timeout)?;

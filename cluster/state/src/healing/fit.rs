@@ -57,9 +57,13 @@ impl ClusterState {
         for (volume, geometry) in self.deciding_geometries(pool) {
             let widest = rule.widest(geometry.m, self.map.spread(pool, staying.clone()));
             if widest < geometry.n().into() {
+                let last_resort = match volume.next_geometry {
+                    Some(next) if next != geometry => format!("wait until it has changed to {next}"),
+                    _ => "re-encode the volume first".to_owned(),
+                };
                 let reason = format!(
                     "volume {} is {geometry}, and the drives in service would hold {widest} of its shards with at \
-                     most {} in each {}; add servers, allow more shards per domain, or re-encode the volume first",
+                     most {} in each {}; add servers, allow more shards per domain, or {last_resort}",
                     volume.name,
                     pool.configured_limit(geometry.m).shards,
                     pool.domain

@@ -341,6 +341,13 @@ impl Assessed<'_> {
                     .map
                     .spread(pool, self.map.staying_drives(pool))
                     .columns(limit);
+                if usable >= usize::from(geometry.n()) {
+                    let remedy = "wait if a node or drive has just joined; otherwise see the checks of drives and links";
+                    return Some((
+                        "its owner cannot use enough of the drives in service".to_owned(),
+                        remedy.to_owned(),
+                    ));
+                }
                 let unit = match limit.level {
                     DomainLevel::Drive => "a drive",
                     DomainLevel::Node => "a node with drives",

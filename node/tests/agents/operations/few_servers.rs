@@ -233,6 +233,22 @@ fn recovery_does_not_count_missing_drives_that_hold_no_data() {
 }
 
 #[test]
+fn a_new_code_for_an_unavailable_volume_says_that_it_waits() {
+    let directory = folder();
+    let mut agents = servers(directory.path(), &[1, 1, 1]);
+    expect(&agents, "volume create v --size 64MiB --ec 1+2", 0, "1+2");
+    agents.wait_until_served("v").unwrap();
+    agents.kill(agents.owner("v").unwrap()).unwrap();
+    eventually(&agents, "volume list", 0, "unavailable");
+    eventually(
+        &agents,
+        "volume set v --ec 1+1",
+        0,
+        "only once it is served again",
+    );
+}
+
+#[test]
 fn one_server_grows_to_three_and_is_then_lost() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[3]);
