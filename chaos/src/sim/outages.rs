@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use weft_proto::id::NodeId;
+use weft_proto::band::Geometry;
+use weft_proto::id::{NodeId, VolumeId};
+use weft_state::Command;
 use weft_state::health::{self, ClusterHealth, RaftView};
 use weft_state::redundancy::Failures;
 use weft_volume::testing::drive::Health;
@@ -270,10 +272,40 @@ impl Outages<'_> {
 
     fn lose_metadata(&self) -> Result<(), String> {
         let stale = self.draw_some(self.servers(), 1)[0];
+        let before = self.cluster.raft.inspect(|state| state.map.clone());
         self.cluster.stop_server(stale);
         self.expect_service(&format!("health allowed {stale} to stop"))?;
-        super::recovery::lose_metadata_in_outage(self.cluster, stale)?;
+        self.change_without(stale)?;
+        super::recovery::lose_metadata_in_outage(self.cluster, stale, &before)?;
         self.expect_service("after a recovery")
+    }
+
+    /// Perhaps makes a change that the labels of the stopped server `stale` miss.
+    fn change_without(&self, stale: NodeId) -> Result<(), String> {
+        let cluster = self.cluster;
+        match cluster.draw(0, 2) {
+            0 if !cluster.plan.fills => {
+                let geometry = Geometry { k: 1, m: 1 };
+                cluster.raft.apply(
+                    cluster,
+                    Command::SetGeometry {
+                        volume: VolumeId(1),
+                        geometry,
+                    },
+                );
+            }
+            1 => {
+                let mut others = self.servers();
+                others.retain(|node| *node != stale);
+                let node = self.draw_some(others, 1)[0];
+                cluster.stop_server(node);
+                cluster.add_drive(node, cluster.plan.shape.drives_mib[0][0]);
+                cluster.return_server(node);
+            }
+            _ => return Ok(()),
+        }
+        self.pause_up_to(5_000);
+        self.expect_service("after a change during an outage")
     }
 
     fn destroy(&self) -> Result<(), String> {

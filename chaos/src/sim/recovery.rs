@@ -3,6 +3,8 @@
 //! A backup must be noticed, or else be harmless, which the checker judges. The metadata is then worked out from the
 //! drives by the product's code, with up to m of them gone. This module stands in for `node/agent/src/recover`.
 
+mod verdicts;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -11,8 +13,8 @@ use std::time::Duration;
 use weft_block::label::scan_set;
 use weft_incarnation::recovery::{self, Choices, DeviceScanner, FoundDrive, Place, Plan, Survey, Verdict};
 use weft_proto::band::{DriveClass, WINDOW_ROWS_DEFAULT};
-use weft_proto::id::NodeId;
-use weft_state::map::{DriveHome, Phase};
+use weft_proto::id::{DriveId, NodeId};
+use weft_state::map::{ClusterMap, DriveHome, Phase};
 use weft_state::recovery::{Catalog, CatalogNode};
 use weft_state::{ClusterState, Command, Level, Reply, invariants};
 use weft_volume::format::header::HeaderKey;
@@ -154,11 +156,16 @@ fn recover(cluster: &Rc<Cluster>, lost: &ClusterState, backup: &ClusterState) ->
 }
 
 /// Loses the metadata and one drive while the server `stale` is away. That server is back for the recovery, and another
-/// one starts late.
-pub(super) fn lose_metadata_in_outage(cluster: &Rc<Cluster>, stale: NodeId) -> Result<(), String> {
+/// one starts late. `before` is the map at the start of the outage.
+pub(super) fn lose_metadata_in_outage(
+    cluster: &Rc<Cluster>,
+    stale: NodeId,
+    before: &ClusterMap,
+) -> Result<(), String> {
     halt(cluster);
     cluster.return_server(stale);
     let lost = cluster.raft.inspect(Clone::clone);
+    verdicts::check(cluster, &lost, stale, before)?;
     let drives = Vec::from_iter(lost.map.drives.values());
     let drive = drives[cluster.draw(0, drives.len() as u64 - 1) as usize];
     cluster.world().drive(drive.id).set_health(Health::Dead);
@@ -181,10 +188,14 @@ fn recover_with(
     catalog: Option<Catalog>,
     missing: u64,
 ) -> Result<(), String> {
-    let (quick, full) = (
-        plan(cluster, lost, catalog.clone(), true)?,
-        plan(cluster, lost, catalog, false)?,
-    );
+    let labels = lost
+        .map
+        .drives
+        .keys()
+        .map(|drive| (*drive, catalog.clone()))
+        .collect();
+    let quick = plan(cluster, lost, &labels, true)?;
+    let full = plan(cluster, lost, &labels, false)?;
     if quick.roots() != full.roots() {
         return Err(format!(
             "the scan sets lead to {:?}, and the full scan to {:?}",
@@ -220,10 +231,11 @@ fn recover_with(
     Ok(())
 }
 
+/// Plans a recovery from the drives in `labels`, which has the catalog of each.
 fn plan(
     cluster: &Rc<Cluster>,
     lost: &ClusterState,
-    catalog: Option<Catalog>,
+    labels: &BTreeMap<DriveId, Option<Catalog>>,
     uses_sets: bool,
 ) -> Result<Plan, String> {
     let world = cluster.world();
@@ -239,6 +251,9 @@ fn plan(
         .filter(|drive| world.drive(drive.id).health() != Health::Dead)
     {
         let DriveHome::Node(node) = drive.home else {
+            continue;
+        };
+        let Some(catalog) = labels.get(&drive.id) else {
             continue;
         };
         let (device, area_mib) = (
