@@ -1,0 +1,239 @@
+//! Opens the layers of an image, and judges whether its disk is complete.
+
+use std::io::{self, Read as _};
+use std::path::PathBuf;
+
+use crate::checksum::{Checksum, Hasher};
+use crate::container::Container;
+use crate::detect::Claim;
+use crate::disk::{Disk, check_size};
+use crate::error::{Error, Result, refused, truncated};
+use crate::format::{Format, Layout};
+use crate::partitions::{Partitions, Shortfall};
+use crate::signature::{SIGNATURE_BYTES, Signature};
+use crate::source::{Input, Source};
+use crate::unpack::Unpacker;
+use crate::window::Window;
+use crate::{SECTOR_BYTES, scratch};
+
+/// How to read an image.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// The image's name or path. Only its extensions are used.
+    pub file_name: Option<String>,
+    /// The declared format, which takes precedence over the extensions.
+    pub format: Option<Format>,
+    /// Accepts a disk that ends inside a partition. Without `format`, it also takes the bytes as they are.
+    pub force: bool,
+    /// The expected checksum of the input. It is verified even with `no_checksum`.
+    pub checksum: Option<Checksum>,
+    /// Omits the SHA-256, so that holes need not be read.
+    pub no_checksum: bool,
+    /// The directory for a copy of a packed or piped qcow2 or VMDK file. Without it, such an image is refused.
+    pub scratch_directory: Option<PathBuf>,
+}
+
+/// The description of an image that was read completely.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Summary {
+    /// The format that was decoded.
+    pub format: Format,
+    /// The exact size of the decoded disk.
+    pub disk_bytes: u64,
+    /// The length of the input.
+    pub image_bytes: u64,
+    /// The SHA-256 of the input in hexadecimal; `None` with [`Options::no_checksum`].
+    pub sha256: Option<String>,
+    /// Texts that follow the image's name, like those of [`Error::Refused`].
+    pub warnings: Vec<String>,
+}
+
+/// Reads the disk in an image from its start to its end. The data is valid only if [`Reader::finish`] succeeds.
+pub struct Reader {
+    disk: Disk,
+    disk_bytes: Option<u64>,
+    partitions: Partitions,
+    claim: Claim,
+    format: Format,
+    force: bool,
+    has_failed: bool,
+    warnings: Vec<String>,
+}
+
+impl Reader {
+    /// Reads the headers and the partition table. A packed or piped container is copied completely first.
+    ///
+    /// # Errors
+    /// `Refused` if the image is empty, ambiguous or unsupported, or is already known to be damaged or truncated.
+    pub fn open(input: Input, options: Options) -> Result<Self> {
+        let claim = Claim::new(&options);
+        let mut source = Source::new(input, Hasher::new(options.checksum, options.no_checksum))?;
+        let mut head = Vec::new();
+        (&mut source)
+            .take(SIGNATURE_BYTES as u64)
+            .read_to_end(&mut head)?;
+        check_size(head.len() as u64)?;
+        let packing = claim.packing(Signature::from_head(&head))?;
+        let file = source.window().filter(|_| packing.is_none()).cloned();
+        let unpacked_bytes = source.known_bytes().filter(|_| packing.is_none());
+
+        let mut unpacker = Unpacker::new(head, source, packing)?;
+        let head = unpacker.head().to_vec();
+        let signature = find_signature(&head, file.as_ref())?;
+        let layout = claim.layout(signature, packing)?;
+        let mut warnings = Vec::new();
+        let container = if layout == Layout::Raw {
+            let noun = signature.map(Signature::noun);
+            warnings.extend(noun.map(|noun| format!("looks like {noun}, but is taken as a raw disk")));
+            None
+        } else {
+            let file = || {
+                file.map_or_else(
+                    || copy_container(&mut unpacker, layout, options.scratch_directory),
+                    Ok,
+                )
+            };
+            Some(Container::open(layout, &head, file, &mut warnings)?)
+        };
+
+        let disk_bytes = container.as_ref().map(Container::disk_bytes).or(unpacked_bytes);
+        let mut disk = Disk::new(unpacker, container);
+        let mut reader = Self {
+            partitions: Partitions::read(&mut disk)?,
+            disk,
+            disk_bytes,
+            claim,
+            format: Format::new(layout, packing),
+            force: options.force,
+            has_failed: false,
+            warnings,
+        };
+        if let Some(bytes) = disk_bytes {
+            reader.check_partitions(check_size(bytes)?)?;
+        }
+        Ok(reader)
+    }
+
+    /// The size of the decoded disk, if it is known beforehand.
+    pub fn disk_bytes(&self) -> Option<u64> {
+        self.disk_bytes
+    }
+
+    /// The logical block size, 512 or 4096, if the partition table shows it.
+    pub fn block_bytes(&self) -> Option<u32> {
+        self.partitions.block_bytes()
+    }
+
+    /// Returns up to `count` aligned full chunks that are not all zeroes, with ascending offsets, or `None` at the end.
+    /// The list may be empty after a long run of zeroes, so that the caller can show progress.
+    ///
+    /// # Errors
+    /// `Refused` if the image is damaged or truncated. After an error, every later call fails.
+    #[expect(clippy::type_complexity, reason = "an alias would be one more public name")]
+    pub fn next_chunks(&mut self, count: usize) -> Result<Option<Vec<(u64, Vec<u8>)>>> {
+        if self.has_failed {
+            return Err(Error::Io(io::Error::other("an earlier read of the image failed")));
+        }
+        if self.disk.is_exhausted() {
+            return Ok(None);
+        }
+        let chunks = self.disk.take(count);
+        self.has_failed = chunks.is_err();
+        chunks.map(Some)
+    }
+
+    /// The offset in the disk up to which it has been read.
+    pub fn position(&self) -> u64 {
+        self.disk.position()
+    }
+
+    /// Verifies the image after [`Reader::next_chunks`] has returned `None`.
+    ///
+    /// # Errors
+    /// `Refused` if the checksum differs, the disk is truncated, or a stream ends with the footer of another format.
+    pub fn finish(mut self) -> Result<Summary> {
+        if !self.disk.is_exhausted() {
+            return Err(Error::Io(io::Error::other("the image was not read to its end")));
+        }
+        let source = self.disk.source();
+        let sha256 = source.verify()?;
+        let image_bytes = source.position();
+        let is_stream = source.window().is_none() || self.format.packing.is_some();
+        if source.window().map_or(Ok(false), Window::was_modified)? {
+            self.warnings
+                .push("was modified while it was read, so the copy may be inconsistent".to_owned());
+        }
+        if is_stream && self.format.layout == Some(Layout::Raw) {
+            self.check_stream_end()?;
+        }
+        let disk_bytes = self.position();
+        if self.disk_bytes.is_none() {
+            self.check_partitions(disk_bytes)?;
+        }
+        Ok(Summary {
+            format: self.format,
+            disk_bytes,
+            image_bytes,
+            sha256,
+            warnings: self.warnings,
+        })
+    }
+
+    fn check_stream_end(&mut self) -> Result<()> {
+        if let Some(footer) = Signature::from_tail(self.disk.tail())
+            && !self.claim.is_declared_raw()
+        {
+            return Err(self.claim.unexpected(footer, self.format.packing));
+        }
+        let bytes = self.position();
+        if !bytes.is_multiple_of(SECTOR_BYTES) {
+            self.warnings.push(format!(
+                "may be truncated: it ends inside a sector, after {bytes} bytes"
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_partitions(&mut self, disk_bytes: u64) -> Result<()> {
+        match self.partitions.shortfall(disk_bytes) {
+            None => {}
+            Some(Shortfall::Warning(text)) => self.warnings.push(text),
+            Some(Shortfall::Truncated(detail)) if self.force => {
+                self.warnings.push(truncated(detail).to_string())
+            }
+            Some(Shortfall::Truncated(detail)) => {
+                let format = self.format;
+                return Err(truncated(format!(
+                    "{detail}; use `--force --format {format}` to import it anyway"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Looks at the first bytes of the unpacked image, and also at the last ones if it is a `file`.
+fn find_signature(head: &[u8], file: Option<&Window>) -> Result<Option<Signature>> {
+    match (Signature::from_head(head), file) {
+        (None, Some(file)) => {
+            let length = file.bytes().min(SIGNATURE_BYTES as u64);
+            Ok(Signature::from_tail(&file.read(file.bytes() - length, length)?))
+        }
+        (signature, _) => Ok(signature),
+    }
+}
+
+fn copy_container(unpacker: &mut Unpacker, layout: Layout, directory: Option<PathBuf>) -> Result<Window> {
+    let Some(directory) = directory else {
+        return Err(refused(format!(
+            "is {} in a stream, which needs scratch space; \
+             unpack it and make it raw with `qemu-img convert -O raw`, or use `weft volume import`",
+            layout.noun()
+        )));
+    };
+    let file = scratch::copy(unpacker, &directory)?;
+    unpacker.source().verify()?;
+    Ok(file)
+}
