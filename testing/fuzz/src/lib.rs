@@ -18,6 +18,7 @@ pub mod credential;
 pub mod guest;
 pub mod hello;
 pub mod host_queue;
+pub mod image;
 pub mod input;
 pub mod label;
 pub mod map;
