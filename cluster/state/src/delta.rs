@@ -100,6 +100,8 @@ impl ClusterMap {
             security: self.security,
             secrets: BTreeMap::new(),
             cluster_key: self.cluster_key.clone(),
+            former_cluster_key: self.former_cluster_key.clone(),
+            repositories: self.repositories.clone(),
             is_partial: self.is_partial,
             uptime: self.uptime,
             scan_sets_due: self.scan_sets_due.clone(),

@@ -2,6 +2,7 @@
 //!
 //! The leader computes it on request from the state and the agents' reports. Nothing acts on it.
 
+mod backups;
 mod check;
 mod drives;
 mod fitness;
@@ -182,6 +183,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     services::inherit(map, &mut volumes.volumes, &mut found);
     services::check_keys(map, reports, &mut found);
     services::check_schedules(map, unix_now, &mut found);
+    backups::check(map, reports, unix_now, &mut found);
     drives::check(map, reports, |drive| Some(state.used_mib(drive)), &mut found);
     nodes::check_nodes(map, reports, unix_now, &mut found);
     nodes::check_agents(map, reports, &mut found);

@@ -61,6 +61,7 @@ pub fn violations_between(before: &ClusterState, after: &ClusterState) -> Vec<Vi
         the_level_never_falls,
         outdated_metadata_changes_no_layout,
         crate::services::bases_outlive_their_clones,
+        crate::services::held_snapshots_stay,
         crate::time::trash_lasts_its_period,
         crate::rule::grants_survive_a_server,
     ]

@@ -18,6 +18,7 @@ mod fitness;
 pub mod owners;
 mod split;
 mod stalls;
+mod transfers;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -207,6 +207,14 @@ features! {
         Fitness,
         /// Drives have scan sets, so that a recovery reads only what no root covers.
         ScanSets,
+        /// Readers and operators hold snapshots.
+        Holds,
+        /// The volume of an import or a restore is marked as unfinished, and records its progress.
+        UnfinishedVolumes,
+        /// The cluster makes backups by itself.
+        BackupSchedules,
+        /// The map names the cluster key that the last rotation has replaced.
+        FormerClusterKey,
     }
 }
 
@@ -297,6 +305,9 @@ impl Command {
             Self::SetFabricEndpoints { .. } => Level::SECURITY,
             Self::Secret(_) => Level::SECURITY,
             Self::Service(ServiceCommand::ChangeQos { .. }) => Feature::PartialQos.level(),
+            Self::Service(ServiceCommand::Hold(_)) => Feature::Holds.level(),
+            Self::Service(ServiceCommand::Fill(_)) => Feature::UnfinishedVolumes.level(),
+            Self::Service(ServiceCommand::Backup(_)) => Feature::BackupSchedules.level(),
             Self::Service(_) => Level::SERVICES,
             Self::ScanSet(_) => Feature::ScanSets.level(),
             Self::Tick { .. } => Feature::Uptime.level(),

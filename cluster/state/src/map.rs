@@ -27,7 +27,7 @@ use crate::recovery::Outdated;
 use crate::salvage::SalvageState;
 use crate::scrub::ScrubState;
 use crate::security::Summary;
-use crate::services::Services;
+use crate::services::{BackupSchedule, RepositoryStatus, Services};
 
 pub use weft_placement::{Domain, DomainLevel, DriveClass, Home};
 
@@ -78,6 +78,12 @@ pub struct ClusterMap {
     /// The drives that need a new [scan set](crate::scan_sets). Level 7.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub scan_sets_due: BTreeSet<DriveId>,
+    /// The ID of the cluster key that the last rotation has replaced. Level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_cluster_key: Option<String>,
+    /// The repositories of scheduled backups, by name. Level 7.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub repositories: BTreeMap<String, RepositoryStatus>,
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -104,6 +110,8 @@ impl Default for ClusterMap {
             is_partial: false,
             uptime: 0,
             scan_sets_due: BTreeSet::new(),
+            former_cluster_key: None,
+            repositories: BTreeMap::new(),
         }
     }
 }
@@ -456,6 +464,9 @@ pub struct Pool {
     /// The loss after which its data should still fit. Level 7.
     #[serde(default, skip_serializing_if = "RebuildRoom::is_default")]
     pub rebuild_room: RebuildRoom,
+    /// The schedules of its volumes' backups, by repository. Level 7.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub backup_schedules: BTreeMap<String, BackupSchedule>,
 }
 
 fn one() -> u8 {

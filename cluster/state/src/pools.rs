@@ -25,6 +25,7 @@ impl Pool {
             automatic_geometry: false,
             pressure: Default::default(),
             quota_bytes: 0,
+            backup_schedules: Default::default(),
             rebuild_room: Default::default(),
         }
     }

@@ -60,6 +60,9 @@ pub struct AgentReport {
     /// The cluster keys that volumes need and this agent does not have.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub missing_keys: BTreeSet<String>,
+    /// The cluster keys that it has in memory, and would not find again after a restart.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unstored_keys: BTreeSet<String>,
     /// The other nodes that it probes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub links: BTreeMap<NodeId, Link>,
@@ -98,6 +101,9 @@ pub struct AgentStatus {
     pub failed_task: Option<String>,
     /// Its server's clock, in seconds since 1970. The leader adds the report's age.
     pub clock: Option<u64>,
+    /// The names of the backup repositories in its configuration.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub repositories: BTreeSet<String>,
 }
 
 impl AgentReport {
@@ -106,6 +112,7 @@ impl AgentReport {
     pub fn new(incarnation: IncarnationId) -> Self {
         Self {
             missing_keys: BTreeSet::new(),
+            unstored_keys: BTreeSet::new(),
             links: BTreeMap::new(),
             incarnation,
             drives: DriveObservations::default(),

@@ -4,9 +4,13 @@
 //! The state holds what was asked for, and the volume's owner carries it out and confirms it. Nothing here knows where
 //! data lies. `docs/design/snapshots.md`.
 
+mod backups;
 mod clones;
 mod compression;
+mod filling;
+mod holds;
 mod keys;
+mod lease;
 mod qos;
 mod reservations;
 mod schedule;
@@ -23,8 +27,15 @@ use weft_proto::id::{Epoch, PoolId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::reservation::table::{Notice, ReservationTable};
 
+pub use backups::{
+    BackupCommand, BackupOutcome, BackupSchedule, BackupScope, BackupStatus, RepositoryStatus, Retention,
+};
 pub use clones::{Base, CHAIN_FLATTENED_ABOVE};
+pub use filling::{FillCommand, Filling};
+pub(crate) use holds::held_snapshots_stay;
+pub use holds::{Hold, HoldCommand};
 pub use keys::WrappedKey;
+pub use lease::Lease;
 pub use qos::Qos;
 pub use reservations::{REGISTRANTS_MAX, Reservations};
 pub use schedule::{Schedule, format_interval};
@@ -68,6 +79,15 @@ pub struct Services {
     pub reservations: Reservations,
     /// It was deleted, and can be brought back.
     pub trashed: Option<Trashed>,
+    /// An import or a restore has not finished it. Level 7.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filling: Option<Filling>,
+    /// Its own schedules of backups, by repository. Level 7.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub backup_schedules: BTreeMap<String, BackupSchedule>,
+    /// The results of those and of its pool's, by repository. Level 7.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub backups: BTreeMap<String, BackupStatus>,
 }
 
 impl Services {
@@ -87,7 +107,11 @@ impl Services {
         for snapshot in services.snapshots.values_mut() {
             snapshot.state = SnapshotState::Cut;
             snapshot.uptime = None;
+            snapshot.holds.retain(|_, hold| hold.lease.is_none());
         }
+        // A root may lag behind the end of an import, and a recovered volume must not be deleted as a leftover.
+        services.filling = None;
+        services.backups.clear();
         // The uptime starts again after a recovery.
         if let Some(trashed) = &mut services.trashed {
             trashed.uptime = None;
@@ -219,6 +243,12 @@ pub enum ServiceCommand {
     },
     /// Stops a flattening. The clone keeps its base, and what it has copied. Level 7.
     CancelFlatten { volume: VolumeId },
+    /// Changes the holds on snapshots. Level 7.
+    Hold(HoldCommand),
+    /// Changes an unfinished volume. Level 7.
+    Fill(FillCommand),
+    /// Changes the schedules of backups, or records their results. Level 7.
+    Backup(BackupCommand),
 }
 
 impl From<ServiceCommand> for Command {
@@ -259,7 +289,10 @@ impl ServiceCommand {
             | Self::Trash { volume, .. }
             | Self::Restore { volume, .. }
             | Self::Purge { volume } => Acts::OnVolumes(vec![*volume]),
+            Self::Hold(command) => command.acts(),
+            Self::Fill(command) => command.acts(),
             Self::SetTrashPeriod { .. }
+            | Self::Backup(_)
             | Self::SetPoolCompression { .. }
             | Self::SetClusterKey { .. }
             | Self::CreateEncrypted { .. } => Acts::AsAdministrator,
@@ -277,6 +310,11 @@ impl ServiceCommand {
             | Self::ConfirmKey { .. } => None,
             Self::CreateSnapshot(new) if new.schedule.is_some() => None,
             Self::AbortSnapshot { .. } | Self::ConfirmFlatten { .. } => Some(Sender::Cluster),
+            Self::Hold(command) => command.sender(),
+            Self::Fill(command) => command.sender(),
+            Self::Backup(
+                BackupCommand::Track { .. } | BackupCommand::Assign { .. } | BackupCommand::Record { .. },
+            ) => None,
             _ => Some(Sender::Operator),
         }
     }
@@ -289,7 +327,7 @@ impl ClusterState {
             self.owner_at(volume, epoch)?;
         }
         match command {
-            C::CreateSnapshot(new) => self.create_snapshot(&new),
+            C::CreateSnapshot(new) => self.create_snapshot(&new, false),
             C::HoldSnapshot {
                 volume,
                 epoch,
@@ -358,10 +396,13 @@ impl ClusterState {
             C::Trash { volume, at } => self.trash(volume, at),
             C::Restore { volume, name } => self.restore_from_trash(volume, name),
             C::Purge { volume } => self.purge(volume),
+            C::Hold(command) => self.change_holds(command),
+            C::Fill(command) => self.change_filling(command),
+            C::Backup(command) => self.change_backups(command),
         }
     }
 
-    /// Checks that a volume may get a host or a snapshot: it is neither in the trash nor being reverted.
+    /// Checks that a volume may get a host or a snapshot: it is finished, and neither in the trash nor being reverted.
     pub(crate) fn check_usable(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         let volume = self.volume(id)?;
         let name = &volume.name;
@@ -370,6 +411,14 @@ impl ClusterState {
                 "volume {name} is in the trash; run `weft trash restore {name}` first"
             )));
         }
+        self.check_readable(id)
+    }
+
+    /// Does [`Self::check_usable`], but accepts a volume in the trash.
+    fn check_readable(&self, id: VolumeId) -> Result<&Volume, Refusal> {
+        let volume = self.volume(id)?;
+        let name = &volume.name;
+        volume.check_finished()?;
         if volume.services.pending_revert().is_some() {
             return Err(conflict(format!(
                 "volume {name} is being reverted; try again when it serves"
@@ -388,7 +437,20 @@ impl ClusterMap {
             .due_snapshots(unix_now)
             .into_iter()
             .chain(self.due_purges(unix_now));
-        commands.map(Command::from).collect()
+        let unused = self.existing_volumes().filter_map(|volume| {
+            let snapshot = self.unused_temporary_snapshots(volume).next()?;
+            Some(
+                HoldCommand::Retire {
+                    volume: volume.id,
+                    snapshot,
+                }
+                .into(),
+            )
+        });
+        let track = self
+            .has_untracked_backups()
+            .then(|| BackupCommand::Track { time: unix_now }.into());
+        commands.map(Command::from).chain(unused).chain(track).collect()
     }
 
     /// Whether a period that ends at the uptime `end` is over.
@@ -425,6 +487,10 @@ pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
         check(
             !is_closed || volume.allowed_hosts.is_empty(),
             "has hosts that it may not have",
+        );
+        check(
+            services.filling.is_none() || volume.allowed_hosts.is_empty() && services.snapshots.is_empty(),
+            "is in use although it is unfinished",
         );
         let names: std::collections::BTreeSet<&str> =
             services.snapshots.values().map(|one| &*one.name).collect();

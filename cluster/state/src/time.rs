@@ -16,7 +16,7 @@ use weft_proto::id::NodeId;
 
 use crate::map::NodeState;
 use crate::report::Reports;
-use crate::services::ServiceCommand;
+use crate::services::{HoldCommand, ServiceCommand};
 use crate::{ClusterMap, Command};
 
 pub use uptime::Deadlines;
@@ -79,7 +79,10 @@ impl Command {
         for command in commands {
             match command {
                 Self::StartScrub { at, .. } | Self::Service(ServiceCommand::Trash { at, .. }) => *at = time,
-                Self::Service(ServiceCommand::CreateSnapshot(new)) => new.at = time,
+                Self::Service(
+                    ServiceCommand::CreateSnapshot(new)
+                    | ServiceCommand::Hold(HoldCommand::Create { new, .. }),
+                ) => new.at = time,
                 _ => {}
             }
         }

@@ -159,6 +159,7 @@ impl ClusterState {
         if self.volume(id)?.name == name {
             return Ok(Reply::Unchanged);
         }
+        self.volume(id)?.check_finished()?;
         names::check(self.map.level, "name", &name)?;
         if self.map.volume_named(&name).is_some() {
             return Err(Refusal::NameTaken(name));
@@ -171,6 +172,14 @@ impl ClusterState {
         if let Ok(volume) = self.volume(id) {
             self.map
                 .check_no_clones(id, None, &format!("volume {}", volume.name))?;
+            for snapshot in volume
+                .services
+                .snapshots
+                .values()
+                .filter(|snapshot| snapshot.is_ready())
+            {
+                snapshot.check_not_held(&volume.name)?;
+            }
             self.abort_snapshots_of(id);
         }
         let Some(volume) = self.any_volume_mut(id) else {
@@ -328,6 +337,8 @@ impl ClusterState {
         self.will_change_volume(id);
         if let Some(volume) = self.map.volumes.remove(&id)
             && self.map.supports(Feature::UniqueNqns)
+            // No host has seen an unfinished volume.
+            && volume.services.filling.is_none()
         {
             self.retired_nqns.insert(&volume.subnqn);
         }

@@ -339,6 +339,11 @@ impl Changes<'_> {
                 );
                 let [from, to] = [old, new].map(|pool| format_interval(pool.trash_seconds));
                 pool.compare("pool_changed", "its trash period", from, to);
+                for (kind, predicate) in
+                    super::services::backup_changes(&old.backup_schedules, &new.backup_schedules)
+                {
+                    pool.add(kind, predicate);
+                }
                 pool.compare(
                     "pool_changed",
                     "its compression",

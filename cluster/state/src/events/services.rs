@@ -1,12 +1,14 @@
 //! The events of snapshots, clones, limits and the trash. Those of scheduled snapshots would crowd out all others.
 
+use std::collections::BTreeMap;
+
 use crate::ClusterMap;
-use crate::services::{Services, Snapshot, format_interval};
+use crate::services::{BackupSchedule, Services, Snapshot, format_interval};
 
 /// Returns the kind and the predicate of each event that leads from `old` to `new`.
 pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(&'static str, String)> {
     let mut events = Vec::new();
-    let is_recorded = |snapshot: &Snapshot| snapshot.schedule.is_none();
+    let is_recorded = |snapshot: &Snapshot| snapshot.schedule.is_none() && !snapshot.is_temporary;
     for (id, snapshot) in &new.snapshots {
         let name = &snapshot.name;
         let Some(before) = old.snapshots.get(id) else {
@@ -15,6 +17,21 @@ pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(
             );
             continue;
         };
+        for hold in snapshot
+            .operator_holds()
+            .filter(|hold| !before.holds.contains_key(*hold))
+        {
+            events.push(("snapshot_held", format!("has the hold {hold} on snapshot {name}")));
+        }
+        for hold in before
+            .operator_holds()
+            .filter(|hold| !snapshot.holds.contains_key(*hold))
+        {
+            events.push((
+                "snapshot_released",
+                format!("no longer has the hold {hold} on snapshot {name}"),
+            ));
+        }
         for host in snapshot.allowed_hosts.difference(&before.allowed_hosts) {
             events.push((
                 "host_allowed",
@@ -69,6 +86,7 @@ pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(
             )),
         }
     }
+    events.extend(backup_changes(&old.backup_schedules, &new.backup_schedules));
     match (old.base, new.base) {
         (None, Some(base)) => events.extend(map.base(&base).map(|(volume, snapshot)| {
             (
@@ -103,4 +121,25 @@ pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(
         _ => {}
     }
     events
+}
+
+/// Does [`changes`] for the backup schedules of a volume or a pool.
+pub(super) fn backup_changes(
+    old: &BTreeMap<String, BackupSchedule>,
+    new: &BTreeMap<String, BackupSchedule>,
+) -> Vec<(&'static str, String)> {
+    let set = new
+        .iter()
+        .filter(|(name, schedule)| old.get(*name) != Some(schedule))
+        .map(|(name, schedule)| {
+            let every = format_interval(schedule.every_seconds);
+            format!(
+                "is backed up to {name} every {every}, and keeps {}",
+                schedule.retention
+            )
+        });
+    let removed = old.keys().filter(|name| !new.contains_key(*name));
+    let all = set.chain(removed.map(|name| format!("is no longer backed up to {name}")));
+    all.map(|predicate| ("backup_schedule_changed", predicate))
+        .collect()
 }

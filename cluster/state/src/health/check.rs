@@ -166,6 +166,11 @@ codes! {
     NodeUnreachable = "node_unreachable", "nodes that are up, and whose data port most other nodes cannot use";
     NodeFlapping = "node_flapping", "nodes that are flapping, and get no volumes for a while";
     LinkFault = "link_fault", "faulty network links";
+    KeyNotStored = "key_not_stored", "nodes that have a needed cluster key only in memory, and would lose it in a restart";
+    RepositoryFailing = "repository_failing", "backup repositories that cannot be opened or pruned";
+    BackupFailed = "backup_failed", "volumes whose last scheduled backup has failed";
+    BackupOverdue = "backup_overdue", "volumes whose scheduled backup is overdue";
+    BackupDamaged = "backup_damaged", "volumes whose backups fail their verification";
 }
 
 /// Collects findings, and groups them by code and severity.

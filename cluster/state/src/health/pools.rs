@@ -188,7 +188,12 @@ fn check_volumes(state: &ClusterState, pool: &Pool, reports: &Reports, found: &m
         let is_partial = name.ends_with(".importing") || name.contains(".restoring-");
         let is_idle =
             || owner_report(volume, reports).is_some_and(|(_, report)| report.io.writes_per_second == 0);
-        if is_partial && volume.services.trashed.is_none() && is_idle() {
+        let is_abandoned = volume
+            .services
+            .filling
+            .as_ref()
+            .is_some_and(|filling| filling.writer == 0);
+        if is_abandoned || is_partial && volume.services.trashed.is_none() && is_idle() {
             let action = format!(
                 "run the restore again to resume it, or free the space with `weft volume delete {name}`"
             );

@@ -56,6 +56,22 @@ pub(super) fn inherit(
 pub(super) fn check_keys(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
     for (node, report) in reports
         .iter()
+        .filter(|(_, report)| !report.unstored_keys.is_empty())
+    {
+        let Some(node) = map.nodes.get(node) else { continue };
+        let keys = Vec::from_iter(report.unstored_keys.iter().map(String::as_str));
+        let action = "restart no agent; put the key back into each node's key file or key service, or if it is lost, \
+                      put a new key first there and run `weft key rotate --wait`";
+        found.add(
+            Code::KeyNotStored,
+            Severity::Warning,
+            &node.name,
+            &keys.join(", "),
+            action,
+        );
+    }
+    for (node, report) in reports
+        .iter()
         .filter(|(_, report)| !report.missing_keys.is_empty())
     {
         let Some(node) = map.nodes.get(node) else { continue };

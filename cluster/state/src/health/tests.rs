@@ -62,6 +62,7 @@ impl Cluster {
         for node in map.nodes.values().filter(|node| node.state == NodeState::Up) {
             let mut report = AgentReport::new(node.incarnation.unwrap());
             report.agent = AgentStatus {
+                repositories: Default::default(),
                 version: "1.0".into(),
                 max_level: Level::MAX,
                 data_dir_free_bytes: Some(10 << 30),

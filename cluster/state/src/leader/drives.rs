@@ -16,6 +16,7 @@ use super::eviction::Evictions;
 use super::fitness::FitnessTimers;
 use super::split::Split;
 use super::stalls::Stalls;
+use super::transfers::Transfers;
 use crate::fitness::unreachable_nodes;
 use crate::healing::HealCommand;
 use crate::health::owner_report;
@@ -43,6 +44,7 @@ pub struct DrivePolicy {
     ticker: Ticker,
     fitness: FitnessTimers,
     evictions: Evictions,
+    transfers: Transfers,
     /// The time of the first decision.
     began: Option<Duration>,
 }
@@ -75,6 +77,8 @@ impl DrivePolicy {
             .chain(of_owners)
             .chain(self.stalls.decide(now, map, reports))
             .chain(finish_separations(state, reports))
+            .chain(self.transfers.expire_leases(now, map))
+            .chain(self.transfers.assign_runners(now, map, reports))
             .chain(self.decide_by_time(now, unix_now, state, reports))
             .collect()
     }

@@ -13,7 +13,7 @@ use crate::map::DriveHome;
 use crate::recovery::RecoveryCommand;
 use crate::salvage::SalvageCommand;
 use crate::scan_sets::ScanSetCommand;
-use crate::services::{Acts, ServiceCommand};
+use crate::services::{Acts, BackupCommand, FillCommand, ServiceCommand};
 use crate::{ClusterMap, Command};
 
 impl ClusterMap {
@@ -78,6 +78,8 @@ impl ClusterMap {
             Command::PublishRoot { update } | Command::FinishTakeover { update, .. } => {
                 owns(&update.volume, &update.epoch)
             }
+            Command::Service(ServiceCommand::Hold(command)) => self.runner_may(node, command),
+            Command::Service(ServiceCommand::Backup(BackupCommand::Record { runner, .. })) => *runner == node,
             Command::Service(command) => {
                 matches!(command.acts(), Acts::AsOwner(volume, epoch) if owns(&volume, &epoch))
             }
@@ -136,7 +138,10 @@ impl ClusterMap {
         };
         match command {
             Command::CreateVolume(volume) => may_create(volume),
-            Command::Service(ServiceCommand::CreateEncrypted { new, .. }) => may_create(new),
+            Command::Service(
+                ServiceCommand::CreateEncrypted { new, .. }
+                | ServiceCommand::Fill(FillCommand::Begin { new, .. }),
+            ) => may_create(new),
             Command::Service(ServiceCommand::Clone { volume, new, .. }) => is_own(volume) && may_create(new),
             Command::Service(command) => {
                 matches!(command.acts(), Acts::OnVolumes(volumes) if volumes.iter().all(is_own))
@@ -166,6 +171,8 @@ impl ClusterMap {
             (incarnation.host_id, incarnation.key) = (HostId([0; 16]), 0);
         }
         if let Role::VolumeOperator(pools) = role {
+            // Their errors may name any volume.
+            self.repositories.clear();
             self.pools.retain(|pool, _| pools.contains(pool));
             self.volumes.retain(|_, volume| pools.contains(&volume.pool));
         }

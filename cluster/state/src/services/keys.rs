@@ -10,7 +10,7 @@ use weft_proto::id::VolumeId;
 
 use crate::command::NewVolume;
 use crate::map::Volume;
-use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
+use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid};
 
 /// A volume's key, encrypted with a cluster key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +75,11 @@ impl ClusterState {
 
     pub(super) fn set_cluster_key(&mut self, id: String) -> Result<Reply, Refusal> {
         check_id(&id)?;
-        let changed = self.map.cluster_key.replace(id.clone()) != Some(id);
+        let former = self.map.cluster_key.replace(id.clone());
+        let changed = former != Some(id);
+        if changed && self.map.supports(Feature::FormerClusterKey) {
+            self.map.former_cluster_key = former;
+        }
         Ok(self.reply_to_change(changed))
     }
 

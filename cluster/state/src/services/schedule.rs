@@ -10,7 +10,7 @@ use super::{NewSnapshot, ServiceCommand, Snapshot, conflict};
 use crate::map::{Phase, Volume};
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
 
-const INTERVAL_SECONDS: std::ops::RangeInclusive<u64> = 5..=366 * 86_400;
+pub(super) const INTERVAL_SECONDS: std::ops::RangeInclusive<u64> = 5..=366 * 86_400;
 const SCHEDULES_MAX: usize = 8;
 
 /// The end of the year 9999, up to which a time has a name.
@@ -49,14 +49,19 @@ pub fn format_interval(seconds: u64) -> String {
     format!("{}{unit}", seconds / length)
 }
 
+pub(super) fn check_interval(every: u64) -> Result<(), Refusal> {
+    if !INTERVAL_SECONDS.contains(&every) {
+        return Err(invalid(
+            "interval",
+            &format!("{} is not from 5s to 366d", format_interval(every)),
+        ));
+    }
+    Ok(())
+}
+
 impl ClusterState {
     pub(super) fn set_schedule(&mut self, id: VolumeId, every: u64, keep: u32) -> Result<Reply, Refusal> {
-        if !INTERVAL_SECONDS.contains(&every) {
-            return Err(invalid(
-                "interval",
-                &format!("{} is not from 5s to 366d", format_interval(every)),
-            ));
-        }
+        check_interval(every)?;
         if keep > Schedule::KEEP_MAX {
             return Err(invalid(
                 "number to keep",
@@ -89,6 +94,7 @@ impl ClusterMap {
             let services = &volume.services;
             matches!(volume.phase, Phase::Serving { .. })
                 && services.trashed.is_none()
+                && services.filling.is_none()
                 && services.pending_revert().is_none()
         };
         for volume in self.volumes.values().filter(is_active) {
@@ -101,8 +107,11 @@ impl ClusterMap {
                     .filter(|(_, snapshot)| snapshot.is_ready())
                     .skip(schedule.keep as usize)
                     .filter(|(_, snapshot)| self.has_reached(snapshot.retained_until(*every, schedule)));
-                let unused = old
-                    .filter(|(id, old)| old.allowed_hosts.is_empty() && !bases.contains(&(volume.id, **id)));
+                let unused = old.filter(|(id, old)| {
+                    old.allowed_hosts.is_empty()
+                        && old.holds.is_empty()
+                        && !bases.contains(&(volume.id, **id))
+                });
                 commands.extend(unused.map(|(id, _)| ServiceCommand::DeleteSnapshot {
                     volume: volume.id,
                     snapshot: *id,

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{ClusterId, Epoch, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 
-use super::{Services, conflict};
+use super::{Hold, Services, conflict};
 use crate::map::Volume;
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid, names};
 
@@ -51,6 +51,12 @@ pub struct Snapshot {
     /// The cluster's [uptime](crate::time) when a schedule took it. It is negative if that was before the count began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uptime: Option<i64>,
+    /// What keeps it from being deleted, by name. Level 7.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub holds: BTreeMap<String, Hold>,
+    /// It is deleted as soon as nothing uses it. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_temporary: bool,
 }
 
 impl Snapshot {
@@ -165,7 +171,11 @@ impl ClusterMap {
 }
 
 impl ClusterState {
-    pub(super) fn create_snapshot(&mut self, new: &NewSnapshot) -> Result<Reply, Refusal> {
+    pub(super) fn create_snapshot(
+        &mut self,
+        new: &NewSnapshot,
+        is_temporary: bool,
+    ) -> Result<Reply, Refusal> {
         names::check(self.map.level, "name", &new.name)?;
         let uuids: BTreeSet<[u8; 16]> = new.volumes.values().copied().collect();
         let Some(first) = uuids.first().filter(|_| uuids.len() == new.volumes.len()) else {
@@ -186,7 +196,11 @@ impl ClusterState {
             return Ok(Reply::Unchanged);
         }
         for id in new.volumes.keys() {
-            let volume = self.check_usable(*id)?;
+            let volume = if is_temporary {
+                self.check_readable(*id)?
+            } else {
+                self.check_usable(*id)?
+            };
             if volume.services.snapshot_named(&new.name).is_some() {
                 return Err(Refusal::NameTaken(format!("{}@{}", volume.name, new.name)));
             }
@@ -206,6 +220,8 @@ impl ClusterState {
                 schedule: new.schedule,
                 allowed_hosts: BTreeSet::new(),
                 uptime: None,
+                holds: BTreeMap::new(),
+                is_temporary,
             };
             let services = &mut volume.services;
             services.last_snapshot += 1;
@@ -219,7 +235,7 @@ impl ClusterState {
         Ok(self.reply_to_change(true))
     }
 
-    fn snapshot_mut(&mut self, volume: VolumeId, snapshot: SnapshotId) -> Option<&mut Snapshot> {
+    pub(super) fn snapshot_mut(&mut self, volume: VolumeId, snapshot: SnapshotId) -> Option<&mut Snapshot> {
         self.volume_mut(volume)
             .ok()?
             .services
@@ -347,6 +363,9 @@ impl ClusterState {
         };
         let what = format!("snapshot {}@{}", volume.name, found.name);
         self.map.check_no_clones(id, Some(snapshot), &what)?;
+        if found.is_ready() {
+            found.check_not_held(&volume.name)?;
+        }
         if volume
             .services
             .pending_revert()

@@ -56,6 +56,18 @@ impl ClusterState {
         if volume.services.trashed.is_some() {
             return Ok(Reply::Unchanged);
         }
+        if volume.services.filling.is_some() {
+            return self.delete_volume(id);
+        }
+        // A reader only delays the purge.
+        for snapshot in volume
+            .services
+            .snapshots
+            .values()
+            .filter(|snapshot| snapshot.operator_holds().next().is_some())
+        {
+            snapshot.check_not_held(&volume.name)?;
+        }
         let period = self
             .map
             .pools
@@ -118,7 +130,7 @@ impl ClusterMap {
             move |trashed: &Trashed| trashed.until <= unix_now && self.has_reached(trashed.retained_until());
         self.existing_volumes()
             .filter(move |volume| volume.services.trashed.as_ref().is_some_and(is_over))
-            .filter(|volume| self.clones_of(volume.id, None).next().is_none())
+            .filter(|volume| !volume.is_held() && self.clones_of(volume.id, None).next().is_none())
             .map(|volume| ServiceCommand::Purge { volume: volume.id })
     }
 }

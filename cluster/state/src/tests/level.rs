@@ -243,6 +243,10 @@ fn each_feature_keeps_its_released_level() {
                 Uptime,
                 Fitness,
                 ScanSets,
+                Holds,
+                UnfinishedVolumes,
+                BackupSchedules,
+                FormerClusterKey,
             ],
         ),
     ];

@@ -28,6 +28,8 @@ use crate::metrics::Snapshot;
 pub(crate) struct Inspector {
     data: DataThread<DataThreadState>,
     guests_file: PathBuf,
+    /// The names of the configured backup repositories.
+    repositories: BTreeSet<String>,
     control: Arc<Mutex<ControlState>>,
 }
 
@@ -78,10 +80,15 @@ fn snapshot(control: &Mutex<ControlState>) -> Option<Snapshot> {
 }
 
 impl Inspector {
-    pub(super) fn new(data: DataThread<DataThreadState>, guests_file: PathBuf) -> Self {
+    pub(super) fn new(
+        data: DataThread<DataThreadState>,
+        guests_file: PathBuf,
+        repositories: BTreeSet<String>,
+    ) -> Self {
         Self {
             data,
             guests_file,
+            repositories,
             control: Arc::default(),
         }
     }
@@ -150,6 +157,7 @@ impl Inspector {
         let mut tree = self.cluster_state().await?;
         tree["version"] = json!(weft_common::version());
         tree["max_level"] = json!(Level::MAX);
+        tree["repositories"] = json!(self.repositories);
         tree["stopping"] = json!(self.control().stopping);
         if let Some(obstacle) = &self.control().security_obstacle {
             tree["security_obstacle"] = json!(obstacle);

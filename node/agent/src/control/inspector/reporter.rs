@@ -70,6 +70,7 @@ impl Inspector {
         AgentStatus {
             version: weft_common::version().to_owned(),
             max_level: Level::MAX,
+            repositories: self.repositories.clone(),
             clock: Some(weft_security::clock::system_time()),
             data_dir_free_bytes: control.data_dir_free_bytes,
             failed_task: supervisor::failure().map(str::to_owned),

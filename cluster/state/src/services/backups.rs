@@ -1,0 +1,464 @@
+//! Schedules of backups, and their results. Level 7.
+//!
+//! A schedule names a repository of the agents' configuration, so the state holds no location and no credential. The
+//! leader gives each repository to one node, its *runner*, which backs up, prunes and verifies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{NodeId, PoolId, VolumeId};
+
+use super::holds::is_backup_name;
+use super::{HoldCommand, ServiceCommand, conflict, format_interval};
+use crate::map::Volume;
+use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid, names};
+
+/// Most repositories that schedules name.
+const REPOSITORIES_MAX: usize = 8;
+
+/// Longer messages are cut.
+const MESSAGE_CHARS_MAX: usize = 300;
+
+/// Which backups of a volume stay. One stays if any rule keeps it. A rule with 0 keeps none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Retention {
+    /// So many of the newest.
+    pub keep: u32,
+    /// Those that are at most so much older than the newest.
+    pub keep_within_seconds: u64,
+    /// The last of each day (UTC), for so many days that have one.
+    pub keep_daily: u32,
+    /// The same for weeks, which start on Monday.
+    pub keep_weekly: u32,
+    /// The same for months.
+    pub keep_monthly: u32,
+}
+
+impl Retention {
+    /// Whether it has no rule.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl fmt::Display for Retention {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counts = [
+            (self.keep, "newest"),
+            (self.keep_daily, "daily"),
+            (self.keep_weekly, "weekly"),
+            (self.keep_monthly, "monthly"),
+        ];
+        let counts = counts.into_iter().filter(|(count, _)| *count > 0);
+        let mut rules = Vec::from_iter(counts.map(|(count, kind)| format!("{count} {kind}")));
+        if self.keep_within_seconds > 0 {
+            rules.push(format!(
+                "all within {}",
+                format_interval(self.keep_within_seconds)
+            ));
+        }
+        f.write_str(&rules.join(", "))
+    }
+}
+
+/// How a volume, or each volume of a pool, is backed up to one repository.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct BackupSchedule {
+    /// One backup is made in each such interval since 1970.
+    pub every_seconds: u64,
+    /// Which of the scheduled backups stay.
+    pub retention: Retention,
+    /// The interval at which the backups are read and verified, or 0 for never.
+    pub verify_every_seconds: u64,
+}
+
+impl BackupSchedule {
+    /// The range of both intervals.
+    pub const INTERVAL_SECONDS: RangeInclusive<u64> = super::schedule::INTERVAL_SECONDS;
+
+    /// The interval of verification unless the user chooses one.
+    pub const VERIFY_EVERY_SECONDS_DEFAULT: u64 = 30 * 86_400;
+
+    fn check(&self) -> Result<(), Refusal> {
+        let verification = Some(self.verify_every_seconds).filter(|every| *every > 0);
+        [self.every_seconds]
+            .into_iter()
+            .chain(verification)
+            .try_for_each(super::schedule::check_interval)?;
+        if self.retention.is_empty() {
+            return Err(invalid(
+                "retention",
+                "say which backups stay, such as with --keep 7",
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// What has become of one volume's backups to one repository. Times are seconds since 1970.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct BackupStatus {
+    /// When a schedule began to cover the volume.
+    pub scheduled_at: u64,
+    /// The time that its newest scheduled backup holds.
+    pub last_at: Option<u64>,
+    /// Why the last attempt has failed.
+    pub error: Option<String>,
+    /// When its backups were last verified.
+    pub verified_at: Option<u64>,
+    /// What that has found, or why it has failed.
+    pub damage: Option<String>,
+}
+
+impl BackupStatus {
+    /// Whether the volume has missed a whole interval of `schedule`.
+    #[must_use]
+    pub fn is_overdue(&self, schedule: &BackupSchedule, unix_now: u64) -> bool {
+        let every = schedule.every_seconds;
+        let due_at = self
+            .last_at
+            .map_or(self.scheduled_at, |at| (at - at % every).saturating_add(every));
+        // A minute covers a failover.
+        unix_now > due_at.saturating_add(every + 60)
+    }
+}
+
+/// A repository that schedules name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RepositoryStatus {
+    /// The node that makes its backups.
+    pub runner: Option<NodeId>,
+    /// Its ID, once a runner has opened it. It tells the repository from an empty mount point.
+    pub id: Option<String>,
+    /// Why the last attempt to open it has failed.
+    pub error: Option<String>,
+    /// Why the last prune has failed.
+    pub prune_error: Option<String>,
+}
+
+/// What a schedule covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackupScope {
+    /// One volume. Its schedule goes before that of its pool.
+    Volume(VolumeId),
+    /// Each volume of a pool, also a later one.
+    Pool(PoolId),
+}
+
+/// What a runner has done.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "as in `BackupStatus`")]
+pub enum BackupOutcome {
+    /// It has opened the repository with this ID, or has failed to.
+    Opened(Result<String, String>),
+    /// It has stored a backup of this time, or has failed to.
+    Stored(VolumeId, Result<u64, String>),
+    /// It has pruned, or has failed to.
+    Pruned { error: Option<String> },
+    /// It has looked for damage. `verified_at` is set if it has read everything.
+    Checked {
+        volume: VolumeId,
+        verified_at: Option<u64>,
+        damage: Option<String>,
+    },
+}
+
+/// A change of backup schedules or their results.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the fields' names say what they are")]
+pub enum BackupCommand {
+    /// Sets or removes a schedule.
+    Set {
+        scope: BackupScope,
+        repository: String,
+        schedule: Option<BackupSchedule>,
+    },
+    /// Lets the runner use or create another repository under this name.
+    ForgetId { repository: String },
+    /// Adds and removes the statuses of volumes and repositories, as the schedules need them.
+    Track { time: u64 },
+    /// Chooses a repository's runner.
+    Assign {
+        repository: String,
+        runner: Option<NodeId>,
+    },
+    /// Records a result, unless `runner` has been replaced.
+    Record {
+        repository: String,
+        runner: NodeId,
+        outcome: BackupOutcome,
+    },
+}
+
+impl From<BackupCommand> for Command {
+    fn from(command: BackupCommand) -> Self {
+        ServiceCommand::Backup(command).into()
+    }
+}
+
+impl ClusterMap {
+    /// Returns the schedules that cover `volume` now, by repository.
+    #[must_use]
+    pub fn backup_schedules<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a String, &'a BackupSchedule> {
+        let services = &volume.services;
+        let of_pool = self
+            .pools
+            .get(&volume.pool)
+            .into_iter()
+            .flat_map(|pool| &pool.backup_schedules);
+        let all = of_pool.chain(&services.backup_schedules);
+        all.filter(|_| services.trashed.is_none() && services.filling.is_none())
+            .collect()
+    }
+
+    /// Returns each volume that is backed up, with the repository's name, the schedule and its results.
+    pub fn scheduled_backups(
+        &self,
+    ) -> impl Iterator<Item = (&Volume, &String, &BackupSchedule, &BackupStatus)> {
+        self.existing_volumes().flat_map(move |volume| {
+            self.backup_schedules(volume)
+                .into_iter()
+                .filter_map(move |(repository, schedule)| {
+                    Some((
+                        volume,
+                        repository,
+                        schedule,
+                        volume.services.backups.get(repository)?,
+                    ))
+                })
+        })
+    }
+
+    fn scheduled_repositories(&self) -> BTreeSet<&String> {
+        let of_pools = self.pools.values().map(|pool| &pool.backup_schedules);
+        let of_volumes = self
+            .existing_volumes()
+            .map(|volume| &volume.services.backup_schedules);
+        of_pools.chain(of_volumes).flat_map(BTreeMap::keys).collect()
+    }
+
+    fn untracked_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.existing_volumes().filter(|volume| {
+            !self
+                .backup_schedules(volume)
+                .into_keys()
+                .eq(volume.services.backups.keys())
+        })
+    }
+
+    /// Whether [`BackupCommand::Track`] would change anything.
+    pub(crate) fn has_untracked_backups(&self) -> bool {
+        self.untracked_volumes().next().is_some()
+            || !self
+                .scheduled_repositories()
+                .into_iter()
+                .eq(self.repositories.keys())
+    }
+
+    /// Whether `node` is to back `volume` up, and so may read its snapshots.
+    #[must_use]
+    pub fn is_runner_of(&self, node: NodeId, volume: &Volume) -> bool {
+        let mut repositories = self
+            .backup_schedules(volume)
+            .into_keys()
+            .filter_map(|name| self.repositories.get(name));
+        repositories.any(|repository| repository.runner == Some(node))
+    }
+
+    /// Whether `node` needs `command` for a backup. It may delete no snapshot of a user, and lift no operator's hold.
+    pub(crate) fn runner_may(&self, node: NodeId, command: &HoldCommand) -> bool {
+        let may = |volume: &Volume| match command {
+            HoldCommand::Add { .. } | HoldCommand::Remove { .. } => false,
+            // It may have been replaced, or the schedule removed.
+            HoldCommand::Close { reader, .. } => reader.starts_with("backup-"),
+            _ if !self.is_runner_of(node, volume) => false,
+            HoldCommand::Create { new, .. } => is_backup_name(&new.name) && new.schedule.is_none(),
+            HoldCommand::Open { .. } | HoldCommand::Renew { .. } => true,
+            HoldCommand::Retire { snapshot, .. } => volume
+                .services
+                .snapshots
+                .get(snapshot)
+                .is_some_and(|one| one.is_internal()),
+        };
+        command
+            .volumes()
+            .iter()
+            .all(|id| self.volumes.get(id).is_some_and(may))
+    }
+}
+
+/// Makes a runner's message one bounded line.
+fn one_line(message: String) -> String {
+    let characters = message.chars().take(MESSAGE_CHARS_MAX);
+    characters.map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+/// Applies `change` to a value that exists, and returns whether that has made a difference.
+fn update<T: Clone + PartialEq>(value: Option<&mut T>, change: impl FnOnce(&mut T)) -> bool {
+    value.is_some_and(|value| {
+        let before = value.clone();
+        change(value);
+        *value != before
+    })
+}
+
+impl ClusterState {
+    pub(super) fn change_backups(&mut self, command: BackupCommand) -> Result<Reply, Refusal> {
+        let has_changed = match command {
+            BackupCommand::Set {
+                scope,
+                repository,
+                schedule,
+            } => self.set_backup_schedule(scope, repository, schedule)?,
+            BackupCommand::ForgetId { repository } => self.forget_repository_id(&repository),
+            BackupCommand::Track { time } => self.track_backups(time),
+            BackupCommand::Assign { repository, runner } => {
+                update(self.map.repositories.get_mut(&repository), |status| {
+                    status.runner = runner
+                })
+            }
+            BackupCommand::Record {
+                repository,
+                runner,
+                outcome,
+            } => {
+                let status = self.map.repositories.get(&repository);
+                status.is_some_and(|status| status.runner == Some(runner))
+                    && self.record_outcome(&repository, outcome)
+            }
+        };
+        Ok(self.reply_to_change(has_changed))
+    }
+
+    fn set_backup_schedule(
+        &mut self,
+        scope: BackupScope,
+        repository: String,
+        schedule: Option<BackupSchedule>,
+    ) -> Result<bool, Refusal> {
+        names::check(self.map.level, "repository", &repository)?;
+        if let Some(schedule) = schedule {
+            schedule.check()?;
+            let used = self.map.scheduled_repositories();
+            if used.len() >= REPOSITORIES_MAX && !used.contains(&repository) {
+                return Err(conflict(format!(
+                    "schedules use {REPOSITORIES_MAX} repositories already; use one of those"
+                )));
+            }
+        }
+        let schedules = match scope {
+            BackupScope::Volume(id) => &mut self.volume_mut(id)?.services.backup_schedules,
+            BackupScope::Pool(id) => {
+                &mut self
+                    .map
+                    .pools
+                    .get_mut(&id)
+                    .ok_or(Refusal::NoSuchPool(id))?
+                    .backup_schedules
+            }
+        };
+        let before = match schedule {
+            Some(schedule) => schedules.insert(repository, schedule),
+            None => schedules.remove(&repository),
+        };
+        Ok(before != schedule)
+    }
+
+    /// The results go too, since the next repository has none of the backups.
+    fn forget_repository_id(&mut self, repository: &str) -> bool {
+        let covered = self
+            .map
+            .existing_volumes()
+            .filter(|volume| volume.services.backups.contains_key(repository));
+        let covered = Vec::from_iter(covered.map(|volume| volume.id));
+        covered.iter().for_each(|id| self.end_backups(*id, repository));
+        self.map.repositories.remove(repository).is_some() || !covered.is_empty()
+    }
+
+    /// Drops a volume's results, and the snapshot that its next backup would have been compared with.
+    fn end_backups(&mut self, id: VolumeId, repository: &str) {
+        let status = self.map.repositories.get(repository);
+        let prefix = status.and_then(|status| Some(format!("backup-{}-", status.id.as_ref()?)));
+        if let Ok(volume) = self.volume_mut(id) {
+            volume.services.backups.remove(repository);
+            for snapshot in volume
+                .services
+                .snapshots
+                .values_mut()
+                .filter(|snapshot| snapshot.is_internal())
+            {
+                snapshot.is_temporary |= prefix
+                    .as_ref()
+                    .is_some_and(|prefix| snapshot.name.starts_with(prefix));
+            }
+        }
+    }
+
+    fn track_backups(&mut self, time: u64) -> bool {
+        let has_changes = self.map.has_untracked_backups();
+        for id in Vec::from_iter(self.map.untracked_volumes().map(|volume| volume.id)) {
+            let volume = &self.map.volumes[&id];
+            let wanted = BTreeSet::from_iter(self.map.backup_schedules(volume).into_keys().cloned());
+            let known = BTreeSet::from_iter(volume.services.backups.keys().cloned());
+            known
+                .difference(&wanted)
+                .for_each(|repository| self.end_backups(id, repository));
+            if let Ok(volume) = self.volume_mut(id) {
+                let new = BackupStatus {
+                    scheduled_at: time,
+                    ..BackupStatus::default()
+                };
+                volume
+                    .services
+                    .backups
+                    .extend(wanted.difference(&known).map(|name| (name.clone(), new.clone())));
+            }
+        }
+        let map = &self.map;
+        let status = |name: &String| {
+            (
+                name.clone(),
+                map.repositories.get(name).cloned().unwrap_or_default(),
+            )
+        };
+        self.map.repositories = map.scheduled_repositories().into_iter().map(status).collect();
+        has_changes
+    }
+
+    fn backup_status(&mut self, volume: VolumeId, repository: &str) -> Option<&mut BackupStatus> {
+        self.volume_mut(volume).ok()?.services.backups.get_mut(repository)
+    }
+
+    fn record_outcome(&mut self, repository: &str, outcome: BackupOutcome) -> bool {
+        match outcome {
+            BackupOutcome::Opened(result) => update(self.map.repositories.get_mut(repository), |status| {
+                status.id = status.id.take().or(result.clone().ok().map(one_line));
+                status.error = result.err().map(one_line);
+            }),
+            BackupOutcome::Pruned { error } => update(self.map.repositories.get_mut(repository), |status| {
+                status.prune_error = error.map(one_line)
+            }),
+            BackupOutcome::Stored(volume, result) => {
+                update(self.backup_status(volume, repository), |status| {
+                    status.last_at = result.clone().ok().or(status.last_at);
+                    status.error = result.err().map(one_line);
+                })
+            }
+            BackupOutcome::Checked {
+                volume,
+                verified_at,
+                damage,
+            } => update(self.backup_status(volume, repository), |status| {
+                status.verified_at = verified_at.or(status.verified_at);
+                status.damage = damage.map(one_line);
+            }),
+        }
+    }
+}

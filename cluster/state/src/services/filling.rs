@@ -1,0 +1,213 @@
+//! Unfinished volumes, which an import or a restore fills. Level 7.
+//!
+//! Such a volume has a temporary name, one writer, and neither hosts nor snapshots. So it holds only what was copied.
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::VolumeId;
+
+use super::{Acts, Lease, ServiceCommand, WrappedKey, conflict};
+use crate::command::NewVolume;
+use crate::events::Sender;
+use crate::map::Volume;
+use crate::{ClusterState, Command, Refusal, Reply, invalid, names};
+
+/// The progress of an unfinished volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Filling {
+    /// The name that it gets at the end.
+    pub name: String,
+    /// The UUID of the snapshot that is restored. Without one, the volume is deleted when its writer stops.
+    pub source: Option<[u8; 16]>,
+    /// Everything before this offset has been written.
+    pub done_bytes: u64,
+    /// Drawn by the client that may write, or 0 if there is none.
+    pub writer: u64,
+    /// The writer's lease.
+    pub lease: Lease,
+}
+
+/// A step in the life of an unfinished volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "as in `Filling`")]
+pub enum FillCommand {
+    /// Adds the volume under `temporary_name`. Replies [`Reply::Volume`].
+    Begin {
+        new: Box<NewVolume>,
+        key: Option<WrappedKey>,
+        temporary_name: String,
+        source: Option<[u8; 16]>,
+        writer: u64,
+    },
+    /// Renews the lease and records the progress.
+    Renew {
+        volume: VolumeId,
+        writer: u64,
+        done_bytes: u64,
+    },
+    /// Ends a writer's work. With `expired`, only if its lease still has that value.
+    Stop {
+        volume: VolumeId,
+        writer: u64,
+        expired: Option<Lease>,
+    },
+    /// Gives a volume without a writer a new one.
+    Resume { volume: VolumeId, writer: u64 },
+    /// Makes it an ordinary volume.
+    Finish { volume: VolumeId, writer: u64 },
+}
+
+impl From<FillCommand> for Command {
+    fn from(command: FillCommand) -> Self {
+        ServiceCommand::Fill(command).into()
+    }
+}
+
+impl FillCommand {
+    pub(super) fn acts(&self) -> Acts {
+        match self {
+            Self::Begin { .. } => Acts::AsAdministrator,
+            Self::Renew { volume, .. }
+            | Self::Stop { volume, .. }
+            | Self::Resume { volume, .. }
+            | Self::Finish { volume, .. } => Acts::OnVolumes(vec![*volume]),
+        }
+    }
+
+    pub(super) fn sender(&self) -> Option<Sender> {
+        (!matches!(self, Self::Renew { .. } | Self::Resume { .. })).then_some(Sender::Operator)
+    }
+}
+
+impl Volume {
+    pub(crate) fn check_finished(&self) -> Result<(), Refusal> {
+        self.services.filling.as_ref().map_or(Ok(()), |filling| {
+            let work = if filling.source.is_some() { "restore" } else { "import" };
+            Err(conflict(format!(
+                "volume {} is the unfinished {work} of {}; let that finish, run it again, or delete the volume",
+                self.name, filling.name
+            )))
+        })
+    }
+}
+
+impl ClusterState {
+    pub(super) fn change_filling(&mut self, command: FillCommand) -> Result<Reply, Refusal> {
+        match command {
+            FillCommand::Begin {
+                new,
+                key,
+                temporary_name,
+                source,
+                writer,
+            } => {
+                let filling = Filling {
+                    name: new.name.clone(),
+                    source,
+                    done_bytes: 0,
+                    writer,
+                    lease: Lease::default(),
+                };
+                self.begin_filling(
+                    NewVolume {
+                        name: temporary_name,
+                        ..*new
+                    },
+                    key,
+                    filling,
+                )
+            }
+            FillCommand::Renew {
+                volume,
+                writer,
+                done_bytes,
+            } => {
+                let filling = self.filling_of(volume, writer)?;
+                filling.lease.renew();
+                filling.done_bytes = filling.done_bytes.max(done_bytes);
+                Ok(self.reply_to_change(true))
+            }
+            FillCommand::Stop {
+                volume,
+                writer,
+                expired,
+            } => self.stop_filling(volume, writer, expired),
+            FillCommand::Resume { volume, writer } if self.filling_of(volume, writer).is_ok() => {
+                Ok(Reply::Unchanged)
+            }
+            FillCommand::Resume { volume, writer } => {
+                self.filling_of(volume, 0)?.writer = writer;
+                Ok(self.reply_to_change(true))
+            }
+            FillCommand::Finish { volume, writer } => self.finish_filling(volume, writer),
+        }
+    }
+
+    fn filling_of(&mut self, id: VolumeId, writer: u64) -> Result<&mut Filling, Refusal> {
+        let filling = self
+            .volume_mut(id)
+            .ok()
+            .and_then(|volume| volume.services.filling.as_mut());
+        filling.filter(|filling| filling.writer == writer).ok_or_else(|| {
+            conflict(
+                "the unfinished volume was deleted, timed out or was taken over; run the command again"
+                    .to_owned(),
+            )
+        })
+    }
+
+    fn begin_filling(
+        &mut self,
+        new: NewVolume,
+        key: Option<WrappedKey>,
+        filling: Filling,
+    ) -> Result<Reply, Refusal> {
+        if let Some(known) = self.created_by(&new) {
+            return Ok(Reply::Volume(known));
+        }
+        names::check(self.map.level, "name", &filling.name)?;
+        if filling.writer == 0 || !new.allowed_hosts.is_empty() {
+            return Err(invalid("unfinished volume", "a writer, and no hosts"));
+        }
+        if self.map.volume_named(&filling.name).is_some() {
+            return Err(Refusal::NameTaken(filling.name));
+        }
+        let (reply, is_new) = self.create_with_key(new, key)?;
+        if let Reply::Volume(id) = reply
+            && is_new
+        {
+            self.volume_mut(id)?.services.filling = Some(filling);
+        }
+        Ok(reply)
+    }
+
+    fn stop_filling(&mut self, id: VolumeId, writer: u64, expired: Option<Lease>) -> Result<Reply, Refusal> {
+        let filling = self.filling_of(id, writer).ok();
+        let Some(filling) =
+            filling.filter(|filling| writer != 0 && expired.is_none_or(|lease| lease == filling.lease))
+        else {
+            return Ok(Reply::Unchanged);
+        };
+        if filling.source.is_none() {
+            return self.delete_volume(id);
+        }
+        filling.writer = 0;
+        Ok(self.reply_to_change(true))
+    }
+
+    fn finish_filling(&mut self, id: VolumeId, writer: u64) -> Result<Reply, Refusal> {
+        if self
+            .volume(id)
+            .is_ok_and(|volume| volume.services.filling.is_none())
+        {
+            return Ok(Reply::Unchanged);
+        }
+        let name = self.filling_of(id, writer)?.name.clone();
+        if self.map.volume_named(&name).is_some() {
+            return Err(Refusal::NameTaken(name));
+        }
+        let volume = self.volume_mut(id)?;
+        volume.name = name;
+        volume.services.filling = None;
+        Ok(self.reply_to_change(true))
+    }
+}

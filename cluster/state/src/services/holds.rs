@@ -1,0 +1,313 @@
+//! Holds, which keep a snapshot and its volume from being deleted. Level 7.
+//!
+//! A reader's hold has a [`Lease`]. An operator's hold lasts until it is released.
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{SnapshotId, VolumeId};
+
+use super::{Acts, Lease, NewSnapshot, ServiceCommand, Snapshot, conflict};
+use crate::events::Sender;
+use crate::invariants::Violation;
+use crate::map::Volume;
+use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, names};
+
+/// Most holds on the snapshots of one volume, of readers and of operators each.
+const HOLDS_MAX: usize = 64;
+
+/// One hold on a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// `None` for an operator's hold.
+    pub lease: Option<Lease>,
+}
+
+/// A change of holds. A reader uses one name for all its holds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the fields' names say what they are")]
+pub enum HoldCommand {
+    /// Asks for a snapshot that `reader` holds from the start.
+    Create {
+        new: NewSnapshot,
+        reader: String,
+        is_temporary: bool,
+    },
+    /// Adds an operator's hold.
+    Add {
+        volume: VolumeId,
+        snapshot: SnapshotId,
+        name: String,
+    },
+    /// Removes a hold of either kind.
+    Remove {
+        volume: VolumeId,
+        snapshot: SnapshotId,
+        name: String,
+    },
+    /// Adds a reader's hold.
+    Open {
+        volume: VolumeId,
+        snapshot: SnapshotId,
+        reader: String,
+    },
+    /// Renews a reader's holds. It is refused unless the reader has all of them.
+    Renew {
+        volume: VolumeId,
+        snapshots: Vec<SnapshotId>,
+        reader: String,
+    },
+    /// Removes a reader's holds. With `expired`, only those whose lease still has that value.
+    Close {
+        volume: VolumeId,
+        reader: String,
+        expired: Option<Lease>,
+    },
+    /// Makes a snapshot temporary, and deletes the volume's temporary snapshots that are not in use.
+    Retire { volume: VolumeId, snapshot: SnapshotId },
+}
+
+impl From<HoldCommand> for Command {
+    fn from(command: HoldCommand) -> Self {
+        ServiceCommand::Hold(command).into()
+    }
+}
+
+impl HoldCommand {
+    pub(super) fn volumes(&self) -> Vec<VolumeId> {
+        match self {
+            Self::Create { new, .. } => new.volumes.keys().copied().collect(),
+            Self::Add { volume, .. }
+            | Self::Remove { volume, .. }
+            | Self::Open { volume, .. }
+            | Self::Renew { volume, .. }
+            | Self::Close { volume, .. }
+            | Self::Retire { volume, .. } => vec![*volume],
+        }
+    }
+
+    pub(super) fn acts(&self) -> Acts {
+        Acts::OnVolumes(self.volumes())
+    }
+
+    /// Scheduled backups would push all other events out of the history.
+    pub(super) fn sender(&self) -> Option<Sender> {
+        matches!(self, Self::Add { .. } | Self::Remove { .. }).then_some(Sender::Operator)
+    }
+}
+
+impl Snapshot {
+    /// Whether Weft has taken it for an export or a backup, and not for the user.
+    #[must_use]
+    pub fn is_internal(&self) -> bool {
+        self.is_temporary || is_backup_name(&self.name)
+    }
+
+    /// Returns the names of the holds that do not expire.
+    pub fn operator_holds(&self) -> impl Iterator<Item = &String> {
+        let lasting = self.holds.iter().filter(|(_, hold)| hold.lease.is_none());
+        lasting.map(|(name, _)| name)
+    }
+
+    /// Checks that no hold keeps this snapshot of the volume called `volume`.
+    pub(crate) fn check_not_held(&self, volume: &str) -> Result<(), Refusal> {
+        let snapshot = format!("{volume}@{}", self.name);
+        if let Some(hold) = self.operator_holds().next() {
+            return Err(conflict(format!(
+                "snapshot {snapshot} has the hold {hold}; run `weft snapshot release {snapshot} {hold}` first"
+            )));
+        }
+        self.holds.keys().next().map_or(Ok(()), |reader| {
+            Err(conflict(format!(
+                "snapshot {snapshot} is being read; try again later, or stop the reader with \
+                 `weft snapshot release {snapshot} {reader}`"
+            )))
+        })
+    }
+}
+
+/// Whether `name` is `backup-REPOSITORY-TIME`, as in every release.
+pub(super) fn is_backup_name(name: &str) -> bool {
+    let parts = name.strip_prefix("backup-").and_then(|rest| rest.split_once('-'));
+    parts.is_some_and(|(repository, time)| {
+        let shape = time.replace(|c: char| c.is_ascii_digit(), "0");
+        repository.len() == 8
+            && repository.bytes().all(|c| c.is_ascii_hexdigit())
+            && shape == "00000000T000000.000Z"
+    })
+}
+
+impl Volume {
+    /// Whether one of its snapshots has a hold.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.services
+            .snapshots
+            .values()
+            .any(|snapshot| !snapshot.holds.is_empty())
+    }
+
+    fn check_room_for(&self, hold: Hold) -> Result<(), Refusal> {
+        let holds = self
+            .services
+            .snapshots
+            .values()
+            .flat_map(|snapshot| snapshot.holds.values());
+        if holds
+            .filter(|other| other.lease.is_some() == hold.lease.is_some())
+            .count()
+            < HOLDS_MAX
+        {
+            return Ok(());
+        }
+        let name = &self.name;
+        Err(conflict(format!(
+            "volume {name} has {HOLDS_MAX} such holds, which is the most it can have; see `weft snapshot list {name}`"
+        )))
+    }
+}
+
+impl ClusterMap {
+    /// Returns the temporary snapshots of `volume` that nothing uses.
+    pub(super) fn unused_temporary_snapshots(&self, volume: &Volume) -> impl Iterator<Item = SnapshotId> {
+        let snapshots = volume.services.snapshots.iter();
+        snapshots
+            .filter(|(_, one)| one.is_temporary && one.holds.is_empty() && one.allowed_hosts.is_empty())
+            .map(|(id, _)| *id)
+            .filter(|id| {
+                volume
+                    .services
+                    .pending_revert()
+                    .is_none_or(|revert| revert.snapshot != *id)
+            })
+            .filter(|id| self.clones_of(volume.id, Some(*id)).next().is_none())
+    }
+}
+
+const NEW_READER: Hold = Hold {
+    lease: Some(Lease(0)),
+};
+
+impl ClusterState {
+    pub(super) fn change_holds(&mut self, command: HoldCommand) -> Result<Reply, Refusal> {
+        match command {
+            HoldCommand::Create {
+                new,
+                reader,
+                is_temporary,
+            } => self.create_held(&new, &reader, is_temporary),
+            HoldCommand::Add {
+                volume,
+                snapshot,
+                name,
+            } => self.add_hold(volume, snapshot, name, Hold { lease: None }),
+            HoldCommand::Open {
+                volume,
+                snapshot,
+                reader,
+            } => self.add_hold(volume, snapshot, reader, NEW_READER),
+            HoldCommand::Renew {
+                volume,
+                snapshots,
+                reader,
+            } => self.renew_holds(volume, &snapshots, &reader),
+            HoldCommand::Remove {
+                volume,
+                snapshot,
+                name,
+            } => self.release_snapshots(volume, |id, one| {
+                id == snapshot && one.holds.remove(&name).is_some()
+            }),
+            HoldCommand::Close {
+                volume,
+                reader,
+                expired,
+            } => self.release_snapshots(volume, |_, one| {
+                let lease = one.holds.get(&reader).and_then(|hold| hold.lease);
+                lease.is_some()
+                    && (expired.is_none() || expired == lease)
+                    && one.holds.remove(&reader).is_some()
+            }),
+            HoldCommand::Retire { volume, snapshot } => self.release_snapshots(volume, |id, one| {
+                id == snapshot && !std::mem::replace(&mut one.is_temporary, true)
+            }),
+        }
+    }
+
+    fn create_held(&mut self, new: &NewSnapshot, reader: &str, is_temporary: bool) -> Result<Reply, Refusal> {
+        names::check(self.map.level, "hold", reader)?;
+        for id in new.volumes.keys() {
+            self.volume(*id)?.check_room_for(NEW_READER)?;
+        }
+        let reply = self.create_snapshot(new, is_temporary)?;
+        for id in new.volumes.keys().filter(|_| reply == Reply::Applied) {
+            if let Some(newest) = self.volume_mut(*id)?.services.snapshots.values_mut().next_back() {
+                newest.holds.insert(reader.to_owned(), NEW_READER);
+            }
+        }
+        Ok(reply)
+    }
+
+    fn add_hold(
+        &mut self,
+        volume: VolumeId,
+        id: SnapshotId,
+        name: String,
+        hold: Hold,
+    ) -> Result<Reply, Refusal> {
+        names::check(self.map.level, "hold", &name)?;
+        match self.ready_snapshot(volume, id)?.holds.get(&name) {
+            Some(known) if known.lease.is_some() == hold.lease.is_some() => return Ok(Reply::Unchanged),
+            Some(_) => return Err(Refusal::NameTaken(name)),
+            None => self.volume(volume)?.check_room_for(hold)?,
+        }
+        if let Some(snapshot) = self.snapshot_mut(volume, id) {
+            snapshot.holds.insert(name, hold);
+        }
+        Ok(self.reply_to_change(true))
+    }
+
+    fn renew_holds(&mut self, id: VolumeId, held: &[SnapshotId], reader: &str) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        let lease = |id| volume.services.snapshots.get(id)?.holds.get(reader)?.lease;
+        if held.iter().any(|id| lease(id).is_none()) {
+            return Err(conflict(format!(
+                "the hold on the snapshot of volume {} has expired or was released; run the command again",
+                volume.name
+            )));
+        }
+        let snapshots = self.volume_mut(id)?.services.snapshots.values_mut();
+        let mut has_changed = false;
+        for lease in snapshots.filter_map(|snapshot| snapshot.holds.get_mut(reader)?.lease.as_mut()) {
+            lease.renew();
+            has_changed = true;
+        }
+        Ok(self.reply_to_change(has_changed))
+    }
+
+    /// Applies `change`, which returns whether it has had an effect, and deletes the temporary snapshots that are free.
+    fn release_snapshots(
+        &mut self,
+        volume: VolumeId,
+        mut change: impl FnMut(SnapshotId, &mut Snapshot) -> bool,
+    ) -> Result<Reply, Refusal> {
+        let mut has_changed = false;
+        for (id, snapshot) in &mut self.volume_mut(volume)?.services.snapshots {
+            has_changed |= change(*id, snapshot);
+        }
+        for id in Vec::from_iter(self.map.unused_temporary_snapshots(self.volume(volume)?)) {
+            has_changed |= self.delete_snapshot(volume, id).is_ok();
+        }
+        Ok(self.reply_to_change(has_changed))
+    }
+}
+
+/// A held snapshot is not deleted. Only a temporary one goes together with its last hold.
+pub(crate) fn held_snapshots_stay(before: &ClusterState, after: &ClusterState) -> Vec<Violation> {
+    let is_kept = |one: &Snapshot| one.is_ready() && !one.is_temporary && !one.holds.is_empty();
+    let held = before
+        .map
+        .snapshots()
+        .filter(|(_, _, snapshot)| is_kept(snapshot));
+    held.filter(|(volume, id, _)| after.ready_snapshot(volume.id, *id).is_err())
+        .map(|(volume, id, _)| format!("the held snapshot {id} of {} is gone", volume.id))
+        .collect()
+}
