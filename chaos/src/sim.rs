@@ -45,6 +45,7 @@ mod connection;
 mod drive;
 mod filling;
 mod host;
+mod leases;
 mod losses;
 mod multipath;
 mod nemesis;

@@ -45,6 +45,7 @@ pub(super) fn run(cluster: &Rc<Cluster>, host: &Rc<Host>) -> Result<(), String> 
     match cluster.draw(0, 3) {
         0 => super::clocks::jump(cluster)?,
         1 | 2 => outages.block_data_ports()?,
+        _ if cluster.draw(0, 2) == 0 => super::leases::expire(cluster)?,
         _ => {}
     }
     outages.await_a_server_to_spare()?;
