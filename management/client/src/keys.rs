@@ -80,7 +80,7 @@ impl Client {
     /// rewrite no data.
     ///
     /// # Errors
-    /// `Refused` unless every node has that key first. With `force`, nodes that list no keys are left out.
+    /// `Refused` unless every node has that key first, and if there is no new key. With `force`, nodes that list no keys are left out.
     pub async fn rotate_key(&self, force: bool) -> Result<KeyStatus> {
         let nodes = self.key_status().await?.nodes;
         let asked = || nodes.iter().filter(|node| !(force && node.keys.is_empty()));
@@ -105,6 +105,7 @@ impl Client {
             ))
             .with_hint("put the new key on the first line of every node's source, above the old one"));
         }
+        check_is_new(&self.map().await?, id, &nodes)?;
         self.propose(ServiceCommand::SetClusterKey { id: id.clone() }.into())
             .await?;
         Ok(KeyStatus {
@@ -145,6 +146,32 @@ impl Client {
         }
         Err(failure)
     }
+}
+
+/// Refuses a rotation to the current key, since its success would be the cue to delete that key. Repeating the command is
+/// allowed while the rotation runs, and until the sources change.
+fn check_is_new(map: &ClusterMap, first: &String, nodes: &[NodeKeys]) -> Result<()> {
+    if map.cluster_key.as_ref() != Some(first) {
+        return Ok(());
+    }
+    let needed = map.needed_keys();
+    let is_older =
+        |id: &&String| needed.contains_key(id.as_str()) || map.former_cluster_key.as_ref() == Some(*id);
+    let mut others = nodes
+        .iter()
+        .flat_map(|node| &node.keys)
+        .filter(|id| *id != first)
+        .peekable();
+    let is_repeated = others.peek().is_some() || needed.keys().any(|id| id != first);
+    let hint = match others.find(|id| !is_older(id)) {
+        Some(id) => format!("if {id} is the new key, move it to the first line of every node's source"),
+        None if is_repeated => return Ok(()),
+        None => "put the new key on the first line of every node's source, above this one".to_owned(),
+    };
+    Err(Error::refused(format!(
+        "nothing was rotated: the first key, {first}, is the current one and must stay"
+    ))
+    .with_hint(hint))
 }
 
 fn needed(map: &ClusterMap) -> KeyStatus {

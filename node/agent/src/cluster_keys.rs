@@ -20,6 +20,9 @@ const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Pause between two loads that look for a missing key.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Pause between two runs of the command that only check whether the keys are still there. A key service logs each.
+const COMMAND_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Shared by the control runtime and the data thread.
 pub(crate) struct ClusterKeys {
     config: EncryptionConfig,
@@ -31,6 +34,8 @@ pub(crate) struct ClusterKeys {
 #[derive(Default)]
 struct Known {
     keys: Vec<Arc<ClusterKey>>,
+    /// The IDs that the last load has found, which a restart would find too.
+    stored: Option<Vec<String>>,
     /// When the last load in the background has ended.
     reloaded_at: Option<Instant>,
     is_reloading: bool,
@@ -46,7 +51,7 @@ impl ClusterKeys {
             known: Mutex::default(),
             loading: Mutex::default(),
         });
-        keys.reload_soon();
+        keys.reload_after(RELOAD_INTERVAL);
         keys
     }
 
@@ -58,14 +63,27 @@ impl ClusterKeys {
     pub(crate) fn get(self: &Arc<Self>, id: &str) -> Option<Arc<ClusterKey>> {
         let found = self.known().keys.iter().find(|key| key.id() == id).cloned();
         if found.is_none() {
-            self.reload_soon();
+            self.reload_after(RELOAD_INTERVAL);
         }
         found
     }
 
-    fn reload_soon(self: &Arc<Self>) {
+    /// Whether the source has lost a key. It does not wait, and has the source checked again from time to time.
+    pub(crate) fn is_unstored(self: &Arc<Self>, id: &str) -> bool {
+        self.reload_after(if self.config.key_command.is_empty() {
+            RELOAD_INTERVAL
+        } else {
+            COMMAND_CHECK_INTERVAL
+        });
+        self.known()
+            .stored
+            .as_ref()
+            .is_some_and(|stored| stored.iter().all(|other| other != id))
+    }
+
+    fn reload_after(self: &Arc<Self>, pause: Duration) {
         let mut known = self.known();
-        let is_recent = known.reloaded_at.is_some_and(|at| at.elapsed() < RELOAD_INTERVAL);
+        let is_recent = known.reloaded_at.is_some_and(|at| at.elapsed() < pause);
         if known.is_reloading || is_recent || self.config == EncryptionConfig::default() {
             return;
         }
@@ -112,6 +130,7 @@ impl ClusterKeys {
                 }
             }
         }
+        self.known().stored = Some(ids.clone());
         match failure {
             Some(error) => Err(error),
             None if ids.is_empty() => {
@@ -184,12 +203,14 @@ mod tests {
         std::fs::write(&file, "ab".repeat(32)).unwrap();
         let keys = of_command(&format!("cat {}", file.display()));
         let ids = keys.load().unwrap();
+        assert!(!keys.is_unstored(&ids[0]));
         std::fs::write(&file, "ab".repeat(31)).unwrap();
         let error = format!("{:#}", keys.load().unwrap_err());
         assert!(
             error.contains("line 1 is not a key") && !error.contains("abab"),
             "{error}"
         );
+        assert!(keys.is_unstored(&ids[0]));
         assert!(keys.get(&ids[0]).is_some() && keys.get("0").is_none());
         assert!(format!("{:#}", of_command("exit 3").load().unwrap_err()).contains("exit status: 3"));
     }

@@ -130,11 +130,13 @@ impl Sampler {
         let previous = &mut *self.previous.borrow_mut();
         let needed = map.needed_keys();
         let current = map.cluster_key.as_deref().filter(|_| !needed.is_empty());
-        let missing = needed
-            .into_keys()
-            .chain(current)
-            .filter(|id| self.cluster_keys.get(id).is_none());
-        report.missing_keys = missing.map(str::to_owned).collect();
+        for id in needed.into_keys().chain(current) {
+            if self.cluster_keys.get(id).is_none() {
+                report.missing_keys.insert(id.to_owned());
+            } else if self.cluster_keys.is_unstored(id) {
+                report.unstored_keys.insert(id.to_owned());
+            }
+        }
         self.drives.report(&mut report);
         report.unserved = previous.unserved(Instant::now(), &map, &report);
         // The volumes may have been assessed just before the latest map arrived.
