@@ -65,7 +65,15 @@ pub fn main(config: &Path, exit_with_stdin: bool) -> u8 {
 /// alone, and Raft, which restarts while the drives stay in service. Their vital tasks are supervised by name.
 fn is_vital_thread(name: &str) -> bool {
     let is_own = name.starts_with("weft-") || name.starts_with("drive-io-");
-    is_own && !["weft-api", "weft-blocking", "weft-raft-log"].contains(&name)
+    is_own
+        && ![
+            "weft-api",
+            "weft-backup",
+            "weft-bulk",
+            "weft-blocking",
+            "weft-raft-log",
+        ]
+        .contains(&name)
 }
 
 /// Re-executes the same binary with the same arguments. Returns the exit code if that fails, or if a signal has asked

@@ -1,17 +1,27 @@
 //! Serves gRPC on a [`BoundedListener`]. A call is in progress until its reply has ended, so streams stay open.
+//!
+//! The caller's thread also sends Raft's heartbeats. So a connection moves to another thread, with its TLS and its
+//! framing, once it is used for the contents of volumes. tonic's server does not give out its connections' futures.
 
-use std::convert::Infallible;
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
+use axum::{Extension, Router};
+use futures_util::future::{Either, select};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+use tokio::sync::{Notify, watch};
 use tonic::Status;
 use tonic::service::Routes;
-use tonic::transport::Server;
-use tonic::transport::server::TcpConnectInfo;
+use tonic::transport::server::{Connected as _, TcpConnectInfo};
+use tower::Layer as _;
 use weft_metadata::access::refuse;
 use weft_security::{Access, Identity};
 
@@ -22,6 +32,29 @@ use super::{BoundedListener, Limits, Table, lock};
 /// Silence after which the server sends an HTTP/2 ping, and the time for its reply. It ends the streams of a peer that
 /// has vanished.
 const PING_AFTER: Duration = Duration::from_secs(30);
+
+/// The methods that carry the contents of volumes.
+const BULK_METHODS: [&str; 3] = [
+    "/weft.admin.v1.Data/Read",
+    "/weft.admin.v1.Data/Write",
+    "/weft.admin.v1.Data/ListChanges",
+];
+
+/// Starts with the first transfer.
+static BULK_RUNTIME: LazyLock<Option<Runtime>> = LazyLock::new(|| {
+    let built = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name("weft-bulk")
+        .enable_time()
+        .build();
+    built
+        .inspect_err(|error| tracing::warn!(%error, "transfers have no thread of their own"))
+        .ok()
+});
+
+/// Tells a call's connection to move to [`BULK_RUNTIME`].
+#[derive(Clone, Default)]
+struct BulkSignal(Arc<Notify>);
 
 /// Serves `routes` on the control port until `stop` completes and the calls in progress have ended.
 pub async fn serve_grpc(
@@ -49,18 +82,50 @@ pub(super) async fn serve(
     let guard =
         from_fn(move |request: Request, next: Next| handle(Arc::clone(&table), own.clone(), request, next));
     let closing = close_revoked(identity.clone(), Arc::clone(&listener.table));
-    let connections = futures_util::stream::unfold((listener, identity), async |(listener, identity)| {
-        let connection = Negotiated::new(listener.next().await, identity.clone());
-        Some((Ok::<_, Infallible>(connection), (listener, identity)))
+    let router = routes.prepare().into_axum_router().layer(guard).with_state(());
+    let stopping = watch::Sender::new(());
+    let serving = async move {
+        let mut stop = pin!(stop);
+        while let Either::Right((connection, _)) = select(&mut stop, pin!(listener.next())).await {
+            tokio::spawn(serve_connection(
+                Negotiated::new(connection, identity.clone()),
+                router.clone(),
+                stopping.subscribe(),
+            ));
+        }
+        drop(listener);
+        stopping.send_replace(());
+        stopping.closed().await;
+    };
+    select(pin!(serving), pin!(closing)).await;
+    Ok(())
+}
+
+async fn serve_connection(stream: Negotiated, router: Router, mut stopping: watch::Receiver<()>) {
+    let bulk = BulkSignal::default();
+    let service = Extension(bulk.clone()).layer(Extension(stream.connect_info()).layer(router));
+    let serving = Box::pin(async move {
+        let mut builder = Builder::new(TokioExecutor::new()).http2_only();
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(None)
+            .keep_alive_interval(PING_AFTER)
+            .keep_alive_timeout(PING_AFTER);
+        let mut connection =
+            pin!(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service)));
+        tokio::select! {
+            _ = &mut connection => return,
+            _ = stopping.changed() => {}
+        }
+        connection.as_mut().graceful_shutdown();
+        let _ = connection.await;
     });
-    let serving = Server::builder()
-        .http2_keepalive_interval(Some(PING_AFTER))
-        .http2_keepalive_timeout(Some(PING_AFTER))
-        .add_routes(routes.into_axum_router().layer(guard).into())
-        .serve_with_incoming_shutdown(connections, stop);
-    tokio::select! {
-        served = serving => served,
-        () = closing => Ok(()),
+    if let Either::Right(((), serving)) = select(serving, pin!(bulk.0.notified())).await {
+        match &*BULK_RUNTIME {
+            Some(runtime) => drop(runtime.spawn(serving)),
+            None => serving.await,
+        }
     }
 }
 
@@ -76,6 +141,11 @@ async fn handle(table: Table, identity: Identity, mut request: Request, next: Ne
         Err(denial) => return refuse(addresses.map(|(from, _)| from), &denial).into_http(),
     };
     let call = (!matches!(access, Access::Stranger(..))).then(|| Call::start(usage));
+    if let Some(BulkSignal(signal)) = request.extensions().get()
+        && BULK_METHODS.contains(&request.uri().path())
+    {
+        signal.notify_one();
+    }
     request.extensions_mut().insert(access);
     hold(call, next.run(request).await)
 }

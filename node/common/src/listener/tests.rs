@@ -90,3 +90,32 @@ async fn at_the_limit_idle_connections_go_first_and_then_those_of_the_machine_wi
         [1, 1, 2].map(|last| IpAddr::from([127, 0, 0, last]))
     );
 }
+
+#[tokio::test]
+async fn only_a_connection_that_carries_volume_data_leaves_the_callers_thread() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap())).unwrap();
+    let routes =
+        Router::new().fallback(async || [("thread", std::thread::current().name().unwrap().to_owned())]);
+    tokio::spawn(serve_grpc(
+        listener,
+        routes.into(),
+        Default::default(),
+        std::future::pending(),
+    ));
+    for (path, moves) in [
+        ("/weft.admin.v1.Data/Read", true),
+        ("/weft.metadata.v1.Raft/Append", false),
+    ] {
+        let mut channel = endpoint.connect().await.unwrap();
+        let mut has_moved = false;
+        for _ in 0..3 {
+            std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
+            let request = http::Request::post(path)
+                .body(tonic::body::Body::empty())
+                .unwrap();
+            has_moved = channel.call(request).await.unwrap().headers()["thread"] == "weft-bulk";
+        }
+        assert_eq!(has_moved, moves, "{path}");
+    }
+}
