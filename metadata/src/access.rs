@@ -27,7 +27,12 @@ pub fn check_method(path: &str, access: &Access) -> Result<(), Denial> {
             |peer| matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         }
         ("/weft.admin.v1.Data", "ListChanges" | "CountSnapshots" | "ListKeys") => |_| true,
-        ("/weft.admin.v1.Data", "Read" | "Write" | "NewVolumeKey") => {
+        // The owner checks that a node runs the volume's backups.
+        ("/weft.admin.v1.Data", "Read") => |peer| {
+            peer.node().is_some()
+                || matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
+        },
+        ("/weft.admin.v1.Data", "Write" | "NewVolumeKey") => {
             |peer| matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         }
         ("/weft.admin.v1.Admin", _) => is_administrator,

@@ -84,6 +84,16 @@ impl AgentState {
         self.0["version"].as_str()
     }
 
+    /// The names of the backup repositories in its configuration, if the caller may know them.
+    pub(crate) fn repositories(&self) -> Option<impl Iterator<Item = &str>> {
+        Some(
+            self.0["repositories"]
+                .as_array()?
+                .iter()
+                .filter_map(Value::as_str),
+        )
+    }
+
     /// The highest cluster level that the agent supports.
     #[must_use]
     pub fn max_level(&self) -> Level {

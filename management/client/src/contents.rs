@@ -10,17 +10,18 @@ use tonic::transport::Channel;
 use weft_proto::grpc::admin::data_client::DataClient;
 use weft_proto::grpc::admin::{ListChangesRequest, ReadRequest, WriteRequest};
 use weft_proto::id::{SnapshotId, VolumeId};
-use weft_state::Feature;
+use weft_state::map::Volume;
+use weft_state::services::Snapshot;
 
-use crate::snapshot::{Reference, snapshot_named};
-use crate::volume::volume_named;
+use crate::lease::{Loss, Renewer};
+use crate::snapshot::Reference;
 use crate::{Client, Error, ErrorKind, Result, agent};
 
 /// Most bytes of one read or write.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Time for which a call is repeated while the volume is not served: several failovers.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// A range of a volume.
@@ -42,6 +43,10 @@ pub struct Contents {
     snapshot: Option<SnapshotId>,
     size_bytes: u64,
     owner: Arc<Mutex<Option<OwnerConnection>>>,
+    /// Once it is set, every call fails.
+    loss: Loss,
+    /// As in the `Filling` of an unfinished volume, or 0.
+    pub(crate) writer: u64,
 }
 
 /// The owner's address, and the connection to it.
@@ -53,21 +58,13 @@ impl Client {
     /// # Errors
     /// `Refused` below level 5.
     pub async fn contents(&self, name: &str) -> Result<Contents> {
-        let (map, reference) = (self.map().await?, Reference::parse(name)?);
-        map.require(Feature::Contents)?;
-        let volume = volume_named(&map, reference.volume)?;
-        let snapshot = reference
-            .snapshot
-            .map(|name| snapshot_named(volume, name))
-            .transpose()?;
-        Ok(Contents {
-            client: self.clone(),
-            name: name.to_owned(),
-            volume: volume.id,
-            snapshot: snapshot.map(|(id, _)| id),
-            size_bytes: snapshot.map_or(volume.size_bytes, |(_, snapshot)| snapshot.size_bytes),
-            owner: Arc::default(),
-        })
+        let map = self.map().await?;
+        let (volume, snapshot) = Reference::parse(name)?.resolve(&map)?;
+        Ok(Contents::new(
+            self,
+            volume,
+            snapshot.map(|id| (id, &volume.services.snapshots[&id])),
+        ))
     }
 
     /// Opens `VOLUME@SNAPSHOT`, which must still be the snapshot with this UUID.
@@ -95,6 +92,33 @@ impl Client {
 }
 
 impl Contents {
+    pub(crate) fn new(client: &Client, volume: &Volume, snapshot: Option<(SnapshotId, &Snapshot)>) -> Self {
+        Self {
+            client: client.clone(),
+            name: snapshot.map_or(volume.name.clone(), |(_, snapshot)| {
+                format!("{}@{}", volume.name, snapshot.name)
+            }),
+            volume: volume.id,
+            snapshot: snapshot.map(|(id, _)| id),
+            size_bytes: snapshot.map_or(volume.size_bytes, |(_, snapshot)| snapshot.size_bytes),
+            owner: Arc::default(),
+            loss: Loss::default(),
+            writer: 0,
+        }
+    }
+
+    /// Makes its calls depend on a lease, if there is one.
+    pub(crate) fn under(self, lease: Option<&Renewer>, writer: u64) -> Self {
+        match lease {
+            Some(lease) => Self {
+                loss: Arc::clone(&lease.loss),
+                writer,
+                ..self
+            },
+            None => self,
+        }
+    }
+
     /// Returns its size when it was opened.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
@@ -169,6 +193,7 @@ impl Contents {
             volume_id: self.volume.0,
             offset,
             data,
+            writer: self.writer,
         };
         let write = |mut owner: DataClient<Channel>| {
             let request = request.clone();
@@ -182,8 +207,11 @@ impl Contents {
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let deadline = Instant::now() + PATIENCE.max(self.client.timeout);
+        let deadline = Instant::now() + SERVICE_TIMEOUT.max(self.client.timeout);
         loop {
+            if let Some(error) = self.loss.get() {
+                return Err(error.clone());
+            }
             let attempt = async {
                 let (address, owner) = self.owner().await?;
                 agent::reply(&address, call(owner).await)

@@ -25,6 +25,7 @@
 
 mod adapter;
 mod agent;
+mod backup_schedule;
 mod below_level;
 mod client;
 mod clone;
@@ -41,9 +42,11 @@ mod events;
 mod existing;
 mod guest;
 mod health;
+mod holds;
 mod host;
 mod info;
 mod keys;
+mod lease;
 pub mod libvirt;
 mod maintenance;
 mod node;
@@ -66,6 +69,7 @@ mod settings;
 mod snapshot;
 mod text;
 mod trash;
+mod unfinished;
 mod upgrade;
 pub mod validate;
 pub mod view;
@@ -74,6 +78,7 @@ mod volume_change;
 
 pub use adapter::{AdapterAccess, AdapterSpec};
 pub use agent::{AgentState, DriveConnection, IN_NO_CLUSTER, OwnedVolume};
+pub use backup_schedule::{BackupScheduleInfo, BackupSubject};
 pub use client::Client;
 pub use clone::FlattenProgress;
 pub use cluster::{ClusterStatus, InitSpec, Membership, PoolStatus};
@@ -89,6 +94,7 @@ pub use events::{EventPage, EventQuery};
 pub use existing::EnsuredVolume;
 pub use guest::{GuestAttachment, GuestSpec};
 pub use health::{ACCESS_DENIED, AgentHealth, HealthReport, NO_AGENT, NoLeader};
+pub use holds::SnapshotReader;
 pub use host::{ConnectedHost, Detachment, HostAccess, HostAttachment, connect_lines, secret_variable};
 pub use info::{DriveInfo, ExternalInfo, NodeInfo, PoolInfo, RegistrantInfo, VolumeInfo};
 pub use keys::{KeyStatus, NodeKeys};
@@ -107,6 +113,7 @@ pub use settings::{ClusterSettings, SettingsChange};
 pub use snapshot::{Reference, ScheduleInfo, SnapshotInfo};
 pub use text::{format_bytes, format_count, format_duration, format_names, unix_now};
 pub use trash::TrashedVolume;
+pub use unfinished::UnfinishedVolume;
 pub use upgrade::{FinishedUpgrade, NodeVersion, UpgradeStatus};
 pub use volume::{
     DeletedVolume, MovedVolume, RenamedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeOptions,

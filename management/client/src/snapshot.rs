@@ -11,7 +11,7 @@ use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::map::Volume;
 use weft_state::services::{NewSnapshot, ServiceCommand, Snapshot};
-use weft_state::{ClusterMap, Feature};
+use weft_state::{ClusterMap, Command, Feature};
 
 use crate::cluster::cluster_id;
 use crate::volume::volume_named;
@@ -45,6 +45,20 @@ impl<'a> Reference<'a> {
         }
         Ok(Self { volume, snapshot })
     }
+
+    /// Finds the volume and the snapshot, in order to read them.
+    ///
+    /// # Errors
+    /// `NotFound` if `map` lacks either. `Refused` below level 5.
+    pub fn resolve<'m>(&self, map: &'m ClusterMap) -> Result<(&'m Volume, Option<SnapshotId>)> {
+        map.require(Feature::Contents)?;
+        let volume = volume_named(map, self.volume)?;
+        let snapshot = self
+            .snapshot
+            .map(|name| snapshot_named(volume, name))
+            .transpose()?;
+        Ok((volume, snapshot.map(|(id, _)| id)))
+    }
 }
 
 /// A snapshot in its documented JSON shape.
@@ -72,10 +86,14 @@ pub struct SnapshotInfo {
     /// The hosts that may read it.
     #[schemars(with = "Vec<String>")]
     pub allowed_hosts: Vec<Nqn>,
+    /// The holds that keep it from being deleted: those of operators, and of running exports and backups.
+    pub holds: Vec<String>,
+    /// Whether Weft has taken it for an export or a backup.
+    pub internal: bool,
 }
 
 impl SnapshotInfo {
-    fn new(map: &ClusterMap, volume: &Volume, id: SnapshotId, snapshot: &Snapshot) -> Self {
+    pub(crate) fn new(map: &ClusterMap, volume: &Volume, id: SnapshotId, snapshot: &Snapshot) -> Self {
         Self {
             volume: volume.name.clone(),
             name: snapshot.name.clone(),
@@ -90,6 +108,8 @@ impl SnapshotInfo {
                 .map(|clone| clone.name.clone())
                 .collect(),
             allowed_hosts: snapshot.allowed_hosts.iter().cloned().collect(),
+            holds: snapshot.holds.keys().cloned().collect(),
+            internal: snapshot.is_internal(),
         }
     }
 }
@@ -121,12 +141,27 @@ impl Client {
         name: &str,
     ) -> Result<Vec<SnapshotInfo>> {
         validate::name("snapshot name", name)?;
-        let (map, started) = (self.map().await?, Instant::now());
+        let map = self.map().await?;
         map.require(Feature::Snapshots)?;
         let ids = volumes
             .iter()
             .map(|volume| Ok(volume_named(&map, volume.as_ref())?.id));
         let ids: Vec<VolumeId> = ids.collect::<Result<_>>()?;
+        let create = |new| ServiceCommand::CreateSnapshot(new).into();
+        let delete = |volume, snapshot| ServiceCommand::DeleteSnapshot { volume, snapshot }.into();
+        let taken = self.take_snapshots(&ids, name, create, delete).await?;
+        Ok(taken.into_iter().map(|(_, info)| info).collect())
+    }
+
+    /// Does [`Self::create_snapshots`] with the commands that `create` a snapshot, and `delete` one that has timed out.
+    pub(crate) async fn take_snapshots(
+        &self,
+        ids: &[VolumeId],
+        name: &str,
+        create: impl Fn(NewSnapshot) -> Command,
+        delete: impl Fn(VolumeId, SnapshotId) -> Command,
+    ) -> Result<Vec<(SnapshotId, SnapshotInfo)>> {
+        let started = Instant::now();
         loop {
             let uuids: BTreeMap<VolumeId, [u8; 16]> = ids.iter().map(|id| (*id, rand::random())).collect();
             let new = NewSnapshot {
@@ -135,7 +170,7 @@ impl Client {
                 at: unix_now(),
                 schedule: None,
             };
-            self.propose(ServiceCommand::CreateSnapshot(new).into()).await?;
+            self.propose(create(new)).await?;
             let is_own = |volume: &Volume, snapshot: &Snapshot| uuids.get(&volume.id) == Some(&snapshot.uuid);
             let is_over = |map: &ClusterMap| {
                 map.snapshots()
@@ -149,15 +184,12 @@ impl Client {
             if is_over && !own.is_empty() {
                 return Ok(own
                     .iter()
-                    .map(|(volume, id, one)| SnapshotInfo::new(&map, volume, *id, one))
+                    .map(|(volume, id, one)| (*id, SnapshotInfo::new(&map, volume, *id, one)))
                     .collect());
             }
             if started.elapsed() >= self.timeout {
-                let delete = |(volume, snapshot, _): &(&Volume, SnapshotId, &Snapshot)| {
-                    let (volume, snapshot) = (volume.id, *snapshot);
-                    ServiceCommand::DeleteSnapshot { volume, snapshot }.into()
-                };
-                self.propose_all(own.iter().map(delete).collect()).await?;
+                let deletions = Vec::from_iter(own.iter().map(|(volume, id, _)| delete(volume.id, *id)));
+                self.propose_all(deletions).await?;
                 let seconds = self.timeout.as_secs();
                 return Err(Error::refused(format!(
                     "snapshot {name} could not be taken within {seconds} s, and was given up"
@@ -206,7 +238,7 @@ impl Client {
     /// Deletes a snapshot. Its space returns in the background.
     ///
     /// # Errors
-    /// `Refused` if it has clones, or if it has hosts and `force` is not set.
+    /// `Refused` if it has clones or holds, or if it has hosts and `force` is not set.
     pub async fn delete_snapshot(&self, volume: &str, name: &str, force: bool) -> Result<SnapshotInfo> {
         let map = self.map().await?;
         let found = volume_named(&map, volume)?;

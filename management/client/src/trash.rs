@@ -28,6 +28,8 @@ pub struct TrashedVolume {
     pub purge_at: u64,
     /// The volumes that read from its snapshots.
     pub clones: Vec<String>,
+    /// Whether a hold on one of its snapshots delays the purge.
+    pub held: bool,
 }
 
 impl TrashedVolume {
@@ -40,6 +42,7 @@ impl TrashedVolume {
             size_bytes: volume.size_bytes,
             deleted_at: trashed.at,
             purge_at: trashed.until,
+            held: volume.is_held(),
             clones: map
                 .clones_of(volume.id, None)
                 .map(|clone| clone.name.clone())

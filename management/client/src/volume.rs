@@ -153,6 +153,8 @@ pub enum VolumeState {
     Locked,
     /// The volume is a clone, and its base is unavailable.
     WaitingForBase,
+    /// An import or a restore has not finished the volume, so no host can use it.
+    Unfinished,
 }
 
 impl fmt::Display for VolumeState {
@@ -165,6 +167,7 @@ impl fmt::Display for VolumeState {
             Self::Deleting => "deleting",
             Self::Locked => "locked",
             Self::WaitingForBase => "waiting for its base",
+            Self::Unfinished => "unfinished",
         })
     }
 }
@@ -438,7 +441,7 @@ impl Client {
     }
 
     /// Deletes a volume with its snapshots, and waits until it is gone. It goes to the trash instead if its pool keeps
-    /// deleted volumes, or if it has clones.
+    /// deleted volumes, if it has clones, or while it is exported or backed up.
     ///
     /// # Errors
     /// `Refused` if `force` is not set and it is attached or would lose snapshots, or if the deletion has not finished at
@@ -459,7 +462,9 @@ impl Client {
         let is_read = snapshots
             .values()
             .any(|snapshot| !snapshot.allowed_hosts.is_empty());
-        if !force && (is_read || !is_recoverable && !snapshots.is_empty()) {
+        if !force
+            && (is_read || !is_recoverable && snapshots.values().any(|snapshot| !snapshot.is_internal()))
+        {
             let count = crate::format_count(snapshots.len(), "snapshot");
             return Err(
                 Error::refused(format!("volume {name} has {count}")).with_hint(format!(
@@ -468,7 +473,11 @@ impl Client {
             );
         }
         let mut trash = None;
-        if volume.services.trashed.is_none() && (is_recoverable || map.clones_of(id, None).next().is_some()) {
+        let is_needed = volume.is_held() || map.clones_of(id, None).next().is_some();
+        if volume.services.trashed.is_none()
+            && volume.services.filling.is_none()
+            && (is_recoverable || is_needed)
+        {
             let at = crate::unix_now();
             self.propose(ServiceCommand::Trash { volume: id, at }.into())
                 .await?;
@@ -519,6 +528,7 @@ impl VolumeState {
             Phase::Serving { .. } if status.is_locked => Self::Locked,
             Phase::Serving { .. } if status.lacks_base => Self::WaitingForBase,
             Phase::Serving { .. } if !owners.is_readable(volume, health) => Self::WaitingForDrives,
+            Phase::Serving { .. } if volume.services.filling.is_some() => Self::Unfinished,
             Phase::Serving { .. } => Self::Serving,
             Phase::Deleting { .. } => Self::Deleting,
         }

@@ -16,6 +16,7 @@ use weft_proto::grpc::admin::{
 };
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, format_bytes};
+use weft_security::Access;
 use weft_state::map::Volume;
 use weft_state::security::Role;
 use weft_volume::engine::{Engine, TRANSFER_BYTES_MAX};
@@ -76,6 +77,15 @@ impl DataService {
                 let volume = map.volumes.get(&id).ok_or_else(not_here)?;
                 if let Some(Role::VolumeOperator(pools)) = origin.access.role() {
                     origin.require(|_| pools.contains(&volume.pool), "use a volume outside its pools")?;
+                }
+                if let Access::Peer(peer) = &origin.access
+                    && let Some(node) = peer.node()
+                    && !map.is_runner_of(node, volume)
+                {
+                    // This agent's map may lag behind the runner's.
+                    return Err(Status::unavailable(format!(
+                        "node {node} does not back volume {id} up"
+                    )));
                 }
                 work(engine, volume)?.await
             });
@@ -220,6 +230,15 @@ impl Data for DataService {
             if !volume.allowed_hosts.is_empty() {
                 return Err(Status::failed_precondition(format!(
                     "volume {} is attached",
+                    volume.name
+                )));
+            }
+            // This agent's map may lag. A writer that was replaced learns of that from its lease.
+            if volume.services.filling.as_ref().map(|filling| filling.writer)
+                != Some(request.writer).filter(|writer| *writer != 0)
+            {
+                return Err(Status::unavailable(format!(
+                    "volume {} has another writer",
                     volume.name
                 )));
             }

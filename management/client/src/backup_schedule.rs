@@ -1,0 +1,238 @@
+//! Schedules of backups, and their results.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use schemars::JsonSchema;
+use serde::Serialize;
+use weft_proto::id::NodeId;
+use weft_state::services::{BackupCommand, BackupOutcome, BackupSchedule, BackupScope, BackupStatus};
+use weft_state::{ClusterMap, Feature};
+
+use crate::pool::pool_named;
+use crate::volume::volume_named;
+use crate::{Client, Error, Result, validate, view};
+
+/// What a schedule of backups covers, by name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupSubject<'a> {
+    /// One volume.
+    Volume(&'a str),
+    /// Each volume of a pool.
+    Pool(&'a str),
+}
+
+/// A pool's schedule, or the schedule of one volume with its results.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct BackupScheduleInfo {
+    /// The volume's name; `None` for the schedule of a pool itself.
+    pub volume: Option<String>,
+    /// The pool whose schedule this is; `None` for a volume's own.
+    pub pool: Option<String>,
+    /// The repository's name.
+    pub repository: String,
+    /// The node that makes the backups.
+    pub runner: Option<String>,
+    /// Its intervals and its retention.
+    pub schedule: BackupSchedule,
+    /// The volume's results.
+    pub status: Option<BackupStatus>,
+    /// For a volume: `pending`, `ok`, `overdue`, `damaged` or `failed`.
+    pub state: Option<&'static str>,
+    /// What has failed or is damaged.
+    pub problem: Option<String>,
+}
+
+impl BackupScheduleInfo {
+    fn new(map: &ClusterMap, repository: &str, schedule: &BackupSchedule) -> Self {
+        let status = map.repositories.get(repository);
+        Self {
+            volume: None,
+            pool: None,
+            repository: repository.to_owned(),
+            runner: status.and_then(|status| Some(map.nodes.get(&status.runner?)?.name.clone())),
+            schedule: *schedule,
+            status: None,
+            state: None,
+            problem: status.and_then(|status| status.error.clone()),
+        }
+    }
+
+    fn with_status(mut self, status: Option<&BackupStatus>, unix_now: u64) -> Self {
+        self.problem = self.problem.or_else(|| status?.error.clone());
+        self.state = Some(match status {
+            _ if self.problem.is_some() => "failed",
+            Some(status) if status.damage.is_some() => "damaged",
+            Some(status) if status.is_overdue(&self.schedule, unix_now) => "overdue",
+            Some(status) if status.last_at.is_some() => "ok",
+            _ => "pending",
+        });
+        self.problem = self.problem.or_else(|| status?.damage.clone());
+        Self {
+            status: status.cloned(),
+            ..self
+        }
+    }
+}
+
+impl Client {
+    /// Has the cluster back `subject` up to a repository of the agents' configuration. With `is_new_repository` the name may
+    /// stand for another repository than before. Returns the schedules of `subject`.
+    ///
+    /// # Errors
+    /// `NotFound` if no node has the repository. `Refused` for values out of range, and below level 7.
+    pub async fn set_backup_schedule(
+        &self,
+        subject: BackupSubject<'_>,
+        repository: &str,
+        schedule: BackupSchedule,
+        is_new_repository: bool,
+    ) -> Result<Vec<BackupScheduleInfo>> {
+        let map = self.map().await?;
+        map.require(Feature::BackupSchedules)?;
+        let scope = scope_of(&map, subject)?;
+        if !map.repositories.contains_key(repository) {
+            self.check_configured(&map, repository).await?;
+        }
+        let repository = repository.to_owned();
+        self.propose(
+            BackupCommand::Set {
+                scope,
+                repository: repository.clone(),
+                schedule: Some(schedule),
+            }
+            .into(),
+        )
+        .await?;
+        if is_new_repository {
+            self.propose(BackupCommand::ForgetId { repository }.into())
+                .await?;
+        }
+        self.backup_schedules(Some(subject)).await
+    }
+
+    async fn check_configured(&self, map: &ClusterMap, repository: &str) -> Result<()> {
+        let hint = "add its name and location under [[api.repository]] in the agents' configuration, and restart them";
+        if validate::name("repository name", repository).is_err() {
+            return Err(
+                Error::invalid("a schedule takes the name of a repository, and no location").with_hint(hint),
+            );
+        }
+        let nodes = map
+            .nodes
+            .values()
+            .filter(|node| view::node_is_up(node) && !node.witness);
+        let agents = join_all(nodes.map(|node| self.inspect(&node.control_address))).await;
+        let known = BTreeSet::from_iter(
+            agents
+                .iter()
+                .flatten()
+                .filter_map(|agent| agent.repositories())
+                .flatten(),
+        );
+        // An agent that does not tell may have it. Health says so if it does not.
+        if known.contains(repository)
+            || agents
+                .iter()
+                .any(|agent| !agent.as_ref().is_ok_and(|agent| agent.repositories().is_some()))
+        {
+            return Ok(());
+        }
+        Err(Error::not_found("repository", repository, known.iter()).with_hint(hint))
+    }
+
+    /// Removes a schedule. Its backups stay. Returns the remaining schedules of `subject`.
+    pub async fn remove_backup_schedule(
+        &self,
+        subject: BackupSubject<'_>,
+        repository: &str,
+    ) -> Result<Vec<BackupScheduleInfo>> {
+        let map = self.map().await?;
+        let scope = scope_of(&map, subject)?;
+        let own = match scope {
+            BackupScope::Volume(id) => &map.volumes[&id].services.backup_schedules,
+            BackupScope::Pool(id) => &map.pools[&id].backup_schedules,
+        };
+        if !own.contains_key(repository) {
+            return Err(Error::not_found("schedule to repository", repository, own.keys())
+                .with_hint("see `weft backup schedule list`; a pool's schedule is removed with --pool"));
+        }
+        self.propose(
+            BackupCommand::Set {
+                scope,
+                repository: repository.to_owned(),
+                schedule: None,
+            }
+            .into(),
+        )
+        .await?;
+        self.backup_schedules(Some(subject)).await
+    }
+
+    /// Lists the schedules of pools, and then each volume that is backed up. `None` stands for all.
+    pub async fn backup_schedules(
+        &self,
+        subject: Option<BackupSubject<'_>>,
+    ) -> Result<Vec<BackupScheduleInfo>> {
+        let map = self.map().await?;
+        let scope = subject.map(|subject| scope_of(&map, subject)).transpose()?;
+        let covers_pool = |pool| scope.is_none_or(|scope| scope == BackupScope::Pool(pool));
+        let now = self.cluster_time().await?;
+        let mut all = Vec::new();
+        for pool in map.pools.values().filter(|pool| covers_pool(pool.id)) {
+            all.extend(
+                pool.backup_schedules
+                    .iter()
+                    .map(|(repository, schedule)| BackupScheduleInfo {
+                        pool: Some(pool.name.clone()),
+                        ..BackupScheduleInfo::new(&map, repository, schedule)
+                    }),
+            );
+        }
+        for volume in map
+            .existing_volumes()
+            .filter(|volume| covers_pool(volume.pool) || scope == Some(BackupScope::Volume(volume.id)))
+        {
+            let services = &volume.services;
+            all.extend(
+                map.backup_schedules(volume)
+                    .into_iter()
+                    .map(|(repository, schedule)| BackupScheduleInfo {
+                        volume: Some(volume.name.clone()),
+                        pool: (!services.backup_schedules.contains_key(repository))
+                            .then(|| view::pool_name(&map, volume.pool)),
+                        ..BackupScheduleInfo::new(&map, repository, schedule)
+                            .with_status(services.backups.get(repository), now)
+                    }),
+            );
+        }
+        Ok(all)
+    }
+
+    /// Records what the node `runner` has done. It is for agents.
+    pub async fn record_backup_outcome(
+        &self,
+        repository: &str,
+        runner: NodeId,
+        outcome: BackupOutcome,
+    ) -> Result<()> {
+        self.propose(
+            BackupCommand::Record {
+                repository: repository.to_owned(),
+                runner,
+                outcome,
+            }
+            .into(),
+        )
+        .await
+        .map(drop)
+    }
+}
+
+fn scope_of(map: &ClusterMap, subject: BackupSubject<'_>) -> Result<BackupScope> {
+    Ok(match subject {
+        BackupSubject::Volume(name) => BackupScope::Volume(volume_named(map, name)?.id),
+        BackupSubject::Pool(name) => BackupScope::Pool(pool_named(map, name)?.id),
+    })
+}

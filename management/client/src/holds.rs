@@ -1,0 +1,243 @@
+//! Holds on snapshots: those of operators, and those of exports and backups.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use weft_proto::id::{SnapshotId, VolumeId};
+use weft_state::map::Volume;
+use weft_state::services::{HoldCommand, ServiceCommand};
+use weft_state::{ClusterMap, Command, Feature};
+
+use crate::lease::Renewer;
+use crate::snapshot::snapshot_named;
+use crate::volume::volume_named;
+use crate::{Client, Contents, Error, ErrorKind, Result, SnapshotInfo, validate};
+
+impl Client {
+    /// Keeps a snapshot and its volume from being deleted, until the hold called `hold` is released.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed name. `Refused` below level 7, or at the limit of holds.
+    pub async fn hold_snapshot(&self, volume: &str, snapshot: &str, hold: &str) -> Result<SnapshotInfo> {
+        validate::name("hold name", hold)?;
+        let map = self.map().await?;
+        map.require(Feature::Holds)?;
+        let volume = volume_named(&map, volume)?;
+        let (id, snapshot) = snapshot_named(volume, snapshot)?;
+        self.propose(
+            HoldCommand::Add {
+                volume: volume.id,
+                snapshot: id,
+                name: hold.to_owned(),
+            }
+            .into(),
+        )
+        .await?;
+        let mut info = SnapshotInfo::new(&map, volume, id, snapshot);
+        if let Err(index) = info.holds.binary_search(&hold.to_owned()) {
+            info.holds.insert(index, hold.to_owned());
+        }
+        Ok(info)
+    }
+
+    /// Removes a hold. If it is that of an export or a backup, that fails.
+    pub async fn release_snapshot(&self, volume: &str, snapshot: &str, hold: &str) -> Result<SnapshotInfo> {
+        let map = self.map().await?;
+        let volume = volume_named(&map, volume)?;
+        let (id, snapshot) = snapshot_named(volume, snapshot)?;
+        if !snapshot.holds.contains_key(hold) {
+            return Err(Error::not_found("hold", hold, snapshot.holds.keys()));
+        }
+        self.propose(
+            HoldCommand::Remove {
+                volume: volume.id,
+                snapshot: id,
+                name: hold.to_owned(),
+            }
+            .into(),
+        )
+        .await?;
+        let mut info = SnapshotInfo::new(&map, volume, id, snapshot);
+        info.holds.retain(|other| other != hold);
+        Ok(info)
+    }
+}
+
+/// Reads snapshots of one volume, and holds them until it is closed or dropped. Below level 7 there are no holds, and reads
+/// fail if their snapshot is deleted.
+#[derive(Debug)]
+pub struct SnapshotReader {
+    client: Client,
+    holds: Arc<Holds>,
+    /// `None` below level 7.
+    renewer: Option<Renewer>,
+    /// The name of its temporary snapshot.
+    temporary: OnceLock<String>,
+}
+
+#[derive(Debug)]
+struct Holds {
+    volume: VolumeId,
+    reader: String,
+    snapshots: Mutex<Vec<SnapshotId>>,
+}
+
+impl Holds {
+    fn snapshots(&self) -> MutexGuard<'_, Vec<SnapshotId>> {
+        self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn renewal(&self) -> Command {
+        HoldCommand::Renew {
+            volume: self.volume,
+            snapshots: self.snapshots().clone(),
+            reader: self.reader.clone(),
+        }
+        .into()
+    }
+}
+
+fn deleted(what: &str) -> Error {
+    Error::new(ErrorKind::NotFound, format!("the {what} has been deleted"))
+}
+
+impl SnapshotReader {
+    /// Starts a reader of `volume`. The name of its holds begins with `purpose`.
+    #[must_use]
+    pub fn new(client: &Client, map: &ClusterMap, volume: VolumeId, purpose: &str) -> Self {
+        let reader = format!("{purpose}-{:08x}", rand::random::<u32>());
+        let close = HoldCommand::Close {
+            volume,
+            reader: reader.clone(),
+            expired: None,
+        };
+        let holds = Arc::new(Holds {
+            volume,
+            reader,
+            snapshots: Mutex::default(),
+        });
+        let renewed = Arc::clone(&holds);
+        Self {
+            client: client.clone(),
+            renewer: map
+                .supports(Feature::Holds)
+                .then(|| Renewer::start(client, move || renewed.renewal(), close.into())),
+            holds,
+            temporary: OnceLock::new(),
+        }
+    }
+
+    /// Returns its volume as it is now, under whichever name.
+    pub async fn volume(&self) -> Result<Volume> {
+        let map = self.client.map().await?;
+        let found = map
+            .existing_volumes()
+            .find(|volume| volume.id == self.holds.volume);
+        found.cloned().ok_or_else(|| deleted("volume"))
+    }
+
+    /// Takes a snapshot, which is held from the start. Without a name it is temporary, and goes when the reader is closed.
+    ///
+    /// # Errors
+    /// As [`Client::create_snapshots`].
+    pub async fn take(&self, name: Option<&str>) -> Result<SnapshotId> {
+        let is_temporary = name.is_none();
+        let name = name.unwrap_or_else(|| self.temporary.get_or_init(|| self.holds.reader.clone()));
+        let create = |new| match self.renewer {
+            Some(_) => HoldCommand::Create {
+                new,
+                reader: self.holds.reader.clone(),
+                is_temporary,
+            }
+            .into(),
+            None => ServiceCommand::CreateSnapshot(new).into(),
+        };
+        let taken = self
+            .client
+            .take_snapshots(&[self.holds.volume], name, create, |_, id| self.retirement(id))
+            .await?;
+        taken
+            .first()
+            .map(|(id, _)| *id)
+            .ok_or_else(|| deleted("snapshot"))
+    }
+
+    /// Holds a snapshot, and opens it.
+    ///
+    /// # Errors
+    /// `Refused` if it is gone or is still being taken, or at the limit of holds.
+    pub async fn open(&self, snapshot: SnapshotId) -> Result<Contents> {
+        if self.renewer.is_some() {
+            let open = HoldCommand::Open {
+                volume: self.holds.volume,
+                snapshot,
+                reader: self.holds.reader.clone(),
+            };
+            self.client.propose(open.into()).await?;
+        }
+        self.holds.snapshots().push(snapshot);
+        let volume = self.volume().await?;
+        let found = volume
+            .services
+            .snapshots
+            .get(&snapshot)
+            .ok_or_else(|| deleted("snapshot"))?;
+        Ok(Contents::new(&self.client, &volume, Some((snapshot, found))).under(self.renewer.as_ref(), 0))
+    }
+
+    /// Whether the volume differs from `snapshot`.
+    pub async fn has_changed_since(&self, snapshot: SnapshotId) -> Result<bool> {
+        let since = self.open(snapshot).await?;
+        let volume = self.volume().await?;
+        let now = Contents::new(&self.client, &volume, None);
+        let mut next = Some(0);
+        while let Some(offset) = next {
+            let ranges;
+            (ranges, next) = now.changes(Some(&since), offset).await?;
+            if !ranges.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(now.size_bytes() != since.size_bytes() || volume.services.pending_revert().is_some())
+    }
+
+    /// Checks that every snapshot that it has opened is still held. Call it before what was read is published.
+    ///
+    /// # Errors
+    /// `Refused` if a hold has expired or was released.
+    pub async fn confirm(&self) -> Result<()> {
+        if self.renewer.is_some() {
+            return self.client.propose(self.holds.renewal()).await.map(drop);
+        }
+        let existing = self.volume().await?.services.snapshots;
+        let all_exist = self.holds.snapshots().iter().all(|id| existing.contains_key(id));
+        all_exist.then_some(()).ok_or_else(|| deleted("snapshot"))
+    }
+
+    /// Has a snapshot deleted as soon as nothing uses it.
+    ///
+    /// # Errors
+    /// `Refused` below level 7 if it is in use.
+    pub async fn retire(&self, snapshot: SnapshotId) -> Result<()> {
+        self.client.propose(self.retirement(snapshot)).await.map(drop)
+    }
+
+    fn retirement(&self, snapshot: SnapshotId) -> Command {
+        let volume = self.holds.volume;
+        match self.renewer {
+            Some(_) => HoldCommand::Retire { volume, snapshot }.into(),
+            None => ServiceCommand::DeleteSnapshot { volume, snapshot }.into(),
+        }
+    }
+
+    /// Releases its holds, and deletes its temporary snapshot. From level 7 the cluster does both if this fails.
+    pub async fn close(self) -> Result<()> {
+        if let Some(renewer) = self.renewer {
+            let _ = renewer.end().await;
+        } else if let Some(name) = self.temporary.get()
+            && let Some((id, _)) = self.volume().await?.services.snapshot_named(name)
+        {
+            self.retire(id).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,330 @@
+//! The volume that an import or a restore fills. It has a temporary name, and from level 7 no host can attach it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use weft_state::map::{Phase, Volume};
+use weft_state::services::{FillCommand, Filling, Lease};
+use weft_state::{ClusterMap, Command, Feature};
+
+use crate::lease::Renewer;
+use crate::pool::pool_named;
+use crate::volume::volume_named;
+use crate::{Client, Contents, Error, Result, VolumeSpec, format_bytes, view};
+
+/// A writer that has not renewed its lease for this long gives way to the next attempt.
+const WRITER_TIMEOUT: Duration = Duration::from_secs(2 * Lease::RENEWAL.as_secs() + 2);
+
+/// Call [`Self::finish`] or [`Self::stop`].
+#[derive(Debug)]
+pub struct UnfinishedVolume {
+    client: Client,
+    /// As it was at the start.
+    volume: Volume,
+    final_name: String,
+    contents: Contents,
+    done_bytes: Arc<AtomicU64>,
+    /// `None` below level 7.
+    renewer: Option<Renewer>,
+}
+
+impl Client {
+    /// Creates the volume of `spec` under `temporary_name`, or resumes the one that has the same `source`. Leftovers of other
+    /// attempts at that name are deleted. `note` learns of both.
+    ///
+    /// # Errors
+    /// As [`Client::create_volume`]. `Refused` if another attempt is running, or the resumed one had other options.
+    pub async fn begin_filling(
+        &self,
+        spec: &VolumeSpec,
+        temporary_name: &str,
+        source: Option<[u8; 16]>,
+        note: impl Fn(&str),
+    ) -> Result<UnfinishedVolume> {
+        let map = self.map().await?;
+        map.require(Feature::Contents)?;
+        spec.resolve(&map)?;
+        let writer = rand::random_range(1..1 << 53);
+        for volume in map.existing_volumes() {
+            let Some(filling) = volume
+                .services
+                .filling
+                .as_ref()
+                .filter(|filling| filling.name == spec.name)
+            else {
+                continue;
+            };
+            let is_resumed = source.is_some() && filling.source == source;
+            if is_resumed {
+                check_same_options(&map, volume, spec)?;
+            }
+            self.stop_writer(volume, filling, &note).await?;
+            if filling.source.is_some() {
+                // From here on no other client can finish it.
+                self.propose(
+                    FillCommand::Resume {
+                        volume: volume.id,
+                        writer,
+                    }
+                    .into(),
+                )
+                .await?;
+            }
+            if is_resumed {
+                note(&format!("resuming the restore into volume {}", volume.name));
+                return Ok(UnfinishedVolume::new(self, volume, spec, writer));
+            }
+            note(&format!(
+                "deleting volume {}, which an earlier attempt has left",
+                volume.name
+            ));
+            if filling.source.is_some() {
+                self.propose(Command::DeleteVolume { volume: volume.id }).await?;
+            }
+        }
+        self.create_unfinished(spec, temporary_name, source, writer)
+            .await?;
+        Ok(UnfinishedVolume::new(
+            self,
+            volume_named(&self.map().await?, temporary_name)?,
+            spec,
+            writer,
+        ))
+    }
+
+    async fn stop_writer(&self, volume: &Volume, filling: &Filling, note: &impl Fn(&str)) -> Result<()> {
+        if filling.writer == 0 {
+            return Ok(());
+        }
+        note(&format!(
+            "checking whether volume {} is still being written",
+            volume.name
+        ));
+        let current = |map: &ClusterMap| {
+            Some(
+                map.existing_volumes()
+                    .find(|other| other.id == volume.id)?
+                    .services
+                    .filling
+                    .clone(),
+            )
+        };
+        let is_unchanged = |map: &ClusterMap| current(map).flatten().as_ref() == Some(filling);
+        self.clone()
+            .with_timeout(WRITER_TIMEOUT)
+            .wait_until(|map| !is_unchanged(map))
+            .await?;
+        let stop = FillCommand::Stop {
+            volume: volume.id,
+            writer: filling.writer,
+            expired: Some(filling.lease),
+        };
+        self.propose(stop.into()).await?;
+        if current(&self.map().await?).is_some_and(|now| now.is_none_or(|filling| filling.writer != 0)) {
+            let message = format!("another import or restore is creating volume {}", filling.name);
+            return Err(Error::refused(message).with_hint("choose another name"));
+        }
+        Ok(())
+    }
+
+    async fn create_unfinished(
+        &self,
+        spec: &VolumeSpec,
+        temporary_name: &str,
+        source: Option<[u8; 16]>,
+        writer: u64,
+    ) -> Result<()> {
+        let is_settled = |map: &ClusterMap| {
+            map.volume_named(temporary_name)
+                .is_none_or(|left| !matches!(left.phase, Phase::Deleting { .. }))
+        };
+        let (_, map) = self.wait_until(is_settled).await?;
+        if map.volume_named(temporary_name).is_some() {
+            return Err(Error::refused(format!(
+                "volume {temporary_name} exists, so another attempt is running or was killed; if it was, run \
+                 `weft volume delete {temporary_name}`"
+            )));
+        }
+        let temporary_name = temporary_name.to_owned();
+        if !map.supports(Feature::UnfinishedVolumes) {
+            return self
+                .create_volume(&VolumeSpec {
+                    name: temporary_name,
+                    ..spec.clone()
+                })
+                .await
+                .map(drop);
+        }
+        let new = Box::new(spec.resolve(&map)?);
+        let key = if spec.encrypt {
+            Some(self.new_volume_key(&map, new.uuid).await?)
+        } else {
+            None
+        };
+        let begin = FillCommand::Begin {
+            new,
+            key,
+            temporary_name,
+            source,
+            writer,
+        };
+        self.propose_volume(&map, spec, begin.into()).await.map(drop)
+    }
+}
+
+fn check_same_options(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Result<()> {
+    let pool = pool_named(map, &spec.pool)?;
+    let geometry = volume.next_geometry.unwrap_or(volume.geometry);
+    let compression = volume.services.compression;
+    let former = if volume.pool != pool.id {
+        format!("--pool {}", view::pool_name(map, volume.pool))
+    } else if geometry != spec.geometry.unwrap_or(pool.geometry) {
+        format!("--ec {geometry}")
+    } else if volume.size_bytes != spec.size_bytes {
+        format!("a size of {}", format_bytes(volume.size_bytes))
+    } else if compression != spec.compression.unwrap_or(pool.compression) {
+        format!("--compression {compression}")
+    } else if volume.services.key.is_some() != spec.encrypt {
+        if spec.encrypt {
+            "no encryption"
+        } else {
+            "encryption"
+        }
+        .to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Error::refused(format!(
+        "an interrupted restore had other options, namely {former}"
+    ))
+    .with_hint(format!(
+        "repeat those to resume it, or run `weft volume delete {}`",
+        volume.name
+    )))
+}
+
+impl UnfinishedVolume {
+    fn new(client: &Client, volume: &Volume, spec: &VolumeSpec, writer: u64) -> Self {
+        let filling = volume.services.filling.as_ref();
+        let done_bytes = Arc::new(AtomicU64::new(filling.map_or(0, |filling| filling.done_bytes)));
+        let renewer = filling.map(|_| {
+            let volume = volume.id;
+            let done = Arc::clone(&done_bytes);
+            let renewal = move || {
+                FillCommand::Renew {
+                    volume,
+                    writer,
+                    done_bytes: done.load(Ordering::Relaxed),
+                }
+                .into()
+            };
+            Renewer::start(
+                client,
+                renewal,
+                FillCommand::Stop {
+                    volume,
+                    writer,
+                    expired: None,
+                }
+                .into(),
+            )
+        });
+        Self {
+            client: client.clone(),
+            contents: Contents::new(client, volume, None).under(renewer.as_ref(), writer),
+            volume: volume.clone(),
+            final_name: spec.name.clone(),
+            done_bytes,
+            renewer,
+        }
+    }
+
+    /// Returns the handle through which it is written.
+    #[must_use]
+    pub fn contents(&self) -> &Contents {
+        &self.contents
+    }
+
+    /// Returns the offset before which everything has been written.
+    #[must_use]
+    pub fn done_bytes(&self) -> u64 {
+        self.done_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Raises [`Self::done_bytes`]. The cluster learns of it within seconds.
+    pub fn set_done_bytes(&self, offset: u64) {
+        self.done_bytes.fetch_max(offset, Ordering::Relaxed);
+    }
+
+    /// Makes the volume larger.
+    ///
+    /// # Errors
+    /// `Refused` above the largest size.
+    pub async fn grow(&self, size_bytes: u64) -> Result<()> {
+        self.client
+            .propose(Command::ResizeVolume {
+                volume: self.volume.id,
+                size_bytes,
+            })
+            .await
+            .map(drop)
+    }
+
+    /// Gives the volume its name.
+    ///
+    /// # Errors
+    /// `Refused` if another volume has taken that name, or the lease was lost.
+    pub async fn finish(&self) -> Result<()> {
+        let volume = self.volume.id;
+        let command = match self.renewer {
+            Some(_) => FillCommand::Finish {
+                volume,
+                writer: self.contents.writer,
+            }
+            .into(),
+            None => Command::RenameVolume {
+                volume,
+                name: self.final_name.clone(),
+            },
+        };
+        self.client.propose(command).await.map(drop)
+    }
+
+    /// Ends the attempt. The volume is deleted unless it can be resumed, which is the result.
+    pub async fn stop(self) -> Result<bool> {
+        let volume = self.volume.id;
+        let done_bytes = self.done_bytes();
+        if let Some(renewer) = self.renewer {
+            let _ = self
+                .client
+                .propose(
+                    FillCommand::Renew {
+                        volume,
+                        writer: self.contents.writer,
+                        done_bytes,
+                    }
+                    .into(),
+                )
+                .await;
+            renewer.end().await?;
+        } else if self
+            .client
+            .map()
+            .await?
+            .volume_named(&self.volume.name)
+            .is_some_and(|left| left.id == volume)
+        {
+            self.client.propose(Command::DeleteVolume { volume }).await?;
+        }
+        let is_settled = |map: &ClusterMap| {
+            map.volumes
+                .get(&volume)
+                .is_none_or(|left| !matches!(left.phase, Phase::Deleting { .. }))
+        };
+        let (_, map) = self.client.wait_until(is_settled).await?;
+        Ok(map
+            .existing_volumes()
+            .any(|left| left.id == volume && left.services.filling.is_some()))
+    }
+}
