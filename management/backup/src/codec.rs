@@ -14,6 +14,16 @@ pub struct Id(#[serde(with = "hex")] pub [u8; 32]);
 impl Id {
     /// Stands in an index page for a chunk of zeroes.
     pub(crate) const ZEROES: Self = Self([0; 32]);
+
+    /// Returns the ID that a file is named after.
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        hex::FromHex::from_hex(name).ok().map(Self)
+    }
+
+    /// Returns 64 of its bits, for sets of very many objects.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        u64::from_le_bytes(*self.0.last_chunk().expect("an ID has 32 bytes"))
+    }
 }
 
 /// Encodes and decodes the objects of one repository.

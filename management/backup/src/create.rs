@@ -3,21 +3,13 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::{ObjectStoreExt as _, PutMode};
-
-use crate::codec::Id;
-use crate::error::if_exists;
 use crate::lock::{Holder, Lock};
-use crate::manifest::PAGE_CHUNKS;
 use crate::repository::{COMPLETE, PARTIAL};
-use crate::{CHUNK_BYTES, DEPTH, Description, Entry, Error, Manifest, Repository, Result};
+use crate::upload::Upload;
+use crate::{BackupName, Description, Entry, Error, Manifest, Origin, Repository, Result};
 
-/// Chunks after which the index page is stored.
-const BATCH_CHUNKS: usize = 64;
-
-/// Time after which the progress is stored again. The manifest of a large volume has some MiB.
-const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a backup waits for a prune to end.
+const PRUNE_WAIT: Duration = Duration::from_secs(20);
 
 /// The snapshot that a backup is made of.
 #[expect(async_fn_in_trait, reason = "a backup runs on one thread")]
@@ -27,15 +19,23 @@ pub trait Source {
     /// Returns a page of the byte ranges from `offset` on that differ from the snapshot `since`, or without one of those
     /// that may have data. With it comes the offset of the next page, if there is one.
     async fn changes(&self, since: Option<[u8; 16]>, offset: u64) -> Result<(Vec<Range<u64>>, Option<u64>)>;
-    /// Reads [`CHUNK_BYTES`].
+    /// Reads [`CHUNK_BYTES`](crate::CHUNK_BYTES).
     async fn read(&self, offset: u64) -> Result<Vec<u8>>;
     /// Learns that all before `offset` is stored.
     fn progress(&self, offset: u64);
+    /// Returns where it comes from.
+    fn origin(&self) -> Option<Origin> {
+        None
+    }
+    /// Checks that the snapshots have existed during all earlier calls.
+    async fn confirm(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 impl Repository {
-    /// Stores a backup, or resumes it, or returns it if it exists. With `full` every chunk is read and stored again, which
-    /// also repairs the objects that other backups share with it.
+    /// Stores a backup, or resumes it, or returns it if it exists. Chunks that are known to be damaged are read and
+    /// stored again, and with `full` all are. That also repairs the backups that share them.
     ///
     /// # Errors
     /// `Refused` if another snapshot has a backup of this name, or an encrypted volume would be stored as plaintext.
@@ -51,109 +51,115 @@ impl Repository {
                 description.name.volume
             )));
         }
-        self.locked(Holder::Backup, async |lock| {
-            let entries = self.list(Some(&description.name.volume)).await?;
-            let same_name = entries
-                .iter()
-                .find(|entry| entry.is_complete && entry.name == description.name);
-            let mode = match same_name.map(|entry| &entry.manifest) {
-                None => PutMode::Create,
-                Some(Some(known)) if known.description == description && !full => return Ok(known.clone()),
-                Some(Some(known)) if known.description == description => PutMode::Overwrite,
-                Some(_) => {
-                    let name = &description.name;
-                    return Err(Error::Refused(format!(
-                        "backup {name} exists, with other contents; choose a name with --name"
-                    )));
+        self.store.prepare().await;
+        let started = Instant::now();
+        loop {
+            let create = async |lock: &Lock| self.create_with(lock, description.clone(), source, full).await;
+            match self.locked(Holder::Backup, create).await {
+                Err(error) if error.is_locked() && started.elapsed() < PRUNE_WAIT => {
+                    tokio::time::sleep(Duration::from_secs(1)).await
                 }
-            };
-            let mut manifest = begin(description, if full { &[] } else { &entries }, source);
-            self.store_changes(&mut manifest, source, full, lock).await?;
-            lock.check()?;
-            self.put_manifest(COMPLETE, &manifest, mode).await?;
-            if_exists(self.store.delete(&manifest.description.name.path(PARTIAL)).await)?;
-            Ok(manifest)
-        })
-        .await
-    }
-
-    async fn store_changes(
-        &self,
-        manifest: &mut Manifest,
-        source: &impl Source,
-        overwrite: bool,
-        lock: &Lock,
-    ) -> Result<()> {
-        let (size, mut next, mut saved_at) = (
-            manifest.description.size_bytes,
-            Some(manifest.done_bytes),
-            None::<Instant>,
-        );
-        self.put_manifest(PARTIAL, manifest, PutMode::Overwrite).await?;
-        while let Some(offset) = next.filter(|offset| *offset < size) {
-            let ranges;
-            (ranges, next) = source.changes(manifest.since, offset).await?;
-            let touched = ranges
-                .iter()
-                .flat_map(|range| range.start / CHUNK_BYTES..range.end.min(size).div_ceil(CHUNK_BYTES));
-            let mut chunks: Vec<u64> = touched
-                .filter(|chunk| chunk * CHUNK_BYTES >= manifest.done_bytes)
-                .collect();
-            chunks.dedup();
-            let of_pages = chunks.chunk_by(|one, next| one / PAGE_CHUNKS == next / PAGE_CHUNKS);
-            for batch in of_pages.flat_map(|of_page| of_page.chunks(BATCH_CHUNKS)) {
-                self.store_batch(manifest, batch, source, overwrite).await?;
-                source.progress(manifest.done_bytes);
-                if saved_at.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
-                    lock.check()?;
-                    self.put_manifest(PARTIAL, manifest, PutMode::Overwrite).await?;
-                    saved_at = Some(Instant::now());
-                }
+                result => return result,
             }
         }
-        manifest.done_bytes = size;
-        Ok(())
     }
 
-    /// Stores some chunks of one page, and the page.
-    async fn store_batch(
+    async fn create_with(
         &self,
-        manifest: &mut Manifest,
-        chunks: &[u64],
+        lock: &Lock,
+        description: Description,
         source: &impl Source,
-        overwrite: bool,
-    ) -> Result<()> {
-        let number = chunks[0] / PAGE_CHUNKS;
-        let mut page = self.get_page(manifest.pages.get(&number).copied()).await?;
-        let store = async |chunk: &u64| {
-            self.put_object(source.read(chunk * CHUNK_BYTES).await?, overwrite)
-                .await
-        };
-        let stored: Vec<(Id, u64)> = stream::iter(chunks)
-            .map(store)
-            .buffered(DEPTH)
-            .try_collect()
-            .await?;
-        for (chunk, (id, bytes)) in chunks.iter().zip(stored) {
-            page[(chunk % PAGE_CHUNKS) as usize] = id;
-            manifest.done_bytes = (chunk + 1) * CHUNK_BYTES;
-            manifest.read_bytes += CHUNK_BYTES;
-            manifest.added_bytes += bytes;
-        }
-        match self
-            .put_object(page.iter().flat_map(|id| id.0).collect(), overwrite)
-            .await?
-            .0
+        full: bool,
+    ) -> Result<Manifest> {
+        let entries = self.list(Some(&description.name.volume)).await?;
+        let empty = Manifest::empty(description, source.origin(), full);
+        let name = &empty.description.name;
+        let known = match entries
+            .iter()
+            .find(|entry| entry.is_complete && entry.name == *name)
         {
-            Id::ZEROES => manifest.pages.remove(&number),
-            id => manifest.pages.insert(number, id),
+            None => None,
+            Some(Entry {
+                manifest: Some(known),
+                ..
+            }) if known.is_same_backup(&empty) => Some(known),
+            Some(_) => return Err(name_taken(name)),
         };
-        Ok(())
+        let mut manifest = known
+            .filter(|_| !full)
+            .cloned()
+            .unwrap_or_else(|| begin(&empty, &entries, source));
+        match Upload::new(self, source, lock, manifest.is_full)
+            .await?
+            .complete(&mut manifest)
+            .await
+        {
+            // An inherited page is unreadable, so nothing can be inherited.
+            Err(Error::Damaged { .. }) => {
+                manifest = empty.clone();
+                Upload::new(self, source, lock, full)
+                    .await?
+                    .complete(&mut manifest)
+                    .await?;
+            }
+            result => result?,
+        }
+        source.confirm().await?;
+        lock.check()?;
+        match known {
+            Some(known) if *known == manifest => {}
+            Some(_) => self.put_manifest(COMPLETE, &manifest).await?,
+            None => self.publish(&manifest).await?,
+        }
+        let is_abandoned = |partial: &Manifest| {
+            let description = &partial.description;
+            description.volume_uuid == empty.description.volume_uuid
+                && description.snapshot_number < empty.description.snapshot_number
+                && !source.has_snapshot(description.snapshot_uuid)
+        };
+        let abandoned = entries
+            .iter()
+            .filter(|entry| !entry.is_complete && entry.manifest.as_ref().is_some_and(is_abandoned));
+        // The backup is complete even if this fails, and a prune deletes them too.
+        let _ = self
+            .store
+            .delete(abandoned.map(Entry::path).chain([name.path(PARTIAL)]).collect())
+            .await;
+        Ok(manifest)
+    }
+
+    async fn publish(&self, manifest: &Manifest) -> Result<()> {
+        let name = &manifest.description.name;
+        self.store
+            .write_new(&name.path(COMPLETE), self.encode_manifest(manifest))
+            .await?;
+        match self.get_manifest(COMPLETE, name).await? {
+            Some(stored) if stored.is_same_backup(manifest) => Ok(()),
+            Some(_) => Err(name_taken(name)),
+            None => Err(Error::damaged(
+                &name.path(COMPLETE),
+                "was written, and is missing",
+            )),
+        }
+    }
+
+    /// Deletes the record of a backup that is not going to be resumed. Its objects stay until the next prune.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn abandon(&self, name: &BackupName) -> Result<()> {
+        self.store.delete(vec![name.path(PARTIAL)]).await
     }
 }
 
+fn name_taken(name: &BackupName) -> Error {
+    Error::Refused(format!(
+        "backup {name} exists, with other contents; choose a name with --name"
+    ))
+}
+
 /// Returns the manifest to go on from.
-fn begin(description: Description, entries: &[Entry], source: &impl Source) -> Manifest {
+fn begin(empty: &Manifest, entries: &[Entry], source: &impl Source) -> Manifest {
     let manifests = |is_complete| {
         let entries = entries
             .iter()
@@ -161,25 +167,26 @@ fn begin(description: Description, entries: &[Entry], source: &impl Source) -> M
             .filter(move |entry| entry.is_complete == is_complete);
         entries.filter_map(|entry| entry.manifest.as_ref())
     };
-    // A larger one is of a later snapshot, and has chunks that this one lacks.
-    let mut parents = manifests(true).filter(|parent| {
-        let parent = &parent.description;
-        parent.volume_uuid == description.volume_uuid
-            && parent.size_bytes <= description.size_bytes
-            && source.has_snapshot(parent.snapshot_uuid)
+    let interrupted = manifests(false).find(|partial| {
+        partial.is_same_backup(empty)
+            && partial.since.is_none_or(|uuid| source.has_snapshot(uuid))
+            && (partial.is_full || !empty.is_full)
     });
-    let parent = parents.next();
-    let since = parent.map(|parent| parent.description.snapshot_uuid);
-    let name = parent.map(|parent| parent.description.name.clone());
-    let interrupted =
-        manifests(false).find(|partial| partial.description == description && partial.since == since);
+    // A larger one is of a later snapshot, and has chunks that this one lacks.
+    let parent = manifests(true).find(
+        |Manifest {
+             description: parent, ..
+         }| {
+            !empty.is_full
+                && parent.volume_uuid == empty.description.volume_uuid
+                && parent.size_bytes <= empty.description.size_bytes
+                && source.has_snapshot(parent.snapshot_uuid)
+        },
+    );
     interrupted.cloned().unwrap_or_else(|| Manifest {
-        description,
-        parent: name,
-        since,
-        done_bytes: 0,
-        read_bytes: 0,
-        added_bytes: 0,
+        parent: parent.map(|parent| parent.description.name.clone()),
+        since: parent.map(|parent| parent.description.snapshot_uuid),
         pages: parent.map(|parent| parent.pages.clone()).unwrap_or_default(),
+        ..empty.clone()
     })
 }

@@ -23,25 +23,29 @@ pub enum Error {
         /// What is wrong with it.
         problem: &'static str,
     },
-    /// The directory or the object store has failed.
-    #[error("the repository cannot be used: {0}")]
+    /// The object store has failed.
+    #[error("the repository cannot be used: {}", crate::store::without_secrets(.0))]
     Store(#[from] object_store::Error),
     /// The volume could not be read or written.
     #[error(transparent)]
     Volume(Box<dyn std::error::Error + Send + Sync>),
+    /// The directory cannot be read or written.
+    #[error("{0}")]
+    Directory(String),
 }
 
+/// Part of the refusal for which another command's lock is the reason.
+pub(crate) const IN_USE: &str = "is using the repository";
+
 impl Error {
+    /// Whether the lock of another command is in the way, so that a later attempt may succeed.
+    #[must_use]
+    pub fn is_locked(&self) -> bool {
+        matches!(self, Self::Refused(message) if message.contains(IN_USE))
+    }
+
     pub(crate) fn damaged(path: &object_store::path::Path, problem: &'static str) -> Self {
         let path = path.to_string();
         Self::Damaged { path, problem }
-    }
-}
-
-/// Turns an object that does not exist into `None`.
-pub(crate) fn if_exists<T>(result: object_store::Result<T>) -> Result<Option<T>> {
-    match result {
-        Err(object_store::Error::NotFound { .. }) => Ok(None),
-        result => Ok(Some(result?)),
     }
 }

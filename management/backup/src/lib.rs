@@ -9,28 +9,36 @@
 
 pub mod codec;
 mod create;
+mod damage;
 mod error;
+mod foreign;
+mod listing;
 mod location;
 mod lock;
 mod manifest;
 mod prune;
 mod repository;
 mod restore;
+mod retention;
+mod store;
 #[cfg(test)]
 mod tests;
+mod upload;
 mod verify;
 
 pub use create::Source;
 pub use error::{Error, Result};
+pub use listing::Entry;
 pub use location::Location;
-pub use manifest::{BackupName, Description, Manifest};
+pub use manifest::{BackupName, Description, Manifest, Origin};
 pub use prune::Pruned;
-pub use repository::{Entry, Repository};
+pub use repository::Repository;
 pub use restore::Sink;
+pub use retention::expired;
 pub use verify::Verified;
 
 /// The unit in which data is stored, and in which a backup differs from its parent.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Chunks that are read, stored or written at once.
+/// Calls to a volume, or listings, that are in flight at once.
 const DEPTH: usize = 8;

@@ -1,22 +1,22 @@
 //! Keeps a prune from deleting objects that a running backup relies on.
 //!
 //! Each side stores its lock and then lists all locks, so at least one of two sees the other. A lock is renewed while its
-//! work runs. One that is not renewed expires by the store's clock, so a killed process blocks nothing for long.
+//! work runs. One that is not renewed expires by the store's clock. On the machine of a killed holder it ends at once:
+//! the holder keeps the lock's name in the kernel's namespace of abstract sockets, which no process outlives.
 #![expect(
     clippy::disallowed_methods,
     reason = "other machines judge a lock by the time of day"
 )]
 
-use std::cell::Cell;
-use std::pin::pin;
-use std::time::{Duration, SystemTime};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::{Duration, Instant, SystemTime};
 
-use futures_util::TryStreamExt as _;
-use futures_util::future::{Either, select};
 use object_store::path::Path;
-use object_store::{ObjectStoreExt as _, PutPayload};
+use tokio::sync::{oneshot, watch};
 
-use crate::error::if_exists;
+use crate::error::IN_USE;
+use crate::store::{DELETE_BATCH, File, Store, listed};
 use crate::{Error, Repository, Result};
 
 const LOCKS: &str = "locks";
@@ -25,6 +25,9 @@ const RENEWAL: Duration = Duration::from_secs(30);
 /// Age at which others ignore a lock. Its holder stops at half of that, which leaves time for its last requests.
 const EXPIRY: Duration = Duration::from_secs(600);
 
+/// Time for S3 to finish the last request of a prune that was killed. Guessed.
+const LAST_REQUEST: Duration = Duration::from_secs(30);
+
 /// Who holds a lock. Backups run beside each other, and a prune alone.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Holder {
@@ -32,22 +35,88 @@ pub(crate) enum Holder {
     Prune,
 }
 
-/// A lock that is held.
+/// The time of a renewal. Only the time of day counts while the machine is suspended, and only it can jump back.
+#[derive(Clone, Copy)]
+struct Renewed(SystemTime, Instant);
+
+impl Renewed {
+    fn now() -> Self {
+        Self(SystemTime::now(), Instant::now())
+    }
+
+    fn is_recent(&self) -> bool {
+        self.0.elapsed().unwrap_or_default().max(self.1.elapsed()) < EXPIRY / 2
+    }
+}
+
+/// A lock that is held. It is released when its last clone is dropped.
+#[derive(Clone)]
 pub(crate) struct Lock {
-    /// By the time of day, which also counts the time for which the machine was suspended.
-    renewed_at: Cell<SystemTime>,
+    store: Store,
+    renewed: watch::Receiver<Renewed>,
 }
 
 impl Lock {
-    /// Checks that nobody can have taken it for expired.
+    /// Checks that no other command can have taken it for expired.
     pub(crate) fn check(&self) -> Result<()> {
-        match self.renewed_at.get().elapsed().unwrap_or_default() < EXPIRY / 2 {
-            true => Ok(()),
-            false => Err(Error::Refused(
-                "the lock of the repository was not renewed in time; run the command again".into(),
-            )),
+        if self.renewed.borrow().is_recent() {
+            return Ok(());
+        }
+        Err(Error::Refused(
+            "the lock of the repository was not renewed in time; run the command again".into(),
+        ))
+    }
+
+    /// Deletes files. The lock outlasts each request, even if this future is dropped.
+    pub(crate) async fn delete(&self, paths: &[Path]) -> Result<()> {
+        for batch in paths.chunks(DELETE_BATCH).map(<[Path]>::to_vec) {
+            self.check()?;
+            let lock = self.clone();
+            let request = tokio::spawn(async move {
+                let result = lock.store.delete(batch).await;
+                drop(lock);
+                result
+            });
+            request
+                .await
+                .map_err(|error| Error::Refused(error.to_string()))??;
+        }
+        Ok(())
+    }
+}
+
+/// Returns what the names of this machine's locks begin with. It names the boot and the network namespace.
+fn machine() -> Option<String> {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let namespace = std::fs::read_link("/proc/thread-self/ns/net").ok()?;
+    let hash = blake3::hash(format!("{boot}{}", namespace.display()).as_bytes());
+    Some(format!("{}-", &hash.to_hex()[..16]))
+}
+
+/// Takes the abstract socket of a lock, unless a process has it. The socket receives nothing.
+fn claim(name: &str) -> Option<UnixDatagram> {
+    let socket =
+        UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("weft-lock-{name}")).ok()?).ok()?;
+    let _ = socket.shutdown(std::net::Shutdown::Both);
+    Some(socket)
+}
+
+/// Writes a lock, renews it until it has no holder, and deletes it. It is empty, so that it fits on a full disk.
+async fn keep(
+    store: Store,
+    path: Path,
+    renewed: watch::Sender<Renewed>,
+    written: oneshot::Sender<Result<()>>,
+) {
+    let _ = written.send(store.write(&path, Vec::new()).await);
+    while tokio::time::timeout(RENEWAL, renewed.closed()).await.is_err() {
+        let now = Renewed::now();
+        if store.write(&path, Vec::new()).await.is_ok() && renewed.borrow().is_recent() {
+            renewed.send_replace(now);
         }
     }
+    // One that stays expires.
+    let _ = tokio::time::timeout(RENEWAL / 3, store.delete(vec![path])).await;
 }
 
 impl Repository {
@@ -62,50 +131,76 @@ impl Repository {
         } else {
             "backup"
         };
-        let path = Path::from(format!("{LOCKS}/{:016x}.{kind}", rand::random::<u64>()));
+        let unique = format!("{:016x}.{kind}", rand::random::<u64>());
+        let socket = claim(&unique);
+        let name = machine().filter(|_| socket.is_some()).unwrap_or_default() + &unique;
+        let (renewals, renewed) = watch::channel(Renewed::now());
+        let (written, is_written) = oneshot::channel();
+        let keeping = keep(
+            self.store.clone(),
+            Path::from_iter([LOCKS, &name]),
+            renewals,
+            written,
+        );
+        let counted = self.locks.subscribe();
+        let keeper = tokio::spawn(async move {
+            keeping.await;
+            drop(socket);
+            drop(counted);
+        });
         let lock = Lock {
-            renewed_at: Cell::new(SystemTime::now()),
+            store: self.store.clone(),
+            renewed,
         };
-        self.store.put(&path, PutPayload::from(kind)).await?;
-        let renew = async {
-            loop {
-                tokio::time::sleep(RENEWAL).await;
-                let now = SystemTime::now();
-                if let Err(error) = lock.check() {
-                    return error;
-                }
-                if self.store.put(&path, PutPayload::from(kind)).await.is_ok() {
-                    lock.renewed_at.set(now);
-                }
-            }
-        };
-        let work = async {
-            self.check_alone(&path, holder).await?;
+        let result = async {
+            is_written
+                .await
+                .map_err(|error| Error::Refused(error.to_string()))??;
+            self.check_alone(&name, holder).await?;
             work(&lock).await
-        };
-        let result = match select(pin!(work), pin!(renew)).await {
-            Either::Left((result, _)) => result,
-            Either::Right((error, _)) => Err(error),
-        };
-        // One that stays expires.
-        let _ = self.store.delete(&path).await;
+        }
+        .await;
+        drop(lock);
+        let _ = keeper.await;
         result
     }
 
-    async fn check_alone(&self, own: &Path, holder: Holder) -> Result<()> {
-        let now = self.store.head(own).await?.last_modified;
-        let locks: Vec<_> = self.store.list(Some(&LOCKS.into())).try_collect().await?;
-        for other in locks.iter().filter(|other| other.location != *own) {
-            let (path, age) = (
-                &other.location,
-                (now - other.last_modified).to_std().unwrap_or_default(),
-            );
-            if age >= EXPIRY {
-                if_exists(self.store.delete(path).await)?;
-            } else if holder == Holder::Prune || path.extension() == Some("prune") {
+    /// Waits until the locks of operations whose futures were dropped have been deleted.
+    pub async fn unlocked(&self) {
+        self.locks.closed().await;
+    }
+
+    async fn check_alone(&self, own: &str, holder: Holder) -> Result<()> {
+        let is_lock = |file: File| {
+            let is_named =
+                file.is_temporary() || file.name.ends_with(".prune") || file.name.ends_with(".backup");
+            (is_named && !file.name.starts_with('.')).then_some(file)
+        };
+        let locks = self.store.files(&LOCKS.into(), is_lock).await?;
+        let now = locks
+            .iter()
+            .find(|lock| lock.name == own)
+            .map(|lock| lock.modified);
+        let now = now.ok_or_else(|| Error::Refused("the repository does not list a file that was just written; use a store with consistent listings".into()))?;
+        let machine = machine();
+        for other in locks.iter().filter(|other| other.name != own) {
+            let age = now.duration_since(other.modified).unwrap_or_default();
+            let is_prune = other.name.ends_with(".prune");
+            let local = machine
+                .as_ref()
+                .and_then(|machine| other.name.split('#').next()?.strip_prefix(machine));
+            if age >= EXPIRY || local.and_then(claim).is_some() {
+                if is_prune && matches!(self.store, Store::S3(_)) && age < EXPIRY {
+                    tokio::time::sleep(LAST_REQUEST).await;
+                }
+                self.store
+                    .delete(Vec::from_iter(listed(&LOCKS.into(), &other.name)))
+                    .await?;
+            } else if !other.is_temporary() && (holder == Holder::Prune || is_prune) {
                 return Err(Error::Refused(format!(
-                    "a {} is using the repository; if it was killed, its lock {path} expires in {} s",
-                    path.extension().unwrap_or("command"),
+                    "a {} {IN_USE}; if it was killed, its lock {LOCKS}/{} expires in {} s",
+                    if is_prune { "prune" } else { "backup" },
+                    other.name.escape_debug(),
                     (EXPIRY - age).as_secs()
                 )));
             }

@@ -55,7 +55,7 @@ pub struct Description {
     pub snapshot_uuid: [u8; 16],
     /// When the snapshot was taken, in seconds since 1970.
     pub created_at: u64,
-    /// Higher for each later snapshot of the volume. It orders those of one second.
+    /// Higher for each later snapshot of the volume. It orders the backups.
     pub snapshot_number: u64,
     /// A multiple of [`CHUNK_BYTES`].
     pub size_bytes: u64,
@@ -69,12 +69,31 @@ pub struct Description {
     pub compression: Compression,
 }
 
+/// The cluster that a backup comes from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// Its name.
+    pub cluster: String,
+    /// Its ID.
+    pub cluster_id: String,
+    /// The number of its recoveries.
+    pub generation: u64,
+    /// A schedule has made the backup, and may delete it.
+    pub is_scheduled: bool,
+}
+
 /// A backup, or as much of one as has been stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// What it holds.
     #[serde(flatten)]
     pub description: Description,
+    /// Where it comes from. Release 0.1 does not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+    /// Every chunk was written, even if the repository had it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_full: bool,
     /// The backup that it was compared with. It does not depend on that one.
     pub parent: Option<BackupName>,
     /// The UUID of the parent's snapshot, which the pages still describe from `done_bytes` on.
@@ -91,6 +110,34 @@ pub struct Manifest {
 }
 
 impl Manifest {
+    pub(crate) fn empty(description: Description, origin: Option<Origin>, is_full: bool) -> Self {
+        Self {
+            description,
+            origin,
+            is_full,
+            parent: None,
+            since: None,
+            done_bytes: 0,
+            read_bytes: 0,
+            added_bytes: 0,
+            pages: BTreeMap::new(),
+        }
+    }
+
+    /// Whether both hold one snapshot under one name. The volume's settings may have changed in between.
+    pub(crate) fn is_same_backup(&self, other: &Self) -> bool {
+        let [one, other] = [self, other].map(|manifest| &manifest.description);
+        one.name == other.name
+            && one.volume_uuid == other.volume_uuid
+            && one.snapshot_uuid == other.snapshot_uuid
+    }
+
+    /// Whether a schedule has made it.
+    #[must_use]
+    pub fn is_scheduled(&self) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.is_scheduled)
+    }
+
     /// Reads a manifest, unless it is malformed.
     #[must_use]
     pub fn parse(json: &[u8]) -> Option<Self> {

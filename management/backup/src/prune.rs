@@ -1,15 +1,17 @@
 //! Deleting backups, and the objects that no backup needs.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::ObjectStoreExt as _;
+use object_store::path::Path;
 use serde::Serialize;
 
 use crate::codec::Id;
-use crate::error::if_exists;
-use crate::lock::Holder;
-use crate::repository::{OBJECTS, object_path};
+use crate::damage::mark_path;
+use crate::lock::{Holder, Lock};
+use crate::repository::{COMPLETE, OBJECTS, PARTIAL};
+use crate::store::{DELETE_BATCH, File, Store, listed};
 use crate::{BackupName, DEPTH, Entry, Error, Repository, Result};
 
 /// What a prune has deleted, or would delete.
@@ -19,77 +21,232 @@ pub struct Pruned {
     pub deleted: Vec<BackupName>,
     /// The size of the objects.
     pub freed_bytes: u64,
+    /// Why no object was deleted: a backup with a damaged index is left.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
+}
+
+/// The objects of one folder, in nine bytes each. Two that share a fingerprint only keep each other.
+struct Folder {
+    /// Sorted, and without empty files.
+    fingerprints: Vec<u64>,
+    is_needed: Vec<bool>,
+    /// It has empty or temporary files.
+    has_leftovers: bool,
+}
+
+/// All objects, by the first byte of their IDs.
+struct Inventory(BTreeMap<u8, Folder>);
+
+impl Inventory {
+    fn find(&self, id: &Id) -> Option<usize> {
+        self.0
+            .get(&id.0[0])?
+            .fingerprints
+            .binary_search(&id.fingerprint())
+            .ok()
+    }
+
+    fn set_needed(&mut self, id: &Id) {
+        if let Some(index) = self.find(id) {
+            self.0
+                .entry(id.0[0])
+                .and_modify(|folder| folder.is_needed[index] = true);
+        }
+    }
+
+    fn is_needed(&self, id: &Id) -> bool {
+        self.find(id)
+            .is_some_and(|index| self.0[&id.0[0]].is_needed[index])
+    }
+}
+
+fn folder_path(first_byte: u8) -> Path {
+    Path::from_iter([OBJECTS, &format!("{first_byte:02x}")])
 }
 
 impl Repository {
-    /// Deletes the backups that `choose` picks from all, and then every object that no other one needs.
+    /// Deletes the backups that `choose` picks from all, and then every object that no other one needs. The entries say
+    /// which backups are known to be damaged, or lack an object.
     ///
     /// # Errors
-    /// `Refused`, with nothing deleted, if the index of a backup that stays is damaged: its objects are unknown.
+    /// `Refused`, with nothing deleted, if the index of a backup that stays is damaged: its objects are unknown. If
+    /// another damaged backup was chosen, only the manifests are deleted.
     pub async fn prune(
         &self,
         choose: impl FnOnce(&[Entry]) -> Result<Vec<&Entry>>,
         dry_run: bool,
     ) -> Result<Pruned> {
-        self.locked(Holder::Prune, async |lock| {
-            let entries = self.list(None).await?;
-            let chosen = choose(&entries)?;
-            let (mut pages, mut needed) = (HashSet::new(), HashSet::new());
-            for entry in entries
-                .iter()
-                .filter(|entry| chosen.iter().all(|other| other.path() != entry.path()))
-            {
-                let name = &entry.name;
-                let damaged = || {
-                    Error::Refused(format!(
-                        "backup {name} is damaged; delete it with `weft backup prune {name}`"
-                    ))
-                };
-                for id in entry
-                    .manifest
-                    .as_ref()
-                    .ok_or_else(damaged)?
-                    .pages
-                    .values()
-                    .filter(|id| pages.insert(**id))
-                {
-                    match self.get_page(Some(*id)).await {
-                        Err(Error::Damaged { .. }) => return Err(damaged()),
-                        page => needed.extend(page?.into_iter().chain([*id])),
-                    }
-                }
-            }
-            let mut pruned = Pruned::default();
+        if dry_run {
+            return self.prune_with(None, choose).await;
+        }
+        self.store.use_reserve().await?;
+        let pruned = self
+            .locked(Holder::Prune, async |lock| {
+                self.prune_with(Some(lock), choose).await
+            })
+            .await;
+        self.store.prepare().await;
+        pruned
+    }
+
+    /// Without a lock nothing is changed.
+    async fn prune_with(
+        &self,
+        lock: Option<&Lock>,
+        choose: impl FnOnce(&[Entry]) -> Result<Vec<&Entry>>,
+    ) -> Result<Pruned> {
+        let mut entries = self.list(None).await?;
+        let mut inventory = self.inventory().await?;
+        let marked = self.marked().await?;
+        let damaged = self
+            .find_damage(&mut entries, |id| {
+                marked.contains(id) || inventory.find(id).is_none()
+            })
+            .await?;
+        if lock.is_some() {
+            // The disk may be too full for this.
+            let marks = stream::iter(damaged.difference(&marked)).map(|id| self.mark(*id));
+            let _ = marks.buffer_unordered(DEPTH).try_collect::<()>().await;
+        }
+        let chosen = choose(&entries)?;
+        let manifests: HashSet<Path> = chosen.iter().map(|entry| entry.path()).collect();
+        let staying = Vec::from_iter(entries.iter().filter(|entry| !manifests.contains(&entry.path())));
+        let mut obsolete_marks = &marked | &damaged;
+        let walked = self.for_each_object(&staying, |id| {
+            inventory.set_needed(id);
+            obsolete_marks.remove(id);
+        });
+        let obstacle = match walked.await {
+            // Two damaged backups would otherwise keep each other from being deleted.
+            Err(Error::Refused(reason)) if chosen.iter().any(|entry| !entry.is_intact()) => Some(reason),
+            result => result.map(|()| None)?,
+        };
+        let mut pruned = Pruned {
+            deleted: chosen.iter().map(|entry| entry.name.clone()).collect(),
+            freed_bytes: 0,
+            obstacle,
+        };
+        if let Some(lock) = lock {
             // First, so that no backup is listed whose objects are gone.
-            for entry in chosen {
-                if !dry_run {
-                    if_exists(self.store.delete(&entry.path()).await)?;
-                }
-                pruned.deleted.push(entry.name.clone());
-            }
-            let (mut objects, mut garbage) = (self.store.list(Some(&OBJECTS.into())), Vec::new());
-            while let Some(object) = objects.try_next().await? {
-                let id = object
-                    .location
-                    .filename()
-                    .and_then(|name| hex::FromHex::from_hex(name).ok())
-                    .map(Id);
-                if let Some(id) = id.filter(|id| !needed.contains(id)) {
-                    pruned.freed_bytes += object.size;
-                    garbage.extend((!dry_run).then_some(id));
-                }
-            }
-            let delete = async |id| {
-                lock.check()?;
-                if_exists(self.store.delete(&object_path(id)).await).map(drop)
-            };
-            stream::iter(garbage)
-                .map(delete)
-                .buffer_unordered(DEPTH)
-                .try_collect::<()>()
+            lock.delete(&Vec::from_iter(manifests)).await?;
+            lock.delete(&self.temporary_manifests().await?).await?;
+        }
+        if pruned.obstacle.is_some() {
+            return Ok(pruned);
+        }
+        pruned.freed_bytes = self.delete_garbage(&inventory, lock).await?;
+        if let Some(lock) = lock {
+            lock.delete(&Vec::from_iter(obsolete_marks.into_iter().map(mark_path)))
                 .await?;
-            Ok(pruned)
-        })
-        .await
+        }
+        Ok(pruned)
+    }
+
+    async fn inventory(&self) -> Result<Inventory> {
+        let names = self.store.names(&OBJECTS.into()).await?;
+        let first_bytes = (0..=u8::MAX).filter(|byte| names.contains(&format!("{byte:02x}")));
+        let list = async |first_byte| {
+            let classify = |file: File| match Id::parse(&file.name) {
+                Some(id) => Some((file.bytes > 0).then(|| id.fingerprint())),
+                None => file.is_temporary().then_some(None),
+            };
+            let files = self.store.files(&folder_path(first_byte), classify).await?;
+            let mut fingerprints = Vec::from_iter(files.iter().flatten().copied());
+            fingerprints.sort_unstable();
+            fingerprints.dedup();
+            fingerprints.shrink_to_fit();
+            let folder = Folder {
+                is_needed: vec![false; fingerprints.len()],
+                has_leftovers: files.contains(&None),
+                fingerprints,
+            };
+            Ok::<_, Error>((first_byte, folder))
+        };
+        Ok(Inventory(
+            stream::iter(first_bytes)
+                .map(list)
+                .buffer_unordered(2 * DEPTH)
+                .try_collect()
+                .await?,
+        ))
+    }
+
+    async fn for_each_object(&self, entries: &[&Entry], mut visit: impl FnMut(&Id)) -> Result<()> {
+        let refuse = |is_affected: &dyn Fn(&Entry) -> bool| {
+            entries
+                .iter()
+                .find(|entry| is_affected(entry))
+                .map_or(Ok(()), |Entry { name, .. }| {
+                    Err(Error::Refused(format!(
+                        "backup {name} is damaged; delete it with `weft backup prune {name}`"
+                    )))
+                })
+        };
+        refuse(&|entry| entry.manifest.is_none())?;
+        let mut pages = self.pages_of(entries.iter().copied());
+        while let Some((id, page)) = pages.next().await.transpose()? {
+            visit(&id);
+            match page {
+                Some(page) => page.iter().filter(|id| **id != Id::ZEROES).for_each(&mut visit),
+                None => refuse(&|entry| {
+                    entry
+                        .manifest
+                        .iter()
+                        .flat_map(|found| found.pages.values())
+                        .any(|page| *page == id)
+                })?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns what killed commands have left beside the manifests.
+    async fn temporary_manifests(&self) -> Result<Vec<Path>> {
+        let mut paths = Vec::new();
+        for directory in [PARTIAL, COMPLETE]
+            .into_iter()
+            .filter(|_| matches!(self.store, Store::Directory(_)))
+        {
+            for volume in self.volume_folders(directory).await? {
+                let folder = Path::from_iter([directory, &volume]);
+                let names = self
+                    .store
+                    .files(&folder, |file| file.is_temporary().then_some(file.name))
+                    .await?;
+                paths.extend(names.iter().filter_map(|name| listed(&folder, name)));
+            }
+        }
+        Ok(paths)
+    }
+
+    /// Lists the folders with garbage again, since the inventory has no names. Returns the size of the garbage.
+    async fn delete_garbage(&self, inventory: &Inventory, lock: Option<&Lock>) -> Result<u64> {
+        let is_garbage = |file: &&File| {
+            file.is_temporary() || Id::parse(&file.name).is_some_and(|id| !inventory.is_needed(&id))
+        };
+        let folders = inventory
+            .0
+            .iter()
+            .filter(|(_, folder)| folder.has_leftovers || folder.is_needed.contains(&false));
+        let folders = Vec::from_iter(folders.map(|(first_byte, _)| folder_path(*first_byte)));
+        let mut paths = Vec::new();
+        let mut freed_bytes = 0;
+        let mut groups = folders.chunks(DEPTH).peekable();
+        while let Some(group) = groups.next() {
+            let listings = try_join_all(group.iter().map(|folder| self.store.files(folder, Some))).await?;
+            for (folder, files) in group.iter().zip(listings) {
+                for file in files.iter().filter(is_garbage) {
+                    freed_bytes += file.bytes;
+                    paths.extend(lock.and_then(|_| listed(folder, &file.name)));
+                }
+            }
+            if let Some(lock) = lock.filter(|_| paths.len() >= DELETE_BATCH || groups.peek().is_none()) {
+                let requests = stream::iter(paths.chunks(DELETE_BATCH)).map(|batch| lock.delete(batch));
+                requests.buffer_unordered(DEPTH).try_collect::<()>().await?;
+                paths.clear();
+            }
+        }
+        Ok(freed_bytes)
     }
 }

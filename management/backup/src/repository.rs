@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _, PutMode};
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use weft_encryption::{ClusterKey, VolumeKey};
 use weft_state::services::WrappedKey;
 
 use crate::codec::{Codec, Id};
-use crate::error::if_exists;
+use crate::foreign::is_foreign;
 use crate::manifest::{PAGE_CHUNKS, Page};
-use crate::{BackupName, CHUNK_BYTES, DEPTH, Error, Location, Manifest, Result};
+use crate::store::{Store, blocking};
+use crate::{BackupName, CHUNK_BYTES, Error, Location, Manifest, Result};
 
 const FORMAT: u32 = 1;
-const HEAD: &str = "weft-repository.json";
+pub(crate) const HEAD: &str = "weft-repository.json";
 pub(crate) const OBJECTS: &str = "objects";
 pub(crate) const COMPLETE: &str = "backups";
 pub(crate) const PARTIAL: &str = "partial";
@@ -34,26 +34,12 @@ struct Head {
 
 /// An open repository.
 pub struct Repository {
-    pub(crate) store: Arc<dyn ObjectStore>,
+    pub(crate) store: Store,
     codec: Arc<Codec>,
     head: Head,
-}
-
-/// A backup as [`Repository::list`] finds it.
-#[derive(Clone, Debug)]
-pub struct Entry {
-    /// Its name.
-    pub name: BackupName,
-    /// It can be restored. Otherwise it is being made, or was interrupted.
-    pub is_complete: bool,
-    /// `None` if that is damaged.
-    pub manifest: Option<Manifest>,
-}
-
-impl Entry {
-    pub(crate) fn path(&self) -> Path {
-        self.name.path(if self.is_complete { COMPLETE } else { PARTIAL })
-    }
+    is_new: bool,
+    /// Has a receiver for each lock of this process that is not deleted yet.
+    pub(crate) locks: watch::Sender<()>,
 }
 
 pub(crate) fn object_path(id: Id) -> Path {
@@ -67,7 +53,7 @@ impl Repository {
     /// # Errors
     /// `NotFound` if there is none. `Refused` if it needs another key, or none.
     pub async fn open(location: &Location, keys: &[ClusterKey]) -> Result<Self> {
-        Self::open_store(location.open(false)?, location, keys).await
+        Self::open_store(Store::open(location, false).await?, location, keys).await
     }
 
     /// Does [`Self::open`], and first makes the repository if `location` is empty. The first of `keys` then encrypts it.
@@ -75,20 +61,22 @@ impl Repository {
     /// # Errors
     /// `Refused` if `location` holds anything else.
     pub async fn open_or_create(location: &Location, keys: &[ClusterKey]) -> Result<Self> {
-        let store = location.open(true)?;
-        if if_exists(store.head(&HEAD.into()).await)?.is_none() {
-            let found = store.list_with_delimiter(None).await?;
-            let mut names = found
-                .objects
-                .into_iter()
-                .map(|object| object.location)
-                .chain(found.common_prefixes);
-            if let Some(name) = names.find(|name| ![HEAD, "lost+found"].contains(&name.as_ref())) {
+        let store = Store::open(location, true).await?;
+        let id = rand::random();
+        if store.length(&HEAD.into()).await?.is_none() {
+            store.check_mounted()?;
+            let names = store.names(&Path::default()).await?;
+            // Another command may have created it just now.
+            if let Some(name) = names
+                .iter()
+                .find(|name| !name.starts_with(HEAD) && !is_foreign(name))
+                && store.length(&HEAD.into()).await?.is_none()
+            {
                 return Err(Error::Refused(format!(
-                    "{location} has {name} and no {HEAD}; choose an empty place"
+                    "{location} has {} and no {HEAD}; choose an empty place, such as a new directory in it",
+                    name.escape_debug()
                 )));
             }
-            let id = rand::random();
             let key = keys.first().map(|key| key.wrap(&VolumeKey::generate(), id));
             let head = serde_json::to_vec(&Head {
                 format: FORMAT,
@@ -96,24 +84,19 @@ impl Repository {
                 key,
             })
             .expect("it has only strings as keys");
-            match store
-                .put_opts(&HEAD.into(), head.into(), PutMode::Create.into())
-                .await
-            {
-                Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
+            store.write_new(&HEAD.into(), head).await?;
         }
-        Self::open_store(store, location, keys).await
+        let opened = Self::open_store(store, location, keys).await?;
+        Ok(Self {
+            is_new: opened.head.id == id,
+            ..opened
+        })
     }
 
-    async fn open_store(
-        store: Arc<dyn ObjectStore>,
-        location: &Location,
-        keys: &[ClusterKey],
-    ) -> Result<Self> {
+    async fn open_store(store: Store, location: &Location, keys: &[ClusterKey]) -> Result<Self> {
         let path = HEAD.into();
-        let bytes = read(&*store, &path, 4096)
+        let bytes = store
+            .read(&path, 4096)
             .await?
             .ok_or_else(|| location.has_no_repository())?;
         let json: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -148,7 +131,19 @@ impl Repository {
             }
         };
         let codec = Arc::new(Codec::new(key.as_ref()));
-        Ok(Self { store, codec, head })
+        Ok(Self {
+            store,
+            codec,
+            head,
+            is_new: false,
+            locks: watch::Sender::new(()),
+        })
+    }
+
+    /// Whether [`Self::open_or_create`] has created it.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.is_new
     }
 
     /// Returns eight hexadecimal digits that tell it from other repositories.
@@ -164,31 +159,19 @@ impl Repository {
     }
 
     /// Runs the codec on another thread, so that several cores work on a backup.
-    async fn with_codec<T: Send + 'static>(&self, work: impl FnOnce(&Codec) -> T + Send + 'static) -> T {
+    pub(crate) async fn with_codec<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Codec) -> T + Send + 'static,
+    ) -> T {
         let codec = Arc::clone(&self.codec);
-        let done = tokio::task::spawn_blocking(move || work(&codec)).await;
-        done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
-    }
-
-    /// Stores an object, unless it exists and `overwrite` is not set. Returns its ID, and the bytes that were stored.
-    pub(crate) async fn put_object(&self, plain: Vec<u8>, overwrite: bool) -> Result<(Id, u64)> {
-        if plain.iter().all(|byte| *byte == 0) {
-            return Ok((Id::ZEROES, 0));
-        }
-        let (id, plain) = self.with_codec(move |codec| (codec.id(&plain), plain)).await;
-        let path = object_path(id);
-        if !overwrite && if_exists(self.store.head(&path).await)?.is_some() {
-            return Ok((id, 0));
-        }
-        let stored = self.with_codec(move |codec| codec.encode(&plain)).await;
-        let bytes = stored.len() as u64;
-        self.store.put(&path, stored.into()).await?;
-        Ok((id, bytes))
+        blocking(move || work(&codec)).await
     }
 
     async fn get_object(&self, id: Id, bytes: usize) -> Result<Vec<u8>> {
         let path = object_path(id);
-        let stored = read(&*self.store, &path, 2 * bytes)
+        let stored = self
+            .store
+            .read(&path, 2 * bytes)
             .await?
             .ok_or_else(|| Error::damaged(&path, "is missing"))?;
         let plain = self
@@ -214,17 +197,18 @@ impl Repository {
         Ok(bytes.as_chunks().0.iter().copied().map(Id).collect())
     }
 
-    pub(crate) async fn put_manifest(
-        &self,
-        directory: &str,
-        manifest: &Manifest,
-        mode: PutMode,
-    ) -> Result<()> {
+    pub(crate) fn encode_manifest(&self, manifest: &Manifest) -> Vec<u8> {
         let json = serde_json::to_vec(manifest).expect("it has only strings as keys");
-        let stored = [&self.codec.id(&json).0[..], &self.codec.encode(&json)].concat();
-        let path = manifest.description.name.path(directory);
-        self.store.put_opts(&path, stored.into(), mode.into()).await?;
-        Ok(())
+        [&self.codec.id(&json).0[..], &self.codec.encode(&json)].concat()
+    }
+
+    pub(crate) async fn put_manifest(&self, directory: &str, manifest: &Manifest) -> Result<()> {
+        self.store
+            .write(
+                &manifest.description.name.path(directory),
+                self.encode_manifest(manifest),
+            )
+            .await
     }
 
     pub(crate) async fn get_manifest(&self, directory: &str, name: &BackupName) -> Result<Option<Manifest>> {
@@ -238,65 +222,17 @@ impl Repository {
                 done_bytes,
                 ..
             } = &manifest;
-            let is_in_place =
-                description.name == *name && (directory == PARTIAL || *done_bytes == description.size_bytes);
+            // On exFAT and SMB, volumes whose names differ only in case share a directory.
+            let is_in_place = description
+                .name
+                .to_string()
+                .eq_ignore_ascii_case(&name.to_string())
+                && (directory == PARTIAL || *done_bytes == description.size_bytes);
             is_in_place.then_some(manifest)
         };
-        let stored = read(&*self.store, &path, MANIFEST_BYTES_MAX).await?;
+        let stored = self.store.read(&path, MANIFEST_BYTES_MAX).await?;
         stored
             .map(|stored| decode(stored).ok_or_else(|| Error::damaged(&path, "does not match its checksum")))
             .transpose()
-    }
-
-    /// Lists the backups of a volume, or for `None` of all, by volume and from the oldest to the newest.
-    ///
-    /// # Errors
-    /// The store fails. Damage is no error here.
-    pub async fn list(&self, volume: Option<&str>) -> Result<Vec<Entry>> {
-        let mut entries = Vec::new();
-        // In this order a backup that is completed meanwhile is found at least once.
-        for directory in [PARTIAL, COMPLETE] {
-            let prefix = Path::from_iter([directory].into_iter().chain(volume));
-            let found: Vec<_> = self.store.list(Some(&prefix)).try_collect().await?;
-            let names = found.iter().filter_map(|object| {
-                let (volume, name) = object.location.as_ref().split_once('/')?.1.split_once('/')?;
-                let (volume, name) = (volume.to_owned(), name.to_owned());
-                Some(BackupName { volume, name })
-            });
-            let read = async |name: BackupName| {
-                let manifest = match self.get_manifest(directory, &name).await {
-                    Ok(None) => return Ok(None),
-                    Err(Error::Damaged { .. }) => None,
-                    found => found?,
-                };
-                let is_complete = directory == COMPLETE;
-                Ok::<_, Error>(Some(Entry {
-                    name,
-                    is_complete,
-                    manifest,
-                }))
-            };
-            let read: Vec<Option<Entry>> = stream::iter(names)
-                .map(read)
-                .buffered(DEPTH)
-                .try_collect()
-                .await?;
-            entries.extend(read.into_iter().flatten());
-        }
-        let age = |entry: &Entry| {
-            let description = &entry.manifest.as_ref()?.description;
-            Some((description.created_at, description.snapshot_number))
-        };
-        entries.sort_by_key(|entry| (entry.name.volume.clone(), age(entry), entry.name.name.clone()));
-        Ok(entries)
-    }
-}
-
-/// Reads an object, if it exists.
-async fn read(store: &dyn ObjectStore, path: &Path, bytes_max: usize) -> Result<Option<Vec<u8>>> {
-    match if_exists(store.get(path).await)? {
-        Some(found) if found.meta.size > bytes_max as u64 => Err(Error::damaged(path, "is too large")),
-        Some(found) => Ok(Some(found.bytes().await?.into())),
-        None => Ok(None),
     }
 }

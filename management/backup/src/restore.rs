@@ -1,40 +1,89 @@
 //! Writing a backup to a volume.
 
-use std::collections::VecDeque;
+use std::pin::pin;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use tokio::sync::Semaphore;
 
-use crate::{DEPTH, Manifest, Repository, Result};
+use crate::codec::Id;
+use crate::manifest::PAGE_CHUNKS;
+use crate::{CHUNK_BYTES, DEPTH, Error, Manifest, Repository, Result};
 
 /// A volume that reads as zeroes wherever nothing of the backup has been written.
 #[expect(async_fn_in_trait, reason = "a restore runs on one thread")]
 pub trait Sink {
-    /// Writes [`CHUNK_BYTES`](crate::CHUNK_BYTES).
+    /// Writes [`CHUNK_BYTES`].
     async fn write(&self, offset: u64, data: Vec<u8>) -> Result<()>;
+
+    /// Learns that all before the offset is written.
+    fn progress(&self, _offset: u64) {}
 }
 
 impl Repository {
-    /// Writes the chunks that are not all zeroes, each after it was compared with its checksum. `written_to` is the end of
-    /// the last block that an interrupted restore of the same backup has written, or 0.
+    /// Writes the chunks from `done_bytes` on that are not all zeroes, each after it was compared with its checksum.
+    ///
+    /// # Errors
+    /// `Damaged` at the first object that is.
+    pub async fn restore_from(&self, manifest: &Manifest, sink: &impl Sink, done_bytes: u64) -> Result<()> {
+        self.write_chunks(manifest, sink, done_bytes, self.store.depth())
+            .await
+    }
+
+    /// Does [`Self::restore_from`] for a sink that records no progress. `written_to` is the end of the last block that an
+    /// interrupted call with the same backup has written, or 0.
     ///
     /// # Errors
     /// `Damaged` at the first object that is.
     pub async fn restore(&self, manifest: &Manifest, sink: &impl Sink, written_to: u64) -> Result<()> {
-        // A chunk is begun only when all but the last `DEPTH` before it are written.
-        let mut chunks = VecDeque::new();
-        let mut pages = manifest.pages.iter().peekable();
-        while let Some((number, id)) = pages.next() {
-            chunks.extend(manifest.chunks(*number, self.get_page(Some(*id)).await?));
-            let begun = chunks.partition_point(|(offset, _)| *offset < written_to);
-            chunks.drain(..begun.saturating_sub(DEPTH));
-            if pages.peek().is_none() || chunks.back().is_some_and(|(offset, _)| *offset >= written_to) {
-                let write = async |(offset, id)| sink.write(offset, self.get_chunk(id).await?).await;
-                stream::iter(chunks.drain(..))
-                    .map(write)
-                    .buffered(DEPTH)
-                    .try_collect::<()>()
-                    .await?;
-            }
+        // A chunk is started only when all but the last `DEPTH` before it are written.
+        let mut last = [0; DEPTH];
+        let mut chunks = pin!(self.chunks_from(manifest, 0));
+        while let Some((offset, _)) = chunks
+            .try_next()
+            .await?
+            .filter(|(offset, _)| *offset < written_to)
+        {
+            last[0] = offset;
+            last.rotate_left(1);
+        }
+        self.write_chunks(manifest, sink, last[0], DEPTH).await
+    }
+
+    /// Returns the offset and the ID of each chunk from `start` on. Pages are not read ahead: such a read would keep its
+    /// slot of the store while nothing polls it.
+    pub(crate) fn chunks_from(
+        &self,
+        manifest: &Manifest,
+        start: u64,
+    ) -> impl Stream<Item = Result<(u64, Id)>> {
+        let pages = manifest.pages.range(start / CHUNK_BYTES / PAGE_CHUNKS..);
+        let chunks = stream::iter(pages).then(move |(number, id)| async move {
+            let page = self.remembering(*id, self.get_page(Some(*id))).await?;
+            let chunks = manifest
+                .chunks(*number, page)
+                .filter(move |(offset, _)| *offset >= start);
+            Ok::<_, Error>(stream::iter(chunks.map(Ok)))
+        });
+        chunks.try_flatten()
+    }
+
+    async fn write_chunks(
+        &self,
+        manifest: &Manifest,
+        sink: &impl Sink,
+        start: u64,
+        depth: usize,
+    ) -> Result<()> {
+        let writes = Semaphore::new(DEPTH);
+        let write = async |chunk: Result<(u64, Id)>| {
+            let (offset, id) = chunk?;
+            let data = self.remembering(id, self.get_chunk(id)).await?;
+            let _slot = writes.acquire().await;
+            sink.write(offset, data).await.map(|()| offset)
+        };
+        let mut written = pin!(self.chunks_from(manifest, start).map(write).buffered(depth));
+        while let Some(offset) = written.try_next().await? {
+            sink.progress(offset + CHUNK_BYTES);
         }
         Ok(())
     }

@@ -1,5 +1,7 @@
 //! Backups of a volume in memory, to a directory.
 
+mod upkeep;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs;

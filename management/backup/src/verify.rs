@@ -6,7 +6,9 @@ use futures_util::{StreamExt as _, stream};
 use serde::Serialize;
 
 use crate::codec::Id;
-use crate::{BackupName, CHUNK_BYTES, DEPTH, Entry, Error, Repository, Result};
+use crate::damage::mark_path;
+use crate::repository::HEAD;
+use crate::{BackupName, CHUNK_BYTES, Entry, Error, Repository, Result};
 
 /// Damaged objects that are named for one backup.
 const NAMED_MAX: usize = 20;
@@ -23,6 +25,9 @@ pub struct Verified {
     pub damaged: u64,
     /// The first of them, each with what is wrong.
     pub problems: Vec<String>,
+    /// The damage could not be recorded in the repository, so only a full backup repairs it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unrecorded: bool,
 }
 
 impl Verified {
@@ -41,18 +46,25 @@ impl Verified {
 }
 
 impl Repository {
-    /// Reads every object of these backups, a shared one only once. `progress` is told the bytes read so far.
+    /// Reads every object of these backups, a shared one only once, and records the damage for the next backup to repair.
+    /// `progress` is told the bytes read so far. A backup that is pruned meanwhile may be left out.
     ///
     /// # Errors
     /// The store fails. Damage is no error here.
     pub async fn verify(&self, entries: &[Entry], mut progress: impl FnMut(u64)) -> Result<Vec<Verified>> {
-        let (mut intact, mut results) = (HashSet::<Id>::new(), Vec::new());
+        let mut pass = Pass {
+            repository: self,
+            marked: self.marked().await?,
+            intact: HashSet::new(),
+        };
+        let mut results = Vec::new();
         for entry in entries {
             let mut found = Verified {
                 name: entry.name.clone(),
                 data_bytes: 0,
                 damaged: 0,
                 problems: Vec::new(),
+                is_unrecorded: false,
             };
             let manifest = entry
                 .manifest
@@ -60,21 +72,66 @@ impl Repository {
                 .ok_or_else(|| Error::damaged(&entry.path(), "does not match its checksum"));
             if let Some(manifest) = found.note(manifest)? {
                 for (number, id) in &manifest.pages {
-                    let page = found.note(self.get_page(Some(*id)).await)?.unwrap_or_default();
-                    let mut chunks: Vec<Id> = manifest.chunks(*number, page).map(|(_, id)| id).collect();
-                    found.data_bytes += chunks.len() as u64 * CHUNK_BYTES;
-                    chunks.retain(|id| !intact.contains(id));
-                    let mut reads = stream::iter(chunks)
-                        .map(async |id| self.get_chunk(id).await.map(|_| id))
-                        .buffered(DEPTH);
-                    while let Some(read) = reads.next().await {
-                        intact.extend(found.note(read)?);
-                        progress(intact.len() as u64 * CHUNK_BYTES);
-                    }
+                    let page = pass
+                        .record(&mut found, *id, self.get_page(Some(*id)).await)
+                        .await?;
+                    let chunks = manifest
+                        .chunks(*number, page.unwrap_or_default())
+                        .map(|(_, id)| id);
+                    pass.read_chunks(&mut found, chunks.collect(), &mut progress)
+                        .await?;
                 }
             }
-            results.push(found);
+            if found.damaged == 0 || !self.was_pruned(entry).await? {
+                results.push(found);
+            }
         }
         Ok(results)
+    }
+
+    /// Whether the manifest of `entry` is gone, and not the whole repository with it.
+    async fn was_pruned(&self, entry: &Entry) -> Result<bool> {
+        Ok(self.store.length(&entry.path()).await?.is_none()
+            && self.store.length(&HEAD.into()).await?.is_some())
+    }
+}
+
+struct Pass<'a> {
+    repository: &'a Repository,
+    marked: HashSet<Id>,
+    /// The fingerprints of the chunks that were read.
+    intact: HashSet<u64>,
+}
+
+impl Pass<'_> {
+    async fn read_chunks(
+        &mut self,
+        found: &mut Verified,
+        mut chunks: Vec<Id>,
+        progress: &mut impl FnMut(u64),
+    ) -> Result<()> {
+        found.data_bytes += chunks.len() as u64 * CHUNK_BYTES;
+        chunks.retain(|id| !self.intact.contains(&id.fingerprint()));
+        let repository = self.repository;
+        let read = async |id| (id, repository.get_chunk(id).await.map(drop));
+        let mut reads = stream::iter(chunks).map(read).buffered(repository.store.depth());
+        while let Some((id, read)) = reads.next().await {
+            if self.record(found, id, read).await?.is_some() {
+                self.intact.insert(id.fingerprint());
+            }
+            progress(self.intact.len() as u64 * CHUNK_BYTES);
+        }
+        Ok(())
+    }
+
+    /// Counts damage, and makes the object's mark agree with `read`. The repository may be read-only.
+    async fn record<T>(&mut self, found: &mut Verified, id: Id, read: Result<T>) -> Result<Option<T>> {
+        let read = found.note(read)?;
+        if read.is_some() && self.marked.remove(&id) {
+            let _ = self.repository.store.delete(vec![mark_path(id)]).await;
+        } else if read.is_none() && !found.is_unrecorded && self.marked.insert(id) {
+            found.is_unrecorded = self.repository.mark(id).await.is_err();
+        }
+        Ok(read)
     }
 }

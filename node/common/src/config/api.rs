@@ -20,7 +20,7 @@ pub struct ApiConfig {
     pub key_file: Option<PathBuf>,
     /// Accept plain HTTP even where there is a certificate: for a proxy on this server that ends TLS.
     pub allow_plain_http: bool,
-    /// Where backups can be stored through the API.
+    /// Where backups can be stored by schedules and through the API.
     #[serde(rename = "repository")]
     pub repositories: Vec<RepositoryConfig>,
 }
@@ -29,7 +29,7 @@ pub struct ApiConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RepositoryConfig {
-    /// What requests call it.
+    /// What schedules and requests call it.
     pub name: String,
     /// A directory, or `s3://BUCKET/PREFIX` with the `AWS_…` variables in the agent's environment.
     pub location: String,

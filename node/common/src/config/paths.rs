@@ -63,7 +63,10 @@ impl Bases {
             &mut config.api.key_file,
         ];
         for repository in &mut config.api.repositories {
-            if !repository.location.contains("://") {
+            // A malformed location stays as it is, for the check that follows.
+            if !repository.location.contains("://")
+                && repository.location.parse::<weft_backup::Location>().is_ok()
+            {
                 repository.location = self.expand(repository.location.as_ref())?.display().to_string();
             }
         }

@@ -1,0 +1,82 @@
+//! Which backups a retention lets go. It reads no clock: ages count from each volume's newest backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chrono::{DateTime, Datelike as _};
+use weft_state::services::Retention;
+
+use crate::Entry;
+
+const DAY_SECONDS: u64 = 86_400;
+
+/// Returns those of `entries` that `retention` does not keep. Volumes are told apart by their UUIDs.
+///
+/// The newest intact backup of each volume stays, with all later ones. A damaged backup takes no intact one's place.
+#[must_use]
+pub fn expired<'a>(entries: &[&'a Entry], retention: &Retention) -> Vec<&'a Entry> {
+    let mut volumes: BTreeMap<_, Vec<&Entry>> = BTreeMap::new();
+    for entry in entries {
+        volumes.entry(entry.volume_uuid()).or_default().push(entry);
+    }
+    let unreadable = volumes.remove(&None).unwrap_or_default();
+    let mut expired = Vec::new();
+    for mut history in volumes.into_values() {
+        history.sort_by_key(|entry| entry.sequence());
+        history.reverse();
+        let Some(newest) = history.iter().position(|entry| entry.is_intact()) else {
+            continue;
+        };
+        let kept_among = |counts: fn(&Entry) -> bool| {
+            let counted = history.iter().enumerate().filter(|(_, entry)| counts(entry));
+            let times = counted
+                .filter_map(|(index, entry)| Some((index, entry.manifest.as_ref()?.description.created_at)));
+            kept(&Vec::from_iter(times), retention)
+        };
+        let kept = &kept_among(Entry::is_intact) | &kept_among(|entry| entry.is_complete);
+        expired.extend(
+            (newest + 1..history.len())
+                .filter(|index| !kept.contains(index))
+                .map(|index| history[index]),
+        );
+    }
+    // Without its manifest a backup has no age. It goes once its volume has enough intact ones.
+    let is_superseded = |entry: &&Entry| {
+        let others = entries
+            .iter()
+            .filter(|other| other.name.volume == entry.name.volume && other.is_intact());
+        others.count() >= retention.keep.max(1) as usize
+    };
+    expired.extend(unreadable.into_iter().filter(is_superseded));
+    expired
+}
+
+fn month(at: u64) -> u64 {
+    let date = DateTime::from_timestamp(at.cast_signed(), 0).unwrap_or_default();
+    u64::from(date.year().unsigned_abs() * 12 + date.month())
+}
+
+/// Returns the indices that stay. `backups` has indices and times, from the newest to the oldest.
+fn kept(backups: &[(usize, u64)], retention: &Retention) -> BTreeSet<usize> {
+    let mut kept = Vec::from_iter(backups.iter().take(retention.keep as usize));
+    if let Some((_, newest)) = backups.first().filter(|_| retention.keep_within_seconds > 0) {
+        kept.extend(
+            backups
+                .iter()
+                .filter(|(_, at)| newest.saturating_sub(*at) <= retention.keep_within_seconds),
+        );
+    }
+    let mut keep_last_of = |count: u32, period: fn(u64) -> u64| {
+        let mut seen = BTreeSet::new();
+        kept.extend(
+            backups
+                .iter()
+                .filter(|(_, at)| seen.insert(period(*at)))
+                .take(count as usize),
+        );
+    };
+    keep_last_of(retention.keep_daily, |at| at / DAY_SECONDS);
+    // 1970 began on a Thursday.
+    keep_last_of(retention.keep_weekly, |at| (at / DAY_SECONDS + 3) / 7);
+    keep_last_of(retention.keep_monthly, month);
+    kept.into_iter().map(|(index, _)| *index).collect()
+}

@@ -1,0 +1,229 @@
+//! A repository in a bucket of S3.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{BackoffConfig, ObjectStore as _, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig};
+use tokio::sync::Semaphore;
+
+use super::File;
+use crate::{Error, Location, Result};
+
+/// Time for which a request is repeated. A backup that fails after it can be resumed.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The range of reads and writes in flight.
+const TRANSFERS_MIN: usize = 4;
+pub(super) const TRANSFERS_MAX: usize = 64;
+
+/// A slower transfer lowers the number in flight, and a faster one raises it. On a slow link they would otherwise all run
+/// into the library's timeout of 30 s.
+const SLOW_TRANSFER: Duration = Duration::from_secs(4);
+
+pub(crate) struct Bucket {
+    store: PrefixStore<AmazonS3>,
+    slots: Semaphore,
+    slot_count: AtomicUsize,
+}
+
+fn if_exists<T>(result: object_store::Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(object_store::Error::NotFound { .. }) => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+impl Bucket {
+    pub(super) fn open(location: &Location, bucket: &str, prefix: Path) -> Result<Self> {
+        let retry = RetryConfig {
+            retry_timeout: RETRY_TIMEOUT,
+            // Enough for the whole time, even with the shortest pauses.
+            max_retries: 600,
+            backoff: BackoffConfig {
+                init_backoff: Duration::from_millis(100),
+                max_backoff: Duration::from_secs(5),
+                base: 4.0,
+            },
+        };
+        let mut builder = AmazonS3Builder::from_env()
+            .with_bucket_name(bucket)
+            .with_retry(retry);
+        // The library would otherwise ask a cloud's metadata address, which a server of one's own does not have.
+        if builder
+            .get_config_value(&AmazonS3ConfigKey::AccessKeyId)
+            .is_none()
+        {
+            return Err(Error::Invalid(format!(
+                "{location} needs credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and AWS_ENDPOINT_URL \
+                 unless it is at Amazon"
+            )));
+        }
+        if let Some(endpoint) = builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
+            let is_url = endpoint.starts_with("http://") || endpoint.starts_with("https://");
+            if !is_url || endpoint.contains(|c: char| c == '@' || !c.is_ascii_graphic()) {
+                return Err(Error::Invalid(
+                    "AWS_ENDPOINT_URL must be https://HOST[:PORT] or http://HOST[:PORT]".to_owned(),
+                ));
+            }
+            builder = builder.with_allow_http(endpoint.starts_with("http://"));
+        }
+        Ok(Self {
+            store: PrefixStore::new(builder.build()?, prefix),
+            slots: Semaphore::new(TRANSFERS_MIN),
+            slot_count: AtomicUsize::new(TRANSFERS_MIN),
+        })
+    }
+
+    async fn transfer<T>(&self, request: impl Future<Output = T>) -> T {
+        let slot = self.slots.acquire().await.expect("the semaphore stays open");
+        let started = Instant::now();
+        let result = request.await;
+        let change = |by: isize| {
+            let changed = |count: usize| {
+                count
+                    .checked_add_signed(by)
+                    .filter(|count| (TRANSFERS_MIN..=TRANSFERS_MAX).contains(count))
+            };
+            self.slot_count
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, changed)
+                .is_ok()
+        };
+        if started.elapsed() < SLOW_TRANSFER {
+            self.slots.add_permits(change(1).into());
+        } else if change(-1) {
+            slot.forget();
+        }
+        result
+    }
+
+    pub(super) async fn read(&self, path: &Path, bytes_max: usize) -> Result<Option<Vec<u8>>> {
+        let request = async {
+            match if_exists(self.store.get(path).await)? {
+                Some(found) if found.meta.size > bytes_max as u64 => {
+                    Err(Error::damaged(path, "is too large"))
+                }
+                Some(found) => Ok(Some(found.bytes().await?.into())),
+                None => Ok(None),
+            }
+        };
+        // Quick replies to small reads say nothing about the link.
+        if path.as_ref().starts_with(crate::repository::OBJECTS) {
+            self.transfer(request).await
+        } else {
+            request.await
+        }
+    }
+
+    pub(super) async fn length(&self, path: &Path) -> Result<Option<u64>> {
+        Ok(if_exists(self.store.head(path).await)?.map(|found| found.size))
+    }
+
+    pub(super) async fn write(&self, path: &Path, bytes: Vec<u8>) -> Result<()> {
+        // A lock must not wait behind chunks, and nothing polls those while a manifest is written.
+        if path.as_ref().starts_with(crate::repository::OBJECTS) {
+            self.transfer(self.store.put(path, bytes.into())).await?;
+        } else {
+            self.store.put(path, bytes.into()).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn write_new(&self, path: &Path, bytes: Vec<u8>) -> Result<()> {
+        let payload = PutPayload::from(bytes);
+        let put = || self.store.put_opts(path, payload.clone(), PutMode::Create.into());
+        let mut result = put().await;
+        // The library does not repeat a conditional write after a timeout or a reset.
+        if matches!(result, Err(object_store::Error::Generic { .. })) {
+            result = put().await;
+        }
+        match result {
+            Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    pub(super) async fn delete(&self, paths: Vec<Path>) -> Result<()> {
+        let results: Vec<_> = self
+            .store
+            .delete_stream(stream::iter(paths).map(Ok).boxed())
+            .collect()
+            .await;
+        results
+            .into_iter()
+            .try_for_each(|result| if_exists(result).map(drop))
+    }
+
+    pub(super) async fn files<T>(&self, folder: &Path, keep: fn(File) -> Option<T>) -> Result<Vec<T>> {
+        let mut objects = self.store.list(Some(folder));
+        let mut kept = Vec::new();
+        while let Some(object) = objects.try_next().await? {
+            if let Some(name) = name_in(folder, &object.location) {
+                kept.extend(keep(File {
+                    name,
+                    bytes: object.size,
+                    modified: object.last_modified.into(),
+                }));
+            }
+        }
+        Ok(kept)
+    }
+
+    pub(super) async fn names(&self, folder: &Path) -> Result<Vec<String>> {
+        let found = self.store.list_with_delimiter(Some(folder)).await?;
+        let paths = found
+            .objects
+            .iter()
+            .map(|object| &object.location)
+            .chain(&found.common_prefixes);
+        Ok(paths.filter_map(|path| name_in(folder, path)).collect())
+    }
+}
+
+/// Returns the name of `path` if it lies directly in `folder`. The marker that consoles make for the folder does not.
+fn name_in(folder: &Path, path: &Path) -> Option<String> {
+    let mut parts = path.prefix_match(folder)?;
+    let name = parts.next()?.as_ref().to_owned();
+    parts.next().is_none().then_some(name)
+}
+
+/// Describes `error` without the rest of the server's reply, which can quote the access key and the session token.
+pub(crate) fn without_secrets(error: &object_store::Error) -> String {
+    let whole = error.to_string();
+    let element = |name: &str| whole.split_once(&format!("<{name}>"))?.1.split('<').next();
+    let parts = [whole.split('<').next(), element("Code"), element("Message")];
+    let mut text = Vec::from_iter(
+        parts
+            .into_iter()
+            .flatten()
+            .map(|part| part.trim_end_matches([':', ' ', '\n'])),
+    )
+    .join(": ");
+    for name in ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_ACCESS_KEY_ID"] {
+        if let Ok(value) = std::env::var(name)
+            && value.len() >= 8
+        {
+            text = text.replace(&value, &format!("${name}"));
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_keeps_only_the_code_and_the_message_of_a_reply() {
+        let reply =
+            "403: <?xml?><Error><Code>Denied</Code><Message>No</Message><Token-0>hidden</Token-0></Error>";
+        let error = object_store::Error::Generic {
+            store: "S3",
+            source: reply.into(),
+        };
+        assert_eq!(without_secrets(&error), "Generic S3 error: 403: Denied: No");
+    }
+}
