@@ -1,7 +1,10 @@
 //! Backups of a cluster's volumes: what joins a [`Client`](weft_client::Client) and a [`Repository`].
 
+mod choice;
 mod create;
 mod restore;
+mod runner;
+mod scheduled;
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -9,9 +12,11 @@ use weft_backup::{Entry, Location, Pruned, Repository, Verified};
 use weft_client::{Error, ErrorKind, Reference, Result};
 use weft_encryption::ClusterKey;
 
-use crate::Observer;
+use crate::{Observer, unless_interrupted};
 
+pub use choice::{Choice, Selection};
 pub use restore::Restored;
+pub use runner::run_schedules;
 
 /// A repository, which need not exist yet.
 pub struct Backups {
@@ -21,7 +26,7 @@ pub struct Backups {
     pub keys: Vec<ClusterKey>,
 }
 
-/// A backup. A damaged one has only its names and its state.
+/// A backup. One with a damaged manifest has only its names and its state.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct BackupInfo {
     /// The name that its volume had.
@@ -42,6 +47,10 @@ pub struct BackupInfo {
     pub read_bytes: Option<u64>,
     /// What it has added to the repository.
     pub added_bytes: Option<u64>,
+    /// Its cluster, if that is recorded, and the start of its volume's UUID.
+    pub origin: Option<String>,
+    /// Whether a schedule has made it.
+    pub scheduled: bool,
 }
 
 impl BackupInfo {
@@ -53,6 +62,7 @@ impl BackupInfo {
             name: entry.name.name.clone(),
             state: match (manifest, entry.is_complete) {
                 (None, _) => "damaged",
+                (Some(_), true) if entry.has_damaged_object => "damaged",
                 (Some(_), true) => "complete",
                 (Some(_), false) => "incomplete",
             },
@@ -62,31 +72,9 @@ impl BackupInfo {
             parent: manifest.and_then(|manifest| Some(manifest.parent.as_ref()?.name.clone())),
             read_bytes: manifest.map(|manifest| manifest.read_bytes),
             added_bytes: manifest.map(|manifest| manifest.added_bytes),
+            origin: choice::origin_of(entry),
+            scheduled: manifest.is_some_and(|manifest| manifest.is_scheduled()),
         }
-    }
-}
-
-/// The backups that a prune deletes.
-#[derive(Clone, Copy, Debug)]
-pub struct Selection<'a> {
-    source: Option<Reference<'a>>,
-    keep: Option<usize>,
-}
-
-impl<'a> Selection<'a> {
-    /// Selects one backup, or all but the newest `keep` of one volume or of each. Without either it selects none.
-    ///
-    /// # Errors
-    /// `Invalid` for a combination that could delete more than was meant.
-    pub fn new(source: Option<Reference<'a>>, keep: Option<usize>) -> Result<Self> {
-        Err(Error::invalid(
-            match (source.map(|source| source.snapshot), keep) {
-                (Some(Some(_)), Some(_)) => "name one backup or give --keep, not both",
-                (Some(None), None) => "say how many of the volume's backups stay with --keep, or name one",
-                (None, Some(0)) => "--keep 0 would delete every backup; name a volume",
-                _ => return Ok(Self { source, keep }),
-            },
-        ))
     }
 }
 
@@ -99,7 +87,12 @@ impl Backups {
 
     /// Lists the backups of a volume, or for `None` of all, by volume and from the oldest to the newest.
     pub async fn list(&self, volume: Option<&str>) -> Result<Vec<BackupInfo>> {
-        let entries = self.open().await?.list(volume).await.map_err(of_repository)?;
+        let repository = self.open().await?;
+        let mut entries = repository.list(volume).await.map_err(of_repository)?;
+        repository
+            .recall_damage(&mut entries)
+            .await
+            .map_err(of_repository)?;
         Ok(entries.iter().map(BackupInfo::new).collect())
     }
 
@@ -109,10 +102,16 @@ impl Backups {
         source: Option<Reference<'_>>,
         observer: &impl Observer,
     ) -> Result<Vec<Verified>> {
+        self.verify_chosen(Choice { source, origin: None }, observer)
+            .await
+    }
+
+    /// Does [`Self::verify`] for any choice of backups.
+    pub async fn verify_chosen(&self, choice: Choice<'_>, observer: &impl Observer) -> Result<Vec<Verified>> {
         let repository = self.open().await?;
         let verify = async {
-            let entries = repository.list(source.map(|source| source.volume)).await?;
-            let chosen = named(entries.iter().filter(|entry| entry.is_complete), source)?;
+            let entries = repository.list(choice.source.map(|source| source.volume)).await?;
+            let chosen = choice.among(entries.iter().filter(|entry| entry.is_complete))?;
             let chosen: Vec<Entry> = chosen.into_iter().cloned().collect();
             repository
                 .verify(&chosen, |bytes| observer.progress(bytes, None))
@@ -122,17 +121,27 @@ impl Backups {
     }
 
     /// Deletes the selected backups, and then the data that no other one needs.
-    pub async fn prune(&self, Selection { source, keep }: Selection<'_>, dry_run: bool) -> Result<Pruned> {
-        let repository = self.open().await?;
-        let pruned = repository.prune(
-            |entries| match (source, keep) {
-                (None, None) => Ok(Vec::new()),
-                (_, None) => named(entries.iter(), source),
-                (_, Some(keep)) => Ok(surplus(named(entries.iter(), source)?, keep)),
-            },
-            dry_run,
-        );
-        pruned.await.map_err(of_repository)
+    pub async fn prune(&self, selection: Selection<'_>, dry_run: bool) -> Result<Pruned> {
+        self.prune_observed(selection, dry_run, &crate::Log).await
+    }
+
+    /// Does [`Self::prune`] until `observer` interrupts it.
+    pub async fn prune_observed(
+        &self,
+        selection: Selection<'_>,
+        dry_run: bool,
+        observer: &impl Observer,
+    ) -> Result<Pruned> {
+        let repository = unless_interrupted(observer, self.open()).await?;
+        let prune = async {
+            repository
+                .prune(|entries| selection.among(entries), dry_run)
+                .await
+                .map_err(of_repository)
+        };
+        let pruned = unless_interrupted(observer, prune).await;
+        repository.unlocked().await;
+        pruned
     }
 }
 
@@ -149,44 +158,11 @@ fn of_repository(error: weft_backup::Error) -> Error {
             Some(inner) => return inner.clone(),
             None => ErrorKind::Other,
         },
-        Backup::Store(_) => ErrorKind::Other,
+        Backup::Store(_) | Backup::Directory(_) => ErrorKind::Other,
     };
     Error::new(kind, error.to_string())
 }
 
 fn of_volume(error: Error) -> weft_backup::Error {
     weft_backup::Error::Volume(error.into())
-}
-
-/// Returns those of `entries` that `VOLUME[@BACKUP]` names, which are at least one, or for `None` all.
-fn named<'a>(
-    entries: impl Iterator<Item = &'a Entry> + Clone,
-    source: Option<Reference<'_>>,
-) -> weft_backup::Result<Vec<&'a Entry>> {
-    let Some(Reference { volume, snapshot }) = source else {
-        return Ok(entries.collect());
-    };
-    let is_named =
-        |entry: &&Entry| entry.name.volume == volume && snapshot.is_none_or(|name| entry.name.name == name);
-    let found: Vec<&Entry> = entries.filter(is_named).collect();
-    if found.is_empty() {
-        let what = snapshot.map_or(format!("of volume {volume}"), |name| format!("{volume}@{name}"));
-        return Err(weft_backup::Error::NotFound(format!(
-            "there is no backup {what}; see `weft backup list`"
-        )));
-    }
-    Ok(found)
-}
-
-/// Returns the backups of which each volume has at least `keep` newer ones that can be restored.
-fn surplus(entries: Vec<&Entry>, keep: usize) -> Vec<&Entry> {
-    let mut chosen = Vec::new();
-    for of_volume in entries.chunk_by(|one, next| one.name.volume == next.name.volume) {
-        let mut kept = 0;
-        for entry in of_volume.iter().rev() {
-            chosen.extend((kept >= keep).then_some(*entry));
-            kept += usize::from(entry.is_complete && entry.manifest.is_some());
-        }
-    }
-    chosen
 }

@@ -1,7 +1,10 @@
-//! Reading a volume or a snapshot as a raw image. An attached volume is read from a temporary snapshot.
+//! Reading a volume or a snapshot as a raw image. A volume is read from a temporary snapshot.
 
 use futures_util::stream::{self, StreamExt as _};
-use weft_client::{ByteRange, CHUNK_BYTES, Client, Contents, Error, ErrorKind, Reference, Result};
+use weft_client::{
+    ByteRange, CHUNK_BYTES, Client, Contents, Error, ErrorKind, Reference, Result, SnapshotReader,
+};
+use weft_proto::id::SnapshotId;
 
 use crate::{DEPTH, Observer};
 
@@ -17,51 +20,44 @@ pub trait Sink {
 
 /// An export. Call [`Export::end`] whatever its outcome.
 pub struct Export<'a> {
-    client: &'a Client,
-    source: Reference<'a>,
-    /// The name of the temporary snapshot.
-    temporary: Option<String>,
+    volume: &'a str,
+    snapshot: Option<SnapshotId>,
+    pub(crate) reader: SnapshotReader,
+    pub(crate) block_bytes: u32,
 }
 
 impl<'a> Export<'a> {
     /// Prepares the export of `VOLUME` or `VOLUME@SNAPSHOT`, and changes nothing.
     pub async fn new(client: &'a Client, name: &'a str) -> Result<Self> {
-        let (source, map) = (Reference::parse(name)?, client.map().await?);
-        client.contents(name).await?;
-        let is_attached = map
-            .volume_named(source.volume)
-            .is_some_and(|found| !found.allowed_hosts.is_empty());
-        let temporary = (source.snapshot.is_none() && is_attached)
-            .then(|| format!("export-{:08x}", rand::random::<u32>()));
+        let source = Reference::parse(name)?;
+        let map = client.map().await?;
+        let (volume, snapshot) = source.resolve(&map)?;
         Ok(Self {
-            client,
-            source,
-            temporary,
+            volume: source.volume,
+            snapshot,
+            reader: SnapshotReader::new(client, &map, volume.id, "export"),
+            block_bytes: volume.block_bytes,
         })
     }
 
-    /// Takes the temporary snapshot if one is needed, and returns what to read.
+    /// Holds the snapshot, or takes a temporary one, and returns what to read.
     pub async fn open(&self) -> Result<Contents> {
-        let volume = self.source.volume;
-        if let Some(name) = &self.temporary {
-            self.client.create_snapshots(&[volume], name).await?;
-        }
-        let snapshot = self.temporary.as_deref().or(self.source.snapshot);
-        self.client
-            .contents(&snapshot.map_or(volume.to_owned(), |name| format!("{volume}@{name}")))
-            .await
+        let snapshot = match self.snapshot {
+            Some(id) => id,
+            None => self.reader.take(None).await?,
+        };
+        self.reader.open(snapshot).await
     }
 
-    /// Deletes the temporary snapshot.
+    /// Releases the snapshot, and deletes it if it is temporary.
     pub async fn end(self, observer: &impl Observer) {
-        let volume = self.source.volume;
-        if let Some(name) = &self.temporary
-            && let Err(error) = self.client.delete_snapshot(volume, name, false).await
+        if let Err(error) = self.reader.close().await
             && error.kind() != ErrorKind::NotFound
             && !error.is_denial()
         {
             observer.note(&format!(
-                "a temporary snapshot is left; run `weft snapshot delete {volume} {name}`"
+                "a temporary snapshot may be left; see `weft snapshot list {}`",
+                self.volume
             ));
         }
     }

@@ -1,10 +1,11 @@
 //! Creating a volume from a raw image. It is filled under another name, and renamed when it is complete.
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use weft_client::{CHUNK_BYTES, Client, Error, Result, VolumeOptions, VolumeSpec, format_bytes, validate};
-use weft_state::Feature;
+use weft_client::{
+    CHUNK_BYTES, Client, Error, Result, UnfinishedVolume, VolumeOptions, VolumeSpec, format_bytes, validate,
+};
 
-use crate::{DEPTH, Observer, is_zero};
+use crate::{DEPTH, Log, Observer, is_zero};
 
 /// Chunks that a source should return at once. A volume of unknown size grows by as much.
 pub const BATCH_CHUNKS: usize = 32;
@@ -34,11 +35,25 @@ pub struct Image {
 /// An import that has created its volume. Call [`Import::abandon`] unless [`Import::fill`] succeeds.
 pub struct Import<'a> {
     client: &'a Client,
-    name: &'a str,
+    volume: UnfinishedVolume,
     image: Image,
-    /// Of the volume under its temporary name.
+    /// With the size that the volume has now.
     spec: VolumeSpec,
     may_grow: bool,
+}
+
+pub(crate) async fn check_name(client: &Client, name: &str) -> Result<()> {
+    validate::name("volume name", name)?;
+    if client.map().await?.volume_named(name).is_some() {
+        return Err(Error::refused(format!(
+            "volume {name} exists; an import creates a new volume, so choose another name"
+        )));
+    }
+    Ok(())
+}
+
+fn temporary_name(name: &str) -> String {
+    format!("{name:.100}.importing")
 }
 
 impl<'a> Import<'a> {
@@ -52,7 +67,17 @@ impl<'a> Import<'a> {
         image: Image,
         options: &VolumeOptions,
     ) -> Result<Self> {
-        validate::name("volume name", name)?;
+        check_name(client, name).await?;
+        Self::begin_with(client, name, image, options, &Log).await
+    }
+
+    pub(crate) async fn begin_with(
+        client: &'a Client,
+        name: &str,
+        image: Image,
+        options: &VolumeOptions,
+        observer: &impl Observer,
+    ) -> Result<Self> {
         let needed = image
             .bytes
             .unwrap_or(0)
@@ -66,25 +91,17 @@ impl<'a> Import<'a> {
                 format_bytes(needed)
             )));
         }
-        let (map, partial) = (client.map().await?, format!("{name:.100}.importing"));
-        if map.volume_named(name).is_some() {
-            return Err(Error::refused(format!(
-                "volume {name} exists; an import creates a new volume, so choose another name"
-            )));
-        }
-        if map.volume_named(&partial).is_some() {
-            return Err(Error::refused(format!(
-                "volume {partial} exists, so another import is running or was killed; if so, run `weft volume delete {partial}`"
-            )));
-        }
-        map.require(Feature::Contents)?;
-        let mut spec = VolumeSpec::new(partial, needed);
+        let mut spec = VolumeSpec::new(name, needed);
         spec.block_bytes = image.block_bytes;
         spec.apply(options);
-        client.create_volume(&spec).await?;
+        let volume = client
+            .begin_filling(&spec, &temporary_name(name), None, |message| {
+                observer.note(message)
+            })
+            .await?;
         Ok(Self {
             client,
-            name,
+            volume,
             image,
             spec,
             may_grow: options.size_bytes.is_none(),
@@ -96,55 +113,80 @@ impl<'a> Import<'a> {
     /// # Errors
     /// `Refused` if the image is empty, too large or not raw.
     pub async fn fill(&mut self, source: &mut impl Source, observer: &impl Observer) -> Result<u64> {
-        let Self {
-            client, image, spec, ..
-        } = self;
-        if let Some(warning) = client
-            .check_room_for_copy(&spec.pool, image.bytes.unwrap_or(0))
-            .await?
-        {
-            observer.note(&warning);
-        }
-        let contents = client.contents(&spec.name).await?;
-        let refused = |problem: String| Err(Error::refused(format!("{} {problem}", image.label)));
-        let (mut offset, mut batch) = (0, source.next_batch().await?);
-        let Some(head) = batch.first() else {
-            return refused("is empty".to_owned());
-        };
+        self.check_room(observer).await?;
+        let mut batch = source.next_batch().await?;
+        let head = batch.first().ok_or_else(|| self.refused("is empty"))?;
         if let Some((_, format)) = CONTAINERS
             .iter()
-            .find(|(magic, _)| !image.force && head.starts_with(magic))
+            .find(|(magic, _)| !self.image.force && head.starts_with(magic))
         {
-            return refused(format!(
+            return Err(self.refused(&format!(
                 "is a {format} file; make it raw with `qemu-img convert -O raw`"
-            ));
+            )));
         }
+        let mut offset = 0;
         while !batch.is_empty() {
             let end = offset + batch.len() as u64 * CHUNK_BYTES;
-            if end > spec.size_bytes && !self.may_grow {
-                return refused(format!("is larger than --size {}", format_bytes(spec.size_bytes)));
-            } else if end > spec.size_bytes {
-                spec.size_bytes = client.resize_volume(&spec.name, end).await?.bytes;
-            }
-            let chunks = (offset..).step_by(CHUNK_BYTES as usize).zip(batch);
-            let writes = stream::iter(chunks.filter(|(_, data)| !is_zero(data)))
-                .map(|(at, data)| contents.write(at, data))
-                .buffer_unordered(DEPTH);
+            let chunks = (offset..)
+                .step_by(CHUNK_BYTES as usize)
+                .zip(batch)
+                .filter(|(_, data)| !is_zero(data));
             // The next batch is read while this one is written.
-            (batch, ()) = tokio::try_join!(source.next_batch(), writes.try_collect::<()>())?;
+            (batch, ()) = tokio::try_join!(source.next_batch(), self.write(chunks.collect(), end))?;
             offset = end;
-            observer.progress(offset, image.bytes);
+            observer.progress(offset, self.image.bytes);
         }
-        client.rename_volume(&spec.name, self.name).await?;
-        Ok(spec.size_bytes)
+        self.finish(offset).await
+    }
+
+    fn refused(&self, problem: &str) -> Error {
+        Error::refused(format!("{} {problem}", self.image.label))
+    }
+
+    pub(crate) async fn check_room(&self, observer: &impl Observer) -> Result<()> {
+        let warning = self
+            .client
+            .check_room_for_copy(&self.spec.pool, self.image.bytes.unwrap_or(0))
+            .await?;
+        warning.iter().for_each(|warning| observer.note(warning));
+        Ok(())
+    }
+
+    async fn grow_to(&mut self, end: u64) -> Result<()> {
+        if end > self.spec.size_bytes && !self.may_grow {
+            return Err(self.refused(&format!(
+                "is larger than --size {}",
+                format_bytes(self.spec.size_bytes)
+            )));
+        } else if end > self.spec.size_bytes {
+            self.spec.size_bytes = end.next_multiple_of(CHUNK_BYTES);
+            self.volume.grow(self.spec.size_bytes).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the chunks that the image has before `end`.
+    pub(crate) async fn write(&mut self, chunks: Vec<(u64, Vec<u8>)>, end: u64) -> Result<()> {
+        self.grow_to(end).await?;
+        let writes = stream::iter(chunks).map(|(at, data)| self.volume.contents().write(at, data));
+        writes.buffer_unordered(DEPTH).try_collect::<()>().await?;
+        self.volume.set_done_bytes(end);
+        Ok(())
+    }
+
+    /// Gives the volume its name, and at least the size `end`. Returns its size.
+    pub(crate) async fn finish(&mut self, end: u64) -> Result<u64> {
+        self.grow_to(end).await?;
+        self.volume.finish().await?;
+        Ok(self.spec.size_bytes)
     }
 
     /// Deletes the incomplete volume.
     pub async fn abandon(self, observer: &impl Observer) {
-        let partial = &self.spec.name;
-        if self.client.discard_volume(partial).await.is_err() {
+        if self.volume.stop().await.is_err() {
+            let left = temporary_name(&self.spec.name);
             observer.note(&format!(
-                "the incomplete volume may be left; run `weft volume delete {partial}`"
+                "the incomplete volume may be left; run `weft volume delete {left}`"
             ));
         }
     }

@@ -1,74 +1,25 @@
 //! Making a backup: chooses the snapshot, and keeps the one that the next backup is compared with.
 
-use std::collections::BTreeMap;
+use std::cell::{Cell, OnceCell, RefCell};
 use std::ops::Range;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use weft_backup::{BackupName, CHUNK_BYTES, Description, Entry, Repository, Source};
-use weft_client::{ByteRange, Client, Contents, Error, Reference, Result, validate};
+use weft_backup::{BackupName, CHUNK_BYTES, Description, Entry, Manifest, Origin, Repository, Source};
+use weft_client::{ByteRange, Client, Contents, Error, Reference, Result, SnapshotReader, validate};
+use weft_proto::id::SnapshotId;
+use weft_state::ClusterMap;
 use weft_state::map::Volume;
+use weft_state::services::Snapshot;
 
 use super::{BackupInfo, Backups, of_repository, of_volume};
-use crate::Observer;
+use crate::{Observer, unless_interrupted};
 
-/// A snapshot in the cluster.
-struct Snapshot<'a> {
-    client: &'a Client,
-    contents: Contents,
-    /// `VOLUME@SNAPSHOT` of the volume's snapshots, by UUID.
-    siblings: BTreeMap<[u8; 16], String>,
-    observer: &'a dyn Observer,
-}
-
-impl Source for Snapshot<'_> {
-    fn has_snapshot(&self, uuid: [u8; 16]) -> bool {
-        self.siblings.contains_key(&uuid)
-    }
-
-    async fn changes(
-        &self,
-        since: Option<[u8; 16]>,
-        offset: u64,
-    ) -> weft_backup::Result<(Vec<Range<u64>>, Option<u64>)> {
-        let mut base = None;
-        if let Some(uuid) = since {
-            base = Some(
-                self.client
-                    .contents_by_uuid(&self.siblings[&uuid], uuid)
-                    .await
-                    .map_err(of_volume)?,
-            );
-        }
-        let (ranges, next) = self
-            .contents
-            .changes(base.as_ref(), offset)
-            .await
-            .map_err(of_volume)?;
-        Ok((
-            ranges
-                .iter()
-                .map(|range| range.offset..range.offset + range.length)
-                .collect(),
-            next,
-        ))
-    }
-
-    async fn read(&self, offset: u64) -> weft_backup::Result<Vec<u8>> {
-        let length = CHUNK_BYTES;
-        self.contents
-            .read(ByteRange { offset, length })
-            .await
-            .map_err(of_volume)
-    }
-
-    fn progress(&self, offset: u64) {
-        self.observer.progress(offset, Some(self.contents.size_bytes()));
-    }
-}
+/// How long a failed backup tries to tidy a repository, which may be the cause of its failure.
+const TIDY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Backups {
-    /// Stores `VOLUME@SNAPSHOT`, or `VOLUME` as it is now, or resumes its interrupted backup. With `full` all its data is
-    /// read and stored again.
+    /// Stores `VOLUME@SNAPSHOT`, or `VOLUME` as it is now. An interrupted backup of the volume is completed first, and is the
+    /// result if it has this `name`, or if the volume has not changed since. With `full` all data is read and stored again.
     ///
     /// # Errors
     /// `Refused` if the name is taken, or an encrypted volume would be stored as plaintext.
@@ -80,139 +31,367 @@ impl Backups {
         full: bool,
         observer: &impl Observer,
     ) -> Result<BackupInfo> {
-        let (Reference { volume, snapshot }, keys) = (Reference::parse(source)?, &self.keys);
         name.iter()
             .try_for_each(|name| validate::name("backup name", name))?;
-        client.contents(source).await?;
-        let found = client.volume(volume).await?.volume;
-        if found.services.key.is_some() && keys.is_empty() {
-            let message =
-                format!("volume {volume} is encrypted; give its backups a key of their own with --key-file");
-            return Err(Error::refused(message));
+        let map = client.map().await?;
+        let (volume, snapshot) = Reference::parse(source)?.resolve(&map)?;
+        if volume.services.key.is_some() && self.keys.is_empty() {
+            return Err(Error::refused(format!(
+                "volume {} is encrypted; give its backups a key of their own with --key-file",
+                volume.name
+            )));
         }
-        let repository = Repository::open_or_create(&self.location, keys)
-            .await
-            .map_err(of_repository)?;
-        let prefix = format!("backup-{}-", repository.short_id());
-        let entries = repository.list(Some(volume)).await.map_err(of_repository)?;
-        let (snapshot_name, name) = match snapshot {
-            Some(snapshot) => (snapshot.to_owned(), name.unwrap_or_else(|| snapshot.to_owned())),
-            None => match interrupted(&entries, &found, &prefix, name.as_deref()) {
-                Some((snapshot, name)) => {
-                    observer.note(&format!(
-                        "resuming backup {volume}@{name}, of the time when it began"
-                    ));
-                    (snapshot, name)
-                }
-                None => {
-                    if let Some(taken) = entries
-                        .iter()
-                        .find(|entry| entry.is_complete && name.as_ref() == Some(&entry.name.name))
-                    {
-                        let message = format!("backup {} exists; give another --name", taken.name);
-                        return Err(Error::refused(message));
-                    }
-                    #[expect(clippy::disallowed_methods, reason = "for a name, not for an interval")]
-                    let time = humantime::format_rfc3339_millis(SystemTime::now())
-                        .to_string()
-                        .replace(['-', ':'], "");
-                    client
-                        .create_snapshots(&[volume], &format!("{prefix}{time}"))
-                        .await?;
-                    (format!("{prefix}{time}"), name.unwrap_or(time))
-                }
-            },
+        let open = async {
+            Repository::open_or_create(&self.location, &self.keys)
+                .await
+                .map_err(of_repository)
         };
-        let found = client.volume(volume).await?.volume;
-        let manifest =
-            store_snapshot(client, &repository, &found, &snapshot_name, name, full, observer).await?;
-        if snapshot.is_none() {
-            let older = found
+        let repository = unless_interrupted(observer, open).await?;
+        if repository.is_new() {
+            let kind = if repository.is_encrypted() {
+                "an encrypted"
+            } else {
+                "a new"
+            };
+            observer.note(&format!("created {kind} repository in {}", self.location));
+            if volume
                 .services
                 .snapshots
                 .values()
-                .take_while(|other| other.name != snapshot_name);
-            for old in older.filter(|old| old.name.starts_with(&prefix)) {
-                if let Err(error) = client.delete_snapshot(volume, &old.name, false).await {
-                    observer.note(&format!("the snapshot of an earlier backup stays: {error}"));
-                }
+                .any(|other| other.is_internal() && !other.is_temporary)
+            {
+                observer.note("the volume has backups in another repository; if this was meant to be that one, check that its disk is mounted");
             }
         }
+        let job = Job::new(client, &repository, &map, volume, false, observer);
+        let stored = job.run(snapshot, name, full).await;
+        repository.unlocked().await;
+        let manifest = stored?;
         Ok(BackupInfo::new(&Entry {
             name: manifest.description.name.clone(),
             is_complete: true,
             manifest: Some(manifest),
+            has_damaged_object: false,
         }))
     }
 }
 
-async fn store_snapshot(
-    client: &Client,
-    repository: &Repository,
-    volume: &Volume,
-    snapshot: &str,
-    name: String,
-    full: bool,
-    observer: &dyn Observer,
-) -> Result<weft_backup::Manifest> {
-    let reference = format!("{}@{snapshot}", volume.name);
-    let Some((id, snapshot)) = volume
-        .services
-        .snapshot_named(snapshot)
-        .filter(|(_, found)| found.is_ready())
-    else {
-        return Err(Error::refused(format!(
-            "snapshot {reference} is gone, or is still being taken"
-        )));
-    };
-    let description = Description {
-        name: BackupName {
-            volume: volume.name.clone(),
-            name,
-        },
-        volume_uuid: volume.uuid,
-        snapshot_uuid: snapshot.uuid,
-        created_at: snapshot.created_at,
-        snapshot_number: id.0,
-        size_bytes: snapshot.size_bytes,
-        block_bytes: volume.block_bytes,
-        geometry: volume.geometry,
-        encrypted: volume.services.key.is_some(),
-        compression: volume.services.compression,
-    };
-    let siblings = volume.services.snapshots.values();
-    let source = Snapshot {
-        client,
-        contents: client.contents_by_uuid(&reference, snapshot.uuid).await?,
-        siblings: siblings
-            .map(|other| (other.uuid, format!("{}@{}", volume.name, other.name)))
-            .collect(),
-        observer,
-    };
-    repository
-        .create(description, &source, full)
-        .await
-        .map_err(of_repository)
+/// One backup of one volume.
+pub(super) struct Job<'a> {
+    client: &'a Client,
+    repository: &'a Repository,
+    /// As it was at the start.
+    volume: &'a Volume,
+    reader: SnapshotReader,
+    origin: Option<Origin>,
+    observer: &'a dyn Observer,
+    /// What the names of this repository's snapshots begin with.
+    prefix: String,
+    /// The snapshot and the backup that this job has started, until there is progress that is worth resuming.
+    started: RefCell<Option<(String, BackupName)>>,
 }
 
-/// Returns the snapshot and the name of the volume's newest backup, if that is incomplete and can be resumed.
-fn interrupted(
-    entries: &[Entry],
-    volume: &Volume,
-    prefix: &str,
-    name: Option<&str>,
-) -> Option<(String, String)> {
-    let newest = entries.last().filter(|newest| {
-        entries
+impl<'a> Job<'a> {
+    pub(super) fn new(
+        client: &'a Client,
+        repository: &'a Repository,
+        map: &ClusterMap,
+        volume: &'a Volume,
+        is_scheduled: bool,
+        observer: &'a dyn Observer,
+    ) -> Self {
+        Self {
+            client,
+            repository,
+            volume,
+            reader: SnapshotReader::new(client, map, volume.id, "backup"),
+            origin: map.cluster.as_ref().map(|cluster| Origin {
+                cluster: cluster.name.clone(),
+                cluster_id: cluster.id.to_string(),
+                generation: cluster.generation,
+                is_scheduled,
+            }),
+            observer,
+            prefix: format!("backup-{}-", repository.short_id()),
+            started: RefCell::default(),
+        }
+    }
+
+    pub(super) async fn run(
+        self,
+        snapshot: Option<SnapshotId>,
+        name: Option<String>,
+        full: bool,
+    ) -> Result<Manifest> {
+        let work = async {
+            match snapshot {
+                Some(id) => {
+                    self.store(
+                        id,
+                        name.unwrap_or_else(|| self.volume.services.snapshots[&id].name.clone()),
+                        full,
+                    )
+                    .await
+                }
+                None => self.store_volume(name, full).await,
+            }
+        };
+        let result = unless_interrupted(self.observer, Box::pin(work)).await;
+        if let Some((snapshot, backup)) = self.started.take() {
+            self.retire(|_, own| own.name == snapshot).await;
+            let _ = tokio::time::timeout(TIDY_TIMEOUT, self.repository.abandon(&backup)).await;
+        }
+        let _ = self.reader.close().await;
+        result
+    }
+
+    async fn store_volume(&self, name: Option<String>, full: bool) -> Result<Manifest> {
+        let entries = self
+            .repository
+            .list(Some(&self.volume.name))
+            .await
+            .map_err(of_repository)?;
+        if let Some(taken) = entries
             .iter()
-            .all(|entry| entry.name != newest.name || !entry.is_complete)
-    })?;
-    let uuid = newest.manifest.as_ref()?.description.snapshot_uuid;
-    let snapshot = volume
-        .services
-        .snapshots
-        .values()
-        .find(|snapshot| snapshot.uuid == uuid)?;
-    let is_wanted = snapshot.name.starts_with(prefix) && name.is_none_or(|name| name == newest.name.name);
-    is_wanted.then(|| (snapshot.name.clone(), newest.name.name.clone()))
+            .find(|entry| entry.is_complete && name.as_ref() == Some(&entry.name.name))
+        {
+            return Err(Error::refused(format!(
+                "backup {} exists; give another --name",
+                taken.name
+            )));
+        }
+        let own = entries
+            .iter()
+            .filter_map(|entry| Some((self.own_snapshot_of(entry)?, entry)));
+        let parent = own
+            .clone()
+            .filter(|(_, entry)| entry.is_complete)
+            .map(|(id, _)| id)
+            .max();
+        let is_scheduled = self.origin.as_ref().is_some_and(|origin| origin.is_scheduled);
+        let interrupted = own.rev().find(|(id, entry)| {
+            Some(*id) > parent
+                && name.as_ref().is_none_or(|name| *name == entry.name.name)
+                && entry
+                    .manifest
+                    .as_ref()
+                    .is_some_and(|partial| partial.is_scheduled() == is_scheduled)
+                && entries
+                    .iter()
+                    .all(|other| !other.is_complete || other.name != entry.name)
+        });
+        let needed = [parent, interrupted.map(|(id, _)| id)];
+        let was_unused = |id| {
+            self.volume
+                .services
+                .snapshots
+                .get(&id)
+                .is_some_and(|own| own.holds.is_empty())
+        };
+        self.retire(|id, _| was_unused(id) && !needed.contains(&Some(id)))
+            .await;
+        let (snapshot, manifest) = match interrupted {
+            Some((id, entry)) => self.resume(id, entry, name.is_some(), full).await?,
+            None => self.store_new(name, full).await?,
+        };
+        self.retire(|id, _| id < snapshot).await;
+        Ok(manifest)
+    }
+
+    async fn resume(
+        &self,
+        id: SnapshotId,
+        entry: &Entry,
+        is_named: bool,
+        full: bool,
+    ) -> Result<(SnapshotId, Manifest)> {
+        self.observer.note(&format!(
+            "resuming backup {}, of the time when it began",
+            entry.name
+        ));
+        let manifest = self.store(id, entry.name.name.clone(), full).await?;
+        if is_named || !self.reader.has_changed_since(id).await? {
+            return Ok((id, manifest));
+        }
+        self.observer
+            .note("the volume has changed since then, so another backup follows");
+        self.store_new(None, false).await
+    }
+
+    async fn store_new(&self, name: Option<String>, full: bool) -> Result<(SnapshotId, Manifest)> {
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "it only tells the names of one second apart"
+        )]
+        let nanoseconds = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .subsec_nanos();
+        let now = UNIX_EPOCH + Duration::new(self.client.cluster_time().await?, nanoseconds);
+        let time = humantime::format_rfc3339_millis(now)
+            .to_string()
+            .replace(['-', ':'], "");
+        let snapshot = format!("{}{time}", self.prefix);
+        let backup = BackupName {
+            volume: self.volume.name.clone(),
+            name: name.unwrap_or(time),
+        };
+        self.started.replace(Some((snapshot.clone(), backup.clone())));
+        let id = self.reader.take(Some(&snapshot)).await?;
+        let manifest = self.store(id, backup.name, full).await?;
+        self.started.take();
+        Ok((id, manifest))
+    }
+
+    /// Returns the snapshot of `entry`, if it was taken for this repository and still exists.
+    fn own_snapshot_of(&self, entry: &Entry) -> Option<SnapshotId> {
+        let id = snapshot_with(self.volume, entry.manifest.as_ref()?.description.snapshot_uuid)?;
+        self.is_own(&self.volume.services.snapshots[&id]).then_some(id)
+    }
+
+    fn is_own(&self, snapshot: &Snapshot) -> bool {
+        snapshot.is_internal() && snapshot.name.starts_with(&self.prefix) && !snapshot.is_temporary
+    }
+
+    /// Lets go of those of this repository's snapshots that `is_obsolete` chooses. The next backup makes up for a failure.
+    async fn retire(&self, is_obsolete: impl Fn(SnapshotId, &Snapshot) -> bool) {
+        let Ok(volume) = self.reader.volume().await else {
+            return;
+        };
+        let own = volume
+            .services
+            .snapshots
+            .iter()
+            .filter(|(_, snapshot)| self.is_own(snapshot));
+        for (id, _) in
+            own.filter(|(id, snapshot)| snapshot.allowed_hosts.is_empty() && is_obsolete(**id, snapshot))
+        {
+            if let Err(error) = self.reader.retire(*id).await {
+                self.observer
+                    .note(&format!("the snapshot of an earlier backup stays: {error}"));
+            }
+        }
+    }
+
+    async fn store(&self, id: SnapshotId, name: String, full: bool) -> Result<Manifest> {
+        let contents = self.reader.open(id).await?;
+        loop {
+            let volume = self.reader.volume().await?;
+            let snapshot = volume
+                .services
+                .snapshots
+                .get(&id)
+                .filter(|found| found.is_ready());
+            let snapshot =
+                snapshot.ok_or_else(|| Error::refused("the snapshot is gone, or is still being taken"))?;
+            let description = Description {
+                name: BackupName {
+                    volume: self.volume.name.clone(),
+                    name: name.clone(),
+                },
+                volume_uuid: volume.uuid,
+                snapshot_uuid: snapshot.uuid,
+                created_at: snapshot.created_at,
+                snapshot_number: id.0,
+                size_bytes: snapshot.size_bytes,
+                block_bytes: volume.block_bytes,
+                geometry: volume.geometry,
+                encrypted: volume.services.key.is_some(),
+                compression: volume.services.compression,
+            };
+            let source = HeldSnapshot {
+                job: self,
+                volume: &volume,
+                contents: &contents,
+                parent: OnceCell::new(),
+                has_lost_parent: Cell::new(false),
+            };
+            let result = self.repository.create(description, &source, full).await;
+            if !source.has_lost_parent.get() {
+                return result.map_err(of_repository);
+            }
+        }
+    }
+}
+
+fn snapshot_with(volume: &Volume, uuid: [u8; 16]) -> Option<SnapshotId> {
+    let mut snapshots = volume.services.snapshots.iter();
+    snapshots.find_map(|(id, snapshot)| (snapshot.uuid == uuid).then_some(*id))
+}
+
+struct HeldSnapshot<'a> {
+    job: &'a Job<'a>,
+    volume: &'a Volume,
+    contents: &'a Contents,
+    /// The snapshot that it is compared with, once that is held too.
+    parent: OnceCell<Contents>,
+    /// That snapshot was deleted before it could be held.
+    has_lost_parent: Cell<bool>,
+}
+
+impl HeldSnapshot<'_> {
+    async fn parent(&self, uuid: [u8; 16]) -> Result<&Contents> {
+        if let Some(parent) = self.parent.get() {
+            return Ok(parent);
+        }
+        let reader = &self.job.reader;
+        match reader
+            .open(snapshot_with(self.volume, uuid).expect("a parent is among the snapshots"))
+            .await
+        {
+            Ok(parent) => Ok(self.parent.get_or_init(|| parent)),
+            Err(error) => {
+                self.has_lost_parent
+                    .set(snapshot_with(&reader.volume().await?, uuid).is_none());
+                Err(error)
+            }
+        }
+    }
+}
+
+impl Source for HeldSnapshot<'_> {
+    fn has_snapshot(&self, uuid: [u8; 16]) -> bool {
+        snapshot_with(self.volume, uuid).is_some()
+    }
+
+    async fn changes(
+        &self,
+        since: Option<[u8; 16]>,
+        offset: u64,
+    ) -> weft_backup::Result<(Vec<Range<u64>>, Option<u64>)> {
+        let parent = match since {
+            Some(uuid) => Some(self.parent(uuid).await.map_err(of_volume)?),
+            None => None,
+        };
+        let (ranges, next) = self.contents.changes(parent, offset).await.map_err(of_volume)?;
+        let ranges = ranges
+            .iter()
+            .map(|range| range.offset..range.offset + range.length);
+        Ok((ranges.collect(), next))
+    }
+
+    async fn read(&self, offset: u64) -> weft_backup::Result<Vec<u8>> {
+        self.contents
+            .read(ByteRange {
+                offset,
+                length: CHUNK_BYTES,
+            })
+            .await
+            .map_err(of_volume)
+    }
+
+    fn progress(&self, offset: u64) {
+        self.job.started.take();
+        self.job
+            .observer
+            .progress(offset, Some(self.contents.size_bytes()));
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        self.job.origin.clone()
+    }
+
+    async fn confirm(&self) -> weft_backup::Result<()> {
+        self.job.reader.confirm().await.map_err(of_volume)
+    }
 }

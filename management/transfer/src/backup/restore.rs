@@ -1,14 +1,13 @@
 //! Restoring a backup: fills a volume that is named after the backup, and gives it its name at the end.
 
 use serde::Serialize;
-use weft_backup::Sink;
+use weft_backup::{Manifest, Repository, Sink};
 use weft_client::{
-    Client, Contents, Error, Reference, Result, VolumeOptions, VolumeSpec, format_bytes, validate,
+    Client, Error, Reference, Result, UnfinishedVolume, VolumeOptions, VolumeSpec, format_bytes, validate,
 };
-use weft_state::Feature;
 
-use super::{Backups, named, of_repository, of_volume};
-use crate::Observer;
+use super::{Backups, Choice, of_repository, of_volume};
+use crate::{Observer, unless_interrupted};
 
 /// A volume that was restored.
 #[derive(Clone, Debug, Serialize)]
@@ -22,27 +21,50 @@ pub struct Restored {
 }
 
 struct NewVolume<'a> {
-    contents: Contents,
+    volume: &'a UnfinishedVolume,
     observer: &'a dyn Observer,
 }
 
 impl Sink for NewVolume<'_> {
     async fn write(&self, offset: u64, data: Vec<u8>) -> weft_backup::Result<()> {
-        self.contents.write(offset, data).await.map_err(of_volume)?;
-        self.observer.progress(offset, Some(self.contents.size_bytes()));
-        Ok(())
+        self.volume
+            .contents()
+            .write(offset, data)
+            .await
+            .map_err(of_volume)
+    }
+
+    fn progress(&self, offset: u64) {
+        self.volume.set_done_bytes(offset);
+        self.observer
+            .progress(offset, Some(self.volume.contents().size_bytes()));
     }
 }
 
-/// Returns the end of the last block that has been written.
-async fn written_to(contents: &Contents) -> Result<u64> {
-    let (mut end, mut next) = (0, Some(0));
-    while let Some(offset) = next {
-        let ranges;
-        (ranges, next) = contents.changes(None, offset).await?;
-        end = ranges.last().map_or(end, |last| last.offset + last.length);
+/// Returns the newest of the chosen backups.
+async fn newest(repository: &Repository, choice: Choice<'_>) -> Result<Manifest> {
+    let source = choice
+        .source
+        .ok_or_else(|| Error::invalid("name the volume or the backup to restore"))?;
+    let entries = repository
+        .list(Some(source.volume))
+        .await
+        .map_err(of_repository)?;
+    let complete = entries.iter().filter(|entry| entry.is_complete);
+    // It could be the newest, of any origin.
+    let mut unreadable = complete.clone().filter(|entry| entry.manifest.is_none());
+    if let Some(damaged) = unreadable.find(|entry| source.snapshot.is_none_or(|name| entry.name.name == name))
+    {
+        return Err(Error::refused(format!(
+            "backup {} is damaged; name another one",
+            damaged.name
+        )));
     }
-    Ok(end)
+    let chosen = choice.of_one_volume(complete).map_err(of_repository)?;
+    Ok(chosen
+        .last()
+        .and_then(|entry| entry.manifest.clone())
+        .expect("one that is not damaged"))
 }
 
 impl Backups {
@@ -50,7 +72,7 @@ impl Backups {
     /// `no_encrypt` it is not encrypted even if the original was.
     ///
     /// # Errors
-    /// `Refused` if the name is taken, or the backup is damaged.
+    /// `Refused` if the name is taken, the backup is damaged, or several volumes were called `VOLUME`.
     pub async fn restore(
         &self,
         client: &Client,
@@ -60,24 +82,33 @@ impl Backups {
         no_encrypt: bool,
         observer: &impl Observer,
     ) -> Result<Restored> {
-        validate::name("volume name", name)?;
-        let (source, repository) = (Reference::parse(source)?, self.open().await?);
-        let refused = |message: String| Err(Error::refused(message));
-        let entries = repository
-            .list(Some(source.volume))
+        let choice = Choice {
+            source: Some(Reference::parse(source)?),
+            origin: None,
+        };
+        self.restore_chosen(client, choice, name, options, no_encrypt, observer)
             .await
-            .map_err(of_repository)?;
-        let chosen =
-            named(entries.iter().filter(|entry| entry.is_complete), Some(source)).map_err(of_repository)?;
-        // It could be the newest.
-        if let Some(damaged) = chosen.iter().find(|entry| entry.manifest.is_none()) {
-            return refused(format!("backup {} is damaged; name another one", damaged.name));
-        }
-        let manifest = chosen
-            .last()
-            .and_then(|entry| entry.manifest.as_ref())
-            .expect("one that is not damaged");
-        let (backup, map) = (&manifest.description, client.map().await?);
+    }
+
+    /// Does [`Self::restore`] with the newest of the chosen backups.
+    ///
+    /// # Errors
+    /// As [`Self::restore`].
+    pub async fn restore_chosen(
+        &self,
+        client: &Client,
+        choice: Choice<'_>,
+        name: &str,
+        options: &VolumeOptions,
+        no_encrypt: bool,
+        observer: &impl Observer,
+    ) -> Result<Restored> {
+        validate::name("volume name", name)?;
+        let refused = |message: String| Err(Error::refused(message));
+        let repository = unless_interrupted(observer, self.open()).await?;
+        let manifest = unless_interrupted(observer, newest(&repository, choice)).await?;
+        let backup = &manifest.description;
+        let map = client.map().await?;
         if map.volume_named(name).is_some() {
             return refused(format!(
                 "volume {name} exists; a restore creates a new volume, so choose another name"
@@ -87,7 +118,7 @@ impl Backups {
             "{name:.100}.restoring-{:016x}",
             u128::from_be_bytes(backup.snapshot_uuid) as u64
         );
-        let mut spec = VolumeSpec::new(&partial, backup.size_bytes);
+        let mut spec = VolumeSpec::new(name, backup.size_bytes);
         (spec.block_bytes, spec.encrypt) = (backup.block_bytes, backup.encrypted && !no_encrypt);
         spec.compression = Some(backup.compression).filter(|codec| !codec.is_off());
         spec.apply(options);
@@ -97,36 +128,36 @@ impl Backups {
                 format_bytes(backup.size_bytes)
             ));
         }
-        map.require(Feature::Contents)?;
         if let Some(warning) = client.check_room_for_copy(&spec.pool, backup.size_bytes).await? {
             observer.note(&warning);
         }
-        match map.volume_named(&partial) {
-            Some(known)
-                if known.size_bytes != spec.size_bytes || known.services.key.is_some() != spec.encrypt =>
-            {
-                return refused(format!(
-                    "an interrupted restore had other options; run `weft volume delete {partial}`"
+        let volume = client
+            .begin_filling(&spec, &partial, Some(backup.snapshot_uuid), |message| {
+                observer.note(message)
+            })
+            .await?;
+        let sink = NewVolume {
+            volume: &volume,
+            observer,
+        };
+        let copy = async {
+            repository
+                .restore_from(&manifest, &sink, volume.done_bytes())
+                .await
+                .map_err(of_repository)
+        };
+        let fill = async {
+            unless_interrupted(observer, copy).await?;
+            volume.finish().await
+        };
+        if let Err(error) = fill.await {
+            if volume.stop().await.unwrap_or(true) {
+                observer.note(&format!(
+                    "run the command again to resume, or `weft volume delete {partial}`"
                 ));
             }
-            Some(_) => observer.note(&format!("resuming the restore into volume {partial}")),
-            None => drop(client.create_volume(&spec).await?),
+            return Err(error);
         }
-        let fill = async {
-            let contents = client.contents(&partial).await?;
-            let written_to = written_to(&contents).await?;
-            let sink = NewVolume { contents, observer };
-            repository
-                .restore(manifest, &sink, written_to)
-                .await
-                .map_err(of_repository)?;
-            client.rename_volume(&partial, name).await
-        };
-        fill.await.inspect_err(|_| {
-            observer.note(&format!(
-                "run the command again to resume, or `weft volume delete {partial}`"
-            ));
-        })?;
         Ok(Restored {
             volume: name.to_owned(),
             bytes: spec.size_bytes,

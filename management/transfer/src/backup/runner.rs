@@ -1,0 +1,225 @@
+//! Decides when the runner of a repository backs up, prunes and verifies. The schedules and their results are in the cluster
+//! map, so another node goes on where this one has stopped.
+
+use std::collections::{BTreeMap, HashMap};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use tokio::task::JoinSet;
+use weft_client::{Client, Result};
+use weft_proto::id::{NodeId, VolumeId};
+use weft_state::ClusterMap;
+
+use super::Backups;
+use super::scheduled::{Assignment, Work};
+
+/// Backups that run at once.
+const BACKUPS_MAX: usize = 4;
+
+/// The pause after a failure doubles within this range.
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(5);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// Backups wait this long for a prune, which waits for the running ones. After that one long backup stops no others.
+const PRUNE_WAIT_MAX: Duration = Duration::from_secs(600);
+
+/// Prunes take at most one part in so many of the time, since no backup runs meanwhile.
+const PRUNE_PAUSE_FACTOR: u32 = 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Task {
+    Open,
+    Backup(VolumeId),
+    Prune,
+    Verify,
+}
+
+struct Runner<'a> {
+    assignment: Rc<Assignment>,
+    configured: &'a dyn Fn() -> Result<Backups>,
+    /// Each returns whether it has succeeded.
+    tasks: JoinSet<bool>,
+    running: HashMap<tokio::task::Id, (Task, Instant)>,
+    /// When each task's pause began, and its length.
+    pauses: BTreeMap<Task, (Instant, Duration)>,
+    /// The volumes that were backed up since the last prune, and when.
+    unpruned: BTreeMap<VolumeId, Instant>,
+    is_prune_due: bool,
+    poll_interval: Duration,
+}
+
+/// Runs the schedules of the repository `name` as the node `node`, until it is dropped. It spawns local tasks.
+pub async fn run_schedules(
+    client: Client,
+    node: NodeId,
+    name: &str,
+    configured: &dyn Fn() -> Result<Backups>,
+) {
+    let mut runner = Runner {
+        assignment: Rc::new(Assignment {
+            client,
+            node,
+            name: name.to_owned(),
+        }),
+        configured,
+        tasks: JoinSet::new(),
+        running: HashMap::new(),
+        pauses: BTreeMap::new(),
+        unpruned: BTreeMap::new(),
+        is_prune_due: true,
+        poll_interval: Duration::from_secs(1),
+    };
+    loop {
+        if let Err(error) = runner.start_due().await {
+            tracing::debug!(repository = name, %error, "no scheduled backup was started; retrying");
+        }
+        tokio::select! {
+            Some(ended) = runner.tasks.join_next_with_id() => {
+                let (id, has_succeeded) = ended.unwrap_or_else(|panic| (panic.id(), false));
+                if let Some((task, started)) = runner.running.remove(&id) {
+                    runner.end(task, started, has_succeeded);
+                }
+            }
+            () = tokio::time::sleep(runner.poll_interval) => {}
+        }
+    }
+}
+
+impl Runner<'_> {
+    fn end(&mut self, task: Task, started: Instant, has_succeeded: bool) {
+        let last = self
+            .pauses
+            .remove(&task)
+            .map_or(Duration::ZERO, |(_, pause)| pause);
+        if !has_succeeded {
+            // Short schedules have short polls, and are retried sooner.
+            let longest = if task == Task::Open {
+                3 * RETRY_PAUSE_MIN
+            } else {
+                RETRY_PAUSE_MAX.min(60 * self.poll_interval)
+            };
+            self.pauses
+                .insert(task, (Instant::now(), (2 * last).clamp(RETRY_PAUSE_MIN, longest)));
+        } else if task == Task::Prune {
+            self.pauses
+                .insert(task, (Instant::now(), PRUNE_PAUSE_FACTOR * started.elapsed()));
+        }
+        match task {
+            // Also after a failure: the disk may be full.
+            Task::Backup(volume) => {
+                self.unpruned.entry(volume).or_insert_with(Instant::now);
+                self.is_prune_due = true;
+            }
+            Task::Prune => {
+                self.unpruned.clear();
+                self.is_prune_due = !has_succeeded;
+            }
+            Task::Open | Task::Verify => {}
+        }
+    }
+
+    fn is_running(&self, task: Task) -> bool {
+        self.running.values().any(|(running, _)| *running == task)
+    }
+
+    fn may_start(&self, task: Task) -> bool {
+        !self.is_running(task)
+            && self
+                .pauses
+                .get(&task)
+                .is_none_or(|(since, pause)| since.elapsed() >= *pause)
+    }
+
+    fn due(&self, map: &ClusterMap, now: u64) -> Vec<Task> {
+        let wants_prune = self.is_prune_due && self.may_start(Task::Prune);
+        let mut backups =
+            Vec::from_iter(self.assignment.volumes(map).filter(|(volume, schedule, status)| {
+                let every = schedule.every_seconds;
+                let awaits_prune = wants_prune
+                    && self
+                        .unpruned
+                        .get(&volume.id)
+                        .is_some_and(|at| at.elapsed() < PRUNE_WAIT_MAX);
+                // Not `<`: a clock that ran ahead must not stop the schedule once it is corrected.
+                status.last_at.is_none_or(|at| at / every != now / every)
+                    && self.may_start(Task::Backup(volume.id))
+                    && !awaits_prune
+            }));
+        backups.sort_by_key(|(_, _, status)| status.last_at);
+        let running = self
+            .running
+            .values()
+            .filter(|(task, _)| matches!(task, Task::Backup(_)))
+            .count();
+        let free = if self.is_running(Task::Prune) {
+            0
+        } else {
+            BACKUPS_MAX - running
+        };
+        let mut due = Vec::from_iter(
+            backups
+                .iter()
+                .take(free)
+                .map(|(volume, ..)| Task::Backup(volume.id)),
+        );
+        if wants_prune && running == 0 && due.is_empty() {
+            due.push(Task::Prune);
+        }
+        if self.may_start(Task::Verify) && self.assignment.unverified(map, now).next().is_some() {
+            due.push(Task::Verify);
+        }
+        due
+    }
+
+    async fn start_due(&mut self) -> Result<()> {
+        let client = &self.assignment.client;
+        let map = client.map().await?;
+        let now = client.cluster_time().await?;
+        let Some(status) = map
+            .repositories
+            .get(&self.assignment.name)
+            .filter(|status| status.runner == Some(self.assignment.node))
+        else {
+            return Ok(());
+        };
+        let shortest = self
+            .assignment
+            .volumes(&map)
+            .map(|(_, schedule, _)| schedule.every_seconds)
+            .min();
+        self.poll_interval = Duration::from_secs(shortest.map_or(1, |every| every / 60).clamp(1, 10));
+        self.pauses
+            .retain(|task, _| !matches!(task, Task::Backup(volume) if !map.volumes.contains_key(volume)));
+        let due = self.due(&map, now);
+        if due.is_empty() && status.error.is_none() && status.id.is_some() || !self.may_start(Task::Open) {
+            return Ok(());
+        }
+        let opened = self.assignment.open(self.configured, status).await;
+        self.end(Task::Open, Instant::now(), opened.is_ok());
+        let work = Rc::new(Work {
+            assignment: Rc::clone(&self.assignment),
+            repository: opened?,
+            map,
+        });
+        let is_verified = !self.pauses.contains_key(&Task::Verify);
+        for task in due {
+            let work = Rc::clone(&work);
+            let handle = self.tasks.spawn_local(async move {
+                let result = match task {
+                    Task::Backup(volume) => work.back_up(volume).await,
+                    Task::Prune => work.prune(is_verified).await,
+                    Task::Verify => work.verify(now).await,
+                    Task::Open => unreachable!("the runner opens the repository itself"),
+                };
+                let repository = &work.assignment.name;
+                result
+                    .inspect_err(|error| {
+                        tracing::warn!(repository, ?task, "scheduled task failed; will retry: {error}")
+                    })
+                    .is_ok()
+            });
+            self.running.insert(handle.id(), (task, Instant::now()));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,222 @@
+//! The work of a repository's runner. Each step records its outcome in the cluster.
+
+use std::rc::Rc;
+
+use weft_backup::{BackupName, Entry, Manifest, Repository};
+use weft_client::{Client, Error, Result, format_names};
+use weft_proto::id::{NodeId, VolumeId};
+use weft_state::ClusterMap;
+use weft_state::map::Volume;
+use weft_state::services::{BackupOutcome, BackupSchedule, BackupStatus, RepositoryStatus};
+
+use super::create::Job;
+use super::{Backups, of_repository};
+use crate::Log;
+
+/// A repository's name, and the node that runs its schedules.
+pub(super) struct Assignment {
+    pub(super) client: Client,
+    pub(super) node: NodeId,
+    pub(super) name: String,
+}
+
+impl Assignment {
+    pub(super) fn volumes<'a>(
+        &self,
+        map: &'a ClusterMap,
+    ) -> impl Iterator<Item = (&'a Volume, &'a BackupSchedule, &'a BackupStatus)> {
+        let own = map
+            .scheduled_backups()
+            .filter(|(_, repository, ..)| **repository == self.name);
+        own.map(|(volume, _, schedule, status)| (volume, schedule, status))
+    }
+
+    /// Returns the volumes whose verification is due.
+    pub(super) fn unverified<'a>(&self, map: &'a ClusterMap, now: u64) -> impl Iterator<Item = &'a Volume> {
+        self.volumes(map).filter_map(move |(volume, schedule, status)| {
+            let age = now.abs_diff(status.verified_at.unwrap_or(status.scheduled_at));
+            (status.last_at.is_some() && (1..=age).contains(&schedule.verify_every_seconds)).then_some(volume)
+        })
+    }
+
+    async fn record(&self, outcome: BackupOutcome) -> Result<()> {
+        self.client
+            .record_backup_outcome(&self.name, self.node, outcome)
+            .await
+    }
+
+    /// Opens the repository. Only the first use creates it, so an empty mount point is an error.
+    pub(super) async fn open(
+        &self,
+        configured: &dyn Fn() -> Result<Backups>,
+        status: &RepositoryStatus,
+    ) -> Result<Repository> {
+        let open = async {
+            let Backups { location, keys } = configured()?;
+            let Some(id) = &status.id else {
+                return Repository::open_or_create(&location, &keys)
+                    .await
+                    .map_err(of_repository);
+            };
+            match Repository::open(&location, &keys).await {
+                Ok(repository) if repository.short_id() == *id => Ok(repository),
+                Ok(_) | Err(weft_backup::Error::NotFound(_)) => Err(Error::refused(format!(
+                    "{location} does not have the earlier backups; mount its disk, or start again with \
+                     `weft backup schedule set … --new-repository`"
+                ))),
+                Err(error) => Err(of_repository(error)),
+            }
+        };
+        let opened = open.await;
+        if opened.as_ref().is_ok_and(Repository::is_new) {
+            tracing::info!(repository = self.name, "backup repository created");
+        }
+        if opened.is_err() || status.id.is_none() || status.error.is_some() {
+            self.record(BackupOutcome::Opened(
+                opened
+                    .as_ref()
+                    .map(Repository::short_id)
+                    .map_err(Error::to_string),
+            ))
+            .await?;
+        }
+        opened
+    }
+}
+
+/// An open repository, and the map by which its tasks were chosen.
+pub(super) struct Work {
+    pub(super) assignment: Rc<Assignment>,
+    pub(super) repository: Repository,
+    pub(super) map: ClusterMap,
+}
+
+/// Returns the backups of `volume` under any of its names, and those of its name whose manifest is unreadable.
+fn backups_of<'a>(entries: &'a [Entry], volume: &Volume) -> impl Iterator<Item = &'a Entry> {
+    entries.iter().filter(|entry| {
+        entry
+            .volume_uuid()
+            .map_or(entry.name.volume == volume.name, |uuid| uuid == volume.uuid)
+    })
+}
+
+fn describe<'a>(damaged: impl Iterator<Item = &'a BackupName>) -> Option<String> {
+    let names = Vec::from_iter(damaged.map(BackupName::to_string));
+    (!names.is_empty()).then(|| format!("damage in {}", format_names(&names)))
+}
+
+impl Work {
+    pub(super) async fn back_up(&self, id: VolumeId) -> Result<()> {
+        let volume = &self.map.volumes[&id];
+        let stored = if volume.services.key.is_some() && !self.repository.is_encrypted() {
+            Err(Error::refused(
+                "the volume is encrypted and the repository is not; schedule it to one with a key_file",
+            ))
+        } else {
+            Job::new(
+                &self.assignment.client,
+                &self.repository,
+                &self.map,
+                volume,
+                true,
+                &Log,
+            )
+            .run(None, None, false)
+            .await
+        };
+        let outcome = stored
+            .as_ref()
+            .map(|manifest| manifest.description.created_at)
+            .map_err(Error::to_string);
+        self.assignment.record(BackupOutcome::Stored(id, outcome)).await?;
+        let manifest = stored?;
+        tracing::info!(repository = self.assignment.name, backup = %manifest.description.name, manifest.added_bytes, "backup stored");
+        Ok(())
+    }
+
+    /// Applies each volume's retention to its scheduled backups. With `reports_damage` it also records which of the
+    /// remaining ones are damaged, which ends the warning after a repair.
+    pub(super) async fn prune(&self, reports_damage: bool) -> Result<()> {
+        let mut outcomes = Vec::new();
+        let pruning = self.repository.prune(
+            |entries| {
+                let mut chosen = Vec::new();
+                for (volume, schedule, status) in self.assignment.volumes(&self.map) {
+                    let scheduled = backups_of(entries, volume)
+                        .filter(|entry| entry.manifest.as_ref().is_some_and(Manifest::is_scheduled));
+                    let expired = weft_backup::expired(&Vec::from_iter(scheduled), &schedule.retention);
+                    let damaged =
+                        backups_of(entries, volume).filter(|entry| entry.is_complete && !entry.is_intact());
+                    let damage = describe(
+                        damaged
+                            .map(|entry| &entry.name)
+                            .filter(|name| expired.iter().all(|entry| entry.name != **name)),
+                    );
+                    if reports_damage && damage != status.damage {
+                        outcomes.push(BackupOutcome::Checked {
+                            volume: volume.id,
+                            verified_at: None,
+                            damage,
+                        });
+                    }
+                    chosen.extend(expired);
+                }
+                Ok(chosen)
+            },
+            false,
+        );
+        let pruned = pruning.await;
+        match &pruned {
+            Ok(pruned) => outcomes.push(BackupOutcome::Pruned {
+                error: pruned.obstacle.clone(),
+            }),
+            // A backup by hand, or of another cluster.
+            Err(error) if error.is_locked() => {}
+            Err(error) => outcomes.push(BackupOutcome::Pruned {
+                error: Some(error.to_string()),
+            }),
+        }
+        for outcome in outcomes {
+            self.assignment.record(outcome).await?;
+        }
+        for backup in pruned.map_err(of_repository)?.deleted {
+            tracing::info!(repository = self.assignment.name, %backup, "backup deleted by its retention");
+        }
+        Ok(())
+    }
+
+    pub(super) async fn verify(&self, now: u64) -> Result<()> {
+        let entries = self.repository.list(None).await.map_err(of_repository);
+        let mut result = Ok(());
+        for volume in self.assignment.unverified(&self.map, now) {
+            let read = async {
+                let own = backups_of(entries.as_ref().map_err(Error::clone)?, volume)
+                    .filter(|entry| entry.is_complete);
+                self.repository
+                    .verify(&Vec::from_iter(own.cloned()), |_| ())
+                    .await
+                    .map_err(of_repository)
+            };
+            let found = read.await;
+            let damage = match &found {
+                Ok(found) => describe(
+                    found
+                        .iter()
+                        .filter(|backup| backup.damaged > 0)
+                        .map(|backup| &backup.name),
+                ),
+                Err(error) => Some(error.to_string()),
+            };
+            let verified_at = found.is_ok().then_some(now);
+            self.assignment
+                .record(BackupOutcome::Checked {
+                    volume: volume.id,
+                    verified_at,
+                    damage,
+                })
+                .await?;
+            result = result.and(found.map(drop));
+        }
+        result
+    }
+}

@@ -1,0 +1,223 @@
+//! Imports and exports of image files. The files block, so each step runs on a thread that the process does not wait for:
+//! a pipe may block for ever.
+
+use std::path::Path;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use weft_client::{Client, Error, ErrorKind, Result, VolumeOptions};
+use weft_image::{Input, Options, Reader, Summary, Writer};
+
+use crate::export::{self, Export, Sink};
+use crate::import::{self, BATCH_CHUNKS, Image, Import};
+use crate::{Observer, unless_interrupted};
+
+/// An image that is to become a volume.
+pub struct ImageSource {
+    /// What messages call it.
+    pub label: String,
+    /// Its bytes.
+    pub input: Input,
+    /// How they are decoded and checked.
+    pub options: Options,
+    /// The block size that hosts will see. Default: that of its partition table, or 512.
+    pub block_bytes: Option<u32>,
+}
+
+/// A volume that was imported.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Imported {
+    /// The volume's name.
+    pub volume: String,
+    /// Its size.
+    pub bytes: u64,
+    /// The size of its blocks.
+    pub block_bytes: u32,
+    /// The format of the image.
+    pub format: String,
+    /// The length of the image.
+    pub image_bytes: u64,
+    /// The SHA-256 of the image, unless it was not asked for.
+    pub sha256: Option<String>,
+    /// What is doubtful about the image.
+    pub warnings: Vec<String>,
+}
+
+async fn on_thread<T: Send + 'static, E: From<std::io::Error> + Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, E> {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    std::thread::Builder::new().spawn(move || drop(sender.send(work())))?;
+    receiver.await.map_err(std::io::Error::other)?
+}
+
+async fn read<T: Send + 'static>(
+    label: &str,
+    work: impl FnOnce() -> Result<T, weft_image::Error> + Send + 'static,
+) -> Result<T> {
+    let result = on_thread(move || Ok(work()))
+        .await
+        .unwrap_or_else(|error| Err(weft_image::Error::Io(error)));
+    result.map_err(|error| match error {
+        weft_image::Error::Refused(problem) => Error::refused(format!("{label} {problem}")),
+        weft_image::Error::Io(error) => error
+            .downcast()
+            .unwrap_or_else(|error| Error::new(ErrorKind::Other, format!("cannot read {label}: {error}"))),
+    })
+}
+
+/// Creates the volume `name` from an image. Nothing is left if that fails.
+///
+/// # Errors
+/// `Refused` if the name is taken, or the image is damaged, incomplete, too large or in a format that was not named.
+pub async fn import(
+    client: &Client,
+    name: &str,
+    source: ImageSource,
+    options: &VolumeOptions,
+    observer: &impl Observer,
+) -> Result<Imported> {
+    let label = &source.label;
+    // Opening a packed image can take long.
+    import::check_name(client, name).await?;
+    let reader = unless_interrupted(
+        observer,
+        read(label, move || Reader::open(source.input, source.options)),
+    )
+    .await?;
+    let block_bytes = source.block_bytes.or(reader.block_bytes()).unwrap_or(512);
+    let mismatch = reader.block_bytes().filter(|found| *found != block_bytes).map(|found| {
+        format!("the partition table is for blocks of {found} bytes, so hosts will not find it; import the image without --block-bytes")
+    });
+    let image = Image {
+        label: label.clone(),
+        bytes: reader.disk_bytes(),
+        block_bytes,
+        force: true,
+    };
+    let mut import = Import::begin_with(client, name, image, options, observer).await?;
+    let filled = async {
+        let summary = unless_interrupted(observer, copy(&mut import, reader, label, observer)).await?;
+        Ok((import.finish(summary.disk_bytes).await?, summary))
+    };
+    match filled.await {
+        Ok((bytes, summary)) => Ok(Imported {
+            volume: name.to_owned(),
+            bytes,
+            block_bytes,
+            format: summary.format.to_string(),
+            image_bytes: summary.image_bytes,
+            sha256: summary.sha256,
+            warnings: summary
+                .warnings
+                .iter()
+                .map(|warning| format!("{label} {warning}"))
+                .chain(mismatch)
+                .collect(),
+        }),
+        Err(error) => {
+            import.abandon(observer).await;
+            Err(error)
+        }
+    }
+}
+
+async fn copy(
+    import: &mut Import<'_>,
+    mut reader: Reader,
+    label: &str,
+    observer: &impl Observer,
+) -> Result<Summary> {
+    import.check_room(observer).await?;
+    let mut next = Some(Vec::<(u64, Vec<u8>)>::new());
+    while let Some(chunks) = next {
+        let end = chunks.last().map_or(0, |(at, _)| at + 1).max(reader.position());
+        let reading = read(label, move || Ok((reader.next_chunks(BATCH_CHUNKS)?, reader)));
+        ((next, reader), ()) = tokio::try_join!(reading, import.write(chunks, end))?;
+        observer.progress(end, reader.disk_bytes());
+    }
+    read(label, move || reader.finish()).await
+}
+
+/// An image that was written.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Exported {
+    /// Its length.
+    pub bytes: u64,
+    /// The size of the volume's blocks.
+    pub block_bytes: u32,
+    /// Its SHA-256, unless it was not asked for.
+    pub sha256: Option<String>,
+}
+
+struct ImageFile<'a> {
+    path: &'a Path,
+    writer: Option<Writer>,
+}
+
+impl ImageFile<'_> {
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        on_thread(work).await.map_err(|error| {
+            Error::new(
+                ErrorKind::Other,
+                format!("cannot write {}: {error}", self.path.display()),
+            )
+        })
+    }
+
+    fn take(&mut self) -> Writer {
+        self.writer.take().expect("it is not used after a failure")
+    }
+}
+
+impl Sink for ImageFile<'_> {
+    async fn write(&mut self, parts: Vec<(u64, Vec<u8>)>) -> Result<()> {
+        let mut writer = self.take();
+        let write = move || {
+            parts
+                .iter()
+                .try_for_each(|(at, data)| writer.write(*at, data))
+                .map(|()| writer)
+        };
+        self.writer = Some(self.run(write).await?);
+        Ok(())
+    }
+}
+
+/// Writes `VOLUME` or `VOLUME@SNAPSHOT` to `path` as a raw image. `-` is the standard output.
+pub async fn export(
+    client: &Client,
+    source: &str,
+    path: &Path,
+    overwrite: bool,
+    no_checksum: bool,
+    observer: &impl Observer,
+) -> Result<Exported> {
+    let export = Export::new(client, source).await?;
+    let work = async {
+        let contents = export.open().await?;
+        let bytes = contents.size_bytes();
+        let mut file = ImageFile { path, writer: None };
+        let path = path.to_owned();
+        file.writer = Some(
+            file.run(move || Writer::create(&path, bytes, overwrite, no_checksum))
+                .await?,
+        );
+        export::copy(&contents, &mut file, observer).await?;
+        export.reader.confirm().await?;
+        let writer = file.take();
+        Ok(Exported {
+            bytes,
+            block_bytes: export.block_bytes,
+            sha256: file.run(move || writer.finish()).await?,
+        })
+    };
+    let exported = unless_interrupted(observer, work).await;
+    export.end(observer).await;
+    exported
+}
