@@ -1,6 +1,7 @@
 //! The control plane: starts the agent, handles admin requests, runs the metadata service and shuts the agent down.
 
 mod admin;
+mod backups;
 mod certificates;
 mod data_service;
 mod enrollment;
@@ -183,7 +184,16 @@ impl ControlPlane {
         let security = Identity::default();
         crate::metrics::serve(config.metrics_listen, config.metrics_security, &security)?;
         management::serve(&config, &security)?;
-        let inspector = Inspector::new(data.clone(), data_dir.join(persisted_guests::FILE));
+        let repositories = config
+            .api
+            .repositories
+            .iter()
+            .map(|repository| repository.name.clone());
+        let inspector = Inspector::new(
+            data.clone(),
+            data_dir.join(persisted_guests::FILE),
+            repositories.collect(),
+        );
         let (admin, requests) = AdminService::new(inspector.clone());
         let (ended, has_ended) = mpsc::channel(1);
         let mut control_plane = Self {
@@ -514,6 +524,12 @@ impl ControlPlane {
             inspector: self.inspector.clone(),
         };
         supervisor::spawn("certificate-renewal", certificates.run());
+        backups::start(
+            &self.config,
+            membership.identity.node,
+            self.security.clone(),
+            map.clone(),
+        )?;
         let start = IncarnationStart {
             shared_map: map,
             client: membership.client.clone(),

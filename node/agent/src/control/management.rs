@@ -11,15 +11,13 @@ use axum::extract::{ConnectInfo, Request};
 use axum::middleware::map_request;
 use rustls::ServerConfig;
 use weft_api::{Authenticator, OpenBackups, Remote};
-use weft_client::{Client, Error, ErrorKind};
+use weft_client::Client;
 use weft_common::config::{ApiConfig, Config, RepositoryConfig};
 use weft_common::listener::http::{self, HttpPeer, Policy};
 use weft_common::listener::{BoundedListener, Limits};
 use weft_common::supervisor;
-use weft_encryption::ClusterKey;
 use weft_security::Identity;
 use weft_state::security::Phase;
-use weft_transfer::backup::Backups;
 
 /// A configured certificate is read again after this time, so that a renewal needs no restart.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -109,17 +107,6 @@ async fn add_remote(ConnectInfo(peer): ConnectInfo<HttpPeer>, mut request: Reque
     request
 }
 
-/// The keys are read for each request, so that they can change.
 fn opener(repository: RepositoryConfig) -> OpenBackups {
-    let open = move || {
-        let keys = repository.key_file.as_ref().map(|file| {
-            let keys = crate::cluster_keys::read(file).and_then(|text| Ok(ClusterKey::parse_all(&text)?));
-            keys.with_context(|| format!("api.repository.key_file = {file:?}"))
-        });
-        anyhow::Ok(Backups {
-            location: repository.location.parse()?,
-            keys: keys.transpose()?.unwrap_or_default(),
-        })
-    };
-    Box::new(move || open().map_err(|error| Error::new(ErrorKind::Other, format!("{error:#}"))))
+    Box::new(move || super::backups::configured(&repository))
 }

@@ -66,6 +66,12 @@ weft_proto::metrics! {
          `served`. Only the leader exports it.";
     CLOCK_OFFSET = "weft_node_clock_offset_seconds", Gauge, "seconds", ["server"],
         "How far a node's clock is ahead of the cluster time, to within two seconds. Only the leader exports it.";
+    BACKUP_TIME = "weft_backup_newest_timestamp_seconds", Gauge, "seconds", ["volume", "repository"],
+        "The time that a volume's newest scheduled backup holds, or 0 if it has none yet. The leader exports up to \
+         1,000, the oldest first.";
+    BACKUP_FAILING = "weft_backup_failing", Gauge, "", ["volume", "repository"],
+        "1 if a volume's last scheduled backup or verification has failed, or its repository cannot be opened, \
+         otherwise 0. The leader exports it for the same volumes.";
     HOST_COMMANDS = "weft_volume_host_commands_total", Counter, "commands", ["volume", "op"],
         "Reads and writes that a volume completed since this agent took it over. An owner exports it for its \
          250 oldest volumes.";
@@ -132,6 +138,7 @@ impl Snapshot {
             add_verdict(&mut series, health);
             self.add_volumes(&mut series, health);
             self.add_drives_and_pools(&mut series, health);
+            self.add_backups(&mut series);
             for (id, offset) in &health.clock_offsets {
                 if let Some(node) = self.map.nodes.get(id) {
                     series.add(CLOCK_OFFSET, &[&node.name], offset);
@@ -186,6 +193,25 @@ impl Snapshot {
             if reported.delayed_commands > 0 || services.qos != Default::default() {
                 series.add(HOST_DELAYED, &[name], reported.delayed_commands);
             }
+        }
+    }
+
+    fn add_backups(&self, series: &mut Series) {
+        let mut backups = Vec::from_iter(self.map.scheduled_backups());
+        backups.sort_by_key(|(.., status)| status.last_at);
+        for (volume, repository, _, status) in backups.into_iter().take(ASSESSED_VOLUMES_MAX) {
+            let is_closed = self
+                .map
+                .repositories
+                .get(repository)
+                .is_some_and(|status| status.error.is_some());
+            let labels = [volume.name.as_str(), repository];
+            series.add(BACKUP_TIME, &labels, status.last_at.unwrap_or(0));
+            series.add(
+                BACKUP_FAILING,
+                &labels,
+                u8::from(is_closed || status.error.is_some() || status.damage.is_some()),
+            );
         }
     }
 
