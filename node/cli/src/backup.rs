@@ -3,16 +3,17 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use weft_backup::{Location, Verified};
+use weft_backup::Verified;
 use weft_client::{Reference, format_bytes, format_count};
 use weft_encryption::ClusterKey;
 use weft_proto::nqn::escape;
-use weft_transfer::backup::{BackupInfo, Backups, Selection};
+use weft_transfer::backup::{BackupInfo, Backups, Choice, Selection};
 
+use super::backup_schedule::{BackupScheduleCommand, RetentionArgs};
 use super::exit::Exit;
+use super::meter::{Meter, watch};
 use super::output::{or_dash, timestamp};
 use super::snapshot::NewVolumeArgs;
-use super::transfer::Meter;
 use super::{Failure, Result, Session};
 
 /// Where the backups are.
@@ -20,10 +21,27 @@ use super::{Failure, Result, Session};
 pub(crate) struct RepositoryArgs {
     /// A directory, or s3://BUCKET/PREFIX with the usual AWS_ variables in the environment.
     #[arg(long, short, value_name = "LOCATION")]
-    pub(crate) repository: Location,
+    pub(crate) repository: String,
     /// The key of an encrypted repository, as from `openssl rand -hex 32`. With it a new repository is encrypted.
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
+}
+
+/// Tells volumes of one name apart.
+#[derive(Debug, Args)]
+pub(crate) struct OriginArgs {
+    /// Only backups of this origin, as `weft backup list` shows it, or of this cluster.
+    #[arg(long)]
+    origin: Option<String>,
+}
+
+impl OriginArgs {
+    fn choose<'a>(&'a self, source: Option<&'a str>) -> Result<Choice<'a>> {
+        Ok(Choice {
+            source: source.map(Reference::parse).transpose()?,
+            origin: self.origin.as_deref(),
+        })
+    }
 }
 
 /// `weft backup …`
@@ -63,6 +81,8 @@ pub(crate) enum BackupCommand {
         #[arg(long, conflicts_with = "encrypt")]
         no_encrypt: bool,
         #[command(flatten)]
+        origin: OriginArgs,
+        #[command(flatten)]
         place: RepositoryArgs,
     },
     /// Read backups and compare them with their checksums. Exits with 1 if any is damaged. It needs no cluster.
@@ -71,6 +91,8 @@ pub(crate) enum BackupCommand {
         #[arg(value_name = "VOLUME[@BACKUP]")]
         source: Option<String>,
         #[command(flatten)]
+        origin: OriginArgs,
+        #[command(flatten)]
         place: RepositoryArgs,
     },
     /// Delete one backup or the older ones, and the data that no other backup needs. It needs no cluster.
@@ -78,15 +100,19 @@ pub(crate) enum BackupCommand {
         /// One backup, or the volume that --keep applies to. Default: all volumes.
         #[arg(value_name = "VOLUME[@BACKUP]")]
         source: Option<String>,
-        /// Keep so many of each volume's newest backups.
-        #[arg(long, value_name = "COUNT")]
-        keep: Option<usize>,
+        #[command(flatten)]
+        origin: OriginArgs,
+        #[command(flatten)]
+        retention: RetentionArgs,
         /// Only show what would be deleted.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         place: RepositoryArgs,
     },
+    /// Have the cluster make, prune and verify backups by itself.
+    #[command(subcommand)]
+    Schedule(BackupScheduleCommand),
 }
 
 impl RepositoryArgs {
@@ -108,7 +134,11 @@ impl RepositoryArgs {
                 .map(read)
                 .transpose()?
                 .unwrap_or_default(),
-            location: self.repository,
+            // Not by clap, whose error would repeat a password in it.
+            location: self
+                .repository
+                .parse()
+                .map_err(|error: weft_backup::Error| Failure::Error(Exit::Usage, error.to_string()))?,
         })
     }
 }
@@ -121,6 +151,7 @@ fn list_row(backup: &BackupInfo) -> Vec<String> {
         or_dash(backup.size_bytes.map(format_bytes)),
         or_dash(backup.added_bytes.map(format_bytes)),
         backup.state.to_owned(),
+        or_dash(backup.origin.clone()),
     ]
 }
 
@@ -150,10 +181,9 @@ impl Session {
                 full,
                 place,
             } => {
-                let stored = place
-                    .backups()?
-                    .create(client, &source, name, full, &Meter::default())
-                    .await?;
+                let backups = place.backups()?;
+                let stored =
+                    watch(async |meter| backups.create(client, &source, name, full, meter).await).await?;
                 let [read, added] =
                     [stored.read_bytes, stored.added_bytes].map(|bytes| format_bytes(bytes.unwrap_or(0)));
                 output.one(&stored, |stored| {
@@ -168,46 +198,64 @@ impl Session {
                 name,
                 new,
                 no_encrypt,
+                origin,
                 place,
             } => {
-                let (backups, options) = (place.backups()?, new.options());
-                let restored = backups
-                    .restore(client, &source, &name, &options, no_encrypt, &Meter::default())
-                    .await?;
+                let backups = place.backups()?;
+                let options = new.options();
+                let choice = origin.choose(Some(&source))?;
+                let restored = watch(async |meter| {
+                    backups
+                        .restore_chosen(client, choice, &name, &options, no_encrypt, meter)
+                        .await
+                })
+                .await?;
                 output.one(&restored, |restored| {
                     format!("volume {name} restored from backup {}\n", restored.backup)
                 });
             }
             BackupCommand::List { volume, place } => {
-                let header = ["VOLUME", "BACKUP", "CREATED", "SIZE", "ADDED", "STATE"];
+                let header = ["VOLUME", "BACKUP", "CREATED", "SIZE", "ADDED", "STATE", "ORIGIN"];
                 output.rows(
                     &header,
                     &place.backups()?.list(volume.as_deref()).await?,
                     list_row,
                 );
             }
-            BackupCommand::Verify { source, place } => self.verify_backups(source.as_deref(), place).await?,
+            BackupCommand::Verify {
+                source,
+                origin,
+                place,
+            } => {
+                self.verify_backups(origin.choose(source.as_deref())?, place)
+                    .await?
+            }
             BackupCommand::Prune {
                 source,
-                keep,
+                origin,
+                retention,
                 dry_run,
                 place,
             } => {
-                self.prune_backups(source.as_deref(), keep, dry_run, place)
-                    .await?
+                let selection =
+                    Selection::with_retention(origin.choose(source.as_deref())?, retention.rules());
+                let selection = selection.map_err(|error| Failure::Error(Exit::Usage, error.to_string()))?;
+                self.prune_backups(selection, dry_run, place).await?
             }
+            BackupCommand::Schedule(command) => self.backup_schedule(command).await?,
         }
         Ok(())
     }
 
-    async fn verify_backups(&self, source: Option<&str>, place: RepositoryArgs) -> Result<()> {
-        let source = source.map(Reference::parse).transpose()?;
-        let results = place.backups()?.verify(source, &Meter::default()).await?;
+    async fn verify_backups(&self, choice: Choice<'_>, place: RepositoryArgs) -> Result<()> {
+        let results = place.backups()?.verify_chosen(choice, &Meter::default()).await?;
         self.output
             .one(&results, |results| results.iter().map(verdict).collect());
         if results.iter().any(|found| found.damaged > 0) {
             self.output
-                .note("`weft backup create VOLUME --full` stores again what the volume still has\n");
+                .note(if results.iter().any(|found| found.is_unrecorded) {
+"the damage cannot be recorded in the repository; repair it with `weft backup create VOLUME --full`\n" } else {
+"the next `weft backup create VOLUME` stores again what the volume still has\n" });
             return Err(Failure::Verdict(Exit::Failed.code()));
         }
         Ok(())
@@ -215,14 +263,15 @@ impl Session {
 
     async fn prune_backups(
         &self,
-        source: Option<&str>,
-        keep: Option<usize>,
+        selection: Selection<'_>,
         dry_run: bool,
         place: RepositoryArgs,
     ) -> Result<()> {
-        let selection = Selection::new(source.map(Reference::parse).transpose()?, keep);
-        let selection = selection.map_err(|error| Failure::Error(Exit::Usage, error.to_string()))?;
-        let pruned = place.backups()?.prune(selection, dry_run).await?;
+        let backups = place.backups()?;
+        let pruned = watch(async |meter| backups.prune_observed(selection, dry_run, meter).await).await?;
+        if let Some(obstacle) = &pruned.obstacle {
+            eprintln!("weft: warning: no space is freed yet, because {obstacle}");
+        }
         self.output.one(&pruned, |pruned| {
             let (deleted, freed) = if dry_run {
                 ("would delete", "would free")

@@ -27,6 +27,25 @@ pub(crate) struct SnapshotName {
     pub(crate) name: Option<String>,
 }
 
+/// One hold.
+#[derive(Debug, Args)]
+pub(crate) struct HoldName {
+    /// The snapshot.
+    #[arg(value_name = "VOLUME@SNAPSHOT")]
+    snapshot: String,
+    /// The name of the hold, such as its reason.
+    #[arg(default_value = "keep")]
+    hold: String,
+}
+
+impl HoldName {
+    fn split(&self) -> Result<(&str, &str)> {
+        self.snapshot
+            .split_once('@')
+            .ok_or_else(|| Failure::Error(Exit::Usage, "name the snapshot as VOLUME@SNAPSHOT".to_owned()))
+    }
+}
+
 /// `weft snapshot …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
@@ -53,6 +72,10 @@ pub(crate) enum SnapshotCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Keep a snapshot and its volume from being deleted, also by a schedule or with --force.
+    Hold(HoldName),
+    /// Remove a hold. An export or a backup that loses its hold fails.
+    Release(HoldName),
     /// Give a detached volume the contents of a snapshot. What was written since its newest snapshot is lost.
     Revert(SnapshotName),
     /// List the ranges that were written or trimmed between two snapshots, without reading data.
@@ -185,6 +208,7 @@ impl Session {
                     "STATE",
                     "CLONES",
                     "HOSTS",
+                    "HOLDS",
                 ],
                 &client.snapshots(volume.as_deref()).await?,
                 list_row,
@@ -193,6 +217,25 @@ impl Session {
                 let (volume, name) = snapshot.split()?;
                 let deleted = client.delete_snapshot(volume, name, force).await?;
                 output.one(&deleted, |_| format!("snapshot {volume}@{name} deleted\n"));
+            }
+            SnapshotCommand::Hold(args) => {
+                let (volume, name) = args.split()?;
+                let held = client.hold_snapshot(volume, name, &args.hold).await?;
+                output.one(&held, |_| {
+                    format!("snapshot {volume}@{name} has the hold {}\n", args.hold)
+                });
+            }
+            SnapshotCommand::Release(args) => {
+                let (volume, name) = args.split()?;
+                output.one(
+                    &client.release_snapshot(volume, name, &args.hold).await?,
+                    |released| {
+                        format!(
+                            "snapshot {volume}@{name} has {} left\n",
+                            format_count(released.holds.len(), "hold")
+                        )
+                    },
+                );
             }
             SnapshotCommand::Revert(snapshot) => {
                 let (volume, name) = snapshot.split()?;
@@ -317,6 +360,7 @@ fn list_row(snapshot: &SnapshotInfo) -> Vec<String> {
         if snapshot.ready { "ready" } else { "being taken" }.to_owned(),
         snapshot.clones.len().to_string(),
         snapshot.allowed_hosts.len().to_string(),
+        or_dash(Some(snapshot.holds.join(",")).filter(|holds| !holds.is_empty())),
     ]
 }
 

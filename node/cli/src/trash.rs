@@ -65,6 +65,10 @@ impl Session {
 /// Says for how long a volume stays in the trash.
 pub(super) fn kept_text(trashed: &TrashedVolume) -> String {
     match trashed.clones[..] {
+        [] if trashed.held => format!(
+            "until {}, and while its snapshots are held",
+            timestamp(trashed.purge_at)
+        ),
         [] => format!("until {}", timestamp(trashed.purge_at)),
         _ => format!("for its clones {}", format_names(&trashed.clones)),
     }

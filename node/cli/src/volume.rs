@@ -94,7 +94,7 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Create a volume from a raw image, and print the SHA-256 of its contents.
+    /// Create a volume from a raw, qcow2 or VMDK image, and print the SHA-256 of the file.
     Import(ImportArgs),
     /// Write a volume or a snapshot to a raw image, and print the SHA-256 of its contents.
     Export(ExportArgs),
