@@ -24,9 +24,14 @@
  *   allowed_hosts: string[], connected_hosts: {host: string, nodes: string[]}[], snapshots: number,
  *   clone_of: string | null, encrypted: boolean, compression: string, io: Io | null,
  *   may_fail: {intact: Failures, served: Failures} | null}} Volume
- * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[]}} Snapshot
+ * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[], holds: string[]}} Snapshot
  * @typedef {{time: number, subject: string, message: string, actor: string | null}} ClusterEvent
  * @typedef {{credential: string | null, role: string | null}} Caller
+ */
+
+/**
+ * @typedef {{volume: string | null, repository: string, schedule: {every_seconds: number}, state: string | null, problem: string | null,
+ *   status: {last_at: number | null, verified_at: number | null} | null}} BackupSchedule
  */
 
 const SESSION = "weft-session";

@@ -3,7 +3,7 @@
 import { call, list, path } from "./api.js";
 import { ask, field, input, select, tell } from "./dialogs.js";
 import { badge, button, card, facts, h, muted, table } from "./dom.js";
-import { bytes, count, latency, parseSize, plural, time } from "./format.js";
+import { bytes, count, duration, latency, parseSize, plural, time } from "./format.js";
 import { events } from "./overview.js";
 
 /** @typedef {import("./api.js").Volume} Volume @typedef {import("./api.js").Caller} Caller */
@@ -20,7 +20,7 @@ function link(name) {
 
 /** @param {Volume} volume */
 function state(volume) {
-  if (volume.state !== "serving") return badge(["unowned", "recovering", "deleting"].includes(volume.state) ? "note" : "error", volume.state.replaceAll("_", " "));
+  if (volume.state !== "serving") return badge(["unowned", "recovering", "deleting", "unfinished"].includes(volume.state) ? "note" : "error", volume.state.replaceAll("_", " "));
   return badge(volume.health === "healthy" ? "ok" : volume.health === "degraded" ? "warning" : "error", volume.health ?? "unknown");
 }
 
@@ -65,6 +65,17 @@ async function attach(volume, host) {
   tell(`Volume ${volume} is attached`, h("p", {}, "Run these commands on the host, as root:"), h("pre", {}, [...prepare, ...connect].join("\n")));
 }
 
+/** @param {string} volume @returns {Promise<HTMLElement>} */
+async function backups(volume) {
+  /** @type {import("./api.js").BackupSchedule[]} */
+  const all = await list("/backup-schedules");
+  const rows = all.filter((info) => info.volume === volume).map(({ repository, schedule, status, state, problem }) => [
+    repository, duration(schedule.every_seconds), status?.last_at ? time(status.last_at) : "–", status?.verified_at ? time(status.verified_at) : "–",
+    badge(state === "ok" ? "ok" : state === "pending" ? "note" : "warning", state ?? ""), problem ?? "",
+  ]);
+  return card("Backups", table(["Repository", "Every", "Newest", "Verified", "State", "*Problem"], rows, "No schedule backs this volume up."));
+}
+
 /** @param {Caller} caller @param {string} name @returns {Promise<HTMLElement[]>} */
 export async function volume(caller, name) {
   const target = path`/volumes/${name}`;
@@ -84,6 +95,7 @@ export async function volume(caller, name) {
   const rows = snapshots.sort((a, b) => b.created_at - a.created_at).slice(0, ROWS_MAX).map((snapshot) => {
     const reference = `${name}@${snapshot.name}`;
     return [snapshot.name, time(snapshot.created_at), bytes(snapshot.exclusive_bytes), h("span", {}, ...snapshot.clones.flatMap((clone) => [link(clone), " "])),
+      snapshot.holds.join(", "),
       h("span", {},
         action("Clone", `Clone ${reference}`, field("Name of the new volume", input("name"), NAME_HELP), (value) => call("POST", "/volumes", { name: value("name"), clone_of: reference })), " ",
         action("Delete", `Delete ${reference}`, h("p", {}, "This cannot be undone."), () => call("DELETE", target + path`/snapshots/${snapshot.name}`), "danger"))];
@@ -119,7 +131,8 @@ export async function volume(caller, name) {
     section("Hosts", action("Attach", `Attach ${name} to a host`, field("Host NQN", input("host"), "On Linux it is in /etc/nvme/hostnqn."), (value) => attach(name, value("host"))),
       table(["*NQN", "Connection", "#"], hosts, "No host may use this volume.")),
     section("Snapshots", action("Take snapshot", `Take a snapshot of ${name}`, field("Name", input("name"), NAME_HELP), (value) => call("POST", `${target}/snapshots`, { name: value("name") })),
-      table(["*Name", "Taken", "#Holds alone", "*Clones", "#"], rows, "There are no snapshots.")),
+      table(["*Name", "Taken", "#Exclusive", "*Clones", "*Holds", "#"], rows, "There are no snapshots.")),
+    await backups(name),
     history,
   ];
 }

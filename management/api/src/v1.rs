@@ -1,5 +1,6 @@
 //! The operations of version 1, one module for each noun. Their paths, names and fields are a released interface.
 
+mod backup_schedules;
 mod backups;
 mod cluster;
 mod drives;
@@ -38,6 +39,7 @@ pub(crate) fn operations() -> Vec<Operation> {
         secrets::operations,
         security::operations,
         backups::operations,
+        backup_schedules::operations,
         tasks::operations,
     ];
     nouns

@@ -130,6 +130,29 @@ macro_rules! choice {
     };
 }
 
+fn packed_raw(text: String) -> Result<weft_image::Format, String> {
+    choose(&text, &PACKED_RAW.map(|word| (word, word)))?.parse()
+}
+
+/// Only the plain form, because the schema allows no other.
+fn checksum(text: String) -> Result<weft_image::Checksum, String> {
+    let parts = text.split_once(':').filter(|(algorithm, digits)| {
+        ["sha256", "sha512", "sha3-256"].contains(algorithm)
+            && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
+    });
+    parts.ok_or("write sha256:HEX, sha512:HEX or sha3-256:HEX")?;
+    text.parse()
+}
+
+const PACKED_RAW: [&str; 4] = ["raw", "raw.gz", "raw.xz", "raw.zst"];
+
+value!(ImageFormat(weft_image::Format), String::deserialize, packed_raw, {
+    "type": "string", "enum": PACKED_RAW.as_slice()
+});
+value!(Checksum(weft_image::Checksum), String::deserialize, checksum, {
+    "type": "string", "pattern": "^((sha256|sha3-256):[0-9a-fA-F]{64}|sha512:[0-9a-fA-F]{128})$"
+});
+
 fn choose<T: Clone>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
     let found = choices.iter().find(|(word, _)| *word == text);
     let words = || {

@@ -3,8 +3,9 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_client::{Reference, VolumeOptions};
-use weft_transfer::backup::{Backups, Selection};
+use weft_transfer::backup::{Backups, Choice, Selection};
 
+use super::backup_schedules::RetentionRules;
 use super::volumes::with_volume_options;
 use crate::Failure;
 use crate::failure::Result;
@@ -77,6 +78,13 @@ struct Repository {
     name: String,
 }
 
+fn choice<'a>(backup: Option<&'a str>, origin: Option<&'a str>) -> weft_client::Result<Choice<'a>> {
+    Ok(Choice {
+        source: backup.map(Reference::parse).transpose()?,
+        origin,
+    })
+}
+
 async fn open(call: &Call) -> Result<Backups> {
     // A repository holds the data of all pools, and the cluster does not guard it.
     call.caller.require_administrator("use backups").await?;
@@ -120,6 +128,8 @@ with_volume_options!(
     struct Restore {
         /// `VOLUME@BACKUP`, or `VOLUME` for its newest backup.
         backup: String,
+        /// Only backups of this origin, as the list shows it, or of this cluster.
+        origin: Option<String>,
         /// The name of the new volume.
         name: Name,
         /// Do not encrypt it, even if the original was encrypted.
@@ -130,14 +140,24 @@ with_volume_options!(
 
 async fn restore(call: Call, given: Restore) -> Result<Task> {
     let (backups, options) = (open(&call).await?, given.options());
-    let (backup, name, no_encrypt) = (given.backup.clone(), given.name.0.clone(), given.no_encrypt);
+    let backup = given.backup.clone();
+    let origin = given.origin.clone();
+    let name = given.name.0.clone();
+    let no_encrypt = given.no_encrypt;
     call.service.jobs.start(
         &call.caller,
         ("restore", &given.name.0),
         &(&call["repository"], &given),
         async move |client, progress| {
             Ok(backups
-                .restore(client, &backup, &name, &options, no_encrypt, progress)
+                .restore_chosen(
+                    client,
+                    choice(Some(&backup), origin.as_deref())?,
+                    &name,
+                    &options,
+                    no_encrypt,
+                    progress,
+                )
                 .await?)
         },
     )
@@ -148,17 +168,20 @@ async fn restore(call: Call, given: Restore) -> Result<Task> {
 struct Verify {
     /// `VOLUME` or `VOLUME@BACKUP`. Default: all backups.
     backup: Option<String>,
+    /// Only backups of this origin, as the list shows it, or of this cluster.
+    origin: Option<String>,
 }
 
 async fn verify(call: Call, given: Verify) -> Result<Task> {
-    let (backups, backup) = (open(&call).await?, given.backup.clone());
+    let backups = open(&call).await?;
+    let Verify { backup, origin } = given.clone();
     call.service.jobs.start(
         &call.caller,
         ("verify", &call["repository"]),
         &given,
         async move |_, progress| {
             Ok(backups
-                .verify(backup.as_deref().map(Reference::parse).transpose()?, progress)
+                .verify_chosen(choice(backup.as_deref(), origin.as_deref())?, progress)
                 .await?)
         },
     )
@@ -169,8 +192,12 @@ async fn verify(call: Call, given: Verify) -> Result<Task> {
 struct Prune {
     /// `VOLUME@BACKUP` to delete, or the `VOLUME` that `keep` applies to.
     backup: Option<String>,
+    /// Only backups of this origin, as the list shows it, or of this cluster.
+    origin: Option<String>,
     /// The number of each volume's newest backups that stay.
     keep: Option<Bounded<0, 1_000_000>>,
+    /// Further rules for the backups that stay.
+    retention: Option<RetentionRules>,
     /// Only report what would be deleted.
     #[serde(default)]
     dry_run: bool,
@@ -178,10 +205,10 @@ struct Prune {
 
 impl Prune {
     fn selection(&self) -> weft_client::Result<Selection<'_>> {
-        Selection::new(
-            self.backup.as_deref().map(Reference::parse).transpose()?,
-            self.keep.map(|keep| keep.0 as usize),
-        )
+        let mut rules = self.retention.clone().unwrap_or_default().rules();
+        rules.keep = rules.keep.max(self.keep.map_or(0, |keep| keep.0 as u32));
+        let rules = (self.keep.is_some() || !rules.is_empty()).then_some(rules);
+        Selection::with_retention(choice(self.backup.as_deref(), self.origin.as_deref())?, rules)
     }
 }
 

@@ -1,24 +1,26 @@
 //! The contents of volumes as raw images, streamed in the body of a request or a response.
 
-use axum::body::{Body, BodyDataStream, Bytes};
+use std::io;
+
+use axum::body::{Body, Bytes};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::StreamExt as _;
 use schemars::{JsonSchema, SchemaGenerator};
-use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
+use serde::Deserialize;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 use weft_client::{CHUNK_BYTES, Error, VolumeOptions};
-use weft_transfer::Observer;
+use weft_image::{Input, Options};
+use weft_transfer::Log;
 use weft_transfer::export::{self, Export, Sink};
-use weft_transfer::import::{BATCH_CHUNKS, Image, Import, Source};
+use weft_transfer::image::{self, ImageSource, Imported};
 
 use super::volumes::with_volume_options;
 use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Content, Json, Nothing, Operation, Reply};
 use crate::request::BODY_TIMEOUT;
-use crate::values::BlockSize;
+use crate::values::{BlockSize, Checksum, ImageFormat};
 
 /// Images that one agent transfers at once. An import holds two batches in memory.
 const TRANSFERS_MAX: usize = 4;
@@ -29,14 +31,14 @@ pub(super) fn operations() -> Vec<Operation> {
             "PUT /volumes/{volume}/image",
             "importVolume",
             &["volume import"],
-            "Create a volume from a raw image",
+            "Create a volume from a raw image, which may be packed",
             import,
         ),
         Operation::new(
             "GET /volumes/{volume}/image",
             "exportVolume",
             &["volume export"],
-            "A volume as a raw image; if it is attached, from a temporary snapshot",
+            "A volume as a raw image, from a temporary snapshot",
             export,
         ),
         Operation::new(
@@ -60,109 +62,82 @@ fn transfer_slot() -> Result<SemaphorePermit<'static>> {
     SLOTS.try_acquire().map_err(busy)
 }
 
-/// Has no client to tell.
-struct Log;
-
-impl Observer for Log {
-    fn progress(&self, _: u64, _: Option<u64>) {}
-
-    fn note(&self, message: &str) {
-        tracing::warn!("{message}");
-    }
-}
-
 with_volume_options!(
     struct NewImage {
-        /// The logical block size that hosts see. Default: 512, which most images of operating systems need.
+        /// The logical block size that hosts see. Default: that of the image's partition table, otherwise 512.
         block_bytes: Option<BlockSize>,
-        /// Import the bytes as they are, even if they look like a qcow2, VMDK or VHDX file.
+        /// How the image is packed. Convert qcow2 and VMDK first, or use `weft volume import`.
+        format: Option<ImageFormat>,
+        /// What the uploaded bytes are verified against.
+        checksum: Option<Checksum>,
+        /// Import the bytes as they are, even if they look like another format or an incomplete disk.
         #[serde(default)]
         force: bool,
     }
 );
 
-#[derive(Serialize, JsonSchema)]
-struct Imported {
-    /// The volume's name.
-    volume: String,
-    /// Its size.
-    bytes: u64,
-    /// The length of the image.
-    image_bytes: u64,
-    /// The SHA-256 of the image.
-    sha256: String,
-}
-
+/// The body of a request, for a thread that blocks.
 struct Upload {
-    body: futures_util::stream::Fuse<BodyDataStream>,
-    /// What has arrived beyond the last chunk.
+    parts: mpsc::Receiver<io::Result<Bytes>>,
     rest: Bytes,
-    hash: Sha256,
-    bytes: u64,
 }
 
-impl Source for Upload {
-    async fn next_batch(&mut self) -> weft_client::Result<Vec<Vec<u8>>> {
-        let (mut batch, mut chunk) = (Vec::new(), Vec::new());
-        while batch.len() < BATCH_CHUNKS {
-            if self.rest.is_empty() {
-                self.rest = match tokio::time::timeout(BODY_TIMEOUT, self.body.next()).await {
-                    Ok(None) => break,
-                    Ok(Some(Ok(part))) => part,
-                    Ok(Some(Err(_))) | Err(_) => {
-                        return Err(Error::refused("the upload has stalled or broken off"));
-                    }
+impl Upload {
+    fn start(body: Body) -> Self {
+        let (sender, parts) = mpsc::channel(4);
+        let mut body = body.into_data_stream();
+        tokio::task::spawn_local(async move {
+            loop {
+                let part = match tokio::time::timeout(BODY_TIMEOUT, body.next()).await {
+                    Ok(None) => return,
+                    Ok(Some(Ok(part))) => Ok(part),
+                    Ok(Some(Err(_))) | Err(_) => break,
                 };
-                self.hash.update(&self.rest);
-                self.bytes += self.rest.len() as u64;
+                if sender.send(part).await.is_err() {
+                    return;
+                }
             }
-            chunk.extend_from_slice(
-                &self
-                    .rest
-                    .split_to(self.rest.len().min(CHUNK_BYTES as usize - chunk.len())),
-            );
-            if chunk.len() == CHUNK_BYTES as usize {
-                batch.push(std::mem::take(&mut chunk));
-            }
+            // For every later read too, so that none takes it for the end.
+            let broken = || io::Error::other(Error::refused("the upload has stalled or broken off"));
+            while sender.send(Err(broken())).await.is_ok() {}
+        });
+        Self {
+            parts,
+            rest: Bytes::new(),
         }
-        if !chunk.is_empty() {
-            chunk.resize(CHUNK_BYTES as usize, 0);
-            batch.push(chunk);
+    }
+}
+
+impl io::Read for Upload {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.rest.is_empty()
+            && let Some(part) = self.parts.blocking_recv()
+        {
+            self.rest = part?;
         }
-        Ok(batch)
+        let count = self.rest.len().min(buffer.len());
+        buffer[..count].copy_from_slice(&self.rest.split_to(count));
+        Ok(count)
     }
 }
 
 async fn import(mut call: Call, new: NewImage) -> Result<Json<Imported>> {
-    let ((body, bytes), _slot) = (
-        call.upload.take().expect("the operation is an upload"),
-        transfer_slot()?,
-    );
-    let image = Image {
+    let _slot = transfer_slot()?;
+    let (body, bytes) = call.upload.take().expect("the operation is an upload");
+    // Without a scratch directory, since an upload must not fill the agent's disk.
+    let mut options = Options::default();
+    options.format = new.format.as_ref().map(|format| format.0);
+    options.checksum = new.checksum.clone().map(|checksum| checksum.0);
+    options.force = new.force;
+    let source = ImageSource {
         label: "the image".to_owned(),
-        bytes,
-        block_bytes: new.block_bytes.as_ref().map_or(512, |bytes| bytes.0),
-        force: new.force,
+        input: Input::Stream(Box::new(Upload::start(body)), bytes),
+        options,
+        block_bytes: new.block_bytes.as_ref().map(|bytes| bytes.0),
     };
-    let mut import = Import::begin(call.client(), &call["volume"], image, &new.options()).await?;
-    let mut upload = Upload {
-        body: body.into_data_stream().fuse(),
-        rest: Bytes::new(),
-        hash: Sha256::new(),
-        bytes: 0,
-    };
-    match import.fill(&mut upload, &Log).await {
-        Ok(bytes) => Ok(Json(Imported {
-            volume: call["volume"].to_owned(),
-            bytes,
-            image_bytes: upload.bytes,
-            sha256: hex::encode(upload.hash.finalize()),
-        })),
-        Err(error) => {
-            import.abandon(&Log).await;
-            Err(error.into())
-        }
-    }
+    Ok(Json(
+        image::import(call.client(), &call["volume"], source, &new.options(), &Log).await?,
+    ))
 }
 
 /// A response whose body is still being read from the volume. If that fails it ends short of its length.

@@ -105,6 +105,32 @@ pub(super) fn operations() -> Vec<Operation> {
             },
         ),
         Operation::new(
+            "POST /volumes/{volume}/snapshots/{snapshot}/holds",
+            "holdSnapshot",
+            &["snapshot hold"],
+            "Keep a snapshot and its volume from being deleted",
+            async |call, new: NewHold| {
+                Ok(Json(
+                    call.client()
+                        .hold_snapshot(&call["volume"], &call["snapshot"], &new.name.0)
+                        .await?,
+                ))
+            },
+        ),
+        Operation::new(
+            "DELETE /volumes/{volume}/snapshots/{snapshot}/holds/{hold}",
+            "releaseSnapshot",
+            &["snapshot release"],
+            "Remove a hold",
+            async |call, _: Nothing| {
+                Ok(Json(
+                    call.client()
+                        .release_snapshot(&call["volume"], &call["snapshot"], &call["hold"])
+                        .await?,
+                ))
+            },
+        ),
+        Operation::new(
             "GET /volumes/{volume}/snapshots/{snapshot}/changes",
             "listChanges",
             &["snapshot diff"],
@@ -166,6 +192,13 @@ pub(super) fn reference(call: &Call) -> Result<String> {
         (volume, Some(snapshot)) => Ok(format!("{volume}@{snapshot}")),
         (volume, None) => Ok(volume.to_owned()),
     }
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NewHold {
+    /// The name of the hold, such as its reason.
+    name: Name,
 }
 
 #[derive(Deserialize, JsonSchema)]
