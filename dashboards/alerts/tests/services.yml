@@ -52,3 +52,58 @@ tests:
           - exp_labels: { subject: s, severity: warning }
             exp_annotations: { summary: "the schedule of volume s takes no snapshots", runbook: "docs/operating/alerts.md#weftschedulestalled" }
       - { alertname: WeftScheduleStalled, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="key_not_stored", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftKeyNotStored
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: critical }
+            exp_annotations: { summary: "node s would lose a cluster key in a restart", runbook: "docs/operating/alerts.md#weftkeynotstored" }
+      - { alertname: WeftKeyNotStored, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="repository_failing", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftRepositoryFailing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "backup repository s cannot be used", runbook: "docs/operating/alerts.md#weftrepositoryfailing" }
+      - { alertname: WeftRepositoryFailing, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="backup_failed", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftBackupFailed
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "the backup of volume s fails", runbook: "docs/operating/alerts.md#weftbackupfailed" }
+      - { alertname: WeftBackupFailed, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="backup_overdue", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftBackupOverdue
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "the backup of volume s is overdue", runbook: "docs/operating/alerts.md#weftbackupoverdue" }
+      - { alertname: WeftBackupOverdue, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="backup_damaged", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftBackupDamaged
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "volume s has damaged backups", runbook: "docs/operating/alerts.md#weftbackupdamaged" }
+      - { alertname: WeftBackupDamaged, eval_time: 20m, exp_alerts: [] }
