@@ -206,6 +206,12 @@ fn an_encrypted_volume_has_encrypted_backups_and_damage_is_never_restored() {
         "weft backup verify",
     );
     expect_refusal(&agents, "volume show w", 3, "w");
+    expect_refusal(
+        &agents,
+        &format!("backup restore v@one w --ec 1+1 {place}"),
+        4,
+        "--ec 2+1",
+    );
     run(&agents, &format!("backup create v --full {place}"));
     run(&agents, &format!("backup restore v@one w {place}"));
     assert_eq!(run(&agents, "volume show w")["info"]["encrypted"], true);

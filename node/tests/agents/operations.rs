@@ -6,6 +6,7 @@ mod half_alive;
 mod healing;
 mod large_drives;
 mod small_cluster;
+mod transfers;
 
 use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{Child, ChildStdout, Stdio};

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::common::{attach, cluster, expect_refusal, folder, pattern, run};
+use crate::common::{HOSTNQN, attach, cluster, expect_refusal, folder, pattern, run};
 
 fn sha256(bytes: &[u8]) -> Value {
     Sha256::digest(bytes)
@@ -79,7 +79,7 @@ fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
         (
             format!("volume import {} d", path("disk.qcow2")),
             4,
-            "qemu-img convert",
+            "is truncated",
         ),
         (format!("volume import {} d", path("empty")), 4, "is empty"),
     ] {
@@ -87,16 +87,19 @@ fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
     }
     assert_eq!(run(&agents, "volume list").as_array().unwrap().len(), 3);
 
-    // A killed import leaves nothing under the name that was asked for.
+    // A killed import leaves nothing under the name that was asked for, and does not block the next one.
     let mut command = agents.command(&["volume", "import", "-", "d"]);
     let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
     child.stdin.as_mut().unwrap().write_all(&image).unwrap();
-    child.kill().unwrap();
-    child.wait().unwrap();
     expect_refusal(
         &agents,
-        &format!("volume import {source} d"),
+        &format!("volume attach d.importing --host {HOSTNQN}"),
         4,
-        "weft volume delete d.importing",
+        "unfinished import",
     );
+    child.kill().unwrap();
+    child.wait().unwrap();
+    expect_refusal(&agents, "volume show d", 3, "d.importing");
+    run(&agents, &format!("volume import {source} d"));
+    assert_eq!(run(&agents, "volume list").as_array().unwrap().len(), 4);
 }
