@@ -166,7 +166,7 @@ pub fn hosts(volume: u16) -> impl Iterator<Item = u16> {
     volume * count..(volume + 1) * count
 }
 
-fn connect_options(host: u16, address: SocketAddr, subnqn: &Nqn) -> ConnectOptions {
+pub(crate) fn connect_options(host: u16, address: SocketAddr, subnqn: &Nqn) -> ConnectOptions {
     let mut id = *b"weft-chaos-host\0";
     id[15] = u8::try_from(host).expect("few hosts");
     let host = HostIdentity {

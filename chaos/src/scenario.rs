@@ -13,6 +13,7 @@ mod interrupt;
 mod load;
 mod loss;
 mod observer;
+mod operator;
 mod promises;
 mod recover;
 mod report;
@@ -49,6 +50,8 @@ pub enum Scenario {
     /// The seed draws one to seven servers. Clocks jump and links fail, hosts write all that status calls free, and all
     /// that health allows to fail is destroyed.
     Promises,
+    /// Several operators import, export, back up, restore and prune at once, under signals and while agents are killed.
+    Operator,
 }
 
 impl Scenario {
@@ -58,7 +61,7 @@ impl Scenario {
         match self {
             Self::NodeLoss | Self::Drain => 4,
             Self::DriveLoss | Self::Expand | Self::RebuildRate => 3,
-            Self::Recover | Self::Promises => 2,
+            Self::Recover | Self::Promises | Self::Operator => 2,
             Self::RollingRestart => cluster::NODES,
         }
     }
@@ -117,6 +120,7 @@ pub fn run(settings: &Settings, directory: &Path) -> anyhow::Result<Report> {
             Scenario::RollingRestart => restart::run(&mut cluster, rounds),
             Scenario::Recover => recover::run(&mut cluster, rounds),
             Scenario::RebuildRate => loss::measure_rate(&mut cluster, rounds, write_rate),
+            Scenario::Operator => operator::run(&mut cluster, directory, rounds),
             Scenario::Promises => {
                 return promises::run(&mut cluster, shape.as_ref().expect("it was drawn above"), rounds);
             }

@@ -105,6 +105,9 @@ impl Cluster {
         agents.set_secure(true);
         agents.add_drive_directory(directory);
         agents.set_transport(settings.transport);
+        if settings.scenario == Scenario::Operator {
+            super::operator::configure(&mut agents, directory)?;
+        }
         match shape {
             Some(shape) => shape.start(&mut agents)?,
             None => (0..NODES).try_for_each(|_| agents.add().map(drop))?,

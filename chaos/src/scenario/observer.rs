@@ -71,6 +71,17 @@ impl Observer {
         Ok(used.collect())
     }
 
+    /// Returns the bytes of the chunks in the bands of all volumes.
+    pub(super) fn band_bytes(&self) -> anyhow::Result<u64> {
+        let mut bytes = 0;
+        for volume in self.map()?.volumes.keys() {
+            for band in self.block_on(self.metadata.bands(*volume))?.unwrap_or_default() {
+                bytes += band.chunk_size.bytes() * u64::from(band.geometry.n());
+            }
+        }
+        Ok(bytes)
+    }
+
     /// Returns the bytes of chunks on `drives`.
     pub(super) fn chunk_bytes_on(&self, drives: &BTreeSet<DriveId>) -> anyhow::Result<u64> {
         let all = self.chunk_bytes()?;
