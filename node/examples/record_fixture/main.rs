@@ -5,6 +5,7 @@ mod cluster;
 #[path = "../../tests/agents/fixtures/contents.rs"]
 mod contents;
 mod raft;
+mod transfers;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

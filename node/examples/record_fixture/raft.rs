@@ -185,6 +185,17 @@ impl Driver {
                 self.propose(Command::CreateVolume(new)).await?.accepted()?;
             }
         }
+        let map = self.client.map().await?;
+        if let Some(last) = map
+            .volumes
+            .values()
+            .next_back()
+            .filter(|_| map.supports(Feature::Holds))
+        {
+            for command in crate::transfers::commands(last)? {
+                self.propose(command).await?.accepted()?;
+            }
+        }
         Ok(())
     }
 

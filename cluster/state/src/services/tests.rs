@@ -87,7 +87,7 @@ impl Checked {
 fn create(name: &str, volumes: &[VolumeId]) -> Command {
     let hash = name
         .bytes()
-        .fold(0, |hash: u128, byte| hash * 257 + u128::from(byte));
+        .fold(0, |hash: u128, byte| hash.wrapping_mul(257) ^ u128::from(byte));
     let uuid = |volume: &VolumeId| (*volume, (hash << 32 | u128::from(volume.0) << 16).to_be_bytes());
     Command::Service(C::CreateSnapshot(NewSnapshot {
         name: name.to_owned(),

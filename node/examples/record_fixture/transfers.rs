@@ -1,0 +1,78 @@
+//! The commands of exports, restores and scheduled backups, for the Raft log.
+
+use std::collections::BTreeMap;
+
+use weft_proto::id::VolumeId;
+use weft_state::Command;
+use weft_state::command::NewVolume;
+use weft_state::map::Volume;
+use weft_state::services::{
+    BackupCommand, BackupSchedule, BackupScope, FillCommand, HoldCommand, NewSnapshot, Retention,
+};
+
+/// Returns commands that leave a schedule, a held snapshot and an unfinished volume. `last` is the newest volume.
+pub(crate) fn commands(last: &Volume) -> anyhow::Result<Vec<Command>> {
+    let schedule = BackupSchedule {
+        every_seconds: 86_400,
+        retention: Retention {
+            keep_daily: 7,
+            ..Retention::default()
+        },
+        verify_every_seconds: BackupSchedule::VERIFY_EVERY_SECONDS_DEFAULT,
+    };
+    let snapshot = NewSnapshot {
+        name: "export-1".to_owned(),
+        volumes: BTreeMap::from([(last.id, [1; 16])]),
+        at: 0,
+        schedule: None,
+    };
+    let new = Box::new(NewVolume {
+        name: "copy".to_owned(),
+        subnqn: "nqn.2026-11.io.weft:fixture:copy".parse()?,
+        pool: last.pool,
+        size_bytes: 1 << 30,
+        block_bytes: 4096,
+        geometry: None,
+        uuid: [2; 16],
+        allowed_hosts: Default::default(),
+        presentation: last.presentation.clone(),
+        preferred: None,
+        compression: None,
+    });
+    let volume = VolumeId(last.id.0 + 1);
+    Ok(vec![
+        BackupCommand::Set {
+            scope: BackupScope::Pool(last.pool),
+            repository: "nas".to_owned(),
+            schedule: Some(schedule),
+        }
+        .into(),
+        BackupCommand::Track { time: 1 }.into(),
+        HoldCommand::Create {
+            new: snapshot,
+            reader: "export-1".to_owned(),
+            is_temporary: true,
+        }
+        .into(),
+        FillCommand::Begin {
+            new,
+            key: None,
+            temporary_name: "copy.restoring-3".to_owned(),
+            source: Some([3; 16]),
+            writer: 1,
+        }
+        .into(),
+        FillCommand::Renew {
+            volume,
+            writer: 1,
+            done_bytes: 1 << 20,
+        }
+        .into(),
+        FillCommand::Stop {
+            volume,
+            writer: 1,
+            expired: None,
+        }
+        .into(),
+    ])
+}
