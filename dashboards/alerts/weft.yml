@@ -550,3 +550,43 @@ groups:
         annotations:
           summary: "node {{ $labels.subject }} keeps failing"
           runbook: "docs/operating/alerts.md#weftnodeflapping"
+      - alert: WeftKeyNotStored
+        expr: "max by (subject) (weft_health_check{code=\"key_not_stored\"})"
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "node {{ $labels.subject }} would lose a cluster key in a restart"
+          runbook: "docs/operating/alerts.md#weftkeynotstored"
+      - alert: WeftRepositoryFailing
+        expr: "max by (subject) (weft_health_check{code=\"repository_failing\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "backup repository {{ $labels.subject }} cannot be used"
+          runbook: "docs/operating/alerts.md#weftrepositoryfailing"
+      - alert: WeftBackupFailed
+        expr: "max by (subject) (weft_health_check{code=\"backup_failed\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the backup of volume {{ $labels.subject }} fails"
+          runbook: "docs/operating/alerts.md#weftbackupfailed"
+      - alert: WeftBackupOverdue
+        expr: "max by (subject) (weft_health_check{code=\"backup_overdue\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the backup of volume {{ $labels.subject }} is overdue"
+          runbook: "docs/operating/alerts.md#weftbackupoverdue"
+      - alert: WeftBackupDamaged
+        expr: "max by (subject) (weft_health_check{code=\"backup_damaged\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "volume {{ $labels.subject }} has damaged backups"
+          runbook: "docs/operating/alerts.md#weftbackupdamaged"
