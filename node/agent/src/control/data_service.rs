@@ -17,6 +17,7 @@ use weft_proto::grpc::admin::{
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, format_bytes};
 use weft_security::Access;
+use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::security::Role;
 use weft_volume::engine::{Engine, TRANSFER_BYTES_MAX};
@@ -59,7 +60,7 @@ impl DataService {
         &self,
         origin: Origin,
         volume: u64,
-        work: impl FnOnce(Engine, &Volume) -> Result<F, Status> + Send + 'static,
+        work: impl FnOnce(Engine, &Volume, &ClusterMap) -> Result<F, Status> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let (permit, id) = (self.admit()?, VolumeId(volume));
         let not_here = move || Status::unavailable(format!("volume {id} is not served here"));
@@ -78,16 +79,7 @@ impl DataService {
                 if let Some(Role::VolumeOperator(pools)) = origin.access.role() {
                     origin.require(|_| pools.contains(&volume.pool), "use a volume outside its pools")?;
                 }
-                if let Access::Peer(peer) = &origin.access
-                    && let Some(node) = peer.node()
-                    && !map.is_runner_of(node, volume)
-                {
-                    // This agent's map may lag behind the runner's.
-                    return Err(Status::unavailable(format!(
-                        "node {node} does not back volume {id} up"
-                    )));
-                }
-                work(engine, volume)?.await
+                work(engine, volume, &map)?.await
             });
         done.await
             .map_err(|stopped| Status::unavailable(stopped.to_string()))?
@@ -168,7 +160,7 @@ impl Data for DataService {
             })
         };
         let from = blocks(request.offset, 0)?.start;
-        self.on_volume(origin, request.volume_id, move |engine, _| {
+        self.on_volume(origin, request.volume_id, move |engine, _, _| {
             Ok(async move { list(engine, from).await })
         })
         .await
@@ -178,7 +170,7 @@ impl Data for DataService {
         &self,
         request: Request<CountSnapshotsRequest>,
     ) -> Result<Response<CountSnapshotsReply>, Status> {
-        let count = |engine: Engine, _: &Volume| {
+        let count = |engine: Engine, _: &Volume, _: &ClusterMap| {
             Ok(async move {
                 let (started, mut reply) = (std::time::Instant::now(), CountSnapshotsReply::default());
                 // The oldest is usually the largest.
@@ -202,7 +194,18 @@ impl Data for DataService {
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let range = blocks(request.offset, request.length)?;
-        let read = move |engine: Engine, volume: &Volume| {
+        let node = match &origin.access {
+            Access::Peer(peer) => peer.node(),
+            _ => None,
+        };
+        let read = move |engine: Engine, volume: &Volume, map: &ClusterMap| {
+            if let Some(node) = node.filter(|node| !map.is_runner_of(*node, volume)) {
+                // This agent's map may lag behind the runner's.
+                return Err(Status::unavailable(format!(
+                    "node {node} does not back volume {} up",
+                    volume.id
+                )));
+            }
             check_readable(&engine, volume)?;
             let device: Device = match snapshot(request.snapshot) {
                 None => std::rc::Rc::new(engine),
@@ -224,7 +227,7 @@ impl Data for DataService {
     async fn write(&self, request: Request<WriteRequest>) -> Result<Response<WriteReply>, Status> {
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let range = blocks(request.offset, request.data.len() as u64)?;
-        let write = move |engine: Engine, volume: &Volume| {
+        let write = move |engine: Engine, volume: &Volume, _: &ClusterMap| {
             check_readable(&engine, volume)?;
             // So a write that was delayed on its way cannot land on a host's data.
             if !volume.allowed_hosts.is_empty() {

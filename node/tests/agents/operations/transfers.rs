@@ -140,6 +140,16 @@ fn scheduled_backups_of_a_secure_cluster_survive_their_runner_and_report_a_missi
     expect(&agents, "volume create v --size 8MiB --ec 2+1", 0, "");
     let subnqn = attach(&agents, "v");
     write(&agents, &subnqn, 0..4, 1);
+    for line in [
+        "snapshot create v@s",
+        "volume clone v@s c",
+        "volume move v --to n1",
+        "volume move c --to n2",
+        "volume flatten c --wait --timeout 2m",
+        "volume delete c",
+    ] {
+        expect(&agents, line, 0, "");
+    }
     expect(&agents, &backup("create v --name by-hand"), 0, "");
     expect(
         &agents,
