@@ -3,15 +3,17 @@
 //! The caller's thread also sends Raft's heartbeats. So a connection moves to another thread, with its TLS and its
 //! framing, once it is used for the contents of volumes. tonic's server does not give out its connections' futures.
 
+use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use axum::{Extension, Router};
-use futures_util::future::{Either, select};
+use futures_util::future::{BoxFuture, Either, select};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
@@ -123,10 +125,29 @@ async fn serve_connection(stream: Negotiated, router: Router, mut stopping: watc
     });
     if let Either::Right(((), serving)) = select(serving, pin!(bulk.0.notified())).await {
         match &*BULK_RUNTIME {
-            Some(runtime) => drop(runtime.spawn(serving)),
+            Some(runtime) => run_on(runtime, serving).await,
             None => serving.await,
         }
     }
+}
+
+/// Has `runtime` poll `work`. Dropping this future drops `work` at once: it has timers of the caller's runtime, which
+/// panic if they are polled after that has shut down.
+async fn run_on(runtime: &Runtime, work: BoxFuture<'static, ()>) {
+    struct Lent(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
+    impl Drop for Lent {
+        fn drop(&mut self) {
+            lock(&self.0).take();
+        }
+    }
+    let work = Arc::new(Mutex::new(Some(work)));
+    let _lent = Lent(Arc::clone(&work));
+    let polling = poll_fn(move |cx| {
+        lock(&work)
+            .as_mut()
+            .map_or(Poll::Ready(()), |work| work.as_mut().poll(cx))
+    });
+    let _ = runtime.spawn(polling).await;
 }
 
 /// Passes a call on if its caller may make it. A refused call does not keep its connection open.
