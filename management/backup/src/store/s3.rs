@@ -37,6 +37,29 @@ fn if_exists<T>(result: object_store::Result<T>) -> Result<Option<T>> {
     }
 }
 
+/// Removes line ends around the settings, and refuses what cannot be in a header or an address. The library would panic.
+fn checked(mut builder: AmazonS3Builder) -> Result<AmazonS3Builder> {
+    use AmazonS3ConfigKey::{AccessKeyId, Endpoint, Region, SecretAccessKey, Token};
+    for key in [AccessKeyId, SecretAccessKey, Token, Region, Endpoint] {
+        let Some(value) = builder.get_config_value(&key) else {
+            continue;
+        };
+        let is_allowed = |c: char| match key {
+            Region => c.is_ascii_alphanumeric() || "-_.".contains(c),
+            Endpoint => c.is_ascii_alphanumeric() || "-_.:/[]%@".contains(c),
+            _ => !c.is_control(),
+        };
+        if !value.trim().chars().all(is_allowed) {
+            let name = key.as_ref().to_ascii_uppercase();
+            return Err(Error::Invalid(format!(
+                "{name} has a character that it cannot have; correct that variable"
+            )));
+        }
+        builder = builder.with_config(key, value.trim());
+    }
+    Ok(builder)
+}
+
 impl Bucket {
     pub(super) fn open(location: &Location, bucket: &str, prefix: Path) -> Result<Self> {
         let retry = RetryConfig {
@@ -49,7 +72,7 @@ impl Bucket {
                 base: 4.0,
             },
         };
-        let mut builder = AmazonS3Builder::from_env()
+        let mut builder = checked(AmazonS3Builder::from_env())?
             .with_bucket_name(bucket)
             .with_retry(retry);
         // The library would otherwise ask a cloud's metadata address, which a server of one's own does not have.
@@ -63,8 +86,9 @@ impl Bucket {
             )));
         }
         if let Some(endpoint) = builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
+            let is_plain = |url: url::Url| url.username().is_empty() && url.password().is_none();
             let is_url = endpoint.starts_with("http://") || endpoint.starts_with("https://");
-            if !is_url || endpoint.contains(|c: char| c == '@' || !c.is_ascii_graphic()) {
+            if !is_url || !endpoint.parse().is_ok_and(is_plain) {
                 return Err(Error::Invalid(
                     "AWS_ENDPOINT_URL must be https://HOST[:PORT] or http://HOST[:PORT]".to_owned(),
                 ));
@@ -215,6 +239,24 @@ pub(crate) fn without_secrets(error: &object_store::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_line_end_is_removed_from_a_setting_and_one_inside_it_is_refused() {
+        let with = |id| checked(AmazonS3Builder::new().with_access_key_id(id));
+        assert_eq!(
+            with("id\r\n")
+                .unwrap()
+                .get_config_value(&AmazonS3ConfigKey::AccessKeyId)
+                .unwrap(),
+            "id"
+        );
+        assert!(
+            with("i\nd")
+                .unwrap_err()
+                .to_string()
+                .starts_with("AWS_ACCESS_KEY_ID has")
+        );
+    }
 
     #[test]
     fn an_error_keeps_only_the_code_and_the_message_of_a_reply() {

@@ -1,10 +1,13 @@
 //! Runs the scheduled backups of the repositories that the leader gives to this node.
 //!
-//! It has a thread of its own, and is a client of the cluster with the node's certificate.
+//! It has a thread of its own, and is a client of the cluster with the node's certificate. A panic in it ends only the
+//! backups: it would follow the repository from node to node, so restarting the agent would stop all volumes.
 
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use weft_client::{Client, Error, ErrorKind};
 use weft_common::config::{Config, RepositoryConfig};
@@ -12,11 +15,13 @@ use weft_common::supervisor;
 use weft_encryption::ClusterKey;
 use weft_proto::id::NodeId;
 use weft_security::Identity;
+use weft_state::services::BackupOutcome;
 use weft_transfer::backup::{Backups, run_schedules};
 
 use super::certificates::SharedMap;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(30);
 
 /// Starts the thread, if the configuration has a repository.
 pub(super) fn start(config: &Config, node: NodeId, identity: Identity, map: SharedMap) -> anyhow::Result<()> {
@@ -26,7 +31,7 @@ pub(super) fn start(config: &Config, node: NodeId, identity: Identity, map: Shar
     }
     let control = config.control_address();
     let run = move || {
-        tokio::runtime::LocalRuntime::new()?.block_on(supervisor::supervised("backup-runner", async {
+        tokio::runtime::LocalRuntime::new()?.block_on(async {
             let client = Client::new([control])?.with_identity(identity);
             join_all(
                 repositories
@@ -35,7 +40,7 @@ pub(super) fn start(config: &Config, node: NodeId, identity: Identity, map: Shar
             )
             .await;
             anyhow::Ok(())
-        }))
+        })
     };
     let reported = || run().inspect_err(|error| supervisor::fail("backup-runner", format!("{error:#}")));
     std::thread::Builder::new()
@@ -60,7 +65,11 @@ async fn run_while_assigned(client: &Client, node: NodeId, repository: &Reposito
             "this node runs the repository's scheduled backups"
         );
         tokio::select! {
-            () = run_schedules(client.clone(), node, &repository.name, &open) => {}
+            _ = AssertUnwindSafe(run_schedules(client.clone(), node, &repository.name, &open)).catch_unwind() => {
+                let outcome = BackupOutcome::Opened(Err("the runner has panicked; see its log".to_owned()));
+                let _ = client.record_backup_outcome(&repository.name, node, outcome).await;
+                tokio::time::sleep(PAUSE_AFTER_PANIC).await;
+            }
             () = until_assigned(false) => {}
         }
     }
