@@ -106,6 +106,17 @@ impl Repository {
 
     async fn entry(&self, directory: &str, name: BackupName) -> Result<Option<Entry>> {
         let manifest = match self.get_manifest(directory, &name).await {
+            // A prune would take its objects for garbage.
+            Ok(None)
+                if self
+                    .backup_names(directory, name.volume.clone())
+                    .await?
+                    .contains(&name) =>
+            {
+                return Err(Error::Refused(format!(
+                    "the repository lists backup {name} and cannot find it; check its storage, and try again"
+                )));
+            }
             Ok(None) => return Ok(None),
             Err(Error::Damaged { .. }) if is_foreign(&name.name) || name.volume.starts_with('.') => {
                 return Ok(None);

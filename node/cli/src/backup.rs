@@ -251,6 +251,9 @@ impl Session {
         let results = place.backups()?.verify_chosen(choice, &Meter::default()).await?;
         self.output
             .one(&results, |results| results.iter().map(verdict).collect());
+        if results.is_empty() {
+            eprintln!("weft: warning: the repository has no complete backup, so nothing was verified");
+        }
         if results.iter().any(|found| found.damaged > 0) {
             self.output
                 .note(if results.iter().any(|found| found.is_unrecorded) {

@@ -14,6 +14,7 @@ use object_store::path::Path as Key;
 use tempfile::TempPath;
 
 use super::{File, blocking, mounts};
+use crate::foreign::is_foreign;
 use crate::repository::{HEAD, OBJECTS};
 use crate::{Error, Result};
 
@@ -31,6 +32,15 @@ fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
         result => result.map(Some),
+    }
+}
+
+/// Does [`if_exists`], but a link whose target is away is an error: a prune must not conclude that there are no backups.
+fn if_present<T>(path: &Path, result: io::Result<T>) -> io::Result<Option<T>> {
+    let is_own = || !is_foreign(&path.file_name().unwrap_or_default().to_string_lossy());
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound && path.is_symlink() && is_own() => Err(error),
+        result => if_exists(result),
     }
 }
 
@@ -184,7 +194,7 @@ pub(super) fn length(path: &Path) -> io::Result<Option<u64>> {
 }
 
 pub(super) fn names(path: &Path) -> io::Result<Vec<String>> {
-    let entries = if_exists(fs::read_dir(path))?.into_iter().flatten();
+    let entries = if_present(path, fs::read_dir(path))?.into_iter().flatten();
     entries
         .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
         .collect()
@@ -192,10 +202,11 @@ pub(super) fn names(path: &Path) -> io::Result<Vec<String>> {
 
 pub(super) fn files<T>(path: &Path, keep: fn(File) -> Option<T>) -> io::Result<Vec<T>> {
     let mut kept = Vec::new();
-    for entry in if_exists(fs::read_dir(path))?.into_iter().flatten() {
+    for entry in if_present(path, fs::read_dir(path))?.into_iter().flatten() {
         let entry = entry?;
         if let Ok(name) = entry.file_name().into_string()
-            && let Some(found) = if_exists(entry.path().metadata())?.filter(fs::Metadata::is_file)
+            && let Some(found) =
+                if_present(&entry.path(), entry.path().metadata())?.filter(fs::Metadata::is_file)
         {
             kept.extend(keep(File {
                 name,

@@ -175,3 +175,19 @@ fn the_locations_of_other_tools_are_refused_without_their_passwords() {
     }
     assert!("./a:b".parse::<Location>().is_ok());
 }
+
+#[tokio::test]
+async fn a_prune_stops_at_a_link_whose_target_is_away() {
+    let (directory, location, repository) = repository(&[]).await;
+    volume_with([(1, 1)]).back_up(&repository, false).await.unwrap();
+    for (index, name) in ["backups/v/s0", "backups/v", "backups"].iter().enumerate() {
+        fs::rename(
+            format!("{location}/{name}"),
+            directory.path().join(index.to_string()),
+        )
+        .unwrap();
+        std::os::unix::fs::symlink("away", format!("{location}/{name}")).unwrap();
+        assert!(repository.prune(|_| Ok(Vec::new()), false).await.is_err());
+    }
+    assert_eq!(objects(&location).len(), 2);
+}
