@@ -21,6 +21,7 @@ mod repository;
 mod restore;
 mod retention;
 mod store;
+mod successors;
 #[cfg(test)]
 mod tests;
 mod upload;

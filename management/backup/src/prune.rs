@@ -77,13 +77,41 @@ impl Repository {
         choose: impl FnOnce(&[Entry]) -> Result<Vec<&Entry>>,
         dry_run: bool,
     ) -> Result<Pruned> {
+        let mut choose = Some(choose);
+        self.prune_locked(
+            |entries| choose.take().expect("it is called once")(entries),
+            false,
+            dry_run,
+        )
+        .await
+    }
+
+    /// Does [`Self::prune`] for a retention. Before a backup is deleted, what the next one has in its place is read. If that
+    /// is damaged, `choose` is asked again.
+    ///
+    /// # Errors
+    /// As [`Self::prune`].
+    pub async fn expire(
+        &self,
+        choose: impl FnMut(&[Entry]) -> Result<Vec<&Entry>>,
+        dry_run: bool,
+    ) -> Result<Pruned> {
+        self.prune_locked(choose, true, dry_run).await
+    }
+
+    async fn prune_locked(
+        &self,
+        choose: impl FnMut(&[Entry]) -> Result<Vec<&Entry>>,
+        reads_successors: bool,
+        dry_run: bool,
+    ) -> Result<Pruned> {
         if dry_run {
-            return self.prune_with(None, choose).await;
+            return self.prune_with(None, choose, reads_successors).await;
         }
         self.store.use_reserve().await?;
         let pruned = self
             .locked(Holder::Prune, async |lock| {
-                self.prune_with(Some(lock), choose).await
+                self.prune_with(Some(lock), choose, reads_successors).await
             })
             .await;
         self.store.prepare().await;
@@ -94,25 +122,38 @@ impl Repository {
     async fn prune_with(
         &self,
         lock: Option<&Lock>,
-        choose: impl FnOnce(&[Entry]) -> Result<Vec<&Entry>>,
+        mut choose: impl FnMut(&[Entry]) -> Result<Vec<&Entry>>,
+        reads_successors: bool,
     ) -> Result<Pruned> {
         let mut entries = self.list(None).await?;
         let mut inventory = self.inventory().await?;
         let marked = self.marked().await?;
-        let damaged = self
-            .find_damage(&mut entries, |id| {
-                marked.contains(id) || inventory.find(id).is_none()
-            })
-            .await?;
+        let mut damaged = marked.clone();
+        let mut read = HashSet::new();
+        let chosen = loop {
+            let found = self
+                .find_damage(&mut entries, |id| {
+                    damaged.contains(id) || inventory.find(id).is_none()
+                })
+                .await?;
+            damaged.extend(found);
+            let chosen = choose(&entries)?;
+            let found = self
+                .damage_in_successors(&entries, if reads_successors { &chosen } else { &[] }, &mut read)
+                .await?;
+            if found.is_empty() {
+                break chosen;
+            }
+            damaged.extend(found);
+        };
         if lock.is_some() {
             // The disk may be too full for this.
             let marks = stream::iter(damaged.difference(&marked)).map(|id| self.mark(*id));
             let _ = marks.buffer_unordered(DEPTH).try_collect::<()>().await;
         }
-        let chosen = choose(&entries)?;
         let manifests: HashSet<Path> = chosen.iter().map(|entry| entry.path()).collect();
         let staying = Vec::from_iter(entries.iter().filter(|entry| !manifests.contains(&entry.path())));
-        let mut obsolete_marks = &marked | &damaged;
+        let mut obsolete_marks = damaged;
         let walked = self.for_each_object(&staying, |id| {
             inventory.set_needed(id);
             obsolete_marks.remove(id);
@@ -179,7 +220,8 @@ impl Repository {
                 .find(|entry| is_affected(entry))
                 .map_or(Ok(()), |Entry { name, .. }| {
                     Err(Error::Refused(format!(
-                        "backup {name} is damaged; delete it with `weft backup prune {name}`"
+                        "backup {name} is damaged, so the data that it needs is unknown; check that the repository is whole \
+                         and back the volume up, or else delete it with `weft backup prune {name}`"
                     )))
                 })
         };

@@ -134,10 +134,16 @@ impl Backups {
     ) -> Result<Pruned> {
         let repository = unless_interrupted(observer, self.open()).await?;
         let prune = async {
-            repository
-                .prune(|entries| selection.among(entries), dry_run)
-                .await
-                .map_err(of_repository)
+            let pruned = if selection.has_rules() {
+                repository
+                    .expire(|entries| selection.among(entries), dry_run)
+                    .await
+            } else {
+                repository
+                    .prune(|entries| selection.among(entries), dry_run)
+                    .await
+            };
+            pruned.map_err(of_repository)
         };
         let pruned = unless_interrupted(observer, prune).await;
         repository.unlocked().await;

@@ -191,3 +191,32 @@ async fn a_prune_stops_at_a_link_whose_target_is_away() {
     }
     assert_eq!(objects(&location).len(), 2);
 }
+
+#[tokio::test]
+async fn retention_keeps_the_last_good_backup_without_a_verification() {
+    let (_directory, location, repository) = repository(&[]).await;
+    let mut volume = Volume::default();
+    for image in [
+        [(1, 1), (2, 2)],
+        [(1, 1), (2, 3)],
+        [(1, 4), (2, 3)],
+        [(1, 4), (2, 5)],
+    ] {
+        volume.snapshots.push(image.into());
+        volume.back_up(&repository, false).await.unwrap();
+    }
+    let chunk = repository::object_path(codec::Codec::new(None).id(&data(4)));
+    fs::write(format!("{location}/{chunk}"), "cut").unwrap();
+    let rules = Retention {
+        keep: 1,
+        ..Retention::default()
+    };
+    let pruned = repository
+        .expire(|all| Ok(expired(&Vec::from_iter(all), &rules)), false)
+        .await
+        .unwrap();
+    assert_eq!(
+        Vec::from_iter(pruned.deleted.iter().map(|backup| &backup.name)),
+        ["s0"]
+    );
+}

@@ -141,6 +141,10 @@ impl<'a> Selection<'a> {
         ))
     }
 
+    pub(super) fn has_rules(&self) -> bool {
+        self.retention.is_some()
+    }
+
     pub(super) fn among<'e>(&self, entries: &'e [Entry]) -> weft_backup::Result<Vec<&'e Entry>> {
         let named = self.choice.of_one_volume(entries.iter())?;
         Ok(match self.retention {

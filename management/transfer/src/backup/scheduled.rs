@@ -138,9 +138,10 @@ impl Work {
     /// remaining ones are damaged, which ends the warning after a repair.
     pub(super) async fn prune(&self, reports_damage: bool) -> Result<()> {
         let mut outcomes = Vec::new();
-        let pruning = self.repository.prune(
+        let pruning = self.repository.expire(
             |entries| {
                 let mut chosen = Vec::new();
+                outcomes.clear();
                 for (volume, schedule, status) in self.assignment.volumes(&self.map) {
                     let scheduled = backups_of(entries, volume)
                         .filter(|entry| entry.manifest.as_ref().is_some_and(Manifest::is_scheduled));
