@@ -94,7 +94,7 @@ impl Repository {
             .complete(&mut manifest)
             .await
         {
-            // An inherited page is unreadable, so nothing can be inherited.
+            // The parent cannot be trusted.
             Err(Error::Damaged { .. }) => {
                 manifest = empty.clone();
                 Upload::new(self, source, lock, full)

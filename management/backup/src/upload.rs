@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{ready, try_join};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use rand::seq::IteratorRandom as _;
 use tokio::sync::Semaphore;
 
 use crate::codec::Id;
@@ -18,6 +19,9 @@ use crate::{CHUNK_BYTES, DEPTH, Error, Manifest, Repository, Result, Source};
 
 /// Chunks after which the index page is stored, so that the progress can be.
 const BATCH_CHUNKS: usize = 64;
+
+/// Enough to notice that a lifecycle rule or a partial copy has removed many objects.
+const SAMPLE_CHUNKS: usize = 128;
 
 /// Time after which the progress is stored again. It grows with the manifest, which has some MiB for a large volume.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -96,7 +100,7 @@ impl<'a, S: Source> Upload<'a, S> {
     /// Completes `manifest`, and stores its damaged chunks again.
     ///
     /// # Errors
-    /// `Damaged` if a page of `manifest` is.
+    /// `Damaged` if a page of `manifest` is, or an inherited chunk is missing.
     pub(crate) async fn complete(&self, manifest: &mut Manifest) -> Result<()> {
         let size = manifest.description.size_bytes;
         let mut next = Some(manifest.done_bytes);
@@ -115,7 +119,35 @@ impl<'a, S: Source> Upload<'a, S> {
             self.store_chunks(manifest, &chunks).await?;
         }
         manifest.done_bytes = size;
-        self.repair(manifest).await
+        self.repair(manifest).await?;
+        self.check_sample(manifest).await
+    }
+
+    /// Looks for some inherited chunks. Looking for all would make every backup as slow as a prune.
+    async fn check_sample(&self, manifest: &Manifest) -> Result<()> {
+        let Some(page) = manifest
+            .since
+            .and(manifest.pages.values().choose(&mut rand::rng()))
+        else {
+            return Ok(());
+        };
+        let repository = self.repository;
+        let chunks = repository
+            .remembering(*page, repository.get_page(Some(*page)))
+            .await?;
+        let sample = chunks
+            .into_iter()
+            .filter(|id| *id != Id::ZEROES)
+            .choose_multiple(&mut rand::rng(), SAMPLE_CHUNKS);
+        let find = async |id| match repository.store.length(&object_path(id)).await? {
+            None | Some(0) => Err(Error::damaged(&object_path(id), "is missing")),
+            Some(_) => Ok(()),
+        };
+        stream::iter(sample)
+            .map(find)
+            .buffer_unordered(repository.store.depth())
+            .try_collect()
+            .await
     }
 
     /// Stores an object unless it is there. Returns its ID, and the bytes that were stored.

@@ -220,3 +220,16 @@ async fn retention_keeps_the_last_good_backup_without_a_verification() {
         ["s0"]
     );
 }
+
+#[tokio::test]
+async fn a_backup_notices_that_inherited_objects_were_removed() {
+    let (_directory, location, repository) = repository(&[]).await;
+    let mut volume = volume_with([(1, 1), (2, 2)]);
+    volume.back_up(&repository, false).await.unwrap();
+    for path in objects(&location) {
+        fs::remove_file(&path).unwrap();
+        volume.snapshots.push(volume.snapshots[0].clone());
+        volume.back_up(&repository, false).await.unwrap();
+        assert!(path.exists());
+    }
+}
