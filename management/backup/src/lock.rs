@@ -193,9 +193,11 @@ impl Repository {
                 if is_prune && matches!(self.store, Store::S3(_)) && age < EXPIRY {
                     tokio::time::sleep(LAST_REQUEST).await;
                 }
-                self.store
+                // The credentials may not allow deleting.
+                let _ = self
+                    .store
                     .delete(Vec::from_iter(listed(&LOCKS.into(), &other.name)))
-                    .await?;
+                    .await;
             } else if !other.is_temporary() && (holder == Holder::Prune || is_prune) {
                 return Err(Error::Refused(format!(
                     "a {} {IN_USE}; if it was killed, its lock {LOCKS}/{} expires in {} s",

@@ -169,7 +169,7 @@ impl<'a, S: Source> Upload<'a, S> {
         }
         store.write(&object_path(id), stored).await?;
         if self.marked.borrow_mut().remove(&id) {
-            store.delete(vec![mark_path(id)]).await?;
+            let _ = store.delete(vec![mark_path(id)]).await;
         }
         Ok((id, bytes))
     }
