@@ -201,7 +201,7 @@ impl Repository {
             } else if !other.is_temporary() && (holder == Holder::Prune || is_prune) {
                 return Err(Error::Refused(format!(
                     "a {} {IN_USE}; if it was killed, its lock {LOCKS}/{} expires in {} s",
-                    if is_prune { "prune" } else { "backup" },
+                    if is_prune { "prune" } else { "restore or a backup" },
                     other.name.escape_debug(),
                     (EXPIRY - age).as_secs()
                 )));

@@ -6,6 +6,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::Semaphore;
 
 use crate::codec::Id;
+use crate::lock::Holder;
 use crate::manifest::PAGE_CHUNKS;
 use crate::{CHUNK_BYTES, DEPTH, Error, Manifest, Repository, Result};
 
@@ -20,13 +21,18 @@ pub trait Sink {
 }
 
 impl Repository {
-    /// Writes the chunks from `done_bytes` on that are not all zeroes, each after it was compared with its checksum.
+    /// Writes the chunks from `done_bytes` on that are not all zeroes, each after it was compared with its checksum. If it
+    /// can take a lock, no prune starts meanwhile.
     ///
     /// # Errors
     /// `Damaged` at the first object that is.
     pub async fn restore_from(&self, manifest: &Manifest, sink: &impl Sink, done_bytes: u64) -> Result<()> {
-        self.write_chunks(manifest, sink, done_bytes, self.store.depth())
-            .await
+        let write = || self.write_chunks(manifest, sink, done_bytes, self.store.depth());
+        match self.locked(Holder::Backup, async |_| Ok(write().await)).await {
+            Ok(written) => written,
+            // The repository is read-only or is being pruned. A restore does not wait.
+            Err(_) => write().await,
+        }
     }
 
     /// Does [`Self::restore_from`] for a sink that records no progress. `written_to` is the end of the last block that an

@@ -213,6 +213,12 @@ fn an_encrypted_volume_has_encrypted_backups_and_damage_is_never_restored() {
         "--ec 2+1",
     );
     run(&agents, &format!("backup create v --full {place}"));
+    expect_refusal(
+        &agents,
+        &format!("backup restore v w {place}"),
+        4,
+        "another backup",
+    );
     run(&agents, &format!("backup restore v@one w {place}"));
     assert_eq!(run(&agents, "volume show w")["info"]["encrypted"], true);
     expect(&agents, &attach(&agents, "w"), 0..16, 1);

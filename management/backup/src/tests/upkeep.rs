@@ -233,3 +233,25 @@ async fn a_backup_notices_that_inherited_objects_were_removed() {
         assert!(path.exists());
     }
 }
+
+#[tokio::test]
+async fn no_prune_starts_during_a_restore() {
+    struct Pruner<'a>(&'a Repository);
+    impl Sink for Pruner<'_> {
+        async fn write(&self, _: u64, _: Vec<u8>) -> Result<()> {
+            self.0
+                .prune(|all| Ok(all.iter().collect()), false)
+                .await
+                .map(drop)
+        }
+    }
+    let (_directory, _, repository) = repository(&[]).await;
+    let manifest = volume_with([(1, 1)]).back_up(&repository, false).await.unwrap();
+    assert!(
+        repository
+            .restore_from(&manifest, &Pruner(&repository), 0)
+            .await
+            .unwrap_err()
+            .is_locked()
+    );
+}

@@ -114,6 +114,21 @@ impl Backups {
                 "volume {name} exists; a restore creates a new volume, so choose another name"
             ));
         }
+        let mut unfinished = map
+            .existing_volumes()
+            .filter_map(|volume| volume.services.filling.as_ref());
+        if choice.source.is_some_and(|source| source.snapshot.is_none())
+            && let Some(started) = unfinished
+                .find(|filling| filling.name == name)
+                .and_then(|filling| filling.source)
+            && started != backup.snapshot_uuid
+        {
+            return refused(format!(
+                "an unfinished restore into {name} is of another backup than the newest; name that backup to resume it, \
+                 or {} to start again",
+                backup.name
+            ));
+        }
         let partial = format!(
             "{name:.100}.restoring-{:016x}",
             u128::from_be_bytes(backup.snapshot_uuid) as u64
@@ -151,9 +166,11 @@ impl Backups {
             volume.finish().await
         };
         if let Err(error) = fill.await {
+            repository.unlocked().await;
             if volume.stop().await.unwrap_or(true) {
                 observer.note(&format!(
-                    "run the command again to resume, or `weft volume delete {partial}`"
+                    "restore {} again to resume, name another backup, or run `weft volume delete {partial}`",
+                    backup.name
                 ));
             }
             return Err(error);
