@@ -73,7 +73,7 @@ impl Repository {
                 && store.length(&HEAD.into()).await?.is_none()
             {
                 return Err(Error::Refused(format!(
-                    "{location} has {} and no {HEAD}; choose an empty place, such as a new directory in it",
+                    "{location} has `{}` and no {HEAD}; choose an empty place, or put that file back if it was lost",
                     name.escape_debug()
                 )));
             }

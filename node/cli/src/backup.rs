@@ -118,6 +118,12 @@ pub(crate) enum BackupCommand {
 impl RepositoryArgs {
     fn backups(self) -> Result<Backups> {
         let read = |file: &std::path::Path| {
+            if !file.exists() && ClusterKey::parse_all(file.as_os_str().as_encoded_bytes()).is_ok() {
+                return Err(Failure::Error(
+                    Exit::Failed,
+                    "--key-file takes the name of a file, and not the key".to_owned(),
+                ));
+            }
             let keys =
                 weft_agent::cluster_keys::read(file).and_then(|text| Ok(ClusterKey::parse_all(&text)?));
             keys.map_err(|error| {

@@ -143,6 +143,12 @@ impl Session {
                 "standard output is a terminal; name a file, or use a pipe".to_owned(),
             ));
         }
+        let named = file
+            .extension()
+            .and_then(|extension| extension.to_str()?.parse::<Format>().ok());
+        if let Some(format) = named.filter(|format| format.to_string() != "raw") {
+            eprintln!("weft: warning: an export is always raw, although the file's name says {format}");
+        }
         let Reference { volume, snapshot } = Reference::parse(&source)?;
         let exported =
             watch(async |meter| image::export(&self.client, &source, &file, force, no_checksum, meter).await)
