@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use weft_proto::id::{SnapshotId, VolumeId};
+use weft_state::Reply;
 use weft_state::services::{FillCommand, HoldCommand, Lease, NewSnapshot, ServiceCommand};
-use weft_state::{Command, Reply};
 
 use super::cluster::Cluster;
 use super::{HEALED, pass};
@@ -16,11 +16,8 @@ const SOURCE: VolumeId = VolumeId(1);
 /// Checks that the snapshot and the unfinished volume stay for the whole lease, and go afterwards.
 pub(super) fn expire(cluster: &Rc<Cluster>) -> Result<(), String> {
     let world = cluster.world();
-    let Command::CreateVolume(new) = cluster.new_volume(231) else {
-        unreachable!("it creates a volume")
-    };
     let begin = FillCommand::Begin {
-        new: Box::new(new),
+        new: Box::new(cluster.describe_volume(231)),
         key: None,
         temporary_name: "new.importing".to_owned(),
         source: None,
