@@ -21,6 +21,7 @@ use weft_incarnation::silenced::LeaseLost;
 use weft_incarnation::threads::Thread;
 use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId, VolumeId};
 use weft_proto::nvme::reservation::PersistChange;
+use weft_state::fitness;
 use weft_state::leader::HEARTBEAT;
 use weft_state::map::{DriveHome, DriveState, Owner};
 use weft_state::report::{AgentReport, REPORT_INTERVAL};
@@ -304,9 +305,24 @@ impl Agent {
             self.process.sleep(REPORT_INTERVAL).await;
             if let Some(mut report) = self.report() {
                 report.agent.clock = Some(self.cluster.time_of_day(self.node));
+                report.links = self.probe_nodes_without_drives();
                 self.client.report(report).await;
             }
         }
+    }
+
+    /// Only probes show that such a node is unreachable. The others are judged by their drives alone, as with QUIC.
+    fn probe_nodes_without_drives(&self) -> BTreeMap<NodeId, fitness::Link> {
+        let cluster = &self.cluster;
+        let mut nodes = cluster.nodes();
+        nodes.retain(|node| {
+            cluster.local_drives(*node).is_empty() && cluster.network.is_data_blocked(self.node, *node)
+        });
+        let down = fitness::Link {
+            is_down: true,
+            ..Default::default()
+        };
+        nodes.into_iter().map(|node| (node, down.clone())).collect()
     }
 
     async fn follow_map(self: Rc<Self>) {
