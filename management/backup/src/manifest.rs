@@ -80,6 +80,8 @@ pub struct Origin {
     pub generation: u64,
     /// A schedule has made the backup, and may delete it.
     pub is_scheduled: bool,
+    /// Its committed uptime in this generation, in seconds. That is current only for a scheduled backup.
+    pub uptime: u64,
 }
 
 /// A backup, or as much of one as has been stored.

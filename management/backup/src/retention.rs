@@ -1,11 +1,11 @@
-//! Which backups a retention lets go. It reads no clock: ages count from each volume's newest backup.
+//! Which backups a retention lets go. Ages count from each volume's newest backup, and a wrong clock only keeps more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Datelike as _};
 use weft_state::services::Retention;
 
-use crate::Entry;
+use crate::{Entry, Manifest};
 
 const DAY_SECONDS: u64 = 86_400;
 
@@ -13,7 +13,7 @@ const DAY_SECONDS: u64 = 86_400;
 ///
 /// The newest intact backup of each volume stays, with all later ones. A damaged backup takes no intact one's place.
 #[must_use]
-pub fn expired<'a>(entries: &[&'a Entry], retention: &Retention) -> Vec<&'a Entry> {
+pub fn expired<'a>(entries: &[&'a Entry], retention: &Retention, unix_now: u64) -> Vec<&'a Entry> {
     let mut volumes: BTreeMap<_, Vec<&Entry>> = BTreeMap::new();
     for entry in entries {
         volumes.entry(entry.volume_uuid()).or_default().push(entry);
@@ -28,9 +28,8 @@ pub fn expired<'a>(entries: &[&'a Entry], retention: &Retention) -> Vec<&'a Entr
         };
         let kept_among = |counts: fn(&Entry) -> bool| {
             let counted = history.iter().enumerate().filter(|(_, entry)| counts(entry));
-            let times = counted
-                .filter_map(|(index, entry)| Some((index, entry.manifest.as_ref()?.description.created_at)));
-            kept(&Vec::from_iter(times), retention)
+            let manifests = counted.filter_map(|(index, entry)| Some((index, entry.manifest.as_ref()?)));
+            kept(&Vec::from_iter(manifests), retention, unix_now)
         };
         let kept = &kept_among(Entry::is_intact) | &kept_among(|entry| entry.is_complete);
         expired.extend(
@@ -55,14 +54,34 @@ fn month(at: u64) -> u64 {
     u64::from(date.year().unsigned_abs() * 12 + date.month())
 }
 
-/// Returns the indices that stay. `backups` has indices and times, from the newest to the oldest.
-fn kept(backups: &[(usize, u64)], retention: &Retention) -> BTreeSet<usize> {
+/// Returns how much older `backup` is than `newest`, by whichever clock says less. All clocks of a cluster can jump together.
+fn age(backup: &Manifest, newest: &Manifest, unix_now: u64) -> u64 {
+    let by_date = newest
+        .description
+        .created_at
+        .min(unix_now)
+        .saturating_sub(backup.description.created_at);
+    match (&backup.origin, &newest.origin) {
+        (Some(old), Some(new)) if old.is_scheduled && new.is_scheduled => {
+            let since = if old.generation == new.generation {
+                old.uptime
+            } else {
+                0
+            };
+            by_date.min(new.uptime.saturating_sub(since))
+        }
+        _ => by_date,
+    }
+}
+
+/// Returns the indices that stay. `backups` has indices and manifests, from the newest to the oldest.
+fn kept(backups: &[(usize, &Manifest)], retention: &Retention, unix_now: u64) -> BTreeSet<usize> {
     let mut kept = Vec::from_iter(backups.iter().take(retention.keep as usize));
     if let Some((_, newest)) = backups.first().filter(|_| retention.keep_within_seconds > 0) {
         kept.extend(
             backups
                 .iter()
-                .filter(|(_, at)| newest.saturating_sub(*at) <= retention.keep_within_seconds),
+                .filter(|(_, backup)| age(backup, newest, unix_now) <= retention.keep_within_seconds),
         );
     }
     let mut keep_last_of = |count: u32, period: fn(u64) -> u64| {
@@ -70,7 +89,7 @@ fn kept(backups: &[(usize, u64)], retention: &Retention) -> BTreeSet<usize> {
         kept.extend(
             backups
                 .iter()
-                .filter(|(_, at)| seen.insert(period(*at)))
+                .filter(|(_, backup)| seen.insert(period(backup.description.created_at)))
                 .take(count as usize),
         );
     };

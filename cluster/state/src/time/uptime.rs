@@ -55,7 +55,9 @@ impl Ticker {
         let of_volumes = map
             .existing_volumes()
             .flat_map(|volume| volume.services.period_ends());
-        let mut ends = of_volumes.chain(state.security.period_ends());
+        // Scheduled backups record the uptime, for their retention.
+        let of_backups = (!map.repositories.is_empty()).then_some(Some(u64::MAX));
+        let mut ends = of_volumes.chain(state.security.period_ends()).chain(of_backups);
         let is_due =
             |end: u64| end > map.uptime && uptime >= end.min(map.uptime.saturating_add(TICK_SECONDS));
         ends.any(|end| end.is_none_or(is_due))

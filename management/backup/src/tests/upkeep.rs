@@ -63,7 +63,7 @@ async fn a_full_backup_resumes() {
 }
 
 #[tokio::test]
-async fn retention_follows_the_calendar_and_never_the_clock() {
+async fn retention_follows_the_calendar_and_survives_wrong_clocks() {
     let (_directory, _, repository) = repository(&[]).await;
     volume_with([]).back_up(&repository, false).await.unwrap();
     let template = repository.list(None).await.unwrap().remove(0);
@@ -77,7 +77,7 @@ async fn retention_follows_the_calendar_and_never_the_clock() {
     }));
     let kept = |entries: &[Entry], rules: &str| {
         let rules: Retention = serde_json::from_str(rules).unwrap();
-        let gone = expired(&Vec::from_iter(entries), &rules);
+        let gone = expired(&Vec::from_iter(entries), &rules, 1_798_761_600 + 39 * 86_400);
         Vec::from_iter((1..=40).filter(|day| gone.iter().all(|entry| entry.sequence().unwrap()[1] != *day)))
     };
     assert_eq!(
@@ -86,6 +86,19 @@ async fn retention_follows_the_calendar_and_never_the_clock() {
     );
     assert_eq!(kept(&entries, r#"{"keep_monthly": 9}"#), [31, 40]);
     assert_eq!(kept(&entries, r#"{"keep_within_seconds": 172800}"#), [38, 39, 40]);
+    let mut jumped = entries.clone();
+    jumped[39].manifest.as_mut().unwrap().description.created_at *= 2;
+    assert_eq!(kept(&jumped, r#"{"keep_within_seconds": 86400}"#), [39, 40]);
+    for (hour, entry) in (0..).zip(&mut jumped) {
+        entry.manifest.as_mut().unwrap().origin = Some(Origin {
+            cluster: "c".into(),
+            cluster_id: "1".into(),
+            generation: 0,
+            is_scheduled: true,
+            uptime: hour * 3600,
+        });
+    }
+    assert_eq!(kept(&jumped, r#"{"keep_within_seconds": 7200}"#), [38, 39, 40]);
     entries[0].manifest.as_mut().unwrap().description.created_at = u64::MAX;
     entries[1].manifest.as_mut().unwrap().description.volume_uuid = [9; 16];
     entries[39].has_damaged_object = true;
@@ -212,7 +225,7 @@ async fn retention_keeps_the_last_good_backup_without_a_verification() {
         ..Retention::default()
     };
     let pruned = repository
-        .expire(|all| Ok(expired(&Vec::from_iter(all), &rules)), false)
+        .expire(|all| Ok(expired(&Vec::from_iter(all), &rules, 0)), false)
         .await
         .unwrap();
     assert_eq!(

@@ -149,7 +149,7 @@ impl<'a> Selection<'a> {
         let named = self.choice.of_one_volume(entries.iter())?;
         Ok(match self.retention {
             None if self.choice.source.is_none() => Vec::new(),
-            Some(rules) if !rules.is_empty() => weft_backup::expired(&named, &rules),
+            Some(rules) if !rules.is_empty() => weft_backup::expired(&named, &rules, weft_client::unix_now()),
             _ => named,
         })
     }

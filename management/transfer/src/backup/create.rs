@@ -109,6 +109,7 @@ impl<'a> Job<'a> {
                 cluster: cluster.name.clone(),
                 cluster_id: cluster.id.to_string(),
                 generation: cluster.generation,
+                uptime: map.uptime,
                 is_scheduled,
             }),
             observer,

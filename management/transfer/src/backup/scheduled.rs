@@ -145,7 +145,11 @@ impl Work {
                 for (volume, schedule, status) in self.assignment.volumes(&self.map) {
                     let scheduled = backups_of(entries, volume)
                         .filter(|entry| entry.manifest.as_ref().is_some_and(Manifest::is_scheduled));
-                    let expired = weft_backup::expired(&Vec::from_iter(scheduled), &schedule.retention);
+                    let expired = weft_backup::expired(
+                        &Vec::from_iter(scheduled),
+                        &schedule.retention,
+                        weft_client::unix_now(),
+                    );
                     let damaged =
                         backups_of(entries, volume).filter(|entry| entry.is_complete && !entry.is_intact());
                     let damage = describe(

@@ -234,6 +234,7 @@ fn a_repository_moves_to_the_next_node_that_has_it() {
     led.cluster
         .accept(record(2, BackupOutcome::Opened(Err("not\nmounted".into()))));
     led.run(100, &configured);
+    assert!(led.cluster.state.map.uptime >= 60);
     assert!(
         led.check("repository_failing")
             .unwrap()
