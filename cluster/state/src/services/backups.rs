@@ -158,7 +158,7 @@ pub enum BackupScope {
 pub enum BackupOutcome {
     /// It has opened the repository with this ID, or has failed to.
     Opened(Result<String, String>),
-    /// It has stored a backup of this time, or has failed to.
+    /// The newest backup holds this time (0 if there is none), or an attempt has failed.
     Stored(VolumeId, Result<u64, String>),
     /// It has pruned, or has failed to.
     Pruned { error: Option<String> },
@@ -447,7 +447,7 @@ impl ClusterState {
             }),
             BackupOutcome::Stored(volume, result) => {
                 update(self.backup_status(volume, repository), |status| {
-                    status.last_at = result.clone().ok().or(status.last_at);
+                    status.last_at = result.clone().ok().or(status.last_at).filter(|at| *at > 0);
                     status.error = result.err().map(one_line);
                 })
             }

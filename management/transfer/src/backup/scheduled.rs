@@ -190,10 +190,38 @@ impl Work {
         Ok(())
     }
 
+    /// Makes a backup due, and overdue, if the repository has lost the one that the cluster knows of.
+    async fn check_newest(&self, volume: &Volume, entries: &[Entry]) -> Result<()> {
+        let complete = backups_of(entries, volume).filter(|entry| entry.is_complete);
+        let newest = complete
+            .filter_map(|entry| Some(entry.manifest.as_ref()?.description.created_at))
+            .max();
+        let repository = &self.assignment.name;
+        if volume
+            .services
+            .backups
+            .get(repository)
+            .is_some_and(|status| newest < status.last_at)
+        {
+            tracing::warn!(
+                repository,
+                volume = volume.name,
+                "the newest backup is gone; making another"
+            );
+            self.assignment
+                .record(BackupOutcome::Stored(volume.id, Ok(newest.unwrap_or(0))))
+                .await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn verify(&self, now: u64) -> Result<()> {
         let entries = self.repository.list(None).await.map_err(of_repository);
         let mut result = Ok(());
         for volume in self.assignment.unverified(&self.map, now) {
+            if let Ok(entries) = &entries {
+                self.check_newest(volume, entries).await?;
+            }
             let read = async {
                 let own = backups_of(entries.as_ref().map_err(Error::clone)?, volume)
                     .filter(|entry| entry.is_complete);

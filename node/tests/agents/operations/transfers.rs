@@ -188,6 +188,15 @@ fn scheduled_backups_of_a_secure_cluster_survive_their_runner_and_report_a_missi
         .wait_until("a newer backup replaces the scheduled ones", is_replaced)
         .unwrap();
 
+    expect(
+        &agents,
+        "backup schedule set v -r nas --every 366d --keep 1 --verify-every 5s",
+        0,
+        "",
+    );
+    eventually(&agents, &backup("prune v --keep 0"), 0, "deleted v@by-hand");
+    eventually(&agents, &backup("verify v"), 0, "is intact");
+
     let aside = directory.path().join("aside");
     fs::rename(&location, &aside).unwrap();
     eventually(&agents, "health", 1, "does not have the earlier backups");
