@@ -3,6 +3,7 @@
 //! A key that was loaded once stays until the agent exits, so a key service that is down stops no failover.
 
 use std::io::{Read as _, Seek as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::{Pid, Signal, kill_process_group};
 use weft_common::config::EncryptionConfig;
 use weft_encryption::{ClusterKey, KEY_TEXT_BYTES_MAX};
 
@@ -160,6 +162,7 @@ fn run(program: &str, arguments: &[String]) -> anyhow::Result<Vec<u8>> {
     let mut command = Command::new(program);
     command
         .args(arguments)
+        .process_group(0)
         .stdin(Stdio::null())
         .stdout(output.try_clone()?);
     let (mut child, started) = (command.spawn().context("cannot start it")?, Instant::now());
@@ -168,6 +171,7 @@ fn run(program: &str, arguments: &[String]) -> anyhow::Result<Vec<u8>> {
             break status;
         }
         if started.elapsed() > COMMAND_TIMEOUT || output.metadata()?.len() > KEY_TEXT_BYTES_MAX as u64 {
+            let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
             child.kill()?;
             child.wait()?;
             bail!(
