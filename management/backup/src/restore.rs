@@ -1,6 +1,8 @@
 //! Writing a backup to a volume.
 
+use std::cell::Cell;
 use std::pin::pin;
+use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::Semaphore;
@@ -9,6 +11,9 @@ use crate::codec::Id;
 use crate::lock::Holder;
 use crate::manifest::PAGE_CHUNKS;
 use crate::{CHUNK_BYTES, DEPTH, Error, Manifest, Repository, Result};
+
+/// After this time a restore goes on without a lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A volume that reads as zeroes wherever nothing of the backup has been written.
 #[expect(async_fn_in_trait, reason = "a restore runs on one thread")]
@@ -28,10 +33,20 @@ impl Repository {
     /// `Damaged` at the first object that is.
     pub async fn restore_from(&self, manifest: &Manifest, sink: &impl Sink, done_bytes: u64) -> Result<()> {
         let write = || self.write_chunks(manifest, sink, done_bytes, self.store.depth());
-        match self.locked(Holder::Backup, async |_| Ok(write().await)).await {
-            Ok(written) => written,
-            // The repository is read-only or is being pruned. A restore does not wait.
-            Err(_) => write().await,
+        let has_lock = Cell::new(false);
+        let locked = self.locked(Holder::Backup, async |_| {
+            has_lock.set(true);
+            Ok(write().await)
+        });
+        let mut locked = Box::pin(locked);
+        match tokio::time::timeout(LOCK_TIMEOUT, &mut locked).await {
+            Ok(Ok(written)) => written,
+            Err(_) if has_lock.get() => locked.await?,
+            // The repository is read-only, full or being pruned.
+            _ => {
+                drop(locked);
+                write().await
+            }
         }
     }
 
