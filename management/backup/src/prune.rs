@@ -24,6 +24,9 @@ pub struct Pruned {
     /// Why no object was deleted: a backup with a damaged index is left.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<String>,
+    /// The damaged backups that stay.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<BackupName>,
 }
 
 /// The objects of one folder, in nine bytes each. Two that share a fingerprint only keep each other.
@@ -166,6 +169,11 @@ impl Repository {
         let mut pruned = Pruned {
             deleted: chosen.iter().map(|entry| entry.name.clone()).collect(),
             freed_bytes: 0,
+            damaged: staying
+                .iter()
+                .filter(|entry| entry.is_complete && !entry.is_intact())
+                .map(|entry| entry.name.clone())
+                .collect(),
             obstacle,
         };
         if let Some(lock) = lock {
@@ -215,15 +223,18 @@ impl Repository {
 
     async fn for_each_object(&self, entries: &[&Entry], mut visit: impl FnMut(&Id)) -> Result<()> {
         let refuse = |is_affected: &dyn Fn(&Entry) -> bool| {
-            entries
-                .iter()
-                .find(|entry| is_affected(entry))
-                .map_or(Ok(()), |Entry { name, .. }| {
-                    Err(Error::Refused(format!(
-                        "backup {name} is damaged, so the data that it needs is unknown; check that the repository is whole \
-                         and back the volume up, or else delete it with `weft backup prune {name}`"
-                    )))
-                })
+            let Some(Entry { name, manifest, .. }) = entries.iter().find(|entry| is_affected(entry)) else {
+                return Ok(());
+            };
+            let repair = if manifest.is_some() {
+                "check that the repository is whole and back the volume up"
+            } else {
+                "put its manifest back from a copy"
+            };
+            Err(Error::Refused(format!(
+                "backup {name} is damaged, so the data that it needs is unknown; {repair}, or delete it with \
+                 `weft backup prune {name}`"
+            )))
         };
         refuse(&|entry| entry.manifest.is_none())?;
         let mut pages = self.pages_of(entries.iter().copied());

@@ -155,7 +155,7 @@ impl Client {
             BackupScope::Pool(id) => &map.pools[&id].backup_schedules,
         };
         if !own.contains_key(repository) {
-            return Err(Error::not_found("schedule to repository", repository, own.keys())
+            return Err(Error::not_found("backup schedule", repository, own.keys())
                 .with_hint("see `weft backup schedule list`; a pool's schedule is removed with --pool"));
         }
         self.propose(

@@ -86,7 +86,7 @@ impl Client {
         let asked = || nodes.iter().filter(|node| !(force && node.keys.is_empty()));
         if let Some(NodeKeys { node, error, .. }) = asked().find(|node| node.keys.is_empty()) {
             return Err(Error::refused(format!(
-                "node {node} has no key: {}",
+                "node {node} has no key, or cannot tell: {}",
                 error.as_deref().unwrap_or_default()
             ))
             .with_hint("fix that first, or rotate without that node with --force"));

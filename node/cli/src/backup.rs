@@ -278,6 +278,9 @@ impl Session {
     ) -> Result<()> {
         let backups = place.backups()?;
         let pruned = watch(async |meter| backups.prune_observed(selection, dry_run, meter).await).await?;
+        for name in &pruned.damaged {
+            eprintln!("weft: warning: backup {name} is damaged; see `weft backup verify`");
+        }
         if let Some(obstacle) = &pruned.obstacle {
             eprintln!("weft: warning: no space is freed yet, because {obstacle}");
         }

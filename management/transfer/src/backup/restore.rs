@@ -56,7 +56,7 @@ async fn newest(repository: &Repository, choice: Choice<'_>) -> Result<Manifest>
     if let Some(damaged) = unreadable.find(|entry| source.snapshot.is_none_or(|name| entry.name.name == name))
     {
         return Err(Error::refused(format!(
-            "backup {} is damaged; name another one",
+            "backup {} is damaged, and its age is unknown; name another one from `weft backup list`",
             damaged.name
         )));
     }
