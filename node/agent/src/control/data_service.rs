@@ -17,7 +17,6 @@ use weft_proto::grpc::admin::{
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, format_bytes};
 use weft_security::Access;
-use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::security::Role;
 use weft_volume::engine::{Engine, TRANSFER_BYTES_MAX};
@@ -60,7 +59,7 @@ impl DataService {
         &self,
         origin: Origin,
         volume: u64,
-        work: impl FnOnce(Engine, &Volume, &ClusterMap) -> Result<F, Status> + Send + 'static,
+        work: impl FnOnce(Engine, &Volume) -> Result<F, Status> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let (permit, id) = (self.admit()?, VolumeId(volume));
         let not_here = move || Status::unavailable(format!("volume {id} is not served here"));
@@ -79,11 +78,41 @@ impl DataService {
                 if let Some(Role::VolumeOperator(pools)) = origin.access.role() {
                     origin.require(|_| pools.contains(&volume.pool), "use a volume outside its pools")?;
                 }
-                work(engine, volume, &map)?.await
+                work(engine, volume)?.await
             });
         done.await
             .map_err(|stopped| Status::unavailable(stopped.to_string()))?
             .map(Response::new)
+    }
+
+    /// Checks that a caller which is a node backs `volume` up. The owner has taken that backup's snapshot, so its map is
+    /// new enough.
+    async fn check_runner(&self, origin: &Origin, volume: VolumeId) -> Result<(), Status> {
+        let Access::Peer(peer) = &origin.access else {
+            return Ok(());
+        };
+        let Some(node) = peer.node() else { return Ok(()) };
+        let map = self
+            .data
+            .call(async |state| Some(state.data_plane.borrow().as_ref()?.map()));
+        let map = map
+            .await
+            .ok()
+            .flatten()
+            .ok_or_else(|| Status::unavailable("this agent is starting"))?;
+        let found = map.volumes.get(&volume);
+        if found.is_none()
+            && map
+                .repositories
+                .values()
+                .any(|status| status.runner == Some(node))
+        {
+            return Err(Status::unavailable(format!("volume {volume} is not served here")));
+        }
+        origin.require(
+            |_| found.is_some_and(|volume| map.is_runner_of(node, volume)),
+            "read a volume that it does not back up",
+        )
     }
 
     async fn load_keys(&self) -> Result<anyhow::Result<Vec<String>>, Status> {
@@ -160,7 +189,7 @@ impl Data for DataService {
             })
         };
         let from = blocks(request.offset, 0)?.start;
-        self.on_volume(origin, request.volume_id, move |engine, _, _| {
+        self.on_volume(origin, request.volume_id, move |engine, _| {
             Ok(async move { list(engine, from).await })
         })
         .await
@@ -170,7 +199,7 @@ impl Data for DataService {
         &self,
         request: Request<CountSnapshotsRequest>,
     ) -> Result<Response<CountSnapshotsReply>, Status> {
-        let count = |engine: Engine, _: &Volume, _: &ClusterMap| {
+        let count = |engine: Engine, _: &Volume| {
             Ok(async move {
                 let (started, mut reply) = (std::time::Instant::now(), CountSnapshotsReply::default());
                 // The oldest is usually the largest.
@@ -194,18 +223,8 @@ impl Data for DataService {
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let range = blocks(request.offset, request.length)?;
-        let node = match &origin.access {
-            Access::Peer(peer) => peer.node(),
-            _ => None,
-        };
-        let read = move |engine: Engine, volume: &Volume, map: &ClusterMap| {
-            if let Some(node) = node.filter(|node| !map.is_runner_of(*node, volume)) {
-                // This agent's map may lag behind the runner's.
-                return Err(Status::unavailable(format!(
-                    "node {node} does not back volume {} up",
-                    volume.id
-                )));
-            }
+        self.check_runner(&origin, VolumeId(request.volume_id)).await?;
+        let read = move |engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
             let device: Device = match snapshot(request.snapshot) {
                 None => std::rc::Rc::new(engine),
@@ -227,7 +246,7 @@ impl Data for DataService {
     async fn write(&self, request: Request<WriteRequest>) -> Result<Response<WriteReply>, Status> {
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let range = blocks(request.offset, request.data.len() as u64)?;
-        let write = move |engine: Engine, volume: &Volume, _: &ClusterMap| {
+        let write = move |engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
             // So a write that was delayed on its way cannot land on a host's data.
             if !volume.allowed_hosts.is_empty() {
