@@ -107,8 +107,9 @@ impl Directory for RaftDirectory {
         };
         async move {
             let asked = env.now();
+            let mut skips_registration = false;
             loop {
-                request.patient = no_wait_until.get().is_none_or(|until| env.now() >= until);
+                request.patient = !std::mem::take(&mut skips_registration) && no_wait_until.get().is_none_or(|until| env.now() >= until);
                 match metadata.grant_bands(request).await {
                     Ok(bands) => {
                         if let Some(fabric) = &fabric {
@@ -132,7 +133,8 @@ impl Directory for RaftDirectory {
                             .iter()
                             .for_each(|fabric| fabric.want(drives.iter().copied()));
                         if !are_needed {
-                            no_wait_until.set(Some(env.now().after(REGISTRATION_TIMEOUT)));
+                            // Only for the next attempt: later bands may be narrower without these drives.
+                            skips_registration = true;
                         } else if env.now() < asked.after(REGISTRATION_TIMEOUT) {
                             sleep(&*env, RETRY).await;
                         } else if request.patient {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "test code")]
 
+mod directory;
 mod fabric;
 mod ownership;
 mod recovery;
