@@ -225,20 +225,24 @@ pub struct FoundBug {
 pub fn hunt(bug: weft_proto::deliberate::Bug, seeds: std::ops::Range<u64>, trace: bool) -> Option<FoundBug> {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
-    weft_proto::deliberate::plant(Some(bug));
-    let found = (1..).zip(seeds).find_map(|(count, seed)| {
-        let how = match catch_unwind(AssertUnwindSafe(|| run(seed, trace))) {
-            Ok(outcome) => outcome.failures.into_iter().next()?,
-            Err(panic) => match panic.downcast_ref::<String>() {
-                Some(message) => format!("an assertion: {message}"),
-                None => "an assertion".to_owned(),
-            },
-        };
-        let how = how.lines().next().unwrap_or_default().to_owned();
+    let first_failure = |seed, trace| match catch_unwind(AssertUnwindSafe(|| run(seed, trace))) {
+        Ok(outcome) => outcome.failures.into_iter().next(),
+        Err(panic) => Some(match panic.downcast_ref::<String>() {
+            Some(message) => format!("an assertion: {message}"),
+            None => "an assertion".to_owned(),
+        }),
+    };
+    (1..).zip(seeds).find_map(|(count, seed)| {
+        weft_proto::deliberate::plant(Some(bug));
+        let failure = first_failure(seed, trace);
+        weft_proto::deliberate::plant(None);
+        let how = failure?.lines().next().unwrap_or_default().to_owned();
+        if first_failure(seed, false).is_some() {
+            println!("seed {seed} also fails without {bug:?}, and does not count");
+            return None;
+        }
         Some(FoundBug { seeds: count, how })
-    });
-    weft_proto::deliberate::plant(None);
-    found
+    })
 }
 
 /// Lets time pass.
