@@ -82,6 +82,8 @@ pub(super) struct Plan {
     pub(super) on_demand: bool,
     /// Whether a drive hangs with writes in it, and is drained meanwhile.
     pub(super) drains_hung_drive: bool,
+    /// Whether the writer is killed and fenced instead, while the drive holds back its writes.
+    pub(super) fences_late_writer: bool,
     /// Whether hosts fill the pool after the faults.
     pub(super) fills: bool,
 }
@@ -171,12 +173,14 @@ impl Plan {
             threads: rng.between(1, 2) as usize,
             on_demand: rng.chance(1, 3),
             drains_hung_drive: rng.chance(1, 6) && is_intact && nodes > u32::from(k + m),
+            fences_late_writer: false,
             fills: false,
         };
         if plan.drains_hung_drive {
             (plan.volumes, plan.threads, plan.length) = (2, 2, Duration::from_secs(17));
             // Most other faults would end the writer's incarnation.
             (plan.fault_count, plan.interventions, plan.strands, plan.deposes) = (0, 0, false, false);
+            plan.fences_late_writer = m >= 2 && rng.chance(1, 2);
         }
         plan.shape = Shape::uniform(nodes, plan.drive_mib);
         if is_intact && !plan.drains_hung_drive && !plan.loses_metadata && rng.chance(3, 4) {

@@ -3,6 +3,8 @@
 //!
 //! The writer has owned a second volume before, often on its other data thread. That thread has no write in doubt, and
 //! must not release the chunk without asking. Random faults hardly ever get there.
+//!
+//! In a variant the writer is killed, and its fence has to wait for the write, whichever thread of the target has it.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -28,6 +30,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Long enough for the chunks to move, and for an idle thread's next attempt to release them.
 const HANG: Duration = Duration::from_secs(13);
 
+/// Makes a write take about a second, which is longer than a takeover.
+const WRITE_SLOWNESS: u32 = 10_000;
+
 impl Nemesis {
     /// Schedules one such fault, if the seed has it.
     pub(super) fn schedule_late_write(self: &Rc<Self>, operator: &Process, client: &Rc<Client>) {
@@ -48,6 +53,9 @@ impl Nemesis {
             if !nemesis.cluster.is_working() {
                 return;
             }
+            if nemesis.cluster.plan.fences_late_writer {
+                return nemesis.kill_during_slow_writes(writer, hung);
+            }
             nemesis.hang(hung);
             process.sleep(PAUSE).await;
             for draining in [true, false] {
@@ -57,6 +65,22 @@ impl Nemesis {
                     let _ = client.propose(Command::Heal(command)).await;
                 }
                 process.sleep(HANG).await;
+            }
+        });
+    }
+
+    fn kill_during_slow_writes(self: &Rc<Self>, writer: NodeId, slow: NodeId) {
+        self.cluster
+            .local_drive(slow)
+            .medium
+            .set_write_slowness(WRITE_SLOWNESS);
+        self.note_struck(Fault::DriveSlow, slow, &self.cluster.steps.under_way());
+        self.later(slow, PAUSE, move |cluster| {
+            // The write of the reservation table overtakes those in flight.
+            cluster.local_drive(slow).medium.set_write_slowness(1);
+            if let Some(process) = cluster.agent(writer).map(|agent| agent.process.id) {
+                cluster.end_agent(writer, process, Some((20, 200)));
+                cluster.note_hurt(writer);
             }
         });
     }
