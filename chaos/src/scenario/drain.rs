@@ -22,14 +22,13 @@ pub(super) fn run(cluster: &mut Cluster, rounds: usize) -> anyhow::Result<()> {
         let node = cluster.choose_node(owner, |_| true)?;
         if is_node {
             let drives = ids(&cluster.drives_of(node)?);
-            drain_and_remove(cluster, "node", &cluster.name(node), &drives)?;
-            cluster.end_agent(node, Agents::destroy)?;
+            drain_and_remove(cluster, Some(node), &cluster.name(node), &drives)?;
             if !is_last {
                 cluster.add_node()?;
             }
         } else {
             let (drive, path) = cluster.fullest_drive(node)?;
-            drain_and_remove(cluster, "drive", &drive.name, &BTreeSet::from([drive.id]))?;
+            drain_and_remove(cluster, None, &drive.name, &BTreeSet::from([drive.id]))?;
             std::fs::remove_file(&path)?;
             if is_last {
                 // It is no longer among the files that a loss of the node deletes.
@@ -48,12 +47,14 @@ pub(super) fn run(cluster: &mut Cluster, rounds: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Drains and removes `node`, or without one the drive of that `name`.
 fn drain_and_remove(
     cluster: &mut Cluster,
-    noun: &str,
+    node: Option<usize>,
     name: &str,
     drives: &BTreeSet<DriveId>,
 ) -> anyhow::Result<()> {
+    let noun = if node.is_some() { "node" } else { "drive" };
     let baseline = cluster.baseline()?;
     let incarnations = cluster.incarnations()?;
     cluster.wait_for_health("healthy", M)?;
@@ -99,7 +100,17 @@ fn drain_and_remove(
     let mut round = Round::new(format!("{noun} {name} is drained"));
     cluster.measure_move(&mut round, emptied - started, moved_before)?;
     round.set(Figure::ChunkMib, mebibytes(held));
-    cluster.operate(&[noun, "remove", name])?;
+    let remove = [noun, "remove", name];
+    if let Some(node) = node {
+        cluster.say(&format!("$ weft {}", remove.join(" ")));
+        // In one step, since the agent of a removed node soon exits by itself.
+        cluster.end_agent(node, |agents, node| {
+            succeeded(&remove, agents.weft(&remove)?)?;
+            Agents::destroy(agents, node)
+        })?;
+    } else {
+        cluster.operate(&remove)?;
+    }
     cluster.measure_failover(&mut round, started, drained)?;
     if least_spare < M {
         let dropped = format!("failures_to_spare dropped to {least_spare} during the drain of {noun} {name}");
