@@ -95,7 +95,8 @@ impl Directory for RaftDirectory {
         purpose: BandPurpose,
     ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
         let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
-        let (no_wait_until, fabric) = (Rc::clone(&self.no_wait_until), self.fabric.clone());
+        let no_wait_until = Rc::clone(&self.no_wait_until);
+        let fabric = self.fabric.clone();
         let mut request = BandRequest {
             volume,
             epoch,

@@ -1,6 +1,6 @@
 //! Leases, by which the cluster notices that a client has died in the middle of a transfer.
 //!
-//! A lease is a counter that its holder raises. Whoever sees it stand still, by a monotonic clock, may end it with a
+//! A lease is a counter that its holder raises. If it stops changing, by a monotonic clock, any observer may end it with a
 //! command that names the value. A renewal that was committed first wins.
 
 use std::time::Duration;
