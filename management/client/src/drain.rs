@@ -7,6 +7,7 @@ use serde::Serialize;
 use weft_metadata::Status;
 use weft_proto::id::DriveId;
 use weft_state::healing::HealCommand;
+use weft_state::health::{ClusterHealth, Code};
 use weft_state::map::{Drive, DriveHome, Node, Origin};
 use weft_state::{ClusterMap, Command};
 
@@ -164,18 +165,43 @@ impl Client {
         }
         let mut progress = DrainProgress::new(&map, &self.metadata_status().await?, &found);
         if !progress.done && progress.blocked.is_none() {
-            progress.blocked = rebuild::blocked(&map, &self.assessment(&map).await?, |volume, status| {
+            let health = self.assessment(&map).await?;
+            progress.blocked = rebuild::blocked(&map, &health, |volume, status| {
                 let left = status.recovery.progress;
                 left.drain_bytes + left.rebuild_bytes > 0
                     || status.stored_bytes.is_none()
                     || progress.volumes.contains(&volume.name)
-            });
+            })
+            .or_else(|| progress.missing_key(&map, &health));
         }
         Ok(progress)
     }
 }
 
 impl DrainProgress {
+    /// Explains why an encrypted volume may stay: it moves only to a node that has its key.
+    fn missing_key(&self, map: &ClusterMap, health: &ClusterHealth) -> Option<String> {
+        let mut owned = map
+            .volumes
+            .values()
+            .filter(|volume| self.volumes.contains(&volume.name));
+        let volume = owned.find(|volume| {
+            let is_unlocked = health
+                .volumes
+                .get(&volume.id)
+                .is_some_and(|status| !status.is_locked);
+            volume.services.key.is_some() && is_unlocked
+        })?;
+        let check = health
+            .checks
+            .iter()
+            .find(|check| check.code == Code::KeyMissing.label())?;
+        Some(format!(
+            "volume {} needs a new owner that has its key; {}; {}",
+            volume.name, check.message, check.action
+        ))
+    }
+
     pub(crate) fn new(map: &ClusterMap, status: &Status, found: &Resolved<'_>) -> Self {
         let (mut remaining_mib, mut obstacle) = (0, None);
         for drive in &found.drives {

@@ -168,7 +168,9 @@ pub(crate) fn blocked(
             .filter(|status| is_relevant(volume, status))?;
         let code = match (status.health, status.recovery.progress.blocked) {
             (VolumeHealth::Lost, _) => Code::VolumeLost,
-            (VolumeHealth::Unavailable, _) | (_, Some(Blocked::TooManyMissing)) => Code::VolumeUnavailable,
+            // Data moves without its key.
+            (VolumeHealth::Unavailable, _) if !status.is_locked => Code::VolumeUnavailable,
+            (_, Some(Blocked::TooManyMissing)) => Code::VolumeUnavailable,
             (_, Some(Blocked::Damaged)) => Code::DataDamaged,
             (_, Some(Blocked::NoSpace | Blocked::NoSpareDomain)) => Code::HealingBlocked,
             (_, None) => return None,

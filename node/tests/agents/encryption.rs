@@ -79,7 +79,8 @@ fn drives_hold_no_plaintext_and_a_wrong_key_locks_the_volume() {
     agents.wait_until("its state says so", is_locked).unwrap();
     expect_refusal(&agents, "volume export secret@s -", 4, "weft key status");
     agents.wait_for_drives(4).unwrap();
-    run(&agents, "node drain n4 --wait");
+    let owner = &agents.list[agents.owner("secret").unwrap()].config.name;
+    run(&agents, &format!("node drain {owner} --wait"));
     fs::write(&key_file, format!("{new}\n{old}\n")).unwrap();
     expect(&agents, &secret, 0..16, 1);
 

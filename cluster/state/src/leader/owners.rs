@@ -76,6 +76,8 @@ struct Movable<'a> {
     volume: &'a Volume,
     owner: NodeId,
     health: VolumeHealth,
+    /// Its owner lacks its key.
+    is_locked: bool,
     tracked: &'a Tracked,
 }
 
@@ -206,6 +208,7 @@ impl OwnerPolicy {
                 volume,
                 owner: owner.node,
                 health,
+                is_locked: report.is_locked,
                 tracked,
             })
         };
@@ -303,12 +306,18 @@ impl Movable<'_> {
             MoveCause::Drain => DRAIN_SETTLE_TIME,
             _ => SETTLE_TIME,
         };
-        let key = self.volume.services.key.as_ref();
+        // A locked volume loses nothing by the move, and must not hold up a drain.
+        let needs_key = !(self.is_locked && cause == MoveCause::Drain);
         let is_fit = target.steady_for >= Some(settle_time)
             && target.unusable.is_subset(&owner.unusable)
-            && key.is_none_or(|key| !target.report.missing_keys.contains(&key.cluster_key));
+            && !(needs_key && self.lacks_key(target));
         let volume = self.volume.id;
         (is_fit && to != self.owner).then_some(Move { volume, to, cause })
+    }
+
+    fn lacks_key(&self, agent: &Agent) -> bool {
+        let key = self.volume.services.key.as_ref();
+        key.is_some_and(|key| agent.report.missing_keys.contains(&key.cluster_key))
     }
 
     /// Returns the best move off a draining node.
@@ -319,6 +328,7 @@ impl Movable<'_> {
             .filter_map(|node| self.to(agents, *node, MoveCause::Drain));
         moves.min_by_key(|Move { to, .. }| {
             (
+                self.lacks_key(&agents[to]),
                 volume.pinned != Some(*to),
                 !volume.presentation.includes(*to),
                 self.tracked.node_to_follow(now) != Some(*to),

@@ -290,6 +290,34 @@ fn pinned_and_preferred_volumes_are_not_spread() {
 }
 
 #[test]
+fn a_drain_moves_a_locked_volume_and_locks_no_other() {
+    fn without_key(reports: &mut Reports, nodes: &[u32]) {
+        for node in nodes {
+            let report = reports.get_mut(&NodeId(*node)).unwrap();
+            report.missing_keys.insert("k".to_owned());
+            report
+                .volumes
+                .values_mut()
+                .for_each(|volume| volume.is_locked = true);
+        }
+    }
+    let owner_after_drain = |edit| {
+        let mut world = World::new(&[1]);
+        world.volume(1).services.key = Some(crate::services::WrappedKey {
+            cluster_key: "k".to_owned(),
+            wrapped: String::new(),
+        });
+        world.node(1).draining = true;
+        world.edit = edit;
+        world.run(HOUR);
+        world.owners()[0]
+    };
+    assert_eq!(owner_after_drain(|reports| without_key(reports, &[1, 2, 3])), 2);
+    assert_eq!(owner_after_drain(|reports| without_key(reports, &[1, 2])), 3);
+    assert_eq!(owner_after_drain(|reports| without_key(reports, &[2, 3])), 1);
+}
+
+#[test]
 fn drains_and_pins_move_volumes_with_rebalancing_off() {
     let mut world = World::new(&[1; 4]);
     world.cluster.state.map.policy.rebalance_owners = false;
