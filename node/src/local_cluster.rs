@@ -12,6 +12,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
@@ -27,6 +28,9 @@ pub use adapter::Adapter;
 
 /// Where an agent listens: control, NVMe/TCP, discovery, metrics.
 const PORTS: [u16; 4] = [7420, 4420, 8009, 9420];
+
+/// A `--wait` that never ends must fail its test, with the logs.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Clusters that this process has made.
 static CLUSTERS: AtomicU32 = AtomicU32::new(0);
@@ -408,12 +412,27 @@ impl Agents {
         leader.with_context(|| format!("no leader in {status}"))
     }
 
-    /// Runs `weft --cluster <all agents> ARGUMENTS` and waits for it.
+    /// Runs `weft --cluster <all agents> ARGUMENTS` and waits for it. After ten minutes it is killed.
     ///
     /// # Errors
     /// The program cannot be started.
     pub fn weft(&self, arguments: &[&str]) -> anyhow::Result<Output> {
-        self.command(arguments).output().context("run weft")
+        let mut command = self.command(arguments);
+        let child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .context("run weft")?;
+        let pid = rustix::process::Pid::from_child(&child);
+        let (running, ended) = mpsc::channel::<()>();
+        std::thread::spawn(move || {
+            if ended.recv_timeout(COMMAND_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
+                let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
+            }
+        });
+        let output = child.wait_with_output().context("wait for weft");
+        drop(running);
+        output
     }
 
     /// `weft --cluster <all agents> ARGUMENTS`, for whoever does not want to wait for it.
