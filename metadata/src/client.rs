@@ -17,7 +17,7 @@ mod security;
 mod seeds;
 mod session;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -412,8 +412,10 @@ impl MetadataClient {
         self.spawn(async move {
             while !sender.is_closed() && *sender.borrow() {
                 let one = async {
-                    let session = client.begin_session(incarnation).await;
-                    client.beat(session, &sender).await;
+                    let mut session = client.begin_session(incarnation).await;
+                    while let Some(next) = client.beat(session, &sender).await {
+                        session = next;
+                    }
                 };
                 tokio::select! {
                     () = sender.closed() => return,
@@ -529,6 +531,7 @@ impl MetadataClient {
         F: Future<Output = Result<Attempt<T>, tonic::Status>>,
     {
         let mut denied_by = BTreeSet::new();
+        let mut timeouts = BTreeMap::new();
         let until = Instant::now() + self.deadline;
         let mut last = "no member is known".to_owned();
         loop {
@@ -537,7 +540,8 @@ impl MetadataClient {
                 return Err(ClientError::Unavailable { last });
             }
             if let Some((address, route)) = self.pick_route(&BTreeSet::new()) {
-                let asked = tokio::time::timeout(left.min(self.attempt), call(route));
+                let timeout = timeouts.get(&address).copied().unwrap_or(self.attempt);
+                let asked = tokio::time::timeout(left.min(timeout), call(route));
                 let outcome = tokio::select! {
                     biased;
                     outcome = asked => outcome,
@@ -578,7 +582,9 @@ impl MetadataClient {
                     }
                     Err(_) => {
                         last = format!("{address}: no answer in time");
-                        self.failed(&address);
+                        self.timed_out(&address);
+                        // Its connection has survived the keep-alive, so it is slow. Each repeat adds to its load.
+                        timeouts.insert(address, timeout * 2);
                     }
                 }
             }
@@ -646,6 +652,10 @@ impl MetadataClient {
 
     fn failed(&self, address: &str) {
         self.lock().failed(address);
+    }
+
+    fn timed_out(&self, address: &str) {
+        self.lock().timed_out(address);
     }
 
     /// Asks there no more, until a map has it again. Not if that is the last address.

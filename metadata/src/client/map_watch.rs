@@ -64,7 +64,8 @@ impl MetadataClient {
         };
         let mut stream = match tokio::time::timeout(self.attempt, stub.watch(request)).await {
             Ok(Ok(stream)) => stream.into_inner(),
-            Ok(Err(_)) | Err(_) => return self.failed(address),
+            Ok(Err(_)) => return self.failed(address),
+            Err(_) => return self.timed_out(address),
         };
         loop {
             let Ok(Some(grpc::WatchReply { result: Some(result) })) = stream.message().await else {

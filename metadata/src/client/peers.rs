@@ -163,10 +163,14 @@ impl Peers {
         true
     }
 
-    /// Notes that a request to `address` has failed or timed out.
-    pub(super) fn failed(&mut self, address: &str) {
+    /// Notes that `address` has not replied in time. Its connection stays; the keep-alive closes it if it is dead.
+    pub(super) fn timed_out(&mut self, address: &str) {
         self.leader.take_if(|leader| leader == address);
-        // A connection that hangs is not used again.
+    }
+
+    /// Notes that a request to `address` has failed.
+    pub(super) fn failed(&mut self, address: &str) {
+        self.timed_out(address);
         self.channels.remove(address);
     }
 }

@@ -4,31 +4,31 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
+use futures_util::future::{Fuse, FusedFuture as _};
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::id::IncarnationId;
 use weft_state::Level;
-use weft_state::leader::HEARTBEAT;
+use weft_state::leader::{HEARTBEAT, SILENCE};
 
 use super::{MetadataClient, PAUSE, Stub, stub};
 
-/// Until a leader counts as gone for a session, and until a session counts as not begun. Both together stay below the
-/// second that a new leader gives sessions to come: else a leader that hangs would take live agents with it.
+/// After this silence of its leader, an agent searches for another one. It keeps the session meanwhile: the leader may only
+/// be slow, and new connections would slow it further.
 pub(super) const SESSION_SILENCE: Duration = Duration::from_millis(600);
-const SESSION_ATTEMPT: Duration = Duration::from_millis(300);
-const _: () = assert!(
-    SESSION_SILENCE.as_millis() + SESSION_ATTEMPT.as_millis() < weft_state::leader::SILENCE.as_millis()
-);
+/// After this silence a session is closed. The keep-alive closes a dead connection much sooner.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pauses in which a session that looks for its leader asks every candidate.
 const SEARCH: usize = 6;
-const _: () = assert!(
-    SESSION_SILENCE.as_millis() + SEARCH as u128 * PAUSE.as_millis()
-        < weft_state::leader::SILENCE.as_millis()
-);
+const _: () = assert!(SESSION_SILENCE.as_millis() + SEARCH as u128 * PAUSE.as_millis() < SILENCE.as_millis());
+
+/// The pause in a search that has gone on for longer than an election takes.
+const LONG_PAUSE: Duration = Duration::from_millis(100);
+const _: () = assert!(SEARCH as u128 * LONG_PAUSE.as_millis() < SILENCE.as_millis());
 
 /// A session that a leader has answered.
 pub(super) struct Session {
@@ -45,8 +45,13 @@ impl MetadataClient {
     /// servers may have failed at once, and a new leader waits for a second. Each node gets one attempt at a time, so that
     /// a slow leader does not get more work.
     pub(super) async fn begin_session(&self, incarnation: IncarnationId) -> Session {
+        self.search(incarnation, BTreeSet::new()).await
+    }
+
+    /// Like [`Self::begin_session`], without asking the nodes in `pending`.
+    async fn search(&self, incarnation: IncarnationId, mut pending: BTreeSet<String>) -> Session {
         let mut attempts = FuturesUnordered::new();
-        let mut pending = BTreeSet::new();
+        let started = Instant::now();
         loop {
             for _ in 0..self.breadth() {
                 if let Some((address, route)) = self.pick_route(&pending) {
@@ -57,7 +62,12 @@ impl MetadataClient {
                     });
                 }
             }
-            let mut pause = pin!(tokio::time::sleep(PAUSE));
+            let pause = if started.elapsed() < SILENCE {
+                PAUSE
+            } else {
+                LONG_PAUSE
+            };
+            let mut pause = pin!(tokio::time::sleep(pause));
             loop {
                 tokio::select! {
                     Some(begun) = attempts.next() => match begun {
@@ -105,7 +115,19 @@ impl MetadataClient {
             let reply = replies.message().await?;
             Ok::<_, tonic::Status>((replies, reply))
         };
-        let Ok(Ok((replies, reply))) = tokio::time::timeout(self.scaled(SESSION_ATTEMPT), first).await else {
+        // A slow leader must hear of this agent before it has replied.
+        let keep_beating = async {
+            let until = Instant::now() + self.scaled(SESSION_TIMEOUT);
+            while Instant::now() < until {
+                tokio::time::sleep(HEARTBEAT).await;
+                let _ = beats.try_send(heartbeat);
+            }
+        };
+        let outcome = tokio::select! {
+            outcome = first => outcome.ok(),
+            () = keep_beating => None,
+        };
+        let Some((replies, reply)) = outcome else {
             self.failed(&address);
             return None;
         };
@@ -150,8 +172,8 @@ impl MetadataClient {
         }
     }
 
-    /// Keeps one session, until it breaks.
-    pub(super) async fn beat(&self, session: Session, live: &watch::Sender<bool>) {
+    /// Keeps one session until it ends. Returns its successor if another leader was found while it was silent.
+    pub(super) async fn beat(&self, session: Session, live: &watch::Sender<bool>) -> Option<Session> {
         let Session {
             address,
             heartbeat,
@@ -161,27 +183,35 @@ impl MetadataClient {
         } = session;
         let mut due = Instant::now();
         let mut answered = Instant::now();
+        let mut search = pin!(Fuse::terminated());
         while is_live {
             tokio::select! {
-                () = tokio::time::sleep_until(due) => {
-                    due = Instant::now() + HEARTBEAT;
-                    // A leader that answers none of several heartbeats is not there any more.
-                    let is_closed = matches!(beats.try_send(heartbeat), Err(TrySendError::Closed(_)));
-                    if is_closed || answered.elapsed() > self.scaled(SESSION_SILENCE) {
-                        return self.failed(&address);
-                    }
-                }
+                biased;
                 message = replies.message() => {
-                    let Some(ack) = self.heard(&address, message.unwrap_or_default()) else {
-                        return;
-                    };
+                    let ack = self.heard(&address, message.unwrap_or_default())?;
                     is_live = ack.live;
                     answered = Instant::now();
                     due = next_heartbeat(due, answered, ack);
+                    search.set(Fuse::terminated());
                 }
+                () = tokio::time::sleep_until(due) => {
+                    due = Instant::now() + HEARTBEAT;
+                    let is_closed = matches!(beats.try_send(heartbeat), Err(TrySendError::Closed(_)));
+                    if is_closed || answered.elapsed() > self.scaled(SESSION_TIMEOUT) {
+                        self.failed(&address);
+                        return None;
+                    }
+                    if search.is_terminated() && answered.elapsed() > self.scaled(SESSION_SILENCE) {
+                        self.timed_out(&address);
+                        let incarnation = IncarnationId(heartbeat.incarnation);
+                        search.set(self.search(incarnation, BTreeSet::from([address.clone()])).fuse());
+                    }
+                }
+                next = &mut search => return Some(next),
             }
         }
         live.send_replace(false);
+        None
     }
 }
 

@@ -49,3 +49,43 @@ fn a_node_without_a_vote_names_the_voters() {
     let voters = BTreeSet::from([cluster.members[0].address.to_string()]);
     cluster.wait("the voters", |_| restarted.voters() == voters);
 }
+
+/// Forwards connections to `leader`, and delays everything that it sends by `latency`.
+async fn delay_replies(listener: tokio::net::TcpListener, leader: SocketAddr, latency: Duration) {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    while let Ok((agent, _)) = listener.accept().await {
+        let (mut from_agent, mut to_agent) = agent.into_split();
+        let (mut from_leader, mut to_leader) =
+            tokio::net::TcpStream::connect(leader).await.unwrap().into_split();
+        let (queue, mut queued) = tokio::sync::mpsc::unbounded_channel();
+        tokio::spawn(async move { tokio::io::copy(&mut from_agent, &mut to_leader).await });
+        tokio::spawn(async move {
+            let mut buffer = [0; 4096];
+            while let Ok(length @ 1..) = from_leader.read(&mut buffer).await {
+                let _ = queue.send((tokio::time::Instant::now() + latency, buffer[..length].to_vec()));
+            }
+        });
+        tokio::spawn(async move {
+            while let Some((due, bytes)) = queued.recv().await {
+                tokio::time::sleep_until(due).await;
+                let _ = to_agent.write_all(&bytes).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn a_session_begins_with_a_slow_leader() {
+    let cluster = Cluster::start(1, 1, Timing::default());
+    let listener = cluster.runtime.block_on(bind(([127, 0, 0, 1], 0).into()));
+    let slow = listener.local_addr().unwrap().to_string();
+    let _entered = cluster.runtime.enter();
+    tokio::spawn(delay_replies(
+        listener,
+        cluster.members[0].address,
+        Duration::from_millis(500),
+    ));
+    let agent = MetadataClient::new([&slow]).for_cluster(cluster.id);
+    let _session = agent.session(IncarnationId(1000));
+    cluster.wait("the leader's reply", |_| agent.leader().as_ref() == Some(&slow));
+}
