@@ -145,9 +145,12 @@ impl ClusterState {
         };
         let emptier = with_free_share(FREE_SHARE_MIN * free as f64 / capacity.max(1) as f64);
         if self.map.spread(pool, emptier.iter().copied()).columns(limit) >= columns.into() {
-            emptier
-        } else {
-            with_free_share(0.0)
+            return emptier;
         }
+        // The emptier drives stay. Their space could not be used once the others are full.
+        let mut set = with_free_share(0.0);
+        set.retain(|drive| emptier.iter().all(|other| other.id != drive.id));
+        set.extend(emptier);
+        set
     }
 }

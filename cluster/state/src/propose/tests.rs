@@ -202,3 +202,32 @@ fn a_column_is_rebuilt_on_another_drive_apart_from_the_others() {
         Err(Refusal::TooFewDomains { needed: 4, .. })
     ));
 }
+
+#[test]
+fn a_working_set_keeps_the_only_empty_drive() {
+    for empty in (1..=3).map(DriveId) {
+        let mut cluster = Checked::cluster(3, 256, geometry(1, 1));
+        let volume = cluster.volume("v");
+        cluster.serve(volume, 1);
+        let state = &mut cluster.state;
+        state.map.constants.working_set_bands = 1;
+        for drive in (1..=3).map(DriveId).filter(|drive| *drive != empty) {
+            for _ in 0..200 {
+                state
+                    .chunks_mut(drive)
+                    .unwrap()
+                    .space
+                    .allocate(ChunkSize::Mib1)
+                    .unwrap();
+            }
+        }
+        state.update_sums();
+        let (_, owner, pool) = asking(state, volume, Epoch(1)).unwrap();
+        let limit = state.map.rule(pool).grant_limit(pool.geometry);
+        let set = state.working_set(owner, pool, limit, 2, ChunkSize::Mib1);
+        assert!(
+            set.len() >= 2 && set.iter().any(|drive| drive.id == empty),
+            "{empty}"
+        );
+    }
+}
