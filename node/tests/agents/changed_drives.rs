@@ -206,18 +206,23 @@ fn swapped_drives_serve_where_they_are_and_a_copy_does_not() {
 fn shards_that_a_moved_drive_puts_on_one_server_are_separated() {
     let folder = folder();
     let (mut agents, subnqn) = cluster_with_data(folder.path());
-    let (third, moved) = (drive_path(&agents, 2), folder.path().join("moved.img"));
+    let [moved, spare, away] =
+        ["moved", "spare", "away"].map(|name| folder.path().join(format!("{name}.img")));
+    // While n3 has a drive that is expected back, separation waits for it. Without one the volume would be narrowed at once.
+    fs::File::create_new(&spare).unwrap().set_len(128 * MIB).unwrap();
+    agents.weft_ok(&["node", "maintenance", "start", "n3"]).unwrap();
+    add(&agents, 2, &spare, &[]).unwrap();
     agents.kill(2).unwrap();
-    fs::rename(&third, &moved).unwrap();
+    fs::rename(drive_path(&agents, 2), &moved).unwrap();
+    fs::rename(&spare, &away).unwrap();
     agents.start(2).unwrap();
     wait_for_drive(&agents, "n3-drive1", "state", "offline");
     assert_eq!(add(&agents, 1, &moved, &[]).unwrap()["name"], "n3-drive1");
     wait_for_health(&agents, "shared_domain");
     assert!(agents.weft_ok(&["node", "ok-to-stop", "n2"]).is_err());
 
-    let new = folder.path().join("new.img");
-    fs::File::create_new(&new).unwrap().set_len(128 * MIB).unwrap();
-    add(&agents, 2, &new, &[]).unwrap();
+    fs::rename(&away, &spare).unwrap();
+    add(&agents, 2, &spare, &[]).unwrap();
     wait_until_healthy(&agents);
     agents.kill(1).unwrap();
     expect_data(&agents, 0, &subnqn, 1);
