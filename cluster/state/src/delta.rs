@@ -16,6 +16,13 @@ pub use view::{NodeView, ViewUpdate};
 /// Deltas that are kept to bring a former version up to date.
 const RECENT_MAX: usize = 1024;
 
+/// Hosts, snapshots and registrants in those deltas together, some 10 MiB. A delta has its volumes whole, so a volume with many
+/// would otherwise be kept a thousand times.
+const RECENT_ENTRIES_MAX: usize = 1 << 15;
+
+/// Deltas that are kept whatever their size, so that the spares can be brought up to date.
+const RECENT_MIN: usize = 4;
+
 /// Former versions that are kept for reuse. A reader seldom holds more than one.
 const SPARES_MAX: usize = 2;
 
@@ -174,6 +181,18 @@ impl MapDelta {
         self.head.version
     }
 
+    /// Counts what can make its volumes large.
+    fn volume_entries(&self) -> usize {
+        let volumes = self.volumes.iter().filter_map(|(_, volume)| volume.as_ref());
+        let entries = |volume: &Volume| {
+            let services = &volume.services;
+            volume.all_hosts().count()
+                + services.snapshots.len()
+                + services.reservations.table.registrants().len()
+        };
+        volumes.map(entries).sum()
+    }
+
     fn apply(&self, map: &mut ClusterMap) {
         let old = std::mem::take(map);
         *map = ClusterMap {
@@ -204,6 +223,8 @@ pub struct MapVersions {
     spares: VecDeque<Arc<ClusterMap>>,
     /// Consecutive, and the last one leads to `current`.
     recent: VecDeque<Arc<MapDelta>>,
+    /// The sum of their [`MapDelta::volume_entries`].
+    recent_entries: usize,
 }
 
 impl MapVersions {
@@ -240,10 +261,14 @@ impl MapVersions {
         if from != have || to <= have {
             return Err(Gap { have, from, to });
         }
-        if self.recent.len() == RECENT_MAX {
-            self.recent.pop_front();
-        }
+        self.recent_entries += delta.volume_entries();
         self.recent.push_back(Arc::new(delta));
+        while (self.recent.len() > RECENT_MAX
+            || self.recent.len() > RECENT_MIN && self.recent_entries > RECENT_ENTRIES_MAX)
+            && let Some(oldest) = self.recent.pop_front()
+        {
+            self.recent_entries -= oldest.volume_entries();
+        }
         let is_usable =
             |spare: &Arc<ClusterMap>| Arc::strong_count(spare) == 1 && self.since(spare.version).is_some();
         let spare = self
@@ -303,6 +328,22 @@ mod tests {
         }
         assert!(held.iter().all(|(shared, then)| **shared == *then));
         assert_eq!(addresses.len(), 2);
+    }
+
+    #[test]
+    fn the_deltas_of_a_volume_with_many_hosts_are_bounded() {
+        let (mut cluster, volume, _) = Checked::serving();
+        let mut versions = MapVersions::new(Arc::new(cluster.state.map.clone()));
+        for number in 0..400 {
+            let host = format!("nqn.host{number}").parse().unwrap();
+            let delta = step(&mut cluster, &versions, Command::AllowHost { volume, host });
+            assert_eq!(*versions.advance(delta).unwrap(), cluster.state.map);
+        }
+        let kept: usize = versions.recent.iter().map(|delta| delta.volume_entries()).sum();
+        assert!(
+            (RECENT_ENTRIES_MAX - 400..=RECENT_ENTRIES_MAX).contains(&kept),
+            "{kept}"
+        );
     }
 
     #[test]
