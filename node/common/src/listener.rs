@@ -7,6 +7,7 @@ mod call;
 mod caller;
 mod grpc;
 pub mod http;
+mod quota;
 #[cfg(test)]
 mod tests;
 

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::{SharedUsage, lock};
 
-/// Keeps `call` in progress until the body of `response` has ended.
-pub(super) fn hold(call: Option<Call>, response: Response) -> Response {
+/// Keeps `call`, a [`Call`] and what belongs to it, until the body of `response` has ended.
+pub(super) fn hold(call: impl Send + Unpin + 'static, response: Response) -> Response {
     response.map(|body| Body::new(Reply { body, _call: call }))
 }
 
@@ -34,12 +34,12 @@ impl Drop for Call {
 }
 
 /// The body of a reply, which keeps its call in progress.
-struct Reply {
+struct Reply<C> {
     body: Body,
-    _call: Option<Call>,
+    _call: C,
 }
 
-impl http_body::Body for Reply {
+impl<C: Unpin> http_body::Body for Reply<C> {
     type Data = Bytes;
     type Error = axum::Error;
 

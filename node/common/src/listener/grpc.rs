@@ -29,6 +29,7 @@ use weft_security::{Access, Identity};
 
 use super::call::{Call, hold};
 use super::caller::{Negotiated, authorise, close_revoked};
+use super::quota::Quotas;
 use super::{BoundedListener, Limits, Table, lock};
 
 /// Silence after which the server sends an HTTP/2 ping, and the time for its reply. It ends the streams of a peer that
@@ -81,8 +82,10 @@ pub(super) async fn serve(
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
     let (table, own) = (Arc::clone(&listener.table), identity.clone());
-    let guard =
-        from_fn(move |request: Request, next: Next| handle(Arc::clone(&table), own.clone(), request, next));
+    let quotas = Quotas::default();
+    let guard = from_fn(move |request: Request, next: Next| {
+        handle(Arc::clone(&table), own.clone(), quotas.clone(), request, next)
+    });
     let closing = close_revoked(identity.clone(), Arc::clone(&listener.table));
     let router = routes.prepare().into_axum_router().layer(guard).with_state(());
     let stopping = watch::Sender::new(());
@@ -151,7 +154,7 @@ async fn run_on(runtime: &Runtime, work: BoxFuture<'static, ()>) {
 }
 
 /// Passes a call on if its caller may make it. A refused call does not keep its connection open.
-async fn handle(table: Table, identity: Identity, mut request: Request, next: Next) -> Response {
+async fn handle(table: Table, identity: Identity, quotas: Quotas, request: Request, next: Next) -> Response {
     let info = request.extensions().get::<TcpConnectInfo>();
     let addresses = info.and_then(|info| info.remote_addr.zip(info.local_addr));
     let Some(usage) = addresses.and_then(|addresses| lock(&table).get(&addresses).cloned()) else {
@@ -167,6 +170,10 @@ async fn handle(table: Table, identity: Identity, mut request: Request, next: Ne
     {
         signal.notify_one();
     }
+    let (mut request, permit) = match quotas.admit(&access, request).await {
+        Ok(admitted) => admitted,
+        Err(status) => return status.into_http(),
+    };
     request.extensions_mut().insert(access);
-    hold(call, next.run(request).await)
+    hold((call, permit), next.run(request).await)
 }
