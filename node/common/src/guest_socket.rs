@@ -3,7 +3,7 @@
 //! The socket's directory may be writable by the user who runs the guests. So it is opened once and used by its
 //! descriptor, and no symbolic link in it is followed.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -28,10 +28,15 @@ const BACKLOG: i32 = 128;
 pub struct SocketFile {
     directory: OwnedFd,
     name: OsString,
+    inode: u64,
 }
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
+        // After an operator has removed the file, the name may be another guest's.
+        if inode_at(&self.directory, &self.name).is_ok_and(|inode| inode != self.inode) {
+            return;
+        }
         if let Err(error) = fs::unlinkat(&self.directory, &self.name, AtFlags::empty()) {
             tracing::debug!(name = ?self.name, %error, "cannot remove the guest's socket file; it stays behind");
         }
@@ -77,25 +82,25 @@ pub fn bind(
         (directory, path.to_owned())
     };
     let address = SocketAddrUnix::new(address)?;
-    if let Ok(found) = fs::statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW) {
+    if let Ok(found) = open_path(&directory, name) {
         ensure!(
-            FileType::from_raw_mode(found.st_mode) == FileType::Socket,
+            FileType::from_raw_mode(fs::fstat(&found)?.st_mode) == FileType::Socket,
             "{shown} exists and is not a socket; remove it or choose another path"
         );
+        let is_in_use = is_in_use(&found, owner).with_context(|| {
+            format!("socket {shown} exists and may be in use; remove it or choose another path")
+        })?;
         ensure!(
-            !has_listener(&address)?,
+            !is_in_use,
             "socket {shown} is already in use; stop its listener or choose another path"
         );
         fs::unlinkat(&directory, name, AtFlags::empty()).with_context(context)?;
     }
-    let socket = new_socket()?;
+    let socket = new_socket(SocketType::STREAM)?;
     // Linux creates the file with the socket's mode. Nobody can connect before `listen` either.
     fs::fchmod(&socket, Mode::from_raw_mode(mode & 0o600)).with_context(context)?;
     net::bind(&socket, &address).with_context(context)?;
-    let file = SocketFile {
-        directory,
-        name: name.to_owned(),
-    };
+    let file = SocketFile::new(directory, name).with_context(context)?;
     file.set_access(owner, group, mode).with_context(|| {
         format!("give {shown} the owner, group and mode that are configured for guests' sockets")
     })?;
@@ -104,6 +109,14 @@ pub fn bind(
 }
 
 impl SocketFile {
+    fn new(directory: OwnedFd, name: &OsStr) -> rustix::io::Result<Self> {
+        Ok(Self {
+            inode: inode_at(&directory, name)?,
+            directory,
+            name: name.to_owned(),
+        })
+    }
+
     /// Removes the file on a blocking thread, because its file system may hang.
     pub async fn remove(self) {
         // This fails only when the runtime shuts down.
@@ -113,15 +126,12 @@ impl SocketFile {
     /// Takes the file of a socket that another process has bound over.
     pub fn adopt(path: &Path) -> Option<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Some(Self {
-            directory: fs::open(path.parent()?, flags, Mode::empty()).ok()?,
-            name: path.file_name()?.to_owned(),
-        })
+        let directory = fs::open(path.parent()?, flags, Mode::empty()).ok()?;
+        Self::new(directory, path.file_name()?).ok()
     }
 
     fn set_access(&self, owner: Option<u32>, group: Option<u32>, mode: u32) -> anyhow::Result<()> {
-        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = fs::openat(&self.directory, &self.name, flags, Mode::empty())?;
+        let file = open_path(&self.directory, &self.name)?;
         let found = fs::fstat(&file)?;
         ensure!(
             FileType::from_raw_mode(found.st_mode) == FileType::Socket && found.st_nlink == 1,
@@ -144,23 +154,66 @@ fn path_of(file: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-fn new_socket() -> rustix::io::Result<OwnedFd> {
-    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
+fn open_path(directory: &OwnedFd, name: &OsStr) -> rustix::io::Result<OwnedFd> {
+    fs::openat(
+        directory,
+        name,
+        OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )
 }
 
-/// Whether a process listens on the socket, even with a full backlog.
-fn has_listener(address: &SocketAddrUnix) -> anyhow::Result<bool> {
-    Ok(matches!(
-        net::connect(new_socket()?, address),
-        Ok(()) | Err(Errno::AGAIN)
-    ))
+fn inode_at(directory: &OwnedFd, name: &OsStr) -> rustix::io::Result<u64> {
+    Ok(fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?.st_ino)
+}
+
+fn new_socket(kind: SocketType) -> rustix::io::Result<OwnedFd> {
+    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    net::socket_with(AddressFamily::UNIX, kind, flags, None)
+}
+
+/// Whether a process has bound the socket at `file`. `owner` is the user who gets this process's sockets.
+///
+/// # Errors
+/// That cannot be told, which is not the same as no.
+fn is_in_use(file: &OwnedFd, owner: Option<u32>) -> rustix::io::Result<bool> {
+    // A datagram socket finds a stream socket without becoming its client.
+    let probe = || match net::connect(
+        new_socket(SocketType::DGRAM)?,
+        &SocketAddrUnix::new(path_of(file))?,
+    ) {
+        Ok(()) | Err(Errno::PROTOTYPE) => Ok(true),
+        Err(Errno::CONNREFUSED) => Ok(false),
+        Err(error) => Err(error),
+    };
+    let found = fs::fstat(file)?;
+    match probe() {
+        // The service may give its sockets away, but not override their permissions. So it takes the file back for a moment.
+        Err(Errno::ACCESS) if owner == Some(found.st_uid) && found.st_nlink == 1 => {
+            let give_to = |user| fs::chownat(file, "", Some(user), None, AtFlags::EMPTY_PATH);
+            give_to(rustix::process::geteuid())?;
+            let probed = probe();
+            give_to(Uid::from_raw(found.st_uid)).and(probed)
+        }
+        probed => probed,
+    }
+}
+
+/// Whether two paths name the same socket, which need not exist.
+pub fn is_same_path(a: &Path, b: &Path) -> bool {
+    let directory = |path: &Path| {
+        let found = fs::stat(path.parent()?).ok()?;
+        Some((found.st_dev, found.st_ino))
+    };
+    a == b || a.file_name() == b.file_name() && directory(a).is_some_and(|own| Some(own) == directory(b))
 }
 
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::{MetadataExt as _, symlink};
     use std::os::unix::net::UnixStream;
+
+    use rustix::thread::CapabilitySet;
 
     use super::*;
     use crate::config::Account;
@@ -193,6 +246,55 @@ mod tests {
         drop(listening);
         assert!(!at("run/vm/stale").exists());
         bind(&at("new"), &config, false).unwrap();
+    }
+
+    #[test]
+    fn a_listener_removes_only_its_own_file() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("vm.sock");
+        let first = bind(&path, &GuestsConfig::default(), false).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        let _second = bind(&path, &GuestsConfig::default(), false).unwrap();
+        drop(first);
+        UnixStream::connect(&path).unwrap();
+        symlink(root.path(), root.path().join("link")).unwrap();
+        assert!(is_same_path(&path, &root.path().join("link/vm.sock")));
+        assert!(!is_same_path(&path, &root.path().join("missing/vm.sock")));
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn with_the_services_capabilities_only_a_stale_socket_of_the_configured_owner_is_replaced() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("vm.sock");
+        let owned_by = |owner| GuestsConfig {
+            socket_owner: Some(Account::Id(owner)),
+            ..GuestsConfig::default()
+        };
+        // Capabilities belong to a thread.
+        let confined = || {
+            let mut sets = rustix::thread::capabilities(None).unwrap();
+            sets.effective = CapabilitySet::CHOWN | CapabilitySet::FOWNER;
+            rustix::thread::set_capabilities(None, sets).unwrap();
+            let refusal = |owner| {
+                format!(
+                    "{:#}",
+                    bind(&path, &owned_by(owner), false).map(drop).unwrap_err()
+                )
+            };
+            let (listener, file) = bind(&path, &owned_by(64055), false).unwrap();
+            assert!(refusal(64055).contains("already in use"));
+            assert_eq!(path.metadata().unwrap().uid(), 64055);
+            assert_eq!(
+                listener.accept().unwrap_err().kind(),
+                std::io::ErrorKind::WouldBlock
+            );
+            drop(listener);
+            std::mem::forget(file);
+            assert!(refusal(64056).contains("may be in use"));
+            bind(&path, &owned_by(64055), false).unwrap();
+        };
+        std::thread::scope(|scope| scope.spawn(confined).join().unwrap());
     }
 
     #[test]

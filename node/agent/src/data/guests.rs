@@ -160,6 +160,7 @@ impl Guests {
                 guest.persisted.path.display()
             );
         }
+        self.check_path_is_free(uuid, &path).await?;
         let confined = self.presented.map.borrow().security.phase != Phase::Open;
         let (listener, socket) = listen(&path, &self.config, confined).await?;
         let persisted = PersistedGuest {
@@ -197,6 +198,27 @@ impl Guests {
         ensure!(
             self.guests.borrow().contains_key(&uuid),
             "volume {volume} was deleted while its guest was being attached"
+        );
+        Ok(())
+    }
+
+    /// Checks that no other volume's guest has `path`. After a restart its socket is stale until that volume is presented.
+    async fn check_path_is_free(&self, volume: VolumeUuid, path: &Path) -> anyhow::Result<()> {
+        let others = |guests: &BTreeMap<VolumeUuid, Guest>| {
+            let others = guests.iter().filter(|(uuid, _)| **uuid != volume);
+            Vec::from_iter(others.map(|(_, guest)| guest.persisted.path.clone()))
+        };
+        let taken = others(&self.guests.borrow());
+        let wanted = path.to_owned();
+        let is_taken = move || {
+            taken
+                .iter()
+                .any(|other| guest_socket::is_same_path(other, &wanted))
+        };
+        ensure!(
+            !tokio::task::spawn_blocking(is_taken).await?,
+            "socket {} is already in use for another volume; choose another path",
+            path.display()
         );
         Ok(())
     }
