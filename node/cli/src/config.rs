@@ -59,6 +59,12 @@ fn checked_text(checked: &Checked) -> String {
             .api_listen
             .map(|address| vec!["api".into(), address.to_string()]),
     );
+    rows.push(vec!["transport".into(), config.fabric.transport.label().into()]);
+    rows.extend((config.fabric.listen.iter()).map(|address| vec!["fabric".into(), address.to_string()]));
+    for repository in &config.api.repositories {
+        let shown = format!("{} ({})", repository.name, repository.location);
+        rows.push(vec!["repository".into(), shown]);
+    }
     for drive in &config.drives {
         rows.push(vec![
             "drive".into(),

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use serde::de::Error as _;
+use serde::de::{Error as _, IntoDeserializer as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use weft_block::polling::SPAN_DEFAULT;
 use weft_incarnation::bounds::Bounds;
@@ -61,7 +61,7 @@ pub struct Config {
     #[serde(default = "default_metrics", deserialize_with = "addresses::listen_address")]
     pub metrics_listen: SocketAddr,
     /// What the metrics port requires of its clients.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "in_any_case", skip_serializing_if = "is_default")]
     pub metrics_security: MetricsSecurity,
     /// The REST API, the web console and Redfish. Off unless it is set.
     #[serde(
@@ -215,7 +215,10 @@ pub struct FabricConfig {
     /// The CPU to pin the first data thread to, by its Linux number. The others get the next ones. By default none is pinned.
     pub data_cpu: Option<usize>,
     /// How NVMe travels between the nodes of a secure cluster.
-    #[serde(skip_serializing_if = "fabric::Transport::is_default")]
+    #[serde(
+        deserialize_with = "in_any_case",
+        skip_serializing_if = "fabric::Transport::is_default"
+    )]
     pub transport: fabric::Transport,
     /// One or two addresses for other nodes, the preferred one first. By default they use `nvme_listen`.
     #[serde(
@@ -251,6 +254,15 @@ fn default_rack() -> String {
 
 const fn default_class() -> DriveClass {
     DriveClass::Tlc
+}
+
+/// Reads a choice whose names are in lower case.
+fn in_any_case<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
+    T::deserialize(
+        String::deserialize(deserializer)?
+            .to_ascii_lowercase()
+            .into_deserializer(),
+    )
 }
 
 fn class_in_any_case<'de, D: Deserializer<'de>>(deserializer: D) -> Result<DriveClass, D::Error> {

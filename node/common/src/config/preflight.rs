@@ -1,5 +1,7 @@
 //! `weft config check`: compares a configuration with this machine, without starting an agent or writing anything.
 
+mod files;
+
 use std::io::{Seek as _, SeekFrom};
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::FileTypeExt as _;
@@ -41,16 +43,10 @@ pub fn check(file: &Path) -> anyhow::Result<Checked> {
                 file.display()
             );
         }
-        // Any free port, because a running agent has the configured one.
-        let mut probe = *address;
-        probe.set_port(0);
-        if !address.ip().is_unspecified()
-            && let Err(error) = TcpListener::bind(probe)
-        {
-            warnings.push(format!(
-                "{key} = \"{address}\": cannot listen on this machine: {error}"
-            ));
-        }
+        warnings.extend(cannot_listen(key, *address));
+    }
+    for address in &config.fabric.listen {
+        warnings.extend(cannot_listen("fabric.listen", *address));
     }
     if config.data_dir.exists() && !config.data_dir.is_dir() {
         warnings.push(format!(
@@ -70,15 +66,7 @@ pub fn check(file: &Path) -> anyhow::Result<Checked> {
             warnings.push(format!("drive {shown}: {error:#}"));
         }
     }
-    for directory in config.drive_directories.iter().filter(|path| !path.is_dir()) {
-        warnings.push(format!(
-            "drive_directories: {} is not a directory",
-            directory.display()
-        ));
-    }
-    if let Err(error) = config.api.load_certificate() {
-        warnings.push(format!("{error:#}"));
-    }
+    warnings.extend(files::warnings(&config));
     if let Err(error) = config.guests.ids() {
         warnings.push(format!("{error:#}"));
     }
@@ -97,6 +85,19 @@ pub fn check(file: &Path) -> anyhow::Result<Checked> {
         config,
         warnings,
     })
+}
+
+fn cannot_listen(key: &str, address: SocketAddr) -> Option<String> {
+    if address.ip().is_unspecified() {
+        return None;
+    }
+    // Any free port, because a running agent has the configured one.
+    let mut probe = address;
+    probe.set_port(0);
+    let error = TcpListener::bind(probe).err()?;
+    Some(format!(
+        "{key} = \"{address}\": cannot listen on this machine: {error}"
+    ))
 }
 
 fn overlap(a: SocketAddr, b: SocketAddr) -> bool {

@@ -147,7 +147,35 @@ fn a_check_tells_an_invalid_file_from_an_unprepared_machine() {
         "{result}"
     );
     assert!(warnings.contains("needs at least 66 MiB"), "{result}");
+    fs::write(folder.path().join("wrong"), "hidden").unwrap();
+    let (is_valid, result) = check(
+        "metrics_security = 'TLS'\n[fabric]\ntransport = 'Quic'\n[guests]\nsocket_directories = ['absent']\n\
+         [join]\ntoken_file = 'wrong'\ncluster = ['127.0.0.1:7420']\nbootstrap_secret_file = 'wrong'\n\
+         [encryption]\nkey_file = 'wrong'\nkey_command = ['cat key']\n\
+         [[api.repository]]\nname = 'nas'\nlocation = 'absent/backups'\nkey_file = 'absent.key'",
+    );
+    assert!(
+        is_valid && result["config"]["fabric"]["transport"] == "quic",
+        "{result}"
+    );
+    let warnings = result["warnings"].as_array().unwrap().iter();
+    let keys =
+        Vec::from_iter(warnings.map(|warning| warning.as_str().unwrap().split([':', ' ']).next().unwrap()));
+    assert_eq!(
+        keys,
+        [
+            "guests.socket_directories",
+            "join.token_file",
+            "join.bootstrap_secret_file",
+            "encryption.key_file",
+            "encryption.key_command",
+            "api.repository.key_file",
+            "api.repository.location",
+        ]
+    );
+    assert!(!result.to_string().contains("hidden"), "{result}");
     for (lines, hint) in [
+        ("metrics_security = 'ssl'", "expected one of `none`, `tls`"),
         ("metrics_listen = '0.0.0.0:7420'", "the same port"),
         ("[[drive]]\npath = 'd'\n[[drive]]\npath = './d'", "listed twice"),
         ("rakc = 'r'", "did you mean `rack`"),
