@@ -56,11 +56,18 @@ fn authority_parameters(cluster: ClusterId, key: &Key) -> CertificateParams {
 /// A stored key is damaged.
 pub fn create(cluster: ClusterId, security: &Security) -> Result<(Authority, AuthorityKey), Error> {
     let key = Key::generate();
+    let mut keys = vec![key.clone()];
+    for earlier in security.keys.values().rev() {
+        keys.push(Key::from_der(&earlier.0)?);
+    }
+    // OpenSSL follows the first certificate of each issuer and never goes back, so the path through all authorities comes
+    // first. webpki tries every path, but only short ones, so each authority also signs the new one itself.
+    let path = keys.windows(2).map(|pair| (&pair[0], &pair[1]));
+    let shortcuts = keys.iter().skip(2).map(|earlier| (&key, earlier));
     let mut cross_certificates = Vec::new();
-    for earlier in security.keys.values() {
-        let earlier = Key::from_der(&earlier.0)?;
-        let issuer = Issuer::new(authority_parameters(cluster, &earlier), &*earlier.0);
-        let signed = authority_parameters(cluster, &key).signed_by(&*key.0, &issuer)?;
+    for (subject, signer) in path.chain(shortcuts) {
+        let issuer = Issuer::new(authority_parameters(cluster, signer), &*signer.0);
+        let signed = authority_parameters(cluster, subject).signed_by(&*subject.0, &issuer)?;
         cross_certificates.push(signed.der().to_vec());
     }
     let authority = Authority {

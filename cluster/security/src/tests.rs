@@ -131,6 +131,21 @@ fn a_node_that_was_away_accepts_new_nodes_and_authorities_but_no_new_operator() 
 }
 
 #[test]
+fn a_credential_of_any_kept_authority_verifies_a_node_of_the_newest() {
+    let mut cluster = TestCluster::new(CLUSTER);
+    let mut clients = Vec::new();
+    for number in 1..weft_state::security::AUTHORITIES_MAX {
+        let credential = cluster.credential(&format!("c{number}"), Role::ReadOnly, 60);
+        clients.push(Identity::default().with_credential(credential));
+        cluster = cluster.rotated();
+    }
+    let node = cluster.node(NodeId(1));
+    for client in &clients {
+        seen(client, &node).unwrap();
+    }
+}
+
+#[test]
 fn a_client_presents_the_credential_of_the_cluster_that_it_calls() {
     let mut clusters = [1, 2].map(|id| TestCluster::new(ClusterId([id; 16])));
     let credentials =

@@ -10,7 +10,7 @@ use weft_initiator::Controller;
 use weft_node::config::{Config, MetricsSecurity};
 use weft_node::local_cluster::Agents;
 
-use crate::common::{HOSTNQN, agents, folder, on_host, path_options};
+use crate::common::{HOSTNQN, agents, folder, on_host, path_options, run};
 
 /// A secure cluster of one agent with a changed configuration.
 fn secure_agent(folder: &Path, change: impl FnOnce(&mut Config)) -> Agents {
@@ -228,4 +228,49 @@ fn prometheus_and_curl_read_metrics_with_a_credential_until_it_is_revoked() {
         .wait_until("Prometheus is refused", |_| target_has("403 Forbidden"))
         .unwrap();
     assert!(scrape().ends_with("revoked\n403"));
+}
+
+/// OpenSSL tries only one path through the certificates that a server sends.
+#[test]
+#[ignore = "needs curl"]
+fn curl_keeps_working_with_any_authority_until_programs_are_confirmed_to_have_a_newer_one() {
+    let folder = folder();
+    let agents = secure_agent(folder.path(), |config| {
+        config.metrics_security = MetricsSecurity::Tls
+    });
+    let route = format!("weft:443:{}", agents.list[0].config.metrics_listen);
+    let file = |number: u64| {
+        folder
+            .path()
+            .join(format!("authority{number}.pem"))
+            .display()
+            .to_string()
+    };
+    let works = |number| {
+        curl(&[
+            "--cacert",
+            &file(number),
+            "--connect-to",
+            &route,
+            "https://weft/health",
+        ]) == "OK200"
+    };
+    for number in 1..=8 {
+        if number > 1 {
+            assert_eq!(run(&agents, "security rotate")["authority"], number);
+        }
+        fs::write(file(number), agents.weft_ok(&["security", "authority"]).unwrap()).unwrap();
+        agents
+            .wait_until("the node has the new authority", |_| works(number))
+            .unwrap();
+        assert_eq!((1..=number).find(|earlier| !works(*earlier)), None, "of {number}");
+    }
+    refused(&agents, &["security", "rotate"], "--programs-updated");
+    run(&agents, "security set --programs-updated");
+    assert_eq!(run(&agents, "security rotate")["oldest_authority"], 2);
+    fs::write(file(9), agents.weft_ok(&["security", "authority"]).unwrap()).unwrap();
+    agents
+        .wait_until("the node has the new authority", |_| works(9))
+        .unwrap();
+    assert!((2..=8).all(works));
 }
