@@ -1,5 +1,5 @@
 //! What the agent, the adapter and the command line share: the configuration, listeners, the metrics recorder, signals,
-//! systemd, the supervision of tasks, state files and guests' sockets.
+//! systemd, the supervision of tasks, state files, guests' sockets, and TLS with pre-shared keys.
 
 pub mod affinity;
 pub mod config;
@@ -8,6 +8,7 @@ pub mod identify;
 pub mod listener;
 pub mod metrics;
 pub mod process;
+pub mod psk_stream;
 pub mod secrets;
 pub mod signals;
 pub mod state_file;

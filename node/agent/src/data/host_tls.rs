@@ -3,8 +3,6 @@
 //! The first byte of a connection tells TLS from a plain ICReq. With TLS, the Connect must have the names of the key's
 //! identity. Without, a host that has a key may use only the discovery subsystem, which tells it to use TLS.
 
-mod stream;
-
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -15,13 +13,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use weft_auth::psk::{ClientHello, HELLO_BYTES_MAX, HelloError, Offer};
 use weft_block::stream::Stream;
+use weft_common::psk_stream::{PskConfig, PskStream};
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::status::Status;
 use weft_security::{Denial, denials};
 use weft_target::accept::ConnectNames;
 
 use super::secrets::{Lookup, SecretCache};
-use stream::PskStream;
 
 /// The first byte of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 0x16;
@@ -32,12 +30,12 @@ const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 51];
 /// Runs the handshakes of hosts.
 pub(super) struct HostAcceptor {
     secrets: Arc<SecretCache>,
-    config: s2n_tls::config::Config,
+    config: PskConfig,
 }
 
 impl HostAcceptor {
     pub(super) fn new(secrets: Arc<SecretCache>) -> anyhow::Result<Rc<Self>> {
-        let config = stream::config().context("set up TLS for hosts")?;
+        let config = PskConfig::new().context("set up TLS for hosts")?;
         Ok(Rc::new(Self { secrets, config }))
     }
 
@@ -68,11 +66,7 @@ pub(super) struct HostConnection {
 }
 
 impl HostConnection {
-    async fn handshake(
-        mut self,
-        mut socket: TcpStream,
-        config: &s2n_tls::config::Config,
-    ) -> io::Result<Accepted> {
+    async fn handshake(mut self, mut socket: TcpStream, config: &PskConfig) -> io::Result<Accepted> {
         let mut received = Vec::new();
         let hello = loop {
             let room = (HELLO_BYTES_MAX - received.len()) as u64;

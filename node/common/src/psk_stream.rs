@@ -2,15 +2,16 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use s2n_tls::config::Config;
-use s2n_tls::connection::{Connection, ModifiedBuilder};
+use s2n_tls::connection::{Builder, Connection, ModifiedBuilder};
 use s2n_tls::enums::PskHmac;
 use s2n_tls::error::{Error, ErrorType};
 use s2n_tls::psk::Psk;
 use s2n_tls::security::DEFAULT_TLS13;
-use s2n_tls_tokio::{TlsAcceptor, TlsStream};
+use s2n_tls_tokio::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use weft_auth::Hash;
@@ -30,16 +31,45 @@ const UNSENT_BYTES_MAX: usize = 2 * SEND_BYTES_MAX;
 /// Reads of the socket in one receive. A record takes two.
 const READS_PER_RECEIVE: usize = 256;
 
-/// Returns the settings for all connections. Without a certificate, only a handshake with a PSK can succeed. No session
-/// tickets are sent, on which Linux would drop the connection.
-pub(super) fn config() -> Result<Config, Error> {
-    let mut builder = Config::builder();
-    builder
-        .with_system_certs(false)?
-        .set_security_policy(&DEFAULT_TLS13)?
-        // The delay after an error hides the timing of CBC and RSA, which are not used. It would hold a descriptor.
-        .set_max_blinding_delay(0)?;
-    builder.build()
+/// The settings for all connections. Without a certificate or an authority, only a handshake with a PSK can succeed. No
+/// session tickets are sent, on which Linux would drop the connection.
+#[derive(Clone)]
+pub struct PskConfig(Config);
+
+impl PskConfig {
+    /// Creates the settings.
+    pub fn new() -> io::Result<Self> {
+        let mut builder = Config::builder();
+        builder
+            .with_system_certs(false)?
+            .set_security_policy(&DEFAULT_TLS13)?
+            // The delay after an error hides the timing of CBC and RSA, which are not used. It would hold a descriptor.
+            .set_max_blinding_delay(0)?;
+        Ok(Self(builder.build()?))
+    }
+
+    /// Returns what makes a connection with one key.
+    fn builder(
+        &self,
+        identity: &PskIdentity,
+        tls_psk: &[u8],
+    ) -> io::Result<impl Builder<Output = Connection> + use<>> {
+        let mut psk = Psk::builder()?;
+        psk.set_identity(identity.to_text().as_bytes())?
+            .set_secret(tls_psk)?
+            .set_hmac(match identity.hash {
+                Hash::Sha256 => PskHmac::SHA256,
+                _ => PskHmac::SHA384,
+            })?;
+        let psk = Rc::new(psk.build()?);
+        Ok(ModifiedBuilder::new(
+            self.0.clone(),
+            move |connection: &mut Connection| {
+                connection.append_psk(&psk)?;
+                connection.prefer_throughput()
+            },
+        ))
+    }
 }
 
 /// The socket under s2n-tls. It takes every record whole, because s2n-tls would otherwise keep a part of one and want the
@@ -54,6 +84,15 @@ struct Socket {
 }
 
 impl Socket {
+    fn new(socket: TcpStream, unread: Vec<u8>) -> Self {
+        Self {
+            socket,
+            unread,
+            unsent: Vec::new(),
+            reads_left: READS_PER_RECEIVE,
+        }
+    }
+
     fn poll_send_all(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unsent.is_empty() {
             let sent = ready!(Pin::new(&mut self.socket).poll_write(cx, &self.unsent))?;
@@ -108,8 +147,8 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// A connection whose host has proved its key.
-pub(super) struct PskStream {
+/// A connection whose other end has proved the key.
+pub struct PskStream {
     tls: TlsStream<Socket>,
     /// The last receive was not pending, so s2n-tls may hold more.
     may_hold_plaintext: bool,
@@ -117,35 +156,34 @@ pub(super) struct PskStream {
 }
 
 impl PskStream {
-    /// Runs the handshake with one key. `received` has been read from the socket already.
-    pub(super) async fn accept(
-        config: &Config,
+    /// Runs a controller's handshake with one key. `received` has been read from the socket already.
+    pub async fn accept(
+        config: &PskConfig,
         socket: TcpStream,
         received: Vec<u8>,
         identity: &PskIdentity,
         tls_psk: &[u8],
     ) -> io::Result<Self> {
-        let name = identity.to_text();
-        let mut psk = Psk::builder()?;
-        psk.set_identity(name.as_bytes())?
-            .set_secret(tls_psk)?
-            .set_hmac(match identity.hash {
-                Hash::Sha256 => PskHmac::SHA256,
-                _ => PskHmac::SHA384,
-            })?;
-        let psk = psk.build()?;
-        let builder = ModifiedBuilder::new(config.clone(), |connection: &mut Connection| {
-            connection.append_psk(&psk)?;
-            connection.prefer_throughput()
-        });
-        let socket = Socket {
-            socket,
-            unread: received,
-            unsent: Vec::new(),
-            reads_left: READS_PER_RECEIVE,
-        };
-        let tls = TlsAcceptor::new(builder).accept(socket).await?;
-        if tls.as_ref().negotiated_psk_identity_length()? != name.len() {
+        let acceptor = TlsAcceptor::new(config.builder(identity, tls_psk)?);
+        Self::new(acceptor.accept(Socket::new(socket, received)).await?, identity)
+    }
+
+    /// Runs a host's handshake. Its last message leaves with the first send.
+    pub async fn connect(
+        config: &PskConfig,
+        socket: TcpStream,
+        identity: &PskIdentity,
+        tls_psk: &[u8],
+    ) -> io::Result<Self> {
+        let connector = TlsConnector::new(config.builder(identity, tls_psk)?);
+        Self::new(
+            connector.connect("weft", Socket::new(socket, Vec::new())).await?,
+            identity,
+        )
+    }
+
+    fn new(tls: TlsStream<Socket>, identity: &PskIdentity) -> io::Result<Self> {
+        if tls.as_ref().negotiated_psk_identity_length()? != identity.to_text().len() {
             return Err(io::Error::other("the handshake did not use the PSK"));
         }
         Ok(Self {
