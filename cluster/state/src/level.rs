@@ -14,6 +14,7 @@ use weft_proto::id::{IncarnationId, NodeId};
 
 use crate::command::DriveCommand;
 use crate::healing::{HealCommand, PolicySetting};
+use crate::security::SecurityCommand;
 use crate::services::ServiceCommand;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
@@ -215,6 +216,12 @@ features! {
         BackupSchedules,
         /// The map names the cluster key that the last rotation has replaced.
         FormerClusterKey,
+        /// An adapter's secrets come and go with its attachment, and a cluster can require secrets of all hosts.
+        HostAccess,
+        /// A volume operator cannot exceed the limits that an administrator has set for a volume.
+        QosCeilings,
+        /// An authority is dropped only after an administrator has confirmed that programs have a newer one.
+        ProgramsAuthority,
     }
 }
 
@@ -301,6 +308,7 @@ impl Command {
             Self::Salvage(_) => Level::RECOVERY,
             Self::Drive(DriveCommand::CheckRebuild { .. }) => Level::SERVICES,
             Self::Drive(_) => Level::RECOVERY,
+            Self::Security(SecurityCommand::ConfirmPrograms) => Feature::ProgramsAuthority.level(),
             Self::Security(_) => Level::SECURITY,
             Self::SetFabricEndpoints { .. } => Level::SECURITY,
             Self::Secret(_) => Level::SECURITY,

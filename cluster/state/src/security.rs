@@ -146,7 +146,7 @@ pub struct Authority {
     pub number: u32,
     /// Its self-signed certificate, in DER.
     pub certificate: Vec<u8>,
-    /// Its key as certified by each earlier authority, for those who know only that one.
+    /// The certificates that lead from each earlier authority to this one, for those who know only an earlier one.
     pub cross_certificates: Vec<Vec<u8>>,
     /// Somebody outside the cluster may have its key. Its certificates count only for registered keys then.
     pub is_exposed: bool,
@@ -238,6 +238,9 @@ pub struct TrustList {
     pub credentials: BTreeMap<String, Grant>,
     /// The join tokens, by ID.
     pub tokens: BTreeMap<String, Token>,
+    /// An administrator has confirmed that no program holds the certificate of an authority below this one. Level 7.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub programs_authority: u32,
 }
 
 impl TrustList {

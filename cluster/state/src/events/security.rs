@@ -20,6 +20,13 @@ pub(super) fn between(before: &TrustList, after: &TrustList, map: &ClusterMap, u
             let predicate = format!("has the new certificate authority {}", new.number);
             add("authority_rotated", "cluster", cluster, &predicate);
         }
+        if before.programs_authority != after.programs_authority {
+            let predicate = format!(
+                "takes all programs to have authority {}",
+                after.programs_authority
+            );
+            add("settings_changed", "cluster", cluster, &predicate);
+        }
         if before.node_lifetime_seconds != after.node_lifetime_seconds {
             let predicate = format!("gives nodes certificates for {} s", after.node_lifetime_seconds);
             add("settings_changed", "cluster", cluster, &predicate);

@@ -12,7 +12,7 @@ use super::{
 use crate::command::NewNode;
 use crate::events::Sender;
 use crate::map::NodeState;
-use crate::{ClusterState, Refusal, Reply, invalid, names};
+use crate::{ClusterState, Feature, Refusal, Reply, invalid, names};
 
 /// The size of an uncompressed P-256 point.
 const P256_KEY_BYTES: usize = 65;
@@ -102,6 +102,8 @@ pub enum SecurityCommand {
     },
     /// Changes the lifetime of nodes' certificates, in seconds.
     SetNodeLifetime(u64),
+    /// Records that all programs have the certificate of the authority that signs now. Level 7.
+    ConfirmPrograms,
 }
 
 impl SecurityCommand {
@@ -185,6 +187,9 @@ impl ClusterState {
             SecurityCommand::SetNodeLifetime(seconds) => {
                 check_lifetime(seconds)?;
                 trust.node_lifetime_seconds = seconds;
+            }
+            SecurityCommand::ConfirmPrograms => {
+                trust.programs_authority = trust.authority().map_or(0, |current| current.number);
             }
         }
         self.advance_phase(&mut trust);
@@ -351,6 +356,13 @@ impl ClusterState {
             return Some(format!(
                 "credential `{name}` depends on the oldest of {AUTHORITIES_MAX} authorities; run `weft credential \
                  renew` with it, or revoke it"
+            ));
+        }
+        if self.map.supports(Feature::ProgramsAuthority) && trust.programs_authority <= oldest {
+            return Some(format!(
+                "programs may hold the certificate of the oldest of {AUTHORITIES_MAX} authorities, and would be \
+                 locked out; give them the output of `weft security authority`, then run `weft security set \
+                 --programs-updated`"
             ));
         }
         let down = self

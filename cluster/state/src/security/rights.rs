@@ -246,6 +246,7 @@ fn is_administrators(command: &Command) -> bool {
                 SecurityCommand::RevokeCredential { .. }
                     | SecurityCommand::RemoveTokens(_)
                     | SecurityCommand::SetNodeLifetime(_)
+                    | SecurityCommand::ConfirmPrograms
             )
     )
 }

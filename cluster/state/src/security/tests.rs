@@ -217,6 +217,22 @@ fn an_authority_is_dropped_only_when_nobody_depends_on_it() {
 }
 
 #[test]
+fn from_level_7_on_an_authority_is_dropped_only_when_programs_have_a_newer_one() {
+    let mut cluster = Checked::secure();
+    cluster.state.map.level = Level::MAX;
+    let mut refused = Vec::new();
+    for number in 2..=17 {
+        if let Err(refusal) = cluster.rotate(number, 0) {
+            assert!(refusal.to_string().contains("--programs-updated"), "{refusal}");
+            refused.push(number);
+            cluster.change(SecurityCommand::ConfirmPrograms).unwrap();
+            cluster.rotate(number, 0).unwrap();
+        }
+    }
+    assert_eq!(refused, [9, 16]);
+}
+
+#[test]
 fn a_node_acts_only_for_itself_and_an_operator_only_in_its_pools() {
     let (mut cluster, volume, band) = Checked::serving();
     let publish = |cluster: &Checked, epoch| Command::PublishRoot {

@@ -247,6 +247,9 @@ fn each_feature_keeps_its_released_level() {
                 UnfinishedVolumes,
                 BackupSchedules,
                 FormerClusterKey,
+                HostAccess,
+                QosCeilings,
+                ProgramsAuthority,
             ],
         ),
     ];
