@@ -359,6 +359,8 @@ pub enum Command {
     Fitness(crate::fitness::FitnessCommand),
     /// Renews a drive's scan set. Level 7.
     ScanSet(crate::scan_sets::ScanSetCommand),
+    /// Attaches adapters with their secrets, or requires secrets of all hosts. Level 7.
+    Host(crate::hosts::HostCommand),
 }
 
 /// A server as the operator names it.

@@ -109,6 +109,7 @@ impl ClusterMap {
             cluster_key: self.cluster_key.clone(),
             former_cluster_key: self.former_cluster_key.clone(),
             repositories: self.repositories.clone(),
+            requires_host_secrets: self.requires_host_secrets,
             is_partial: self.is_partial,
             uptime: self.uptime,
             scan_sets_due: self.scan_sets_due.clone(),

@@ -62,6 +62,7 @@ pub fn violations_between(before: &ClusterState, after: &ClusterState) -> Vec<Vi
         outdated_metadata_changes_no_layout,
         crate::services::bases_outlive_their_clones,
         crate::services::held_snapshots_stay,
+        crate::hosts::required_secrets_stay,
         crate::time::trash_lasts_its_period,
         crate::rule::grants_survive_a_server,
     ]

@@ -313,6 +313,8 @@ impl Command {
             Self::SetFabricEndpoints { .. } => Level::SECURITY,
             Self::Secret(_) => Level::SECURITY,
             Self::Service(ServiceCommand::ChangeQos { .. }) => Feature::PartialQos.level(),
+            Self::Host(_) => Feature::HostAccess.level(),
+            Self::Service(ServiceCommand::SetQosCeiling { .. }) => Feature::QosCeilings.level(),
             Self::Service(ServiceCommand::Hold(_)) => Feature::Holds.level(),
             Self::Service(ServiceCommand::Fill(_)) => Feature::UnfinishedVolumes.level(),
             Self::Service(ServiceCommand::Backup(_)) => Feature::BackupSchedules.level(),

@@ -14,6 +14,7 @@
 //! - [`report`]: what agents tell the leader outside the log; [`health`], [`capacity`]: what operators are told;
 //! - [`recovery`]: noticing that the state is older than the drives, and restoring it from them;
 //! - [`security`]: who may call a secure cluster, and what each role may do;
+//! - [`hosts`], [`secrets`]: who may use a volume, and how they prove it;
 //! - [`services`]: snapshots, clones, limits and the trash;
 //! - [`events`]: the cluster's recent history;
 //! - [`rule`]: which drives a band may use together; [`reserve`]: the space that host writes never get;
@@ -36,6 +37,7 @@ pub mod events;
 pub mod fitness;
 pub mod healing;
 pub mod health;
+pub mod hosts;
 pub mod invariants;
 pub mod layout;
 pub mod leader;
@@ -325,6 +327,7 @@ impl ClusterState {
             Command::Security(command) => self.change_security(command),
             Command::SetFabricEndpoints { by, endpoints } => self.set_fabric_endpoints(by, endpoints),
             Command::Secret(command) => self.change_secrets(command),
+            Command::Host(command) => self.change_hosts(command),
             Command::Service(command) => self.change_services(command),
             Command::Placement(command) => self.change_placement(command),
             Command::Space(command) => self.change_space(command),

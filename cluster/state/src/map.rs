@@ -84,6 +84,9 @@ pub struct ClusterMap {
     /// The repositories of scheduled backups, by name. Level 7.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub repositories: BTreeMap<String, RepositoryStatus>,
+    /// Hosts without a secret can neither be attached nor connect. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub requires_host_secrets: bool,
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -112,6 +115,7 @@ impl Default for ClusterMap {
             scan_sets_due: BTreeSet::new(),
             former_cluster_key: None,
             repositories: BTreeMap::new(),
+            requires_host_secrets: false,
         }
     }
 }

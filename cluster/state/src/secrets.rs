@@ -20,7 +20,8 @@ use weft_proto::nqn::{Nqn, escape};
 use crate::map::DriveHome;
 use crate::{ClusterState, Feature};
 
-/// Most hosts and targets with secrets. Derived: the catalog lists them in up to 350 bytes each, and a label has 508 KiB.
+/// Most hosts and targets with secrets, from level 7 on without adapters. Derived: the catalog lists them in up to 350
+/// bytes each, and a label has 508 KiB.
 pub const HOLDERS_MAX: usize = 1000;
 
 /// The DHgID of ffdhe2048, the group of a host for which none was set.

@@ -36,7 +36,7 @@ pub(crate) use holds::held_snapshots_stay;
 pub use holds::{Hold, HoldCommand};
 pub use keys::WrappedKey;
 pub use lease::Lease;
-pub use qos::Qos;
+pub use qos::{PartialQos, Qos};
 pub use reservations::{REGISTRANTS_MAX, Reservations};
 pub use schedule::{Schedule, format_interval};
 pub use snapshots::{
@@ -74,6 +74,9 @@ pub struct Services {
     pub was_compressed: bool,
     /// Its limits and its weight.
     pub qos: Qos,
+    /// Those that an administrator has set, and a volume operator cannot exceed. Level 7.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub qos_ceiling: PartialQos,
     /// What its hosts have registered and reserved.
     #[serde(skip_serializing_if = "Reservations::is_unused")]
     pub reservations: Reservations,
@@ -249,6 +252,8 @@ pub enum ServiceCommand {
     Fill(FillCommand),
     /// Changes the schedules of backups, or records their results. Level 7.
     Backup(BackupCommand),
+    /// An administrator's [`Self::ChangeQos`]: its values also become the volume's ceiling. Level 7.
+    SetQosCeiling { volume: VolumeId, change: PartialQos },
 }
 
 impl From<ServiceCommand> for Command {
@@ -292,6 +297,7 @@ impl ServiceCommand {
             Self::Hold(command) => command.acts(),
             Self::Fill(command) => command.acts(),
             Self::SetTrashPeriod { .. }
+            | Self::SetQosCeiling { .. }
             | Self::Backup(_)
             | Self::SetPoolCompression { .. }
             | Self::SetClusterKey { .. }
@@ -376,15 +382,15 @@ impl ClusterState {
                 burst_ms,
                 weight,
             } => {
-                let old = self.volume(volume)?.services.qos;
-                let qos = Qos {
-                    max_iops: max_iops.unwrap_or(old.max_iops),
-                    max_bytes_per_second: max_bytes_per_second.unwrap_or(old.max_bytes_per_second),
-                    burst_ms: burst_ms.unwrap_or(old.burst_ms),
-                    weight: weight.unwrap_or(old.weight),
+                let change = PartialQos {
+                    max_iops,
+                    max_bytes_per_second,
+                    burst_ms,
+                    weight,
                 };
-                self.set_qos(volume, qos)
+                self.set_qos(volume, change.applied_to(self.volume(volume)?.services.qos))
             }
+            C::SetQosCeiling { volume, change } => self.set_qos_ceiling(volume, change),
             C::SetReservations {
                 volume,
                 serial,
@@ -501,6 +507,10 @@ pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
         check(
             services.snapshots.keys().all(|id| id.0 <= services.last_snapshot),
             "reuses a snapshot's number",
+        );
+        check(
+            services.qos_ceiling.exceeded_by(services.qos).is_none(),
+            "exceeds a limit that an administrator has set",
         );
         check(
             services.reservations.table.is_consistent(),

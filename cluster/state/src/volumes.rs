@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use weft_proto::band::{ChunkAddress, ChunkSize, Geometry};
 use weft_proto::id::{Epoch, LayerId, NodeId, VolumeId};
-use weft_proto::nqn::Nqn;
 use weft_proto::units::BLOCK_BYTES;
 
 use super::command::{NewVolume, Refusal, Reply};
@@ -78,6 +77,9 @@ impl ClusterState {
             self.map.check_no_witness(node)?;
         }
         self.check_presentation(&new.presentation)?;
+        for host in &new.allowed_hosts {
+            self.map.check_new_host(host)?;
+        }
         let widest = self.map.widest_new_volume(pool, geometry);
         if widest < usize::from(geometry.n()) {
             return Err(too_few_domains(widest, geometry));
@@ -227,34 +229,6 @@ impl ClusterState {
         Ok(Reply::Applied)
     }
 
-    /// Released clients send what was typed. Such a name would never match a host's.
-    pub(super) fn check_host(&self, host: &Nqn) -> Result<(), Refusal> {
-        if self.map.supports(Feature::HostNqnCheck) && host.to_string() != host.as_str() {
-            let reason = format!("`{host}` has a control character or ends with white space; remove that");
-            return Err(invalid("host NQN", &reason));
-        }
-        Ok(())
-    }
-
-    pub(super) fn allow_host(&mut self, id: VolumeId, host: Nqn) -> Result<Reply, Refusal> {
-        self.check_host(&host)?;
-        self.check_usable(id)?;
-        if !self.volume_mut(id)?.allowed_hosts.insert(host) {
-            return Ok(Reply::Unchanged);
-        }
-        self.map_changed();
-        Ok(Reply::Applied)
-    }
-
-    pub(super) fn disallow_host(&mut self, id: VolumeId, host: &Nqn) -> Result<Reply, Refusal> {
-        if !self.volume_mut(id)?.allowed_hosts.remove(host) {
-            return Ok(Reply::Unchanged);
-        }
-        self.drop_unused_paths(id);
-        self.map_changed();
-        Ok(Reply::Applied)
-    }
-
     pub(super) fn request_move(&mut self, id: VolumeId, to: Option<NodeId>) -> Result<Reply, Refusal> {
         if let Some(node) = to {
             self.check_node_up(node)?;
@@ -335,11 +309,12 @@ impl ClusterState {
         self.layouts.remove(&id);
         self.touched.volumes.insert(id);
         self.will_change_volume(id);
-        if let Some(volume) = self.map.volumes.remove(&id)
-            && self.map.supports(Feature::UniqueNqns)
-            // No host has seen an unfinished volume.
-            && volume.services.filling.is_none()
-        {
+        let Some(volume) = self.map.volumes.remove(&id) else {
+            return;
+        };
+        self.forget_adapters(&volume.allowed_hosts);
+        // No host has seen an unfinished volume.
+        if self.map.supports(Feature::UniqueNqns) && volume.services.filling.is_none() {
             self.retired_nqns.insert(&volume.subnqn);
         }
     }

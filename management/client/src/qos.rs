@@ -1,7 +1,7 @@
 //! The limits and the weight of a volume.
 
 use serde::Serialize;
-use weft_state::services::Qos;
+use weft_state::services::{PartialQos, Qos};
 
 use crate::volume::volume_named;
 use crate::{Client, Result, VolumeChange};
@@ -24,12 +24,13 @@ impl QosChange {
     /// Returns `qos` with the values that this change has.
     #[must_use]
     pub fn applied_to(&self, qos: Qos) -> Qos {
-        Qos {
-            max_iops: self.max_iops.unwrap_or(qos.max_iops),
-            max_bytes_per_second: self.max_bytes_per_second.unwrap_or(qos.max_bytes_per_second),
-            burst_ms: self.burst_ms.unwrap_or(qos.burst_ms),
-            weight: self.weight.unwrap_or(qos.weight),
-        }
+        let change = PartialQos {
+            max_iops: self.max_iops,
+            max_bytes_per_second: self.max_bytes_per_second,
+            burst_ms: self.burst_ms,
+            weight: self.weight,
+        };
+        change.applied_to(qos)
     }
 }
 

@@ -309,6 +309,7 @@ fn blank_catalog(env: &dyn Env, survey: &Survey) -> Catalog {
         pools: Vec::new(),
         policy: Policy::default(),
         is_secure: false,
+        requires_host_secrets: false,
         constants: Constants::INITIAL,
         volumes: BTreeSet::new(),
         parity: BTreeMap::new(),

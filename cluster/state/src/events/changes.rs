@@ -171,6 +171,11 @@ impl Changes<'_> {
                 format!("wraps the keys of its volumes with key {id}"),
             );
         }
+        match (before.requires_host_secrets, after.requires_host_secrets) {
+            (false, true) => cluster.add("settings_changed", "requires a secret of every host"),
+            (true, false) => cluster.add("settings_changed", "no longer requires a secret of every host"),
+            _ => {}
+        }
         if before.constants != after.constants {
             cluster.add("settings_changed", "changed a constant of space accounting");
         }

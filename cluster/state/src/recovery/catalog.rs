@@ -48,7 +48,11 @@ pub struct Catalog {
     /// Whether the cluster requires certificates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_secure: bool,
-    /// Who has to authenticate. The drives hold none of the secrets.
+    /// Whether every host must have a secret.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub requires_host_secrets: bool,
+    /// Who has to authenticate. The drives hold none of the secrets. From level 7 on adapters are only in the roots of
+    /// their volumes, since a label has no room for them all.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub authentication: BTreeMap<Holder, Requirement>,
 }
@@ -143,7 +147,14 @@ impl Catalog {
                 .chain(last_volume)
                 .max()
                 .unwrap_or(VolumeId(0)),
-            authentication: requirements(map, map.secrets.keys().cloned()),
+            requires_host_secrets: map.requires_host_secrets,
+            authentication: requirements(
+                map,
+                map.secrets
+                    .keys()
+                    .filter(|holder| !map.is_managed(holder))
+                    .cloned(),
+            ),
         })
     }
 
@@ -184,17 +195,7 @@ impl VolumeRecord {
     /// Returns the record of `volume`, with what `map` requires of its hosts.
     #[must_use]
     pub fn in_map(map: &ClusterMap, volume: &Volume) -> Self {
-        let readers = volume
-            .services
-            .snapshots
-            .values()
-            .flat_map(|snapshot| &snapshot.allowed_hosts);
-        let hosts = volume
-            .allowed_hosts
-            .iter()
-            .chain(readers)
-            .cloned()
-            .map(Holder::Host);
+        let hosts = volume.all_hosts().cloned().map(Holder::Host);
         Self {
             authentication: requirements(map, hosts),
             ..Self::of(volume)

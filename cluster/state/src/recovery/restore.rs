@@ -143,6 +143,7 @@ impl ClusterState {
         state.map.pools = catalog.pools.into_iter().map(|pool| (pool.id, pool)).collect();
         state.map.policy = catalog.policy;
         state.map.constants = catalog.constants;
+        state.map.requires_host_secrets = catalog.requires_host_secrets;
         state.restore_requirements(catalog.authentication);
         state.map_changed();
         let mut violations = invariants::violations(&state);

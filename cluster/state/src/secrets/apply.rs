@@ -35,6 +35,13 @@ impl Entry {
         }
     }
 
+    fn empty() -> Self {
+        Self::new(Requirement {
+            kinds: Kinds::new(),
+            dh_group: DH_GROUP_DEFAULT,
+        })
+    }
+
     /// Returns the stored secrets that `secrets` would replace.
     fn replaced_by(&self, secrets: &SecretSet) -> SecretSet {
         let mut replaced = self.current.clone();
@@ -139,10 +146,7 @@ impl ClusterState {
                 current: held.current.clone(),
                 previous: held.previous.clone(),
             },
-            _ => Entry::new(Requirement {
-                kinds: Kinds::new(),
-                dh_group: DH_GROUP_DEFAULT,
-            }),
+            _ => Entry::empty(),
         };
         let mut entry = before.clone();
         entry.change(&holder, change)?;
@@ -150,12 +154,34 @@ impl ClusterState {
         if entry == before || is_new && entry.required.kinds.is_empty() {
             return Ok(Reply::Unchanged);
         }
-        if is_new && self.secrets.len() >= HOLDERS_MAX {
+        if let Holder::Host(host) = &holder
+            && self.map.requires_host_secrets
+            && entry.required.kinds.is_empty()
+            && self.map.volumes_of(host).next().is_some()
+        {
+            let reason = format!("{holder} is attached, and this cluster requires a secret; detach it first");
+            return Err(invalid("secrets", &reason));
+        }
+        let counted = self.secrets.keys().filter(|known| !self.map.is_managed(known));
+        if is_new && !self.map.is_managed(&holder) && counted.count() >= HOLDERS_MAX {
             let reason = format!("at most {HOLDERS_MAX} hosts and targets can have them; remove unused ones");
             return Err(invalid("secrets", &reason));
         }
         self.store_secrets(holder, entry);
         Ok(self.reply_to_change(true))
+    }
+
+    /// Gives `holder` exactly these secrets. The caller says that the map changed.
+    pub(crate) fn reset_secrets(&mut self, holder: Holder, secrets: SecretSet) -> Result<(), Refusal> {
+        let mut entry = Entry::empty();
+        let change = SecretChange::Set {
+            secrets,
+            replace: false,
+            dh_group: None,
+        };
+        entry.change(&holder, change)?;
+        self.store_secrets(holder, entry);
+        Ok(())
     }
 
     /// The caller says that the map changed.

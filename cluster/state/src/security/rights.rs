@@ -13,6 +13,7 @@ use crate::map::DriveHome;
 use crate::recovery::RecoveryCommand;
 use crate::salvage::SalvageCommand;
 use crate::scan_sets::ScanSetCommand;
+use crate::secrets::{Holder, SecretChange, SecretCommand};
 use crate::services::{Acts, BackupCommand, FillCommand, ServiceCommand};
 use crate::{ClusterMap, Command};
 
@@ -146,7 +147,23 @@ impl ClusterMap {
             Command::Service(command) => {
                 matches!(command.acts(), Acts::OnVolumes(volumes) if volumes.iter().all(is_own))
             }
-            Command::ResizeVolume { volume, .. }
+            // It cannot see which hosts have secrets, so it may offer those that a host has. `admit` drops the command.
+            Command::Secret(SecretCommand {
+                holder,
+                change:
+                    SecretChange::Set {
+                        secrets,
+                        replace: false,
+                        dh_group: None,
+                    },
+            }) => self.secrets.get(holder).is_some_and(|status| {
+                let is_held = |kind| status.required.kinds.contains(kind) && !status.lost.contains(kind);
+                secrets.keys().all(is_held)
+            }),
+            Command::Host(
+                HostCommand::AllowAdapter { volume, .. } | HostCommand::SecureAdapter { volume, .. },
+            )
+            | Command::ResizeVolume { volume, .. }
             | Command::RenameVolume { volume, .. }
             | Command::DeleteVolume { volume }
             | Command::AllowHost { volume, .. }
@@ -229,6 +246,7 @@ fn is_administrators(command: &Command) -> bool {
             | Command::SetPin { .. }
             | Command::StartScrub { .. }
             | Command::Secret(_)
+            | Command::Host(_)
             | Command::Heal(
                 HealCommand::SetOut { .. }
                     | HealCommand::SetDraining { .. }

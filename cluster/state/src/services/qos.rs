@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::VolumeId;
 
+use super::conflict;
 use crate::{ClusterState, Refusal, Reply, invalid};
 
 /// What a volume's hosts may use together.
@@ -93,10 +94,86 @@ impl std::fmt::Display for Qos {
     }
 }
 
+/// Some of the values of a [`Qos`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[expect(missing_docs, reason = "as in `Qos`")]
+pub struct PartialQos {
+    pub max_iops: Option<u64>,
+    pub max_bytes_per_second: Option<u64>,
+    pub burst_ms: Option<u64>,
+    pub weight: Option<u32>,
+}
+
+impl PartialQos {
+    /// Returns the values of `new` that differ from `old`.
+    pub(crate) fn between(old: Qos, new: Qos) -> Self {
+        fn changed<T: PartialEq>(old: &T, new: T) -> Option<T> {
+            (*old != new).then_some(new)
+        }
+        Self {
+            max_iops: changed(&old.max_iops, new.max_iops),
+            max_bytes_per_second: changed(&old.max_bytes_per_second, new.max_bytes_per_second),
+            burst_ms: changed(&old.burst_ms, new.burst_ms),
+            weight: changed(&old.weight, new.weight),
+        }
+    }
+
+    /// Returns `qos` with the values that this has.
+    #[must_use]
+    pub fn applied_to(self, qos: Qos) -> Qos {
+        Qos {
+            max_iops: self.max_iops.unwrap_or(qos.max_iops),
+            max_bytes_per_second: self.max_bytes_per_second.unwrap_or(qos.max_bytes_per_second),
+            burst_ms: self.burst_ms.unwrap_or(qos.burst_ms),
+            weight: self.weight.unwrap_or(qos.weight),
+        }
+    }
+
+    /// Takes this as a ceiling, and describes the first of its values that `qos` exceeds. A rate of 0 is no limit.
+    pub(super) fn exceeded_by(self, qos: Qos) -> Option<String> {
+        let exceeded = |ceiling: Option<u64>, value: u64| {
+            ceiling.filter(|ceiling| *ceiling > 0 && !(1..=*ceiling).contains(&value))
+        };
+        let bandwidth = |bytes| format!("{}/s", weft_proto::units::format_bytes(bytes));
+        (exceeded(self.max_iops, qos.max_iops).map(|iops| format!("{iops} IOPS")))
+            .or_else(|| exceeded(self.max_bytes_per_second, qos.max_bytes_per_second).map(bandwidth))
+            .or_else(|| exceeded(self.burst_ms, qos.burst_ms).map(|ms| format!("bursts of {ms} ms")))
+            .or_else(|| {
+                exceeded(self.weight.map(u64::from), qos.weight.into())
+                    .map(|weight| format!("weight {weight}"))
+            })
+    }
+}
+
 impl ClusterState {
     pub(super) fn set_qos(&mut self, id: VolumeId, qos: Qos) -> Result<Reply, Refusal> {
         qos.check()?;
-        let changed = std::mem::replace(&mut self.volume_mut(id)?.services.qos, qos) != qos;
+        let volume = self.volume_mut(id)?;
+        if let Some(ceiling) = volume.services.qos_ceiling.exceeded_by(qos) {
+            return Err(conflict(format!(
+                "an administrator has limited volume {} to {ceiling}; choose at most that, or ask an administrator",
+                volume.name
+            )));
+        }
+        let changed = std::mem::replace(&mut volume.services.qos, qos) != qos;
+        Ok(self.reply_to_change(changed))
+    }
+
+    pub(super) fn set_qos_ceiling(&mut self, id: VolumeId, change: PartialQos) -> Result<Reply, Refusal> {
+        let services = &mut self.volume_mut(id)?.services;
+        let qos = change.applied_to(services.qos);
+        qos.check()?;
+        let old = services.qos_ceiling;
+        let ceiling = PartialQos {
+            max_iops: change.max_iops.or(old.max_iops),
+            max_bytes_per_second: change.max_bytes_per_second.or(old.max_bytes_per_second),
+            burst_ms: change.burst_ms.or(old.burst_ms),
+            weight: change.weight.or(old.weight),
+        };
+        let changed = qos != services.qos || ceiling != old;
+        services.qos = qos;
+        services.qos_ceiling = ceiling;
         Ok(self.reply_to_change(changed))
     }
 }

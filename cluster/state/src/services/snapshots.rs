@@ -389,10 +389,13 @@ impl ClusterState {
         host: Nqn,
         allowed: bool,
     ) -> Result<Reply, Refusal> {
-        self.ready_snapshot(volume, id)?;
+        let is_known = self.ready_snapshot(volume, id)?.allowed_hosts.contains(&host);
         if allowed {
             self.check_usable(volume)?;
             self.check_host(&host)?;
+        }
+        if allowed && !is_known {
+            self.map.check_new_host(&host)?;
         }
         let hosts = self
             .snapshot_mut(volume, id)

@@ -90,10 +90,11 @@ impl ClusterState {
             until: at.saturating_add(period),
             uptime: None,
         });
-        volume.allowed_hosts.clear();
+        let hosts = std::mem::take(&mut volume.allowed_hosts);
         for snapshot in volume.services.snapshots.values_mut() {
             snapshot.allowed_hosts.clear();
         }
+        self.forget_adapters(&hosts);
         Ok(self.reply_to_change(true))
     }
 

@@ -1,0 +1,322 @@
+//! Which hosts may use a volume, and which of them must have a secret (`docs/design/security.md`, "Hosts").
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::VolumeId;
+use weft_proto::nqn::Nqn;
+
+use crate::invariants::Violation;
+use crate::map::Volume;
+use crate::names::shell_word;
+use crate::secrets::{Holder, Kind, SecretChange, SecretCommand, SecretSet, Secrets};
+use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply, invalid};
+
+/// What a host NQN stands for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostKind<'a> {
+    /// The guest of an agent. Its name opens a socket of that agent, and nothing on the network.
+    Guest,
+    /// One attachment of the adapter with this name.
+    Adapter(&'a str),
+    /// Any other NVMe/TCP host.
+    Network,
+}
+
+/// A change of hosts' access. Level 7.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the fields' names say what they are")]
+pub enum HostCommand {
+    /// Allows an adapter's attachment together with its secrets.
+    AllowAdapter {
+        volume: VolumeId,
+        host: Nqn,
+        secrets: SecretSet,
+    },
+    /// Adds secrets to an attachment that is allowed. It replaces none.
+    SecureAdapter {
+        volume: VolumeId,
+        host: Nqn,
+        secrets: SecretSet,
+    },
+    /// Sets whether every host on the network must have a secret.
+    RequireSecrets(bool),
+}
+
+impl From<HostCommand> for Command {
+    fn from(command: HostCommand) -> Self {
+        Self::Host(command)
+    }
+}
+
+impl Volume {
+    /// Returns its hosts and those of its snapshots. A host may come several times.
+    pub fn all_hosts(&self) -> impl Iterator<Item = &Nqn> {
+        let snapshots = self.services.snapshots.values();
+        let readers = snapshots.flat_map(|snapshot| &snapshot.allowed_hosts);
+        self.allowed_hosts.iter().chain(readers)
+    }
+
+    fn has_host(&self, host: &Nqn) -> bool {
+        let mut snapshots = self.services.snapshots.values();
+        self.allowed_hosts.contains(host) || snapshots.any(|snapshot| snapshot.allowed_hosts.contains(host))
+    }
+}
+
+impl ClusterMap {
+    /// Tells the names that this cluster gives to guests and adapters from all others.
+    #[must_use]
+    pub fn host_kind<'a>(&self, host: &'a Nqn) -> HostKind<'a> {
+        let own = || {
+            let (cluster, rest) = host
+                .as_str()
+                .strip_prefix("nqn.2026-11.io.weft:")?
+                .split_once(':')?;
+            let is_own = cluster == self.cluster.as_ref()?.id.to_string();
+            rest.split_once(':').filter(|_| is_own)
+        };
+        match own() {
+            Some(("guest", _)) => HostKind::Guest,
+            Some(("adapter", rest)) => HostKind::Adapter(rest.split(':').next().unwrap_or_default()),
+            _ => HostKind::Network,
+        }
+    }
+
+    /// Whether `host` has secrets of any kind, even lost ones.
+    #[must_use]
+    pub fn has_secrets(&self, host: &Nqn) -> bool {
+        self.secrets.contains_key(&Holder::Host(host.clone()))
+    }
+
+    /// Returns the volumes that `host` may use, or whose snapshots it may read.
+    pub fn volumes_of<'a>(&'a self, host: &'a Nqn) -> impl Iterator<Item = &'a Volume> {
+        self.volumes.values().filter(|volume| volume.has_host(host))
+    }
+
+    /// Returns the attached hosts whose name any machine can claim, each with its volumes.
+    pub fn hosts_without_secret(&self) -> impl Iterator<Item = (&Nqn, &Volume)> {
+        self.existing_volumes()
+            .flat_map(|volume| volume.all_hosts().map(move |host| (host, volume)))
+            .filter(|(host, _)| !self.has_secrets(host) && self.host_kind(host) != HostKind::Guest)
+    }
+
+    /// Returns the command that gives `host` a secret, as advice.
+    #[must_use]
+    pub fn how_to_add_secret(&self, host: &Nqn) -> String {
+        match self.host_kind(host) {
+            HostKind::Adapter(name) => format!(
+                "run `weft adapter secure` on the server of adapter {}",
+                weft_proto::nqn::escape(name)
+            ),
+            _ => format!(
+                "run `weft host secret generate {}`",
+                shell_word(&host.to_string())
+            ),
+        }
+    }
+
+    /// Whether the secrets of `holder` come and go with an adapter's attachment. The limit on holders does not count them.
+    pub(crate) fn is_managed(&self, holder: &Holder) -> bool {
+        self.supports(Feature::HostAccess)
+            && matches!(holder, Holder::Host(host) if matches!(self.host_kind(host), HostKind::Adapter(_)))
+    }
+
+    /// Whether `host` is an adapter's attachment that may have one volume only, and needs a secret.
+    fn is_confined_adapter(&self, host: &Nqn) -> bool {
+        !self.security.is_open() && self.is_managed(&Holder::Host(host.clone()))
+    }
+
+    /// Checks a host that is added to a snapshot or a new volume.
+    pub(crate) fn check_new_host(&self, host: &Nqn) -> Result<(), Refusal> {
+        if self.is_confined_adapter(host) {
+            return Err(invalid(
+                "host NQN",
+                &format!("{host} is reserved for an adapter's attachment"),
+            ));
+        }
+        self.check_required_secret(host)
+    }
+
+    fn check_required_secret(&self, host: &Nqn) -> Result<(), Refusal> {
+        if self.requires_host_secrets && !self.has_secrets(host) && self.host_kind(host) != HostKind::Guest {
+            return Err(Refusal::Conflict(format!(
+                "host {host} has no secret, which this cluster requires; as an administrator, {}",
+                self.how_to_add_secret(host)
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks that no other volume has the attachment `host`. That volume's operator could read or set its secrets.
+    fn check_sole_volume(&self, volume: VolumeId, host: &Nqn) -> Result<(), Refusal> {
+        if self.volumes_of(host).any(|other| other.id != volume) {
+            return Err(Refusal::Conflict(format!(
+                "{host} is attached to another volume; detach it there, which `weft host list` shows to an \
+                 administrator"
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl ClusterState {
+    pub(crate) fn change_hosts(&mut self, command: HostCommand) -> Result<Reply, Refusal> {
+        match command {
+            HostCommand::AllowAdapter {
+                volume,
+                host,
+                secrets,
+            } => self.allow_adapter(volume, host, secrets),
+            HostCommand::SecureAdapter {
+                volume,
+                host,
+                secrets,
+            } => self.secure_adapter(volume, host, secrets),
+            HostCommand::RequireSecrets(is_required) => self.require_secrets(is_required),
+        }
+    }
+
+    /// Released clients send what was typed. Such a name would never match a host's.
+    pub(crate) fn check_host(&self, host: &Nqn) -> Result<(), Refusal> {
+        if self.map.supports(Feature::HostNqnCheck) && host.to_string() != host.as_str() {
+            let reason = format!("`{host}` has a control character or ends with white space; remove that");
+            return Err(invalid("host NQN", &reason));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn allow_host(&mut self, id: VolumeId, host: Nqn) -> Result<Reply, Refusal> {
+        self.check_host(&host)?;
+        if self.check_usable(id)?.allowed_hosts.contains(&host) {
+            return Ok(Reply::Unchanged);
+        }
+        if self.map.is_confined_adapter(&host) {
+            self.map.check_sole_volume(id, &host)?;
+            if !self.map.has_secrets(&host) {
+                return Err(Refusal::Conflict(
+                    "an adapter's attachment needs a secret; attach it with a `weft` command of the agents' release"
+                        .to_owned(),
+                ));
+            }
+        }
+        self.map.check_required_secret(&host)?;
+        self.volume_mut(id)?.allowed_hosts.insert(host);
+        Ok(self.reply_to_change(true))
+    }
+
+    pub(crate) fn disallow_host(&mut self, id: VolumeId, host: &Nqn) -> Result<Reply, Refusal> {
+        if !self.volume_mut(id)?.allowed_hosts.remove(host) {
+            return Ok(Reply::Unchanged);
+        }
+        self.forget_adapters([host]);
+        self.drop_unused_paths(id);
+        Ok(self.reply_to_change(true))
+    }
+
+    fn check_adapter(&self, id: VolumeId, host: &Nqn, secrets: &SecretSet) -> Result<(), Refusal> {
+        self.check_host(host)?;
+        if !self.map.is_confined_adapter(host) || !secrets.contains_key(&Kind::Host) {
+            return Err(invalid(
+                "attachment",
+                "an adapter's host NQN and a host secret, in a secure cluster",
+            ));
+        }
+        self.map.check_sole_volume(id, host)
+    }
+
+    fn allow_adapter(&mut self, id: VolumeId, host: Nqn, secrets: SecretSet) -> Result<Reply, Refusal> {
+        if self.check_usable(id)?.allowed_hosts.contains(&host) {
+            return self.secure_adapter(id, host, secrets);
+        }
+        self.check_adapter(id, &host, &secrets)?;
+        self.reset_secrets(Holder::Host(host.clone()), secrets)?;
+        self.volume_mut(id)?.allowed_hosts.insert(host);
+        Ok(self.reply_to_change(true))
+    }
+
+    fn secure_adapter(&mut self, id: VolumeId, host: Nqn, secrets: SecretSet) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        if !volume.allowed_hosts.contains(&host) {
+            let name = &volume.name;
+            return Err(Refusal::Conflict(format!(
+                "{host} is no longer attached to volume {name}"
+            )));
+        }
+        self.check_adapter(id, &host, &secrets)?;
+        self.change_secrets(SecretCommand {
+            holder: Holder::Host(host),
+            change: SecretChange::Set {
+                secrets,
+                replace: false,
+                dh_group: None,
+            },
+        })
+    }
+
+    /// Drops the secrets of the adapters among `hosts` that have no volume left. The caller says that the map changed.
+    pub(crate) fn forget_adapters<'a>(&mut self, hosts: impl IntoIterator<Item = &'a Nqn>) {
+        for host in hosts {
+            let holder = Holder::Host(host.clone());
+            if self.map.is_managed(&holder) && self.map.volumes_of(host).next().is_none() {
+                self.map.secrets.remove(&holder);
+                self.secrets.remove(&holder);
+            }
+        }
+    }
+
+    /// Returns the secrets of the adapters that have this volume and no other.
+    #[must_use]
+    pub fn adapter_secrets(&self, id: VolumeId) -> Secrets {
+        let hosts = self
+            .volume(id)
+            .into_iter()
+            .flat_map(|volume| &volume.allowed_hosts);
+        hosts
+            .filter(|host| self.map.is_confined_adapter(host) && self.map.check_sole_volume(id, host).is_ok())
+            .filter_map(|host| self.secrets.get_key_value(&Holder::Host(host.clone())))
+            .map(|(holder, held)| (holder.clone(), held.clone()))
+            .collect()
+    }
+
+    fn require_secrets(&mut self, is_required: bool) -> Result<Reply, Refusal> {
+        if self.map.requires_host_secrets == is_required {
+            return Ok(Reply::Unchanged);
+        }
+        if self.map.security.is_open() {
+            return Err(invalid(
+                "cluster",
+                "it is open to everybody; run `weft security enable` first",
+            ));
+        }
+        let lacking: BTreeSet<&Nqn> = self.map.hosts_without_secret().map(|(host, _)| host).collect();
+        if let Some(host) = lacking.first().filter(|_| is_required) {
+            return Err(Refusal::Conflict(format!(
+                "attached hosts without a secret would be locked out at their next reconnect: {}, such as {host}; \
+                 `weft health` lists them",
+                lacking.len()
+            )));
+        }
+        self.map.requires_host_secrets = is_required;
+        Ok(self.reply_to_change(true))
+    }
+}
+
+/// In a cluster that requires secrets, no command leaves a further attached host without one. Only a recovery can.
+pub(crate) fn required_secrets_stay(before: &ClusterState, after: &ClusterState) -> Vec<Violation> {
+    let is_recovery = |volume: &Volume| !before.map.volumes.contains_key(&volume.id) && volume.epoch.0 > 0;
+    if !after.map.requires_host_secrets {
+        return Vec::new();
+    }
+    let known: BTreeSet<&Nqn> = before.map.hosts_without_secret().map(|(host, _)| host).collect();
+    after
+        .map
+        .hosts_without_secret()
+        .filter(|(host, volume)| {
+            !(is_recovery(volume) || before.map.requires_host_secrets && known.contains(host))
+        })
+        .map(|(host, volume)| format!("{host} of {} lacks the required secret", volume.id))
+        .collect()
+}
