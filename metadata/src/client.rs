@@ -401,6 +401,21 @@ impl MetadataClient {
         }
     }
 
+    /// Returns the secrets of the adapters that are attached to `volume`, also to an operator of its pool.
+    ///
+    /// # Errors
+    /// [`ClientError`]; a refusal below level 7.
+    pub async fn adapter_secrets(
+        &self,
+        volume: VolumeId,
+    ) -> Result<weft_state::secrets::Secrets, ClientError> {
+        self.require_level(Feature::HostAccess.level()).await?;
+        match self.query(Query::AdapterSecrets(volume)).await? {
+            Answer::HostSecrets(secrets) => Ok(secrets),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
     /// Keeps a session of `incarnation` with the leader, by heartbeats. The receiver turns `false` when the incarnation
     /// has been declared dead: the process must then exit. Ends when the receiver and its clones are dropped.
     ///

@@ -85,6 +85,8 @@ pub(crate) enum Query {
     Health,
     /// The secrets of all hosts and external targets.
     HostSecrets,
+    /// The secrets of the adapters that are attached to a volume. Level 7.
+    AdapterSecrets(VolumeId),
 }
 
 /// What a query answers, in the same order.
@@ -104,7 +106,7 @@ pub(crate) enum Answer {
     Events(Vec<Event>),
     /// To [`Query::Health`].
     Health(Box<ClusterHealth>),
-    /// To [`Query::HostSecrets`].
+    /// To [`Query::HostSecrets`] and [`Query::AdapterSecrets`].
     HostSecrets(weft_state::secrets::Secrets),
 }
 

@@ -4,6 +4,7 @@
 //! here: the leader signs them with `weft-security` and proposes the result. The [`TrustList`] is public, and every
 //! agent keeps a copy. The map has only its version.
 
+mod admission;
 mod commands;
 pub mod rights;
 #[cfg(test)]
@@ -17,6 +18,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{ClusterId, NodeId, PoolId};
 
+pub use admission::{ATTACHMENTS_PER_NODE_MAX, HOSTS_PER_VOLUME_MAX, VOLUMES_PER_NODE_MAX};
 pub use commands::{SecurityCommand, check_lifetime};
 
 /// Most authorities that are trusted at a time.

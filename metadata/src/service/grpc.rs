@@ -320,6 +320,9 @@ impl ClientService {
                 Answer::Events(shared.read(|state| state.history.list(after, limit as usize)))
             }
             Query::HostSecrets => Answer::HostSecrets(shared.read(|state| state.secrets.clone())),
+            Query::AdapterSecrets(volume) => {
+                Answer::HostSecrets(shared.read(|state| state.adapter_secrets(volume)))
+            }
             Query::Status => Answer::Status(Box::new(shared.read(|state| self.status(state)))),
             Query::Health => {
                 let monitor = Monitor {
@@ -399,7 +402,13 @@ impl grpc::metadata_server::Metadata for ClientService {
         let written = match self.authorise(&origin, &proposed).await {
             Ok(authorised) => {
                 authorised?;
-                self.write_proposed(&caller, &proposed).await
+                match self
+                    .shared
+                    .read(|state| rights::admit(state, &origin.access, proposed))
+                {
+                    Ok(admitted) => self.write_proposed(&caller, &admitted).await,
+                    Err(refusal) => Ok(Ok(Reply::Refused(refusal))),
+                }
             }
             Err(redirected) => Err(redirected),
         };

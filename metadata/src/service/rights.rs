@@ -2,7 +2,7 @@
 
 use weft_security::{Access, Denial, Peer};
 use weft_state::security::{Phase, Role};
-use weft_state::{ClusterState, Command};
+use weft_state::{ClusterState, Command, Refusal};
 
 use crate::access::is_administrator;
 use crate::wire::{Answer, Proposed, Query};
@@ -52,6 +52,16 @@ pub(super) fn check_proposal(
     }
 }
 
+/// Applies [`ClusterMap::admit`](weft_state::ClusterMap::admit) to the command of a credential.
+pub(super) fn admit(state: &ClusterState, access: &Access, proposed: Proposed) -> Result<Proposed, Refusal> {
+    match (proposed, access.role()) {
+        (Proposed::Command(command), Some(role)) => {
+            Ok(Proposed::Command(Box::new(state.map.admit(role, *command)?)))
+        }
+        (proposed, _) => Ok(proposed),
+    }
+}
+
 /// Returns the name of a proposal's variant, without its contents.
 fn name_of(proposed: &Proposed) -> String {
     let text = match proposed {
@@ -76,6 +86,14 @@ pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -
             |peer| peer.node().is_some() || is_administrator(peer),
             "read secrets",
         ),
+        Query::AdapterSecrets(volume) => {
+            let pool = state.map.volumes.get(&volume).map(|volume| volume.pool);
+            let may = |peer: &Peer| match peer.role() {
+                Some(Role::VolumeOperator(pools)) => pool.is_some_and(|pool| pools.contains(&pool)),
+                _ => is_administrator(peer),
+            };
+            return access.require(may, "read secrets");
+        }
         Query::EpochGrant(..) | Query::Quarantined(_) => {
             (|peer| peer.node().is_some(), "read what owners read")
         }

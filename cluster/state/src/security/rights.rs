@@ -9,7 +9,8 @@ use crate::admission::SpaceCommand;
 use crate::command::{DriveCommand, NewVolume};
 use crate::fitness::FitnessCommand;
 use crate::healing::HealCommand;
-use crate::map::DriveHome;
+use crate::hosts::HostCommand;
+use crate::map::{DriveHome, Volume};
 use crate::recovery::RecoveryCommand;
 use crate::salvage::SalvageCommand;
 use crate::scan_sets::ScanSetCommand;
@@ -177,7 +178,7 @@ impl ClusterMap {
     }
 
     /// Returns the map as the holder of a credential gets it: without the keys for headers and fencing, and for a volume
-    /// operator without the volumes of other pools.
+    /// operator without the volumes of other pools and their hosts.
     #[must_use]
     pub fn as_seen_by(mut self, role: &Role) -> Self {
         if let Some(cluster) = &mut self.cluster {
@@ -192,6 +193,11 @@ impl ClusterMap {
             self.repositories.clear();
             self.pools.retain(|pool, _| pools.contains(pool));
             self.volumes.retain(|_, volume| pools.contains(&volume.pool));
+            let hosts: BTreeSet<_> = self.volumes.values().flat_map(Volume::all_hosts).collect();
+            self.secrets.retain(|holder, _| match holder {
+                Holder::Host(host) => hosts.contains(host),
+                Holder::Target { .. } => true,
+            });
         }
         self
     }

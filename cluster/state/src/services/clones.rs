@@ -61,11 +61,20 @@ impl ClusterMap {
         snapshot: Option<SnapshotId>,
         what: &str,
     ) -> Result<(), Refusal> {
-        let mut clones = self.clones_of(volume, snapshot);
-        let Some(Volume { name, services, .. }) = clones.next() else {
+        let clones = Vec::from_iter(self.clones_of(volume, snapshot));
+        let Some(source) = self.volumes.get(&volume).filter(|_| !clones.is_empty()) else {
             return Ok(());
         };
-        let others = match clones.count() {
+        // The refusal also goes to volume operators, who must not learn the names in other pools.
+        let is_visible = |clone: &&&Volume| clone.pool == source.pool || self.security.is_open();
+        let Some(Volume { name, services, .. }) = clones.iter().find(is_visible) else {
+            return Err(conflict(format!(
+                "{what} has a clone in another pool, which `weft --json snapshot list {}` names to an administrator; \
+                 flatten or delete it first",
+                source.name
+            )));
+        };
+        let others = match clones.len() - 1 {
             0 => String::new(),
             more => format!(" and {more} more"),
         };

@@ -1,0 +1,178 @@
+//! What the leader does with a command that a role may propose: it bounds what volume operators create, and marks the limits
+//! that administrators set. None of this is a rule of `apply`, which does not know roles.
+
+#[cfg(test)]
+mod tests;
+
+use weft_proto::id::PoolId;
+use weft_proto::nqn::Nqn;
+
+use super::Role;
+use crate::command::NewVolume;
+use crate::hosts::HostCommand;
+use crate::map::Volume;
+use crate::services::{FillCommand, PartialQos, ServiceCommand};
+use crate::{ClusterMap, Command, Feature, Refusal};
+
+/// Hosts that a volume operator can attach to one volume and its snapshots: one on each server of the largest cluster.
+pub const HOSTS_PER_VOLUME_MAX: usize = 1024;
+
+/// Volumes that a volume operator can have in a pool, for each node of the cluster. Guessed.
+pub const VOLUMES_PER_NODE_MAX: usize = 1024;
+
+/// Attachments that a volume operator can have in a pool, for each node of the cluster. Guessed.
+pub const ATTACHMENTS_PER_NODE_MAX: usize = 4 * VOLUMES_PER_NODE_MAX;
+
+/// What one command adds to a pool.
+struct Growth<'a> {
+    pool: PoolId,
+    /// The volume that gets the hosts, or `None` for a new one.
+    volume: Option<&'a Volume>,
+    hosts: usize,
+}
+
+impl ClusterMap {
+    /// Returns the command that is committed when `role` proposes `command`.
+    ///
+    /// # Errors
+    /// A volume operator has reached a limit. Commands in flight are not counted, so it can exceed one by those.
+    pub fn admit(&self, role: &Role, command: Command) -> Result<Command, Refusal> {
+        if matches!(role, Role::VolumeOperator(_)) {
+            self.check_growth(&command)?;
+        }
+        Ok(match command {
+            Command::Batch(commands) => {
+                Command::Batch(commands.into_iter().map(|one| self.as_from(role, one)).collect())
+            }
+            command => self.as_from(role, command),
+        })
+    }
+
+    fn as_from(&self, role: &Role, command: Command) -> Command {
+        if *role != Role::Administrator {
+            // A refusal would tell whether the offered secret is the right one.
+            return match command {
+                Command::Secret(_) => Command::Batch(Vec::new()),
+                command => command,
+            };
+        }
+        let (volume, change) = match command {
+            _ if !self.supports(Feature::QosCeilings) => return command,
+            Command::Service(ServiceCommand::ChangeQos {
+                volume,
+                max_iops,
+                max_bytes_per_second,
+                burst_ms,
+                weight,
+            }) => {
+                let change = PartialQos {
+                    max_iops,
+                    max_bytes_per_second,
+                    burst_ms,
+                    weight,
+                };
+                (volume, change)
+            }
+            // Released clients send all values, also those that the administrator has not named.
+            Command::Service(ServiceCommand::SetQos { volume, qos }) => {
+                let old = self.volumes.get(&volume).map(|known| known.services.qos);
+                (volume, PartialQos::between(old.unwrap_or_default(), qos))
+            }
+            command => return command,
+        };
+        ServiceCommand::SetQosCeiling { volume, change }.into()
+    }
+
+    fn growth(&self, command: &Command) -> Option<Growth<'_>> {
+        let created = |new: &NewVolume| {
+            // A repetition adds nothing, and must get its reply.
+            self.volume_named(&new.name).is_none().then_some(Growth {
+                pool: new.pool,
+                volume: None,
+                hosts: new.allowed_hosts.len(),
+            })
+        };
+        let attached = |volume, is_known: &dyn Fn(&Volume) -> bool| {
+            let volume = self.volumes.get(volume).filter(|volume| !is_known(volume))?;
+            Some(Growth {
+                pool: volume.pool,
+                volume: Some(volume),
+                hosts: 1,
+            })
+        };
+        let has_reader = |volume: &Volume, snapshot, host: &Nqn| {
+            let snapshot = volume.services.snapshots.get(snapshot);
+            snapshot.is_some_and(|snapshot| snapshot.allowed_hosts.contains(host))
+        };
+        match command {
+            Command::CreateVolume(new) => created(new),
+            Command::Service(
+                ServiceCommand::CreateEncrypted { new, .. }
+                | ServiceCommand::Clone { new, .. }
+                | ServiceCommand::Fill(FillCommand::Begin { new, .. }),
+            ) => created(new),
+            Command::AllowHost { volume, host }
+            | Command::Host(HostCommand::AllowAdapter { volume, host, .. }) => {
+                attached(volume, &|volume| volume.allowed_hosts.contains(host))
+            }
+            Command::Service(ServiceCommand::SetSnapshotHost {
+                volume,
+                snapshot,
+                host,
+                allowed: true,
+            }) => attached(volume, &|volume| has_reader(volume, snapshot, host)),
+            _ => None,
+        }
+    }
+
+    /// Counts all that a batch adds against each of its volumes and pools.
+    fn check_growth(&self, command: &Command) -> Result<(), Refusal> {
+        let commands = match command {
+            Command::Batch(commands) => commands,
+            command => std::slice::from_ref(command),
+        };
+        let growths = Vec::from_iter(commands.iter().filter_map(|command| self.growth(command)));
+        let new_hosts: usize = growths.iter().map(|growth| growth.hosts).sum();
+        let new_volumes = growths.iter().filter(|growth| growth.volume.is_none()).count();
+        for growth in &growths {
+            let hosts = growth.volume.map_or(0, |volume| volume.all_hosts().count());
+            if hosts + new_hosts > HOSTS_PER_VOLUME_MAX {
+                return Err(Refusal::Conflict(format!(
+                    "a volume operator can attach at most {HOSTS_PER_VOLUME_MAX} hosts to a volume and its \
+                     snapshots; detach some"
+                )));
+            }
+        }
+        let pools = self.pools.values();
+        for pool in pools.filter(|pool| growths.iter().any(|growth| growth.pool == pool.id)) {
+            let volumes = self.volumes.values().filter(|volume| volume.pool == pool.id);
+            let hosts = volumes.clone().flat_map(Volume::all_hosts).count();
+            for (what, present, added, per_node, remedy) in [
+                (
+                    "volumes",
+                    volumes.count(),
+                    new_volumes,
+                    VOLUMES_PER_NODE_MAX,
+                    "delete some, and purge the trash",
+                ),
+                (
+                    "attachments",
+                    hosts,
+                    new_hosts,
+                    ATTACHMENTS_PER_NODE_MAX,
+                    "detach some",
+                ),
+            ] {
+                let max = per_node * self.nodes.len();
+                if added > 0 && present + added > max {
+                    return Err(Refusal::Conflict(format!(
+                        "pool {} has {present} {what}, and a volume operator can have {max} there ({per_node} for \
+                         each node); {remedy}",
+                        pool.name
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+}
