@@ -9,6 +9,7 @@ use weft_initiator::Keyring;
 use weft_proto::nqn::Nqn;
 use weft_security::{Denial, denials};
 use weft_state::ClusterMap;
+use weft_state::hosts::HostKind;
 use weft_state::secrets::Holder;
 use weft_target::authenticate::{Authenticator, Denied, Requirement};
 
@@ -52,6 +53,24 @@ impl Subsystem {
             Self::Volume
         }
     }
+}
+
+/// Checks that a host on the network may use its name at all, whatever it goes on to prove.
+pub(super) fn check_name(map: &ClusterMap, subnqn: &Nqn, host: &Nqn) -> Result<(), Denial> {
+    let reason = match map.host_kind(host) {
+        HostKind::Guest => "that is the name of an agent's guest, which opens only its socket",
+        // Discovery authenticates no host.
+        _ if map.has_secrets(host) || *subnqn == Nqn::discovery() => return Ok(()),
+        _ if map.requires_host_secrets => "it has no secret, which this cluster requires",
+        // Its secrets go with its access, and the subsystems follow the map a moment later.
+        HostKind::Adapter(_) if !map.security.is_open() && map.volumes_of(host).next().is_none() => {
+            "it is not an allowed host"
+        }
+        HostKind::Adapter(_) | HostKind::Network => return Ok(()),
+    };
+    Err(Denial::Forbidden(format!(
+        "host {host} at subsystem {subnqn}: {reason}"
+    )))
 }
 
 /// Returns the secret with which agents connect to an owner's subsystem in the name of a host that has secrets. Without

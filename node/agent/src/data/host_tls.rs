@@ -19,6 +19,7 @@ use weft_proto::nvme::status::Status;
 use weft_security::{Denial, denials};
 use weft_target::accept::ConnectNames;
 
+use super::host_authentication::check_name;
 use super::secrets::{Lookup, SecretCache};
 
 /// The first byte of a TLS connection.
@@ -112,6 +113,7 @@ impl HostConnection {
     }
 
     fn check(&self, ConnectNames { subnqn, hostnqn, .. }: &ConnectNames) -> Result<(), Denial> {
+        check_name(&self.secrets.map(), subnqn, hostnqn)?;
         let Some((hello, offer)) = &self.proof else {
             return match self.secrets.tls_psks(hostnqn) {
                 Lookup::Unavailable | Lookup::Valid(_) if *subnqn != Nqn::discovery() => {
