@@ -66,6 +66,18 @@ tests:
 
   - interval: 1h
     input_series:
+      - { series: 'weft_health_check{instance="a", code="adapter_without_secret", severity="warning", subject="nqn.a"}', values: '_ 1x3' }
+      - { series: 'weft_health_check{instance="a", code="host_without_secret", severity="note", subject="nqn.h"}', values: '_ 1x3' }
+    alert_rule_test:
+      - { alertname: WeftHostWithoutSecret, eval_time: 1h, exp_alerts: [] }
+      - alertname: WeftHostWithoutSecret
+        eval_time: 2h
+        exp_alerts:
+          - exp_labels: { subject: nqn.a, severity: warning }
+            exp_annotations: { summary: "nqn.a is attached without a secret", runbook: "docs/operating/alerts.md#wefthostwithoutsecret" }
+
+  - interval: 1h
+    input_series:
       - { series: 'weft_health_check{instance="a", code="mixed_versions", severity="warning", subject="1.0"}', values: '_ 1x25' }
     alert_rule_test:
       - { alertname: WeftMixedVersions, eval_time: 24h, exp_alerts: [] }

@@ -171,6 +171,8 @@ codes! {
     BackupFailed = "backup_failed", "volumes whose last scheduled backup has failed";
     BackupOverdue = "backup_overdue", "volumes whose scheduled backup is overdue";
     BackupDamaged = "backup_damaged", "volumes whose backups fail their verification";
+    AdapterWithoutSecret = "adapter_without_secret", "attachments of adapters without a secret, whose name any machine can claim";
+    HostWithoutSecret = "host_without_secret", "attached hosts without a secret, whose name any machine can claim";
 }
 
 /// Collects findings, and groups them by code and severity.

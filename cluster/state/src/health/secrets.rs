@@ -1,7 +1,10 @@
 //! The checks of the secrets of hosts and external targets.
 
+use std::collections::BTreeSet;
+
 use super::check::{Code, Findings, Severity};
 use crate::ClusterMap;
+use crate::hosts::HostKind;
 use crate::secrets::{Holder, list};
 
 pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
@@ -12,8 +15,12 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
             Holder::Target { .. } => "weft drive secret",
         };
         if !status.lost.is_empty() {
-            let action =
-                format!("store them again with `{command} import`, or drop them with `{command} remove`");
+            let action = match holder {
+                Holder::Host(host) if map.is_managed(holder) => map.how_to_add_secret(host),
+                _ => {
+                    format!("store them again with `{command} import`, or drop them with `{command} remove`")
+                }
+            };
             found.add(
                 Code::SecretLost,
                 Severity::Error,
@@ -26,5 +33,32 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
             let action = format!("give it the new secrets, then run `{command} finish`");
             found.add(Code::SecretRotating, Severity::Note, &name, "", &action);
         }
+    }
+    // In an open cluster a secret protects nothing, which `cluster_open` reports.
+    if !map.security.is_open() {
+        check_hosts(map, found);
+    }
+}
+
+fn check_hosts(map: &ClusterMap, found: &mut Findings) {
+    let mut listed = BTreeSet::new();
+    for (host, volume) in map
+        .hosts_without_secret()
+        .filter(|(host, _)| listed.insert(*host))
+    {
+        let mut action = map.how_to_add_secret(host);
+        let (code, mut severity) = match map.host_kind(host) {
+            HostKind::Adapter(_) => (Code::AdapterWithoutSecret, Severity::Warning),
+            _ => {
+                action += ", and give the host that secret before it next reconnects";
+                (Code::HostWithoutSecret, Severity::Note)
+            }
+        };
+        // The agents refuse it.
+        if map.requires_host_secrets {
+            severity = Severity::Error;
+        }
+        let detail = format!("volume {}", volume.name);
+        found.add(code, severity, &host.to_string(), &detail, &action);
     }
 }
