@@ -349,18 +349,22 @@ impl Paths {
             .get()
             .filter(|_| self.preferred_failed.get().is_none());
         let paths = self.paths.borrow();
-        let usable = paths.iter().filter_map(|path| {
-            let (state, address) = (
-                path.ana().filter(|state| state.is_accessible())?,
-                Some(path.options().address),
-            );
-            let rank = (
-                address != preferred,
-                state != AnaState::OPTIMIZED,
-                address != self.current.get(),
-            );
-            Some((rank, path, path.live()?.namespace))
-        });
+        // An association that is being replaced has to drain.
+        let usable = paths
+            .iter()
+            .filter(|path| !path.is_replacing())
+            .filter_map(|path| {
+                let (state, address) = (
+                    path.ana().filter(|state| state.is_accessible())?,
+                    Some(path.options().address),
+                );
+                let rank = (
+                    address != preferred,
+                    state != AnaState::OPTIMIZED,
+                    address != self.current.get(),
+                );
+                Some((rank, path, path.live()?.namespace))
+            });
         let (_, path, namespace) = usable.min_by_key(|(rank, ..)| *rank)?;
         self.current.set(Some(path.options().address));
         self.info.set(namespace.info());

@@ -1,20 +1,21 @@
 //! Access to volumes for the guests of a `weft adapter`. Each attachment is a host of its own.
 
+mod secrets;
+
 use std::net::{SocketAddr, UdpSocket};
 
-use weft_auth::Hash;
 use weft_proto::id::{ClusterId, HostId};
 use weft_proto::nqn::Nqn;
+use weft_state::hosts::HostKind;
 use weft_state::map::{Node, Volume};
-use weft_state::secrets::{Holder, Kind, SecretChange, SecretSet};
-use weft_state::security::Phase;
+use weft_state::secrets::{Holder, SecretChange, SecretSet};
 use weft_state::{ClusterMap, Feature};
 
 use crate::cluster::cluster_id;
 use crate::guest::{check_no_other_guest, node_at};
 use crate::owners::Owners;
 use crate::volume::volume_named;
-use crate::{Client, Error, ErrorKind, Result, validate};
+use crate::{Client, Error, Result, validate};
 
 /// One socket of one adapter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +29,8 @@ pub struct AdapterSpec {
     pub shared: bool,
     /// Control address of the agent on the adapter's server. `None` looks for a node with an address of this machine.
     pub agent: Option<String>,
+    /// Whether a new attachment in a secure cluster gets a TLS key, from level 7 on. The adapter has to support TLS.
+    pub tls: bool,
 }
 
 impl AdapterSpec {
@@ -39,22 +42,22 @@ impl AdapterSpec {
             id,
             shared: false,
             agent: None,
+            tls: false,
         }
     }
 
     fn host(&self, cluster: ClusterId, volume: &Volume) -> Result<(Nqn, HostId)> {
         validate::name("adapter name", &self.name)?;
         let id = u128::from_be_bytes(self.id) ^ u128::from_be_bytes(volume.uuid);
-        let nqn = format!("{}{}:{:016x}", prefix(cluster), self.name, id as u64);
+        let nqn = format!(
+            "nqn.2026-11.io.weft:{cluster}:adapter:{}:{:016x}",
+            self.name, id as u64
+        );
         let nqn = nqn
             .parse()
             .map_err(|_| Error::invalid(format!("adapter name {} is too long", self.name)))?;
         Ok((nqn, HostId(id.to_be_bytes())))
     }
-}
-
-fn prefix(cluster: ClusterId) -> String {
-    format!("nqn.2026-11.io.weft:{cluster}:adapter:")
 }
 
 /// What an adapter needs to reach a volume.
@@ -83,7 +86,8 @@ impl Client {
     /// Lets an adapter's socket use a volume. Unless it is shared, adapters that are not connected lose their access.
     ///
     /// # Errors
-    /// `Refused` if the volume has another guest, or the cluster's upgrade is not finished.
+    /// `Refused` if the volume has another guest, the cluster's upgrade is not finished, or a new attachment in a secure
+    /// cluster cannot get secrets.
     pub async fn allow_adapter(&self, volume: &str, spec: &AdapterSpec) -> Result<AdapterAccess> {
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
@@ -114,32 +118,29 @@ impl Client {
         let local = own
             .and_then(address)
             .filter(|own| spec.agent.is_some() || addresses.contains(own));
-        let (was_allowed, mut warnings) = (volume.allowed_hosts.contains(&host), Vec::new());
+        let was_allowed = volume.allowed_hosts.contains(&host);
+        let mut warnings = Vec::new();
         if !was_allowed && !spec.shared {
             check_no_other_guest(self, &map, volume, None).await?;
+            self.check_may_secure(&map)?;
             for former in self.revoke_idle_adapters(&map, volume).await? {
                 warnings.push(format!("{former} was not connected, and has lost its access"));
             }
         }
-        let mut secrets = SecretSet::new();
-        if map.security.phase != Phase::Open {
-            match self
-                .generate_secrets(&host, &[Kind::Host, Kind::Controller].into(), Hash::Sha256, None)
-                .await
-            {
-                Ok(revealed) => secrets = revealed.secrets,
-                Err(error)
-                    if error.kind() == ErrorKind::Unreachable
-                        || map.secrets.contains_key(&Holder::Host(host.clone())) =>
-                {
-                    return Err(error);
-                }
-                Err(error) => warnings.push(format!(
-                    "{host} has no secret, so any machine can claim that name: {error}"
-                )),
-            }
-        }
-        self.allow_host(volume, &host).await?;
+        let secrets = if map.security.is_open() {
+            self.allow_host(volume, &host).await?;
+            SecretSet::new()
+        } else if was_allowed && !map.has_secrets(&host) {
+            // Secrets that the adapter did not get would lock a running guest out.
+            let remedy = map.how_to_add_secret(&host);
+            warnings.push(format!(
+                "{host} has no secret, so any machine can claim that name; {remedy}"
+            ));
+            SecretSet::new()
+        } else {
+            self.allow_with_secrets(&map, volume, &host, spec.tls && !was_allowed)
+                .await?
+        };
         Ok(AdapterAccess {
             volume: volume.clone(),
             host,
@@ -168,25 +169,18 @@ impl Client {
     /// # Errors
     /// `Refused` if one is connected. Nothing has changed then.
     pub(crate) async fn revoke_idle_adapters(&self, map: &ClusterMap, volume: &Volume) -> Result<Vec<Nqn>> {
-        let prefix = prefix(cluster_id(map)?);
-        let adapters: Vec<Nqn> = volume
-            .allowed_hosts
-            .iter()
-            .filter(|host| host.as_str().starts_with(&prefix))
-            .cloned()
-            .collect();
+        let name_of = |host| match map.host_kind(host) {
+            HostKind::Adapter(name) => Some(name),
+            HostKind::Guest | HostKind::Network => None,
+        };
+        let hosts = volume.allowed_hosts.iter().filter(|host| name_of(host).is_some());
+        let adapters = Vec::from_iter(hosts.clone().cloned());
         if adapters.is_empty() {
             return Ok(adapters);
         }
         let connections = Owners::query_all(self, map).await.connections(map, volume);
-        if let Some(host) = adapters
-            .iter()
-            .find(|host| !connections.nodes_of(host).is_empty())
-        {
-            let name = host.as_str()[prefix.len()..]
-                .split(':')
-                .next()
-                .unwrap_or_default();
+        let mut connected = hosts.filter(|host| !connections.nodes_of(host).is_empty());
+        if let Some(name) = connected.find_map(name_of) {
             let message = format!(
                 "adapter {name} has a guest of volume {}, and two guests corrupt a file system that is not made for sharing",
                 volume.name
@@ -205,7 +199,12 @@ impl Client {
             self.disallow_host(volume, host).await?;
         }
         let holder = Holder::Host(host.clone());
-        if let Some(status) = map.secrets.get(&holder) {
+        // From level 7 on they go with the access.
+        if let Some(status) = map
+            .secrets
+            .get(&holder)
+            .filter(|_| !map.supports(Feature::HostAccess))
+        {
             // Not every role may remove them, and without access they open nothing.
             let _ = self
                 .change_secrets(&holder, SecretChange::Remove(status.required.kinds.clone()))

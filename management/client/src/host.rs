@@ -8,10 +8,12 @@ use serde::Serialize;
 use weft_proto::id::NodeId;
 use weft_proto::nqn::{self, Nqn};
 use weft_state::map::Volume;
+use weft_state::names::shell_word;
 use weft_state::secrets::{Holder, Kind, Kinds, SecretSet};
 use weft_state::{ClusterMap, Command};
 
 use crate::owners::Owners;
+use crate::plan::APPLIED;
 use crate::volume::volume_named;
 use crate::{Client, Error, Result, parse};
 
@@ -129,9 +131,10 @@ fn connect_options(secrets: &Kinds) -> String {
 /// Returns the command that derives the TLS key for one subsystem, and stores it where `nvme connect --tls` looks.
 fn insert_key_line(host: &Nqn, subnqn: &Nqn) -> String {
     format!(
-        "nvme check-tls-key --keydata {} --hostnqn '{}' --subsysnqn {subnqn} --identity 1 --insert",
+        "nvme check-tls-key --keydata {} --hostnqn '{}' --subsysnqn {} --identity 1 --insert",
         reference(Kind::TlsPsk),
-        host.as_str().replace('\'', r"'\''")
+        host.as_str().replace('\'', r"'\''"),
+        shell_word(&subnqn.to_string())
     )
 }
 
@@ -165,10 +168,11 @@ impl Client {
     /// `Invalid` if the NQN has a control character.
     pub async fn attach_host(&self, volume: &str, host: &Nqn) -> Result<HostAttachment> {
         let host = &parse::nqn(host.as_str()).map_err(Error::invalid)?;
-        let map = self.map().await?;
-        let volume = volume_named(&map, volume)?;
+        let mut map = self.map().await?;
+        let volume = &volume_named(&map, volume)?.clone();
         if !volume.allowed_hosts.contains(host) {
             self.allow_host(volume, host).await?;
+            map = self.map_with_host(map).await?;
         }
         Ok(HostAttachment::new(
             &map,
@@ -244,6 +248,15 @@ impl Client {
         volume_named(&self.map().await?, &volume.name).cloned()
     }
 
+    /// Returns a map that tells the secrets of a host which was attached after `earlier` was read. A volume operator sees
+    /// only those of its own hosts.
+    pub(crate) async fn map_with_host(&self, earlier: ClusterMap) -> Result<ClusterMap> {
+        if earlier.security.is_open() {
+            return Ok(earlier);
+        }
+        self.map().await.map_err(|error| error.with_detail(APPLIED))
+    }
+
     pub(crate) async fn allow_host(&self, volume: &Volume, host: &Nqn) -> Result<()> {
         let (volume, host) = (volume.id, host.clone());
         self.propose(Command::AllowHost { volume, host }).await.map(drop)
@@ -312,12 +325,14 @@ fn addresses<'a>(map: &'a ClusterMap, volume: &Volume) -> impl Iterator<Item = &
 }
 
 fn connect_lines_to(map: &ClusterMap, volume: &Volume, subnqn: &Nqn) -> Vec<String> {
+    let subnqn = shell_word(&subnqn.to_string());
     let line = |address: &str| {
         // `nvme connect` takes an IPv6 address without brackets.
         let (host, port) = match address.parse::<SocketAddr>() {
             Ok(address) => (address.ip().to_string(), address.port()),
             Err(_) => (address.to_owned(), NVME_TCP_PORT),
         };
+        let host = shell_word(&host);
         format!("nvme connect -t tcp -a {host} -s {port} -n {subnqn} -k 5 -c 2 -l -1")
     };
     addresses(map, volume).map(line).collect()

@@ -108,7 +108,7 @@ pub use reencode::{ChangedGeometry, ReencodeProgress};
 pub use salvage::{PendingSalvage, SalvageReport};
 pub use scrub::{ScrubStatus, StartedScrub};
 pub use secrets::{AgentHost, RevealedSecrets, SecretSummary, parse_secret};
-pub use security::{FIRST_ADMINISTRATOR, NodeSecurity, SecurityStatus};
+pub use security::{FIRST_ADMINISTRATOR, NodeSecurity, SecurityChange, SecurityStatus};
 pub use settings::{ClusterSettings, SettingsChange};
 pub use snapshot::{Reference, ScheduleInfo, SnapshotInfo};
 pub use text::{format_bytes, format_count, format_duration, format_names, unix_now};

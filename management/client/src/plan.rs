@@ -50,7 +50,7 @@ impl Client {
     }
 
     /// Returns the role in the certificate with which `map` was read. A volume operator's map has only its own pools.
-    fn role(&self, map: &ClusterMap) -> Option<Role> {
+    pub(crate) fn role(&self, map: &ClusterMap) -> Option<Role> {
         let key = self.identity().presented()?;
         let credentials = self.identity().credentials();
         let presented = credentials
@@ -100,7 +100,7 @@ impl<'a> Plan<'a> {
         // A single command is atomic, and the leader's verdict is enough.
         if self.steps.len() > 1 {
             self.check_rights(role)?;
-            self.dry_run()?;
+            self.dry_run(role)?;
         }
         for entry in self.steps.chunk_by_mut(|step, _| is_predictable(step)) {
             let command = match &*entry {
@@ -135,13 +135,16 @@ impl<'a> Plan<'a> {
     }
 
     /// Applies the commands to a copy of the map, so that no rule of `apply` is restated here.
-    fn dry_run(&self) -> Result<()> {
+    fn dry_run(&self, role: Option<&Role>) -> Result<()> {
         let mut state = ClusterState::default();
         state.map = self.map.clone();
         for step in &self.steps {
-            if let Reply::Refused(refusal) = state.apply(step.command.clone()) {
-                return Err(step.explain(&refusal, self.map));
-            }
+            let admitted = match role {
+                Some(role) => state.map.admit(role, step.command.clone()),
+                None => Ok(step.command.clone()),
+            };
+            let applied = admitted.and_then(|command| state.apply(command).accepted());
+            applied.map_err(|refusal| step.explain(&refusal, self.map))?;
         }
         Ok(())
     }

@@ -77,7 +77,7 @@ pub fn parse_secret(kind: Kind, text: &str) -> Result<Secret> {
     })
 }
 
-fn generate(kind: Kind, hash: Hash) -> (Kind, Secret) {
+pub(crate) fn generate(kind: Kind, hash: Hash) -> (Kind, Secret) {
     let text = match kind {
         Kind::TlsPsk => TlsPsk::generate().expose(),
         Kind::Host | Kind::Controller => ChapSecret::generate(hash).expose(),
@@ -212,7 +212,7 @@ impl Client {
         self.secret_summary(holder).await
     }
 
-    async fn propose_secrets(&self, holder: &Holder, change: SecretChange) -> Result<()> {
+    pub(crate) async fn propose_secrets(&self, holder: &Holder, change: SecretChange) -> Result<()> {
         let holder = holder.clone();
         self.propose(Command::Secret(SecretCommand { holder, change }))
             .await

@@ -7,7 +7,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_security::files::certificate_pem;
 use weft_security::{Credential, Key, fingerprint};
-use weft_state::security::{Phase, SecurityCommand, TrustList};
+use weft_state::hosts::HostCommand;
+use weft_state::security::{Phase, SecurityCommand, TrustList, check_lifetime};
 use weft_state::{ClusterMap, Command, Feature};
 
 use crate::{Client, Error, Result, validate, view};
@@ -28,6 +29,22 @@ pub struct SecurityStatus {
     pub node_lifetime_seconds: Option<u64>,
     /// The nodes, unless the cluster is open.
     pub nodes: Vec<NodeSecurity>,
+    /// The number of the oldest authority whose certificate still lets a program verify the nodes.
+    pub oldest_authority: Option<u32>,
+    /// Whether hosts without a secret are refused.
+    pub requires_host_secrets: bool,
+}
+
+/// The security settings to change. The default changes nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SecurityChange {
+    /// The lifetime of nodes' certificates, which are then signed anew.
+    pub node_lifetime: Option<Duration>,
+    /// Whether hosts without a secret are refused.
+    pub require_host_secrets: Option<bool>,
+    /// Confirms that all programs have the certificate of the authority that signs now.
+    pub programs_updated: bool,
 }
 
 /// The certificate of one node.
@@ -79,6 +96,8 @@ impl Client {
             authority_fingerprint: authority.map(|authority| fingerprint(&authority.certificate)),
             node_lifetime_seconds: authority.map(|_| trust.node_lifetime_seconds),
             nodes: join_all(nodes).await,
+            oldest_authority: trust.authorities.first().map(|oldest| oldest.number),
+            requires_host_secrets: map.requires_host_secrets,
         }
     }
 
@@ -108,7 +127,7 @@ impl Client {
     /// Replaces the certificate authority. Nodes get new certificates at once, and credentials when they are next used.
     ///
     /// # Errors
-    /// `Refused` if a node or credential still depends on the oldest authority that is kept.
+    /// `Refused` if a node, a credential or a program may still depend on the oldest authority that is kept.
     pub async fn rotate_authority(&self) -> Result<SecurityStatus> {
         let (map, trust) = self.trust_list().await?;
         let current = trust.authority().map_or(0, |authority| authority.number);
@@ -120,11 +139,36 @@ impl Client {
 
     /// Sets the lifetime of nodes' certificates, which are then signed anew.
     pub async fn set_node_lifetime(&self, lifetime: Duration) -> Result<SecurityStatus> {
-        self.secure_map().await?;
-        self.propose(Command::Security(SecurityCommand::SetNodeLifetime(
-            lifetime.as_secs(),
-        )))
-        .await?;
+        self.change_security(SecurityChange {
+            node_lifetime: Some(lifetime),
+            ..SecurityChange::default()
+        })
+        .await
+    }
+
+    /// Changes security settings. If one is refused, none is changed.
+    ///
+    /// # Errors
+    /// `Refused` if secrets are to be required while an attached host has none.
+    pub async fn change_security(&self, change: SecurityChange) -> Result<SecurityStatus> {
+        let map = self.secure_map().await?;
+        // Only the first can be refused once the others have passed these checks.
+        let mut commands = Vec::from_iter(
+            change
+                .require_host_secrets
+                .map(|on| HostCommand::RequireSecrets(on).into()),
+        );
+        if let Some(seconds) = change.node_lifetime.map(|lifetime| lifetime.as_secs()) {
+            check_lifetime(seconds)?;
+            commands.push(Command::Security(SecurityCommand::SetNodeLifetime(seconds)));
+        }
+        if change.programs_updated {
+            map.require(Feature::ProgramsAuthority)?;
+            commands.push(Command::Security(SecurityCommand::ConfirmPrograms));
+        }
+        for command in commands {
+            self.propose(command).await?;
+        }
         self.security_status().await
     }
 

@@ -295,9 +295,10 @@ impl Client {
         let (id, snapshot) = snapshot_named(found, name)?;
         self.set_snapshot_host(found.id, id, &host, true).await?;
         let subnqn = snapshot.subnqn(cluster_id(&map)?);
+        let found = found.clone();
         Ok(HostAttachment::new(
-            &map,
-            found,
+            &self.map_with_host(map).await?,
+            &found,
             format!("{volume}@{name}"),
             subnqn,
             host,

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
@@ -16,10 +16,9 @@ use weft_block::BlockDevice as _;
 use weft_common::config::GuestsConfig;
 use weft_common::guest_socket::{self, SocketFile};
 use weft_common::identify::{MODEL, NSID, serial};
-use weft_common::secrets::chap_keys;
 use weft_common::supervisor;
 use weft_incarnation::forwarding::COMMAND_QUIESCE;
-use weft_initiator::{ConnectOptions, HostIdentity, Keyring, Multipath, MultipathOptions, PathState};
+use weft_initiator::{ConnectOptions, HostIdentity, Multipath, MultipathOptions, PathState};
 use weft_proto::nvme::log::AnaState;
 use weft_state::secrets::SecretSet;
 use weft_target::reservation::table::Notice;
@@ -30,6 +29,7 @@ use weft_target::{
 };
 
 use super::control::{AttachmentStatus, PathStatus};
+use super::credentials::Credentials;
 use super::paths;
 use super::record::{Protocol, Record};
 
@@ -71,8 +71,8 @@ pub(super) struct Image {
 
 pub(super) struct Attachment {
     record: RefCell<Record>,
-    /// Those of the record, for the paths.
-    secrets: Arc<Mutex<SecretSet>>,
+    /// The secrets of the record, for the paths.
+    credentials: Arc<Credentials>,
     multipath: Multipath,
     server: Server,
     listener: RefCell<Option<UnixListener>>,
@@ -100,19 +100,12 @@ impl Attachment {
             hostnqn: record.host.clone(),
             hostid: record.hostid,
         };
-        let secrets = Arc::new(Mutex::new(record.secrets.clone()));
-        let shared = Arc::clone(&secrets);
-        let keyring = Keyring::new(move || {
-            Some(
-                chap_keys(&shared.lock().unwrap_or_else(PoisonError::into_inner))
-                    .into_iter()
-                    .collect(),
-            )
-        });
+        let credentials = Credentials::new(&record)?;
         let connect = ConnectOptions {
             kato: KATO,
             command_timeout: COMMAND_TIMEOUT,
-            keyring: Some(keyring),
+            keyring: Some(credentials.keyring()),
+            dialer: Some(credentials.clone()),
             ..ConnectOptions::new(first, record.subnqn.clone(), host)
         };
         let options = MultipathOptions {
@@ -132,7 +125,7 @@ impl Attachment {
         };
         Ok(Rc::new(Self {
             record: RefCell::new(record),
-            secrets,
+            credentials,
             multipath,
             server,
             listener: RefCell::default(),
@@ -158,7 +151,18 @@ impl Attachment {
         self.record.borrow().clone()
     }
 
-    /// Takes the secrets and the addresses of a repeated attach.
+    pub(super) fn set_secrets(&self, secrets: SecretSet, secrets_are_pending: bool) -> anyhow::Result<()> {
+        let record = Record {
+            secrets,
+            secrets_are_pending,
+            ..self.record()
+        };
+        self.credentials.update(&record)?;
+        self.record.replace(record);
+        Ok(())
+    }
+
+    /// Takes the addresses of a repeated attach, whose secrets have been set.
     pub(super) fn update(&self, new: Record) -> anyhow::Result<()> {
         let old = self.record();
         ensure!(
@@ -169,10 +173,6 @@ impl Attachment {
             old.volume,
             old.protocol.label()
         );
-        self.secrets
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone_from(&new.secrets);
         self.record.replace(Record {
             size_bytes: old.size_bytes,
             ..new
@@ -369,6 +369,7 @@ impl Attachment {
                 Server::VfioUser(server, _) => server.has_client(),
                 Server::VhostUser(server) => server.has_client(),
             },
+            encrypted: self.credentials.is_encrypted(),
             outstanding: self.multipath.outstanding(),
             retries: self.multipath.host_retries(),
             paths: self.multipath.paths().into_iter().map(path).collect(),

@@ -10,6 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
+use weft_state::secrets::SecretSet;
 
 use super::record::{Protocol, Record};
 
@@ -24,6 +25,15 @@ pub enum Request {
     Status,
     /// For a socket that has this volume already, it renews the secrets and the addresses.
     Attach(Box<Record>),
+    /// Replaces the secrets of an attachment. Its guest notices nothing.
+    SetSecrets {
+        /// The attachment's host NQN.
+        host: Nqn,
+        /// As in [`Record::secrets`].
+        secrets: SecretSet,
+        /// As in [`Record::secrets_are_pending`].
+        secrets_are_pending: bool,
+    },
     /// Removes an attachment.
     Detach {
         /// The attachment's socket.
@@ -52,6 +62,9 @@ pub struct Status {
     pub version: String,
     /// The process ID.
     pub process: u32,
+    /// Whether it uses TLS for attachments that have a key. Earlier releases do not.
+    #[serde(default)]
+    pub supports_tls: bool,
     /// Why the last upgrade has failed.
     pub upgrade_error: Option<String>,
     /// The attachments, ordered by socket.
@@ -75,6 +88,9 @@ pub struct AttachmentStatus {
     pub listening: bool,
     /// Whether a virtual machine is connected.
     pub guest_connected: bool,
+    /// Whether all its traffic with the nodes is encrypted.
+    #[serde(default)]
+    pub encrypted: bool,
     /// Commands that have no answer yet.
     pub outstanding: usize,
     /// Commands that were sent again, since the adapter started.

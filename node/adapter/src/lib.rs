@@ -2,13 +2,14 @@
 //! paths. So guests outlive agents (`docs/design/adapter.md`).
 //!
 //! - [`control`]: the requests of the command line; [`record`]: what is kept across restarts;
-//! - `attachment`: one socket; `paths`: which nodes it connects to;
+//! - `attachment`: one socket; `paths`: which nodes it connects to; `credentials`: its secrets and TLS;
 //! - `handover`: passing all guests on to another process; `recovery`: what follows a panic; `metrics`.
 //!
 //! Everything runs on one thread.
 
 mod attachment;
 pub mod control;
+mod credentials;
 mod handover;
 mod metrics;
 mod options;
@@ -33,6 +34,8 @@ use weft_common::config::{Account, GuestsConfig};
 use weft_common::guest_socket::{self, SocketFile};
 use weft_common::signals::Signals;
 use weft_common::supervisor;
+use weft_proto::nqn::Nqn;
+use weft_state::secrets::SecretSet;
 
 use attachment::Attachment;
 use control::{Request, Status};
@@ -227,6 +230,11 @@ impl Adapter {
                 )),
                 Ok(Request::Status) => Ok(()),
                 Ok(Request::Attach(record)) => self.attach(*record).await,
+                Ok(Request::SetSecrets {
+                    host,
+                    secrets,
+                    secrets_are_pending,
+                }) => self.set_secrets(&host, secrets, secrets_are_pending).await,
                 Ok(Request::Detach { socket }) => self.detach(&socket).await,
                 Ok(Request::Upgrade) => handover::start_successor(self, &self.program).map(drop),
                 Ok(Request::TakeOver { version }) => {
@@ -247,6 +255,7 @@ impl Adapter {
             id: self.identity.id,
             version: weft_common::version().to_owned(),
             process: std::process::id(),
+            supports_tls: true,
             upgrade_error: self.upgrade_error.borrow().clone(),
             attachments: self.all().iter().map(|attachment| attachment.status()).collect(),
         }
@@ -256,6 +265,11 @@ impl Adapter {
         let path = record.socket.clone();
         let known = self.attachments.borrow().get(&path).cloned();
         if let Some(known) = known {
+            // The cluster asks for these secrets even if the other settings are refused.
+            if known.record().host == record.host {
+                self.set_secrets(&record.host, record.secrets.clone(), record.secrets_are_pending)
+                    .await?;
+            }
             known.update(record)?;
             return self.save().await;
         }
@@ -276,6 +290,18 @@ impl Adapter {
         attachment.start(listening.0, Some(listening.1));
         tracing::info!(volume = attachment.record().volume, socket = %path.display(), "volume attached");
         Ok(())
+    }
+
+    async fn set_secrets(
+        &self,
+        host: &Nqn,
+        secrets: SecretSet,
+        secrets_are_pending: bool,
+    ) -> anyhow::Result<()> {
+        let known = self.all().into_iter().find(|known| known.record().host == *host);
+        let known = known.with_context(|| format!("the adapter has no attachment {host}"))?;
+        known.set_secrets(secrets, secrets_are_pending)?;
+        self.save().await
     }
 
     async fn detach(&self, socket: &Path) -> anyhow::Result<()> {

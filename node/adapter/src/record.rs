@@ -65,6 +65,9 @@ pub struct Record {
     pub hostid: HostId,
     /// The host's secrets, if it has any.
     pub secrets: SecretSet,
+    /// The cluster may not have those secrets yet. A path then does without TLS, and without the controller's proof.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub secrets_are_pending: bool,
     /// Of all nodes that present the volume.
     pub addresses: Vec<SocketAddr>,
     /// The one of them on this server.

@@ -1,5 +1,7 @@
 //! The commands for this server's adapter: `weft adapter status` and `upgrade`, and attaching volumes to it.
 
+mod secure;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -69,6 +71,14 @@ pub(crate) enum AdapterCommand {
     Status(ControlArgs),
     /// Have the adapter start the program that is installed at its path now, and pass its guests on to it.
     Upgrade(ControlArgs),
+    /// Give the attachments of this server's adapter the secrets and TLS keys that they lack, while their guests run.
+    Secure {
+        #[command(flatten)]
+        control: ControlArgs,
+        /// Add no TLS keys. Attachments that have one keep it.
+        #[arg(long)]
+        no_tls: bool,
+    },
 }
 
 /// How long an adapter may take for a request, and for an upgrade.
@@ -172,6 +182,9 @@ impl Session {
                 &call(&control.adapter_socket, &Request::Status).await?,
                 status_text,
             ),
+            AdapterCommand::Secure { control, no_tls } => {
+                return self.secure_adapter(&control.adapter_socket, !no_tls).await;
+            }
             AdapterCommand::Upgrade(control) => {
                 self.output.one(&upgrade(&control.adapter_socket).await?, |new| {
                     let guests = new
@@ -203,7 +216,9 @@ impl Session {
         } = &args.attachment;
         let adapter = call(adapter_socket, &Request::Status).await?;
         let mut spec = spec(&adapter, &socket)?;
-        (spec.shared, spec.agent) = (args.shared || args.incoming, agent.clone());
+        spec.shared = args.shared || args.incoming;
+        spec.agent.clone_from(agent);
+        spec.tls = adapter.supports_tls && !args.no_tls;
         if let Some(known) = attachment_at(&adapter, &socket)
             && known.uuid != self.client.volume(name).await?.volume.uuid
         {
@@ -215,6 +230,13 @@ impl Session {
         };
         let options = qemu::options_for(&[drive], qemu::DEFAULT_MEMORY_MIB)?;
         let access = self.client.allow_adapter(name, &spec).await?;
+        let mut warnings = [access.warnings, options.warnings].concat();
+        if !adapter.supports_tls && !args.no_tls && !access.secrets.is_empty() {
+            warnings.push(
+                "this adapter's release cannot encrypt its traffic; run `weft adapter upgrade`, then `weft adapter secure`"
+                    .to_owned(),
+            );
+        }
         let record = Record {
             socket: socket.clone(),
             protocol,
@@ -227,10 +249,10 @@ impl Session {
             host: access.host.clone(),
             hostid: access.hostid,
             secrets: access.secrets,
+            secrets_are_pending: false,
             addresses: access.addresses,
             local: access.local,
         };
-        let warnings = [access.warnings, options.warnings].concat();
         if let Err(failure) = call(adapter_socket, &Request::Attach(Box::new(record))).await {
             if !access.was_allowed {
                 self.client.disallow_adapter(access.volume.uuid, &spec).await?;
@@ -334,6 +356,7 @@ fn status_text(adapter: &Status) -> String {
             guest.to_owned(),
             format!("{usable} of {}", attachment.paths.len()),
             attachment.outstanding.to_string(),
+            if attachment.encrypted { "yes" } else { "no" }.to_owned(),
         ]
     };
     let rows: Vec<_> = adapter.attachments.iter().map(row).collect();
@@ -342,7 +365,15 @@ fn status_text(adapter: &Status) -> String {
         adapter.name, adapter.version, adapter.process
     );
     text += &table(
-        &["VOLUME", "PROTOCOL", "SOCKET", "GUEST", "PATHS", "IN FLIGHT"],
+        &[
+            "VOLUME",
+            "PROTOCOL",
+            "SOCKET",
+            "GUEST",
+            "PATHS",
+            "IN FLIGHT",
+            "TLS",
+        ],
         &rows,
     );
     for attachment in &adapter.attachments {

@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use weft_client::qemu::{self, Drive};
 use weft_client::{Detachment, GuestSpec, HostAttachment, Reference, libvirt, parse};
 use weft_proto::nqn;
+use weft_state::names::shell_word;
 use weft_state::secrets::{Holder, SecretSet};
 
 use super::adapter::{CONTROL_SOCKET, socket_of};
@@ -99,6 +100,10 @@ pub(crate) struct AttachArgs {
     /// Attach for a guest that is about to be migrated to this server. Detach the volume on the other server afterwards.
     #[arg(long, requires = "vhost_user", conflicts_with = "vfio_user", group = "guest")]
     pub(crate) incoming: bool,
+    /// In a secure cluster, leave the traffic between the adapter and the nodes unencrypted, which saves CPU time. The
+    /// adapter still authenticates.
+    #[arg(long, requires = "adapted", group = "guest")]
+    pub(crate) no_tls: bool,
 }
 
 /// `weft host …`
@@ -175,6 +180,7 @@ impl Session {
             }
             Err(error) => {
                 let reason = error.message();
+                let host = shell_word(&host.to_string());
                 eprintln!(
                     "note: cannot read the secrets ({reason}); set the variables from `weft host secret show {host}`"
                 );
@@ -294,7 +300,8 @@ fn detachment_text(detached: &Detachment) -> String {
         None => format!("volume {volume} detached from {host}\n"),
         Some(reason) => format!(
             "volume {volume} detached from this guest; {host} keeps its access, because {reason}. \
-             Revoke it with `weft volume detach {volume} --host {host}`\n"
+             Revoke it with `weft volume detach {volume} --host {}`\n",
+            shell_word(&host.to_string())
         ),
     };
     if !detached.disconnected_from.is_empty() {

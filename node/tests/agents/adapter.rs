@@ -12,7 +12,7 @@ use weft_node::local_cluster::{Adapter, Agents};
 use crate::common::{binary, cluster, expect_refusal, folder, run, secure_cluster};
 use crate::guests::serves;
 
-fn usable_paths(agents: &Agents, adapter: &Adapter) -> usize {
+pub(crate) fn usable_paths(agents: &Agents, adapter: &Adapter) -> usize {
     let status = adapter.status(agents).unwrap();
     status["attachments"][0]["paths"]
         .as_array()
@@ -31,28 +31,13 @@ impl Drop for Stop<'_> {
     }
 }
 
-#[test]
-fn a_guest_outlives_its_agent_and_upgrades_of_its_adapter() {
-    let directory = folder();
-    let mut agents = secure_cluster(directory.path(), 4, 512);
-    run(&agents, "volume create v --size 16MiB --ec 2+1");
-    run(
-        &agents,
-        &format!("volume move v --to {}", agents.list[3].config.name),
-    );
-    let program = directory.path().join("weft");
-    std::fs::hard_link(binary(), &program)
-        .or_else(|_| std::fs::copy(binary(), &program).map(drop))
-        .unwrap();
-    let mut adapter = Adapter::new(&agents, &program, directory.path(), "a").unwrap();
-    let socket = adapter.attach(&agents, "v", "--vfio-user", 3, &[]).unwrap();
-    let host = adapter.status(&agents).unwrap()["attachments"][0]["host"].clone();
-    assert_eq!(run(&agents, "host secret list")[0]["nqn"], host);
+/// Runs `test` while a guest reads and writes at `socket`. `test` gets a function that waits for the guest's progress.
+pub(crate) fn with_guest(socket: &str, test: impl FnOnce(&dyn Fn(&Agents, &str))) {
     let (rounds, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let _stop = Stop(&is_over);
         let guest = scope.spawn(|| {
-            let mut guest = Guest::connect(Path::new(&socket))
+            let mut guest = Guest::connect(Path::new(socket))
                 .unwrap()
                 .patient(Duration::from_secs(120));
             while !is_over.load(Relaxed) {
@@ -76,6 +61,32 @@ fn a_guest_outlives_its_agent_and_upgrades_of_its_adapter() {
                 .unwrap();
             assert!(!guest.is_finished(), "{what}");
         };
+        test(&goes_on);
+    });
+}
+
+#[test]
+fn a_guest_outlives_its_agent_and_upgrades_of_its_adapter() {
+    let directory = folder();
+    let mut agents = secure_cluster(directory.path(), 4, 512);
+    run(&agents, "volume create v --size 16MiB --ec 2+1");
+    run(
+        &agents,
+        &format!("volume move v --to {}", agents.list[3].config.name),
+    );
+    let program = directory.path().join("weft");
+    std::fs::hard_link(binary(), &program)
+        .or_else(|_| std::fs::copy(binary(), &program).map(drop))
+        .unwrap();
+    let mut adapter = Adapter::new(&agents, &program, directory.path(), "a").unwrap();
+    let socket = adapter.attach(&agents, "v", "--vfio-user", 3, &[]).unwrap();
+    let host = adapter.status(&agents).unwrap()["attachments"][0]["host"].clone();
+    assert_eq!(run(&agents, "host secret list")[0]["nqn"], host);
+    assert_eq!(
+        adapter.status(&agents).unwrap()["attachments"][0]["encrypted"],
+        true
+    );
+    with_guest(&socket, |goes_on| {
         goes_on(&agents, "the guest runs");
         agents.kill(3).unwrap();
         goes_on(&agents, "after the death of its agent");

@@ -1,0 +1,148 @@
+//! The secrets of an adapter's attachments in a secure cluster.
+//!
+//! From level 7 on the operator of a volume's pool stores and reads them. Below, only an administrator can.
+
+use weft_auth::Hash;
+use weft_proto::nqn::Nqn;
+use weft_state::hosts::HostCommand;
+use weft_state::map::Volume;
+use weft_state::secrets::{Holder, Kind, Kinds, SecretChange, SecretSet};
+use weft_state::security::Role;
+use weft_state::{ClusterMap, Feature};
+
+use crate::secrets::generate;
+use crate::{Client, Error, ErrorKind, Result};
+
+/// Returns the volume with this UUID, if `host` may use it.
+fn attached<'a>(map: &'a ClusterMap, uuid: [u8; 16], host: &Nqn) -> Result<&'a Volume> {
+    let mut volumes = map.existing_volumes();
+    let found = volumes.find(|volume| volume.uuid == uuid && volume.allowed_hosts.contains(host));
+    found.ok_or_else(|| {
+        Error::new(
+            ErrorKind::NotFound,
+            "its volume was deleted, detached, or is not in this credential's pools",
+        )
+    })
+}
+
+impl Client {
+    /// Returns the secrets of an adapter's attachment to the volume with this UUID.
+    ///
+    /// # Errors
+    /// `NotFound` if `host` is not attached to that volume.
+    pub async fn adapter_secrets(&self, uuid: [u8; 16], host: &Nqn) -> Result<SecretSet> {
+        let map = self.map().await?;
+        self.stored_secrets(&map, attached(&map, uuid, host)?, host).await
+    }
+
+    /// Returns [`Self::adapter_secrets`] and new ones for the kinds that it lacks, without storing any. With `tls`, that
+    /// includes a TLS key from level 7 on.
+    ///
+    /// # Errors
+    /// `Refused` in an open cluster, and below level 7 for others than administrators.
+    pub async fn draw_adapter_secrets(&self, uuid: [u8; 16], host: &Nqn, tls: bool) -> Result<SecretSet> {
+        let map = self.secure_map().await?;
+        self.check_may_secure(&map)?;
+        self.complete_secrets(&map, attached(&map, uuid, host)?, host, tls)
+            .await
+    }
+
+    /// Stores the result of [`Self::draw_adapter_secrets`]. Give it to the adapter first, since the agents ask for it from
+    /// the next reconnect on.
+    ///
+    /// # Errors
+    /// `Refused` if the attachment got other secrets meanwhile.
+    pub async fn secure_adapter(&self, uuid: [u8; 16], host: &Nqn, secrets: SecretSet) -> Result<()> {
+        let map = self.map().await?;
+        let volume = attached(&map, uuid, host)?.id;
+        if !map.supports(Feature::HostAccess) {
+            return self.add_secrets(host, secrets).await;
+        }
+        let host = host.clone();
+        self.propose(
+            HostCommand::SecureAdapter {
+                volume,
+                host,
+                secrets,
+            }
+            .into(),
+        )
+        .await
+        .map(drop)
+    }
+
+    pub(super) fn check_may_secure(&self, map: &ClusterMap) -> Result<()> {
+        if !map.supports(Feature::HostAccess)
+            && self.role(map).is_some_and(|role| role != Role::Administrator)
+        {
+            let message = "an adapter's attachment needs secrets, which only an administrator can store at this \
+                           cluster level";
+            return Err(Error::denied("forbidden", message)
+                .with_hint("use an administrator's credential, or have one run `weft upgrade finish`"));
+        }
+        Ok(())
+    }
+
+    /// Allows `host`, and returns its secrets.
+    pub(super) async fn allow_with_secrets(
+        &self,
+        map: &ClusterMap,
+        volume: &Volume,
+        host: &Nqn,
+        tls: bool,
+    ) -> Result<SecretSet> {
+        self.check_may_secure(map)?;
+        let secrets = self.complete_secrets(map, volume, host, tls).await?;
+        if map.supports(Feature::HostAccess) {
+            let command = HostCommand::AllowAdapter {
+                volume: volume.id,
+                host: host.clone(),
+                secrets: secrets.clone(),
+            };
+            self.propose(command.into()).await?;
+        } else {
+            self.add_secrets(host, secrets.clone()).await?;
+            self.allow_host(volume, host).await?;
+        }
+        Ok(secrets)
+    }
+
+    async fn add_secrets(&self, host: &Nqn, secrets: SecretSet) -> Result<()> {
+        let change = SecretChange::Set {
+            secrets,
+            replace: false,
+            dh_group: None,
+        };
+        self.propose_secrets(&Holder::Host(host.clone()), change).await
+    }
+
+    async fn stored_secrets(&self, map: &ClusterMap, volume: &Volume, host: &Nqn) -> Result<SecretSet> {
+        if !map.has_secrets(host) {
+            return Ok(SecretSet::new());
+        }
+        let all = if map.supports(Feature::HostAccess) {
+            self.metadata.adapter_secrets(volume.id).await
+        } else {
+            self.metadata.host_secrets().await
+        };
+        let held = self.explain(all).await?.remove(&Holder::Host(host.clone()));
+        Ok(held.map(|held| held.current).unwrap_or_default())
+    }
+
+    async fn complete_secrets(
+        &self,
+        map: &ClusterMap,
+        volume: &Volume,
+        host: &Nqn,
+        tls: bool,
+    ) -> Result<SecretSet> {
+        let mut secrets = self.stored_secrets(map, volume, host).await?;
+        let mut kinds = Kinds::from([Kind::Host, Kind::Controller]);
+        kinds.extend((tls && map.supports(Feature::HostAccess)).then_some(Kind::TlsPsk));
+        let status = map.secrets.get(&Holder::Host(host.clone()));
+        kinds.extend(status.iter().flat_map(|status| &status.lost));
+        kinds.retain(|kind| !secrets.contains_key(kind));
+        secrets.extend(kinds.into_iter().map(|kind| generate(kind, Hash::Sha256)));
+        Ok(secrets)
+    }
+}
