@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 use clap::Subcommand;
 use serde_json::json;
 use weft_client::parse::duration;
-use weft_client::{CredentialStore, FIRST_ADMINISTRATOR, SecurityStatus, format_duration};
+use weft_client::{CredentialStore, FIRST_ADMINISTRATOR, SecurityChange, SecurityStatus, format_duration};
 use weft_state::security::Phase;
 
 use super::credential::{expiry, store, stored_text};
 use super::exit::Exit;
 use super::output::{or_dash, table};
+use super::values::one_of;
 use super::{Failure, Result, Session};
 
 /// `weft security …`
@@ -30,11 +31,19 @@ pub(crate) enum SecurityCommand {
     },
     /// Replace the certificate authority. Nodes get new certificates at once, and credentials when they are next used.
     Rotate,
-    /// Change how long certificates last.
+    /// Change how long certificates last, and whether hosts need a secret.
+    #[command(group(clap::ArgGroup::new("setting").required(true).multiple(true)))]
     Set {
         /// The lifetime of nodes' certificates, from 3s to 3650d. They are renewed after a third of it.
-        #[arg(long, value_name = "DURATION", value_parser = duration)]
-        node_lifetime: Duration,
+        #[arg(long, value_name = "DURATION", value_parser = duration, group = "setting")]
+        node_lifetime: Option<Duration>,
+        /// Refuse hosts that have no secret. All attached hosts must have one already.
+        #[arg(long, value_name = "SWITCH", value_parser = one_of([("on", true), ("off", false)]), group = "setting")]
+        require_host_secrets: Option<bool>,
+        /// Confirm that all programs have the present output of `weft security authority`, so that rotations may drop
+        /// older authorities.
+        #[arg(long, group = "setting")]
+        programs_updated: bool,
     },
     /// Print the authority's certificate, for programs such as Prometheus.
     Authority,
@@ -55,7 +64,17 @@ impl Session {
                 self.renew_credential().await;
                 status
             }
-            SecurityCommand::Set { node_lifetime } => self.client.set_node_lifetime(node_lifetime).await?,
+            SecurityCommand::Set {
+                node_lifetime,
+                require_host_secrets,
+                programs_updated,
+            } => {
+                let mut change = SecurityChange::default();
+                change.node_lifetime = node_lifetime;
+                change.require_host_secrets = require_host_secrets;
+                change.programs_updated = programs_updated;
+                self.client.change_security(change).await?
+            }
             SecurityCommand::Authority => {
                 let certificate = self.client.authority_certificate().await?;
                 self.output
@@ -113,10 +132,19 @@ fn status_text(status: &SecurityStatus) -> String {
         .map(Duration::from_secs)
         .map(format_duration);
     text += &format!(
-        "authority  {} ({}); nodes' certificates last {}\n\n",
+        "authority  {} ({}); nodes' certificates last {}\n",
         or_dash(status.authority),
         or_dash(status.authority_fingerprint.clone()),
         or_dash(lifetime)
+    );
+    text += &format!(
+        "programs   need the certificate of authority {} or later\nhosts      {}\n\n",
+        or_dash(status.oldest_authority),
+        if status.requires_host_secrets {
+            "need a secret"
+        } else {
+            "need no secret"
+        }
     );
     let rows = status.nodes.iter().map(|node| {
         vec![

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_client::{CredentialInfo, FIRST_ADMINISTRATOR, RoleSpec, TokenInfo};
+use weft_client::{CredentialInfo, FIRST_ADMINISTRATOR, RoleSpec, SecurityChange, TokenInfo};
 use weft_security::Credential;
 use weft_state::security::CREDENTIAL_LIFETIME_SECONDS;
 
@@ -29,13 +29,13 @@ pub(super) fn operations() -> Vec<Operation> {
             "PATCH /security",
             "changeSecurity",
             &["security set"],
-            "Set the lifetime of nodes' certificates",
-            async |call, given: NodeLifetime| {
-                Ok(Json(
-                    call.client()
-                        .set_node_lifetime(given.node_lifetime_seconds.seconds())
-                        .await?,
-                ))
+            "Change security settings",
+            async |call, given: SecurityPatch| {
+                let mut change = SecurityChange::default();
+                change.node_lifetime = given.node_lifetime_seconds.map(Bounded::seconds);
+                change.require_host_secrets = given.require_host_secrets;
+                change.programs_updated = given.programs_updated;
+                Ok(Json(call.client().change_security(change).await?))
             },
         ),
         Operation::new(
@@ -214,8 +214,14 @@ impl Secrets {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct NodeLifetime {
-    node_lifetime_seconds: Lifetime,
+struct SecurityPatch {
+    /// The lifetime of nodes' certificates.
+    node_lifetime_seconds: Option<Lifetime>,
+    /// Whether hosts without a secret are refused.
+    require_host_secrets: Option<bool>,
+    /// Confirms that all programs have the certificate of the authority that signs now, so that older ones can be dropped.
+    #[serde(default)]
+    programs_updated: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
