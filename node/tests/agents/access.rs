@@ -46,7 +46,7 @@ fn wait_for_denial(agents: &Agents, volume: &str, host: &Value, reason: &str) {
 fn the_name_of_an_agents_guest_opens_nothing_on_the_network() {
     let directory = folder();
     let agents = cluster(directory.path(), 1, 128);
-    run(&agents, "volume create v --size 8MiB --ec 1+0 --no-redundancy");
+    run(&agents, "volume create v --size 16MiB --ec 1+0 --no-redundancy");
     let socket = directory.path().join("v.sock");
     let guest = run(
         &agents,
@@ -121,7 +121,7 @@ fn running_attachments_get_secrets_and_tls_and_then_all_hosts_need_a_secret() {
 fn a_volume_operator_secures_its_adapters_and_stays_within_its_pools_and_limits() {
     let directory = folder();
     let agents = secure_cluster(directory.path(), 1, 256);
-    let shape = "--size 8MiB --ec 1+0 --no-redundancy";
+    let shape = "--size 16MiB --ec 1+0 --no-redundancy";
     run(&agents, "pool create tenant");
     let tenant = create_credential(
         &agents,

@@ -7,6 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -21,6 +22,10 @@ use weft_target::accept::ConnectNames;
 
 use super::host_authentication::check_name;
 use super::secrets::{Lookup, SecretCache};
+
+/// How long a handshake waits for a key that the map announces. An adapter connects as soon as its key is committed.
+const KEY_WAIT: Duration = Duration::from_secs(2);
+const KEY_POLL: Duration = Duration::from_millis(20);
 
 /// The first byte of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 0x16;
@@ -78,6 +83,18 @@ impl HostConnection {
                 Err(error) => return Err(self.deny(Denial::Handshake(error.to_string()))),
             }
         };
+        let is_on_its_way = |offer: &Offer| {
+            matches!(
+                self.secrets.tls_psks(&offer.identity.hostnqn),
+                Lookup::Unavailable
+            )
+        };
+        let keys = async {
+            while hello.offers.iter().any(is_on_its_way) {
+                tokio::time::sleep(KEY_POLL).await;
+            }
+        };
+        let _ = tokio::time::timeout(KEY_WAIT, keys).await;
         let mut denial = Denial::Handshake("the host offers no NVMe pre-shared key".to_owned());
         let mut offers = hello.offers.iter();
         let chosen = offers.find_map(|offer| {
