@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::IsTerminal as _;
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -62,6 +63,14 @@ pub(crate) struct ExportArgs {
 
 fn is_standard_stream(path: &Path) -> bool {
     path == Path::new("-")
+}
+
+/// Whether `path` is another name for standard output, such as /dev/stdout. No message may follow the image there.
+fn is_standard_output(path: &Path) -> bool {
+    let identity = |found: std::fs::Metadata| (found.dev(), found.ino());
+    let output = std::io::stdout().as_fd().try_clone_to_owned();
+    let output = output.and_then(|output| File::from(output).metadata());
+    output.is_ok_and(|output| path.metadata().map(identity).ok() == Some(identity(output)))
 }
 
 fn open(path: &Path) -> weft_client::Result<File> {
@@ -136,7 +145,8 @@ impl Session {
             no_checksum,
             force,
         } = args;
-        let is_piped = is_standard_stream(&file);
+        let is_piped = is_standard_stream(&file) || is_standard_output(&file);
+        let file = if is_piped { PathBuf::from("-") } else { file };
         if is_piped && std::io::stdout().is_terminal() {
             return Err(Failure::Error(
                 Exit::Usage,

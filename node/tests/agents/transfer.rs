@@ -57,7 +57,9 @@ fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
         "zeroes are holes"
     );
     attach(&agents, "b");
-    assert!(agents.weft(&["volume", "export", "b", "-"]).unwrap().stdout == image);
+    for output in ["-", "/dev/stdout"] {
+        assert!(agents.weft(&["volume", "export", "b", output]).unwrap().stdout == image);
+    }
     assert_eq!(
         run(&agents, "snapshot list"),
         json!([]),
