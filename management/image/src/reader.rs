@@ -167,6 +167,9 @@ impl Reader {
         }
         if is_stream && self.format.layout == Some(Layout::Raw) {
             self.check_stream_end()?;
+        } else if self.position() < SECTOR_BYTES {
+            self.warnings
+                .push("is smaller than a sector; it may be the error page of a download".to_owned());
         }
         let disk_bytes = self.position();
         if self.disk_bytes.is_none() {
