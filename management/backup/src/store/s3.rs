@@ -1,6 +1,6 @@
 //! A repository in a bucket of S3.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -26,6 +26,10 @@ const SLOW_TRANSFER: Duration = Duration::from_secs(4);
 
 pub(crate) struct Bucket {
     store: PrefixStore<AmazonS3>,
+    /// The same bucket, with one request for each deletion.
+    single_deletes: PrefixStore<AmazonS3>,
+    /// A batch has failed that single requests could then delete.
+    avoids_batches: AtomicBool,
     slots: Semaphore,
     slot_count: AtomicUsize,
 }
@@ -35,6 +39,36 @@ fn if_exists<T>(result: object_store::Result<T>) -> Result<Option<T>> {
         Err(object_store::Error::NotFound { .. }) => Ok(None),
         result => Ok(Some(result?)),
     }
+}
+
+/// Repeats a write after the replies that S3 documents as passing, and the library takes for final.
+async fn persistently<T, F>(put: impl Fn() -> F) -> object_store::Result<T>
+where
+    F: Future<Output = object_store::Result<T>>,
+{
+    let is_passing = |error: &object_store::Error| {
+        let text = error.to_string();
+        ["RequestTimeout", "ConditionalRequestConflict", "OperationAborted"]
+            .iter()
+            .any(|code| text.contains(&format!("<Code>{code}</Code>")))
+    };
+    let started = Instant::now();
+    loop {
+        match put().await {
+            Err(error) if is_passing(&error) && started.elapsed() < RETRY_TIMEOUT => {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn delete_in(store: &PrefixStore<AmazonS3>, paths: Vec<Path>) -> Result<()> {
+    let mut results = store.delete_stream(stream::iter(paths).map(Ok).boxed());
+    while let Some(result) = results.next().await {
+        if_exists(result)?;
+    }
+    Ok(())
 }
 
 /// Removes line ends around the settings, and refuses what cannot be in a header or an address. The library would panic.
@@ -95,8 +129,15 @@ impl Bucket {
             }
             builder = builder.with_allow_http(endpoint.starts_with("http://"));
         }
+        Self::new(builder, prefix)
+    }
+
+    fn new(builder: AmazonS3Builder, prefix: Path) -> Result<Self> {
+        let single_deletes = builder.clone().with_disable_bulk_delete(true).build()?;
         Ok(Self {
-            store: PrefixStore::new(builder.build()?, prefix),
+            store: PrefixStore::new(builder.build()?, prefix.clone()),
+            single_deletes: PrefixStore::new(single_deletes, prefix),
+            avoids_batches: AtomicBool::new(false),
             slots: Semaphore::new(TRANSFERS_MIN),
             slot_count: AtomicUsize::new(TRANSFERS_MIN),
         })
@@ -147,18 +188,20 @@ impl Bucket {
     }
 
     pub(super) async fn write(&self, path: &Path, bytes: Vec<u8>) -> Result<()> {
+        let payload = PutPayload::from(bytes);
+        let put = persistently(|| self.store.put(path, payload.clone()));
         // A lock must not wait behind chunks, and nothing polls those while a manifest is written.
         if path.as_ref().starts_with(crate::repository::OBJECTS) {
-            self.transfer(self.store.put(path, bytes.into())).await?;
+            self.transfer(put).await?;
         } else {
-            self.store.put(path, bytes.into()).await?;
+            put.await?;
         }
         Ok(())
     }
 
     pub(super) async fn write_new(&self, path: &Path, bytes: Vec<u8>) -> Result<()> {
         let payload = PutPayload::from(bytes);
-        let put = || self.store.put_opts(path, payload.clone(), PutMode::Create.into());
+        let put = || persistently(|| self.store.put_opts(path, payload.clone(), PutMode::Create.into()));
         let mut result = put().await;
         // The library does not repeat a conditional write after a timeout or a reset.
         if matches!(result, Err(object_store::Error::Generic { .. })) {
@@ -170,15 +213,15 @@ impl Bucket {
         }
     }
 
+    /// Not every server deletes in batches, and the library does not repeat the keys of a batch that have failed.
     pub(super) async fn delete(&self, paths: Vec<Path>) -> Result<()> {
-        let results: Vec<_> = self
-            .store
-            .delete_stream(stream::iter(paths).map(Ok).boxed())
-            .collect()
-            .await;
-        results
-            .into_iter()
-            .try_for_each(|result| if_exists(result).map(drop))
+        let tries_batch = paths.len() > 1 && !self.avoids_batches.load(Ordering::Relaxed);
+        if tries_batch && delete_in(&self.store, paths.clone()).await.is_ok() {
+            return Ok(());
+        }
+        delete_in(&self.single_deletes, paths).await?;
+        self.avoids_batches.fetch_or(tries_batch, Ordering::Relaxed);
+        Ok(())
     }
 
     pub(super) async fn files<T>(&self, folder: &Path, keep: fn(File) -> Option<T>) -> Result<Vec<T>> {
@@ -238,7 +281,68 @@ pub(crate) fn without_secrets(error: &object_store::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+
     use super::*;
+
+    /// Returns a bucket whose server gives these replies, and the thread that returns the methods of the requests.
+    fn scripted(replies: &'static [(u16, &str)]) -> (Bucket, std::thread::JoinHandle<Vec<String>>) {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let builder = AmazonS3Builder::new()
+            .with_endpoint(format!("http://{}", listener.local_addr().unwrap()))
+            .with_allow_http(true)
+            .with_bucket_name("b")
+            .with_access_key_id("id")
+            .with_secret_access_key("secret");
+        let answer = move |(status, code): &(u16, &str)| {
+            let mut client = BufReader::new(listener.accept().unwrap().0);
+            let lines = client.by_ref().lines().map(Result::unwrap);
+            let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+            let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
+            let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
+            client.read_exact(&mut body).unwrap();
+            let body = format!("<Error><Code>{code}</Code></Error>");
+            let headers = format!("ETag: 1\r\nConnection: close\r\nContent-Length: {}", body.len());
+            let reply = format!("HTTP/1.1 {status} X\r\n{headers}\r\n\r\n{body}");
+            client.get_mut().write_all(reply.as_bytes()).unwrap();
+            head[0].split(' ').next().unwrap().to_owned()
+        };
+        let server = std::thread::spawn(move || replies.iter().map(answer).collect());
+        (Bucket::new(builder, Path::default()).unwrap(), server)
+    }
+
+    #[tokio::test]
+    async fn writes_are_repeated_after_passing_errors_only() {
+        let (bucket, server) = scripted(&[
+            (400, "RequestTimeout"),
+            (200, ""),
+            (409, "ConditionalRequestConflict"),
+            (200, ""),
+            (400, "InvalidArgument"),
+        ]);
+        bucket.write(&"a".into(), vec![1]).await.unwrap();
+        bucket.write_new(&"b".into(), vec![1]).await.unwrap();
+        bucket.write(&"c".into(), vec![1]).await.unwrap_err();
+        assert_eq!(server.join().unwrap(), ["PUT"; 5]);
+    }
+
+    #[tokio::test]
+    async fn a_server_without_batches_gets_single_deletions() {
+        let (bucket, server) = scripted(&[
+            (405, "MethodNotAllowed"),
+            (200, ""),
+            (200, ""),
+            (200, ""),
+            (200, ""),
+        ]);
+        for _ in 0..2 {
+            bucket.delete(vec!["a".into(), "b".into()]).await.unwrap();
+        }
+        assert_eq!(
+            server.join().unwrap(),
+            ["POST", "DELETE", "DELETE", "DELETE", "DELETE"]
+        );
+    }
 
     #[test]
     fn a_line_end_is_removed_from_a_setting_and_one_inside_it_is_refused() {
