@@ -1,6 +1,6 @@
 //! Deleting backups, and the objects that no backup needs.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::codec::Id;
 use crate::damage::mark_path;
 use crate::lock::{Holder, Lock};
-use crate::repository::{COMPLETE, OBJECTS, PARTIAL};
+use crate::repository::{COMPLETE, COPIES, OBJECTS, PARTIAL};
 use crate::store::{DELETE_BATCH, File, Store, listed};
 use crate::{BackupName, DEPTH, Entry, Error, Repository, Result};
 
@@ -21,7 +21,7 @@ pub struct Pruned {
     pub deleted: Vec<BackupName>,
     /// The size of the objects.
     pub freed_bytes: u64,
-    /// Why no object was deleted: a backup with a damaged index is left.
+    /// Why no object was deleted: a backup with a damaged index is left, or a retention has found no backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<String>,
     /// The damaged backups that stay.
@@ -56,6 +56,10 @@ impl Inventory {
                 .entry(id.0[0])
                 .and_modify(|folder| folder.is_needed[index] = true);
         }
+    }
+
+    fn has_objects(&self) -> bool {
+        self.0.values().any(|folder| !folder.fingerprints.is_empty())
     }
 
     fn is_needed(&self, id: &Id) -> bool {
@@ -105,16 +109,16 @@ impl Repository {
     async fn prune_locked(
         &self,
         choose: impl FnMut(&[Entry]) -> Result<Vec<&Entry>>,
-        reads_successors: bool,
+        is_retention: bool,
         dry_run: bool,
     ) -> Result<Pruned> {
         if dry_run {
-            return self.prune_with(None, choose, reads_successors).await;
+            return self.prune_with(None, choose, is_retention).await;
         }
         self.store.use_reserve().await?;
         let pruned = self
             .locked(Holder::Prune, async |lock| {
-                self.prune_with(Some(lock), choose, reads_successors).await
+                self.prune_with(Some(lock), choose, is_retention).await
             })
             .await;
         self.store.prepare().await;
@@ -126,7 +130,7 @@ impl Repository {
         &self,
         lock: Option<&Lock>,
         mut choose: impl FnMut(&[Entry]) -> Result<Vec<&Entry>>,
-        reads_successors: bool,
+        is_retention: bool,
     ) -> Result<Pruned> {
         let mut entries = self.list(None).await?;
         let mut inventory = self.inventory().await?;
@@ -142,7 +146,7 @@ impl Repository {
             damaged.extend(found);
             let chosen = choose(&entries)?;
             let found = self
-                .damage_in_successors(&entries, if reads_successors { &chosen } else { &[] }, &mut read)
+                .damage_in_successors(&entries, if is_retention { &chosen } else { &[] }, &mut read)
                 .await?;
             if found.is_empty() {
                 break chosen;
@@ -164,10 +168,19 @@ impl Repository {
         let obstacle = match walked.await {
             // Two damaged backups would otherwise keep each other from being deleted.
             Err(Error::Refused(reason)) if chosen.iter().any(|entry| !entry.is_intact()) => Some(reason),
+            Ok(()) if is_retention && entries.is_empty() && inventory.has_objects() => Some(
+                "the repository has data and no backup; check that it is whole, or free the data with `weft backup \
+                 prune` and no rule"
+                    .to_owned(),
+            ),
             result => result.map(|()| None)?,
         };
+        let complete = entries.iter().filter(|entry| entry.is_complete);
+        let complete = BTreeSet::from_iter(complete.map(|entry| &entry.name));
+        // Credentials that may not delete leave the record of progress beside a complete backup.
+        let is_backup = |entry: &&&Entry| entry.is_complete || !complete.contains(&entry.name);
         let mut pruned = Pruned {
-            deleted: chosen.iter().map(|entry| entry.name.clone()).collect(),
+            deleted: Vec::from_iter(chosen.iter().filter(is_backup).map(|entry| entry.name.clone())),
             freed_bytes: 0,
             damaged: staying
                 .iter()
@@ -177,7 +190,10 @@ impl Repository {
             obstacle,
         };
         if let Some(lock) = lock {
-            // First, so that no backup is listed whose objects are gone.
+            // In this order, so that no backup is listed whose objects are gone, or looks as if it had lost its manifest.
+            let copies = chosen.iter().filter(|entry| entry.is_complete);
+            lock.delete(&Vec::from_iter(copies.map(|entry| entry.name.path(COPIES))))
+                .await?;
             lock.delete(&Vec::from_iter(manifests)).await?;
             lock.delete(&self.temporary_manifests().await?).await?;
         }
@@ -188,8 +204,25 @@ impl Repository {
         if let Some(lock) = lock {
             lock.delete(&Vec::from_iter(obsolete_marks.into_iter().map(mark_path)))
                 .await?;
+            // The disk may still be too full for this.
+            let _ = self.complete_pairs(&staying, lock).await;
         }
         Ok(pruned)
+    }
+
+    /// Gives each backup its manifest and the copy again. Release 0.1 writes no copies.
+    async fn complete_pairs(&self, entries: &[&Entry], lock: &Lock) -> Result<()> {
+        let copies = BTreeSet::from_iter(self.names_in(COPIES, None).await?);
+        for entry in entries.iter().filter(|entry| entry.is_complete) {
+            let missing = if entry.is_from_copy { COMPLETE } else { COPIES };
+            if let Some(manifest) = &entry.manifest
+                && (entry.is_from_copy || !copies.contains(&entry.name))
+            {
+                lock.check()?;
+                self.put_manifest(missing, manifest).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn inventory(&self) -> Result<Inventory> {
@@ -257,7 +290,7 @@ impl Repository {
     /// Returns what killed commands have left beside the manifests.
     async fn temporary_manifests(&self) -> Result<Vec<Path>> {
         let mut paths = Vec::new();
-        for directory in [PARTIAL, COMPLETE]
+        for directory in [PARTIAL, COMPLETE, COPIES]
             .into_iter()
             .filter(|_| matches!(self.store, Store::Directory(_)))
         {

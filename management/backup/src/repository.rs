@@ -19,6 +19,8 @@ pub(crate) const HEAD: &str = "weft-repository.json";
 pub(crate) const OBJECTS: &str = "objects";
 pub(crate) const COMPLETE: &str = "backups";
 pub(crate) const PARTIAL: &str = "partial";
+/// Has each manifest of [`COMPLETE`] a second time. A prune would take the data of a lost one for garbage.
+pub(crate) const COPIES: &str = "copies";
 
 /// Several times the manifest of the largest volume.
 const MANIFEST_BYTES_MAX: usize = 32 << 20;

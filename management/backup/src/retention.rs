@@ -38,14 +38,8 @@ pub fn expired<'a>(entries: &[&'a Entry], retention: &Retention, unix_now: u64) 
                 .map(|index| history[index]),
         );
     }
-    // Without its manifest a backup has no age. It goes once its volume has enough intact ones.
-    let is_superseded = |entry: &&Entry| {
-        let others = entries
-            .iter()
-            .filter(|other| other.name.volume == entry.name.volume && other.is_intact());
-        others.count() >= retention.keep.max(1) as usize
-    };
-    expired.extend(unreadable.into_iter().filter(is_superseded));
+    // Without its manifest a complete backup has no age, and may be the newest. An incomplete one cannot be resumed.
+    expired.extend(unreadable.into_iter().filter(|entry| !entry.is_complete));
     expired
 }
 

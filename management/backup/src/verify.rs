@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::codec::Id;
 use crate::damage::mark_path;
-use crate::repository::HEAD;
+use crate::repository::{COPIES, HEAD};
 use crate::{BackupName, CHUNK_BYTES, Entry, Error, Repository, Result};
 
 /// Damaged objects that are named for one backup.
@@ -70,6 +70,11 @@ impl Repository {
                 .manifest
                 .as_ref()
                 .ok_or_else(|| Error::damaged(&entry.path(), "does not match its checksum"));
+            if entry.is_from_copy {
+                let problem =
+                    "is missing or damaged; its copy is in use, and `weft backup prune` puts it back";
+                found.note::<()>(Err(Error::damaged(&entry.path(), problem)))?;
+            }
             if let Some(manifest) = found.note(manifest)? {
                 for (number, id) in &manifest.pages {
                     let page = pass
@@ -89,9 +94,10 @@ impl Repository {
         Ok(results)
     }
 
-    /// Whether the manifest of `entry` is gone, and not the whole repository with it.
+    /// Whether the manifest of `entry` and its copy are gone, and not the whole repository with them.
     async fn was_pruned(&self, entry: &Entry) -> Result<bool> {
         Ok(self.store.length(&entry.path()).await?.is_none()
+            && self.store.length(&entry.name.path(COPIES)).await?.is_none()
             && self.store.length(&HEAD.into()).await?.is_some())
     }
 }
