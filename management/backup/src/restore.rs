@@ -1,6 +1,7 @@
 //! Writing a backup to a volume.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -23,6 +24,11 @@ pub trait Sink {
 
     /// Learns that all before the offset is written.
     fn progress(&self, _offset: u64) {}
+
+    /// Learns that a range is damaged in the backup. Returns whether the restore goes on without it.
+    fn skips(&self, _range: Range<u64>) -> bool {
+        false
+    }
 }
 
 impl Repository {
@@ -30,7 +36,7 @@ impl Repository {
     /// can take a lock, no prune starts meanwhile.
     ///
     /// # Errors
-    /// `Damaged` at the first object that is.
+    /// `Damaged` at the first object that is, unless the sink skips it.
     pub async fn restore_from(&self, manifest: &Manifest, sink: &impl Sink, done_bytes: u64) -> Result<()> {
         let write = || self.write_chunks(manifest, sink, done_bytes, self.store.depth());
         let has_lock = Cell::new(false);
@@ -77,9 +83,24 @@ impl Repository {
         manifest: &Manifest,
         start: u64,
     ) -> impl Stream<Item = Result<(u64, Id)>> {
-        let pages = manifest.pages.range(start / CHUNK_BYTES / PAGE_CHUNKS..);
+        self.readable_chunks(manifest, start, |_| false)
+    }
+
+    /// Does [`Self::chunks_from`], and asks `skips` about the range of each damaged page.
+    fn readable_chunks(
+        &self,
+        manifest: &Manifest,
+        start: u64,
+        skips: impl Fn(Range<u64>) -> bool + Copy,
+    ) -> impl Stream<Item = Result<(u64, Id)>> {
+        const PAGE_BYTES: u64 = PAGE_CHUNKS * CHUNK_BYTES;
+        let pages = manifest.pages.range(start / PAGE_BYTES..);
         let chunks = stream::iter(pages).then(move |(number, id)| async move {
-            let page = self.remembering(*id, self.get_page(Some(*id))).await?;
+            let end = manifest.description.size_bytes.min((number + 1) * PAGE_BYTES);
+            let page = match self.remembering(*id, self.get_page(Some(*id))).await {
+                Err(Error::Damaged { .. }) if skips(start.max(number * PAGE_BYTES)..end) => Vec::new(),
+                page => page?,
+            };
             let chunks = manifest
                 .chunks(*number, page)
                 .filter(move |(offset, _)| *offset >= start);
@@ -98,11 +119,15 @@ impl Repository {
         let writes = Semaphore::new(DEPTH);
         let write = async |chunk: Result<(u64, Id)>| {
             let (offset, id) = chunk?;
-            let data = self.remembering(id, self.get_chunk(id)).await?;
+            let data = match self.remembering(id, self.get_chunk(id)).await {
+                Err(Error::Damaged { .. }) if sink.skips(offset..offset + CHUNK_BYTES) => return Ok(offset),
+                data => data?,
+            };
             let _slot = writes.acquire().await;
             sink.write(offset, data).await.map(|()| offset)
         };
-        let mut written = pin!(self.chunks_from(manifest, start).map(write).buffered(depth));
+        let chunks = self.readable_chunks(manifest, start, |range| sink.skips(range));
+        let mut written = pin!(chunks.map(write).buffered(depth));
         while let Some(offset) = written.try_next().await? {
             sink.progress(offset + CHUNK_BYTES);
         }

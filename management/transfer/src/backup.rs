@@ -15,7 +15,7 @@ use weft_encryption::ClusterKey;
 use crate::{Observer, unless_interrupted};
 
 pub use choice::{Choice, Selection};
-pub use restore::Restored;
+pub use restore::{RestoreOptions, Restored};
 pub use runner::run_schedules;
 
 /// A repository, which need not exist yet.

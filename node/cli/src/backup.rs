@@ -7,7 +7,7 @@ use weft_backup::Verified;
 use weft_client::{Reference, format_bytes, format_count};
 use weft_encryption::ClusterKey;
 use weft_proto::nqn::escape;
-use weft_transfer::backup::{BackupInfo, Backups, Choice, Selection};
+use weft_transfer::backup::{BackupInfo, Backups, Choice, RestoreOptions, Restored, Selection};
 
 use super::backup_schedule::{BackupScheduleCommand, RetentionArgs};
 use super::exit::Exit;
@@ -80,6 +80,9 @@ pub(crate) enum BackupCommand {
         /// Store the data of a volume that was encrypted as plaintext.
         #[arg(long, conflicts_with = "encrypt")]
         no_encrypt: bool,
+        /// Restore the rest of a damaged backup. If any part becomes zeroes, it is listed and the exit code is 1.
+        #[arg(long)]
+        skip_damaged: bool,
         #[command(flatten)]
         origin: OriginArgs,
         #[command(flatten)]
@@ -161,6 +164,21 @@ fn list_row(backup: &BackupInfo) -> Vec<String> {
     ]
 }
 
+fn restored_text(restored: &Restored) -> String {
+    let mut text = format!(
+        "volume {} restored from backup {}\n",
+        restored.volume, restored.backup
+    );
+    for range in &restored.skipped {
+        text += &format!(
+            "  damaged, and now zeroes: {} at byte {}\n",
+            format_bytes(range.length),
+            range.offset
+        );
+    }
+    text
+}
+
 fn verdict(found: &Verified) -> String {
     let name = escape(&found.name.to_string());
     if found.damaged == 0 {
@@ -204,21 +222,27 @@ impl Session {
                 name,
                 new,
                 no_encrypt,
+                skip_damaged,
                 origin,
                 place,
             } => {
                 let backups = place.backups()?;
                 let options = new.options();
                 let choice = origin.choose(Some(&source))?;
+                let how = RestoreOptions {
+                    no_encrypt,
+                    skip_damaged,
+                };
                 let restored = watch(async |meter| {
                     backups
-                        .restore_chosen(client, choice, &name, &options, no_encrypt, meter)
+                        .restore_chosen(client, choice, &name, &options, how, meter)
                         .await
                 })
                 .await?;
-                output.one(&restored, |restored| {
-                    format!("volume {name} restored from backup {}\n", restored.backup)
-                });
+                output.one(&restored, restored_text);
+                if !restored.skipped.is_empty() {
+                    return Err(Failure::Verdict(Exit::Failed.code()));
+                }
             }
             BackupCommand::List { volume, place } => {
                 let header = ["VOLUME", "BACKUP", "CREATED", "SIZE", "ADDED", "STATE", "ORIGIN"];

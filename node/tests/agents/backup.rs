@@ -212,6 +212,16 @@ fn an_encrypted_volume_has_encrypted_backups_and_damage_is_never_restored() {
         4,
         "--ec 2+1",
     );
+    let rest = format!("--json backup restore v@one rest --skip-damaged {place}");
+    let rest = agents.weft(&rest.split(' ').collect::<Vec<_>>()).unwrap();
+    assert_eq!(rest.status.code(), Some(1));
+    let skipped = &serde_json::from_slice::<Value>(&rest.stdout).unwrap()["skipped"];
+    let offset = skipped[0]["offset"].as_u64().unwrap() as usize;
+    assert_eq!(*skipped, json!([{"offset": offset, "length": 1 << 20}]));
+    let export = |name| agents.weft(&["volume", "export", name, "-"]).unwrap().stdout;
+    let mut expected = export("v");
+    expected[offset..][..1 << 20].fill(0);
+    assert!(export("rest") == expected);
     run(&agents, &format!("backup create v --full {place}"));
     expect_refusal(
         &agents,
@@ -224,7 +234,7 @@ fn an_encrypted_volume_has_encrypted_backups_and_damage_is_never_restored() {
     expect(&agents, &attach(&agents, "w"), 0..16, 1);
     assert_eq!(
         run(&agents, "volume list").as_array().unwrap().len(),
-        2,
+        3,
         "the restore was resumed"
     );
 }

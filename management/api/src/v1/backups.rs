@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_client::{Reference, VolumeOptions};
-use weft_transfer::backup::{Backups, Choice, Selection};
+use weft_transfer::backup::{Backups, Choice, RestoreOptions, Selection};
 
 use super::backup_schedules::RetentionRules;
 use super::volumes::with_volume_options;
@@ -135,6 +135,9 @@ with_volume_options!(
         /// Do not encrypt it, even if the original was encrypted.
         #[serde(default)]
         no_encrypt: bool,
+        /// Restore the rest of a damaged backup. The result lists under `skipped` the ranges that became zeroes.
+        #[serde(default)]
+        skip_damaged: bool,
     }
 );
 
@@ -143,7 +146,10 @@ async fn restore(call: Call, given: Restore) -> Result<Task> {
     let backup = given.backup.clone();
     let origin = given.origin.clone();
     let name = given.name.0.clone();
-    let no_encrypt = given.no_encrypt;
+    let how = RestoreOptions {
+        no_encrypt: given.no_encrypt,
+        skip_damaged: given.skip_damaged,
+    };
     call.service.jobs.start(
         &call.caller,
         ("restore", &given.name.0),
@@ -155,7 +161,7 @@ async fn restore(call: Call, given: Restore) -> Result<Task> {
                     choice(Some(&backup), origin.as_deref())?,
                     &name,
                     &options,
-                    no_encrypt,
+                    how,
                     progress,
                 )
                 .await?)

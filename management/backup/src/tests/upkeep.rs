@@ -6,14 +6,14 @@ use weft_state::services::Retention;
 
 use super::*;
 
-fn volume_with(image: impl IntoIterator<Item = (u64, u64)>) -> Volume {
+pub(super) fn volume_with(image: impl IntoIterator<Item = (u64, u64)>) -> Volume {
     Volume {
         snapshots: vec![image.into_iter().collect()],
         ..Volume::default()
     }
 }
 
-async fn damaged(repository: &Repository) -> u64 {
+pub(super) async fn damaged(repository: &Repository) -> u64 {
     let found = repository
         .verify(&repository.list(None).await.unwrap(), |_| ())
         .await

@@ -1,9 +1,13 @@
 //! Restoring a backup: fills a volume that is named after the backup, and gives it its name at the end.
 
+use std::cell::RefCell;
+use std::ops::Range;
+
 use serde::Serialize;
-use weft_backup::{Manifest, Repository, Sink};
+use weft_backup::{BackupName, Description, Entry, Manifest, Repository, Sink};
 use weft_client::{
-    Client, Error, Reference, Result, UnfinishedVolume, VolumeOptions, VolumeSpec, format_bytes, validate,
+    ByteRange, Client, Error, Reference, Result, UnfinishedVolume, VolumeOptions, VolumeSpec, format_bytes,
+    validate,
 };
 
 use super::{Backups, Choice, of_repository, of_volume};
@@ -18,11 +22,25 @@ pub struct Restored {
     pub bytes: u64,
     /// `VOLUME@BACKUP` that it has come from.
     pub backup: String,
+    /// The ranges that are damaged in the backup, and read as zeroes. Only [`RestoreOptions::skip_damaged`] leaves any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<ByteRange>,
+}
+
+/// How a backup is restored.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RestoreOptions {
+    /// The volume is not encrypted even if the original was.
+    pub no_encrypt: bool,
+    /// Damaged parts of the backup become zeroes, and the rest is restored.
+    pub skip_damaged: bool,
 }
 
 struct NewVolume<'a> {
     volume: &'a UnfinishedVolume,
     observer: &'a dyn Observer,
+    skips_damage: bool,
+    skipped: RefCell<Vec<Range<u64>>>,
 }
 
 impl Sink for NewVolume<'_> {
@@ -35,10 +53,41 @@ impl Sink for NewVolume<'_> {
     }
 
     fn progress(&self, offset: u64) {
-        self.volume.set_done_bytes(offset);
+        // A restore that resumes must come across the damage again, or it would not report it.
+        if self.skipped.borrow().is_empty() {
+            self.volume.set_done_bytes(offset);
+        }
         self.observer
             .progress(offset, Some(self.volume.contents().size_bytes()));
     }
+
+    fn skips(&self, range: Range<u64>) -> bool {
+        if self.skips_damage {
+            self.skipped.borrow_mut().push(range);
+        }
+        self.skips_damage
+    }
+}
+
+/// Sorts ranges that do not overlap, and joins neighbours.
+fn joined(mut ranges: Vec<Range<u64>>) -> Vec<ByteRange> {
+    ranges.sort_by_key(|range| range.start);
+    let runs = ranges.chunk_by(|before, after| before.end == after.start);
+    runs.map(|run| ByteRange {
+        offset: run[0].start,
+        length: run[run.len() - 1].end - run[0].start,
+    })
+    .collect()
+}
+
+/// Returns the newest backup of the same volume, if that was made after a rename. A failure only costs the hint.
+async fn newer_under_other_name(repository: &Repository, backup: &Description) -> Option<BackupName> {
+    let entries = repository.list(None).await.ok()?;
+    let same_volume = entries
+        .into_iter()
+        .filter(|entry| entry.is_complete && entry.volume_uuid() == Some(backup.volume_uuid));
+    let newest = same_volume.max_by_key(Entry::sequence)?;
+    (newest.name.volume != backup.name.volume).then_some(newest.name)
 }
 
 /// Returns the newest of the chosen backups.
@@ -86,7 +135,11 @@ impl Backups {
             source: Some(Reference::parse(source)?),
             origin: None,
         };
-        self.restore_chosen(client, choice, name, options, no_encrypt, observer)
+        let how = RestoreOptions {
+            no_encrypt,
+            ..RestoreOptions::default()
+        };
+        self.restore_chosen(client, choice, name, options, how, observer)
             .await
     }
 
@@ -100,7 +153,7 @@ impl Backups {
         choice: Choice<'_>,
         name: &str,
         options: &VolumeOptions,
-        no_encrypt: bool,
+        how: RestoreOptions,
         observer: &impl Observer,
     ) -> Result<Restored> {
         validate::name("volume name", name)?;
@@ -114,10 +167,18 @@ impl Backups {
                 "volume {name} exists; a restore creates a new volume, so choose another name"
             ));
         }
+        let wants_newest = choice.source.is_some_and(|source| source.snapshot.is_none());
+        let newer = async { Ok(newer_under_other_name(&repository, backup).await) };
+        if wants_newest && let Some(newer) = unless_interrupted(observer, newer).await? {
+            observer.note(&format!(
+                "the volume of {} was renamed, and has the newer backup {newer}",
+                backup.name
+            ));
+        }
         let mut unfinished = map
             .existing_volumes()
             .filter_map(|volume| volume.services.filling.as_ref());
-        if choice.source.is_some_and(|source| source.snapshot.is_none())
+        if wants_newest
             && let Some(started) = unfinished
                 .find(|filling| filling.name == name)
                 .and_then(|filling| filling.source)
@@ -134,7 +195,7 @@ impl Backups {
             u128::from_be_bytes(backup.snapshot_uuid) as u64
         );
         let mut spec = VolumeSpec::new(name, backup.size_bytes);
-        (spec.block_bytes, spec.encrypt) = (backup.block_bytes, backup.encrypted && !no_encrypt);
+        (spec.block_bytes, spec.encrypt) = (backup.block_bytes, backup.encrypted && !how.no_encrypt);
         spec.compression = Some(backup.compression).filter(|codec| !codec.is_off());
         spec.apply(options);
         if spec.size_bytes < backup.size_bytes {
@@ -154,12 +215,18 @@ impl Backups {
         let sink = NewVolume {
             volume: &volume,
             observer,
+            skips_damage: how.skip_damaged,
+            skipped: RefCell::default(),
         };
         let copy = async {
-            repository
+            let copied = repository
                 .restore_from(&manifest, &sink, volume.done_bytes())
-                .await
-                .map_err(of_repository)
+                .await;
+            if matches!(copied, Err(weft_backup::Error::Damaged { .. })) {
+                observer
+                    .note("with --skip-damaged the rest is restored, and the damaged parts become zeroes");
+            }
+            copied.map_err(of_repository)
         };
         let fill = async {
             unless_interrupted(observer, copy).await?;
@@ -179,6 +246,7 @@ impl Backups {
             volume: name.to_owned(),
             bytes: spec.size_bytes,
             backup: backup.name.to_string(),
+            skipped: joined(sink.skipped.take()),
         })
     }
 }
