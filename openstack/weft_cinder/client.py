@@ -10,6 +10,8 @@ from requests.adapters import HTTPAdapter
 
 Json = dict[str, Any]
 
+GIB = 1 << 30
+
 #: Seconds to connect, and to wait for a response. An agent waits up to 15 s for each step of an operation.
 TIMEOUT = (5, 90)
 #: Seconds for which a request is repeated: long enough for an election and a failover.

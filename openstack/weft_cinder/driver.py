@@ -1,4 +1,4 @@
-"""The volume driver. Volumes and snapshots have Cinder's names in Weft, so it keeps no records."""
+"""The volume driver. Volumes and snapshots have Cinder's names in Weft."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -10,9 +10,8 @@ from cinder.objects import Snapshot, Volume
 from cinder.volume import configuration, driver, volume_types
 from oslo_config import cfg
 
-from weft_cinder.client import ApiError, Client, Json, path
-
-GIB = 1 << 30
+from weft_cinder import access
+from weft_cinder.client import GIB, ApiError, Client, Json, path
 
 #: What the name of a snapshot begins with that only exists for the clone of a volume.
 BASE_PREFIX = "base-of-"
@@ -68,6 +67,12 @@ def _translated() -> Iterator[None]:
         raise exception.VolumeBackendAPIException(data=str(error)) from error
 
 
+def _host(connector: Json) -> str:
+    if (host := access.host_of(connector)) is None:
+        raise exception.InvalidConnectorException(missing=f"nqn, which begins with 'nqn.': {connector.get('nqn')!r}")
+    return host
+
+
 class WeftDriver(driver.VolumeDriver):
     """Weft volumes, attached over NVMe/TCP."""
 
@@ -87,10 +92,16 @@ class WeftDriver(driver.VolumeDriver):
         if not given.weft_api_urls:
             raise exception.InvalidConfigurationValue(option="weft_api_urls", value=given.weft_api_urls)
         self._api = Client(given.weft_api_urls, given.weft_token, given.weft_ca_file, given.weft_tls_server_name)
+        self._access = access.Access(self._api)
 
     @_translated()
     def check_for_setup_error(self) -> None:
         self._api.call("GET", path("pools", self.configuration.weft_pool))
+
+    def update_provider_info(self, volumes: list[Volume], snapshots: list[Snapshot]) -> tuple[None, None]:
+        """Cinder calls this when it starts, with the volumes of this back end."""
+        self._access.resume(volumes)
+        return None, None
 
     @_translated()
     def _update_volume_stats(self) -> None:
@@ -195,20 +206,20 @@ class WeftDriver(driver.VolumeDriver):
         """Do nothing, as create_export."""
 
     def validate_connector(self, connector: Json) -> None:
-        if not connector.get("nqn"):
-            raise exception.InvalidConnectorException(missing="nqn")
+        _host(connector)
 
     @_translated()
     def initialize_connection(self, volume: Volume, connector: Json) -> Json:
-        self.validate_connector(connector)
-        target, host = path("volumes", volume.name), connector["nqn"].strip()
-        attached = self._api.call("POST", f"{target}/hosts", {"host": host})
+        host = _host(connector)
+        info = self._api.call("GET", path("volumes", volume.name))
+        # Last, because Cinder does not terminate a connection that has failed.
+        attached = self._access.grant(volume, host)
         addresses = (address.rpartition(":") for address in attached["addresses"])
         data = {
             "target_nqn": attached["subnqn"],
             "host_nqn": host,
             "portals": [(address.strip("[]"), port, "tcp") for address, _, port in addresses],
-            "vol_uuid": self._api.call("GET", target)["uuid"],
+            "vol_uuid": info["uuid"],
             "ns_id": 1,
             "discard": True,
         }
@@ -217,14 +228,8 @@ class WeftDriver(driver.VolumeDriver):
     @_translated()
     def terminate_connection(self, volume: Volume, connector: Json | None, **options: Any) -> None:
         """Without a connector, detach every host."""
-        target = path("volumes", volume.name)
         if connector is None:
-            hosts = (self._api.find("GET", target) or {}).get("allowed_hosts", [])
+            self._access.revoke_all(volume)
         else:
-            self.validate_connector(connector)
-            connectors = [attachment.connector or {} for attachment in volume.volume_attachment or []]
-            # Another instance on the same host may still use the volume.
-            is_shared = sum(other.get("nqn") == connector["nqn"] for other in connectors) > 1
-            hosts = [] if is_shared else [connector["nqn"].strip()]
-        for host in hosts:
-            self._api.find("DELETE", target + path("hosts", host))
+            # Cinder forces the end of its own connections for copies, and only those. They have no attachment.
+            self._access.release(volume, _host(connector), None if options.get("force") else connector)

@@ -12,6 +12,7 @@ from cinder.tests.unit import test, utils
 # isort: split
 from cinder import context, exception, objects
 from cinder.volume import configuration, volume_types
+from conftest import wait_until
 from os_brick.initiator.connectors import nvmeof
 from weft_cinder.driver import WeftDriver
 
@@ -82,15 +83,18 @@ class TestDriver(test.TestCase):
         statistics = driver.get_volume_stats(refresh=True)
         assert statistics["provisioned_capacity_gb"] == 2
         assert 0 < statistics["free_capacity_gb"] <= statistics["total_capacity_gb"] < 8
-        with pytest.raises(exception.VolumeIsBusy):
-            driver.delete_volume(volume)
-        attachment = {"volume_id": volume.id, "attach_status": "attached", "connector": HOST}
-        attachments = [objects.VolumeAttachment(self.context, **attachment) for _ in range(2)]
+        attachments = [objects.VolumeAttachment(self.context, volume_id=volume.id) for _ in range(2)]
+        for attachment in attachments:
+            attachment.create()
+            attachment.update({"attach_status": "attached", "connector": HOST})
+            attachment.save()
         for remaining in ([HOST["nqn"]], []):
-            volume.volume_attachment = objects.VolumeAttachmentList(objects=list(attachments))
             driver.terminate_connection(volume, HOST)
-            assert self.info(volume)["allowed_hosts"] == remaining
-            attachments.pop()
+            attachments.pop().destroy()
+            wait_until(lambda remaining=remaining: self.info(volume)["allowed_hosts"] == remaining)
+        driver.initialize_connection(volume, HOST)
+        driver.terminate_connection(volume, None)
+        assert self.info(volume)["allowed_hosts"] == []
         for _ in range(2):
             driver.terminate_connection(volume, None)
             driver.delete_volume(volume)

@@ -1,0 +1,160 @@
+"""Grants hosts access to volumes, and revokes it when their last attachment goes.
+
+Weft allows a host, and Cinder attaches an instance. Cinder does not tell a driver which attachment a call is about,
+and changes the attachment's record only after the call. Two instances that detach at once thus each see the other,
+and an instance that is attaching has no host yet. Counting calls does not help, because they are repeated. So a
+revocation that is in doubt is deferred until Cinder's records have caught up.
+
+The locks are local: Cinder runs one process for a back end, unless its driver declares active-active support.
+"""
+
+import threading
+import time
+from collections.abc import Iterable
+from typing import Any
+
+from cinder import context, exception, objects
+from cinder.db import api as db
+from cinder.objects import Volume
+from oslo_concurrency import lockutils
+from oslo_log import log
+
+from weft_cinder.client import Client, Json, path
+
+LOG = log.getLogger(__name__)
+
+#: The time within which Cinder records an attach or a detach, or has failed the request. It is five times the default
+#: of `rpc_response_timeout`.
+SETTLE_SECONDS = 300
+#: The interval at which a deferred revocation reads Cinder's records (guessed).
+POLL_SECONDS = 1
+#: With a host's NQN, the key of the admin metadata that keeps a deferred revocation over a restart. The value is the
+#: volume's name in Weft.
+DEFERRED_PREFIX = "weft_detach:"
+
+
+def host_of(connector: Json | None) -> str | None:
+    """Return the host NQN of a connector, if it has a valid one."""
+    nqn = (connector or {}).get("nqn")
+    return nqn.strip() if isinstance(nqn, str) and nqn.strip().startswith("nqn.") else None
+
+
+def _lock(volume_id: str) -> Any:
+    return lockutils.lock(f"weft-access-{volume_id}")
+
+
+def _attachments(volume_id: str) -> list[Any]:
+    """Read them anew: those of a volume object date from the start of the request."""
+    return list(objects.VolumeAttachmentList.get_all_by_volume_id(context.get_admin_context(), volume_id))
+
+
+class Access:
+    """The hosts of one back end's volumes."""
+
+    def __init__(self, api: Client) -> None:
+        self._api = api
+        #: By attachment ID and host: until when a grant to that host may turn out to be for that attachment.
+        self._attaching: dict[tuple[str, str], float] = {}
+        self._attaching_lock = threading.Lock()
+        #: By volume ID and host: when the revocation was last deferred. `None` cancels it. Each entry has one thread.
+        self._deferred: dict[tuple[str, str], float | None] = {}
+
+    def grant(self, volume: Volume, host: str) -> Json:
+        """Allow a host, and return how it connects."""
+        with _lock(volume.id):
+            reserved = [one.id for one in _attachments(volume.id) if one.attach_status == "reserved"]
+            attached = self._api.call("POST", path("volumes", volume.name, "hosts"), {"host": host})
+            now = time.monotonic()
+            with self._attaching_lock:
+                current = {key: deadline for key, deadline in self._attaching.items() if deadline > now}
+                self._attaching = current | {(one, host): now + SETTLE_SECONDS for one in reserved}
+            if not reserved:
+                # Cinder itself connects, to copy data. No record will show that the host uses the volume.
+                self._cancel(volume.id, host)
+            return attached
+
+    def release(self, volume: Volume, host: str, connector: Json | None) -> None:
+        """End one use by a host. `connector` is that of the attachment that ends, or `None` if there is no record."""
+        with _lock(volume.id):
+            users = self._users(volume.id, host)
+            # Instances can have equal connectors. After a recent detach, this call may be a repetition of that one.
+            is_recent = self._deferred.get((volume.id, host)) is not None
+            is_last = len(users) == 1 and connector is not None and users[0].connector == connector and not is_recent
+            if users and not is_last:
+                self._defer(volume, host)
+            else:
+                self._revoke(volume.name, host)
+
+    def revoke_all(self, volume: Volume) -> None:
+        """Revoke every host, whatever Cinder has recorded."""
+        with _lock(volume.id):
+            info = self._api.find("GET", path("volumes", volume.name))
+            for host in info["allowed_hosts"] if info else []:
+                self._revoke(volume.name, host)
+
+    def resume(self, volumes: Iterable[Volume]) -> None:
+        """Continue the revocations that were deferred when the service stopped."""
+        for volume in volumes:
+            for key, name in volume.admin_metadata.items():
+                if key.startswith(DEFERRED_PREFIX):
+                    with _lock(volume.id):
+                        self._watch(volume.id, name, key.removeprefix(DEFERRED_PREFIX))
+
+    def _users(self, volume_id: str, host: str) -> list[Any]:
+        """Return the attachments that are on a host, or may be about to be."""
+        now = time.monotonic()
+        return [
+            one
+            for one in _attachments(volume_id)
+            if (host_of(one.connector) == host if one.connector else self._attaching.get((one.id, host), 0) > now)
+        ]
+
+    def _revoke(self, name: str, host: str) -> None:
+        if self._api.find("DELETE", path("volumes", name, "hosts", host)) is not None:
+            LOG.info("Host %r has lost its access to volume %s.", host, name)
+
+    def _defer(self, volume: Volume, host: str) -> None:
+        record = {DEFERRED_PREFIX + host: volume.name}
+        db.volume_admin_metadata_update(context.get_admin_context(), volume.id, record, False)
+        self._watch(volume.id, volume.name, host)
+
+    def _cancel(self, volume_id: str, host: str) -> None:
+        if (volume_id, host) in self._deferred:
+            db.volume_admin_metadata_delete(context.get_admin_context(), volume_id, DEFERRED_PREFIX + host)
+            self._deferred[volume_id, host] = None
+
+    def _watch(self, volume_id: str, name: str, host: str) -> None:
+        if (volume_id, host) not in self._deferred:
+            threading.Thread(target=self._poll, args=(volume_id, name, host), daemon=True).start()
+        self._deferred[volume_id, host] = time.monotonic()
+
+    def _poll(self, volume_id: str, name: str, host: str) -> None:
+        while True:
+            time.sleep(POLL_SECONDS)
+            with _lock(volume_id):
+                try:
+                    if not self._settle(volume_id, name, host):
+                        continue
+                    self._cancel(volume_id, host)
+                except exception.VolumeNotFound:
+                    # Deleting and unmanaging a volume revoke all its hosts.
+                    pass
+                except Exception as error:
+                    LOG.warning("Host %r keeps its access to volume %s until the next attempt: %s", host, name, error)
+                    continue
+                del self._deferred[volume_id, host]
+                return
+
+    def _settle(self, volume_id: str, name: str, host: str) -> bool:
+        """Revoke a host if it has no attachment left. Return whether there is nothing more to wait for."""
+        since = self._deferred[volume_id, host]
+        if since is None:
+            return True
+        is_late = time.monotonic() > since + SETTLE_SECONDS
+        users = self._users(volume_id, host)
+        # A migration gives the ID to another volume of Weft, and moves the attachments after that.
+        if Volume.get_by_id(context.get_admin_context(), volume_id).name != name:
+            return True
+        if not users:
+            self._revoke(name, host)
+        return not users or is_late
