@@ -82,7 +82,8 @@ class Client:
         except ValueError:
             raise ApiError(response.status_code, f"{method} {url}: {response.text[:200].strip()}") from None
         if not response.ok:
-            raise ApiError(response.status_code, str(result.get("error", result)))
+            hint = f"; {result['hint']}" if result.get("hint") else ""
+            raise ApiError(response.status_code, f"{result.get('error', result)}{hint}")
         return result
 
     def find(self, method: str, target: str, query: Mapping[str, str] | None = None) -> Json | None:

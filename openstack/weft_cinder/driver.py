@@ -10,11 +10,8 @@ from cinder.objects import Snapshot, Volume
 from cinder.volume import configuration, driver, volume_types
 from oslo_config import cfg
 
-from weft_cinder import access
+from weft_cinder import access, deletion
 from weft_cinder.client import GIB, ApiError, Client, Json, path
-
-#: What the name of a snapshot begins with that only exists for the clone of a volume.
-BASE_PREFIX = "base-of-"
 
 OPTIONS = [
     cfg.ListOpt("weft_api_urls", default=[], help="URLs of the management listeners of some agents."),
@@ -148,22 +145,13 @@ class WeftDriver(driver.VolumeDriver):
 
     @_translated()
     def create_cloned_volume(self, volume: Volume, src_vref: Volume) -> None:
-        base = BASE_PREFIX + volume.name
+        base = deletion.BASE_PREFIX + volume.name
         self._api.call("POST", path("volumes", src_vref.name, "snapshots"), {"name": base})
         self._create(volume, f"{src_vref.name}@{base}")
 
     @_translated()
     def delete_volume(self, volume: Volume) -> None:
-        target = path("volumes", volume.name)
-        if (found := self._api.find("GET", target)) is not None:
-            snapshots = [snapshot["name"] for snapshot in self._api.items(f"{target}/snapshots")]
-            if found["allowed_hosts"] or not all(name.startswith(BASE_PREFIX) for name in snapshots):
-                raise exception.VolumeIsBusy(volume_name=volume.name)
-            # Weft keeps it out of sight for as long as it has clones.
-            self._api.find("DELETE", target, {"force": "true"})
-        for snapshot in list(self._api.items("/snapshots")):
-            if snapshot["name"] == BASE_PREFIX + volume.name and not snapshot["clones"]:
-                self._api.find("DELETE", path("volumes", snapshot["volume"], "snapshots", snapshot["name"]))
+        deletion.delete(self._api, volume.name)
 
     @_translated()
     def extend_volume(self, volume: Volume, new_size: int) -> None:
@@ -194,6 +182,8 @@ class WeftDriver(driver.VolumeDriver):
 
     @_translated()
     def revert_to_snapshot(self, context: object, volume: Volume, snapshot: Snapshot) -> None:
+        # Cinder reverts only available volumes, but a reset of their state leaves the hosts in Weft.
+        self._access.revoke_all(volume)
         self._api.call("POST", path("volumes", volume.name, "snapshots", snapshot.name, "revert"))
 
     def create_export(self, context: object, volume: Volume, connector: Json) -> None:

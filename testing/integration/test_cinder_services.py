@@ -46,6 +46,78 @@ def wait_for_checks(cloud, volume):
     wait_until(lambda: len(cloud.events("check", volume=volume)) >= count + 2)
 
 
+def test_a_volume_is_reverted_and_deleted_after_a_reset_of_its_state(cloud):
+    volume = cloud.create()
+    snapshot = cloud.snapshot(volume)
+
+    def attach_and_reset():
+        cloud.attach(volume, HOST)
+        cloud.act(volume, "os-reset_status", status="available", attach_status="detached")
+        assert cloud.hosts(volume) == [HOST]
+
+    attach_and_reset()
+    assert cloud.act(volume, "revert", snapshot_id=snapshot)["status"] == "available"
+    assert cloud.hosts(volume) == []
+    attach_and_reset()
+    assert cloud.delete(snapshot, "snapshot") == cloud.delete(volume) == "gone"
+    assert cloud.names() == set()
+
+
+def test_snapshots_of_schedules_and_backups_go_with_their_volume(cloud):
+    volume = cloud.create()
+    name = cloud.name(volume)
+    snapshots = path("volumes", name, "snapshots")
+    for every in ("1h", "1d"):
+        cloud.cluster.weft("snapshot", "schedule", "set", name, "--every", every, "--keep", "2")
+    wait_until(lambda: len({one["schedule_seconds"] for one in cloud.weft.items(snapshots) if one["ready"]}) == 2)
+    cloud.cluster.weft("snapshot", "schedule", "remove", name, "--every", "1d")
+    cloud.cluster.weft("backup", "create", name, "-r", cloud.cluster.directory / "backups")
+    assert any(one["internal"] for one in cloud.weft.items(snapshots))
+    assert cloud.delete(volume) == "gone"
+    assert cloud.names() == set()
+
+
+def test_a_volume_is_deleted_while_it_is_exported(cloud):
+    volume = cloud.create()
+    image = path("volumes", cloud.name(volume), "image")
+    # The response is too long for the socket's buffers, so the export holds its snapshot until it is closed.
+    with cloud.weft._session.get(f"https://127.0.1.1:8420/api/v1{image}", stream=True, timeout=120) as export:
+        assert export.ok and any(one["holds"] for one in cloud.weft.items("/snapshots"))
+        assert cloud.delete(volume) == "gone"
+        assert [entry["held"] for entry in cloud.weft.items("/trash")] == [True]
+    wait_until(lambda: not cloud.names())
+
+
+def test_a_clone_in_the_trash_keeps_neither_its_snapshot_nor_its_source(cloud):
+    source = cloud.create()
+    snapshot = cloud.snapshot(source)
+    clone = cloud.create(snapshot_id=snapshot)
+    cloud.weft.call("PATCH", "/pools/default", {"trash_seconds": 3600})
+    assert cloud.delete(clone) == "gone"
+    cloud.weft.call("PATCH", "/pools/default", {"trash_seconds": 0})
+    assert cloud.delete(snapshot, "snapshot") == cloud.delete(source) == "gone"
+    (entry,) = cloud.weft.items("/trash")
+    assert entry["name"] == f"volume-{clone}"
+    cloud.weft.call("DELETE", path("trash", entry["entry"]))
+
+
+def test_an_operators_snapshot_or_hold_keeps_a_volume_and_the_log_says_why(cloud):
+    volume = cloud.create()
+    name = cloud.name(volume)
+    cloud.cluster.weft("snapshot", "create", name, "mine")
+    assert cloud.delete(volume) == "available"
+    assert f"it has the snapshots mine; run `weft snapshot delete {name} NAME`" in cloud.log()
+    cloud.cluster.weft("snapshot", "delete", name, "mine")
+
+    cloud.cluster.weft("snapshot", "schedule", "set", name, "--every", "1d", "--keep", "2")
+    held = wait_until(lambda: [f"{name}@{one['name']}" for one in cloud.weft.items("/snapshots") if one["ready"]])[0]
+    cloud.cluster.weft("snapshot", "hold", held, "audit")
+    assert cloud.delete(volume) == "available"
+    assert f"weft snapshot release {held} audit" in cloud.log()
+    cloud.cluster.weft("snapshot", "release", held, "audit")
+    assert cloud.delete(volume) == "gone"
+
+
 def test_a_host_keeps_its_access_until_its_last_instance_detaches(cloud):
     volume = cloud.create(cloud.volume_type(multiattach=True))
     first, second, elsewhere = (cloud.attach(volume, host) for host in (HOST, HOST, OTHER_HOST))

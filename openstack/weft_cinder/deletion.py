@@ -1,0 +1,72 @@
+"""Deletes a volume that Cinder no longer uses, with the snapshots that Weft and the driver have taken of it."""
+
+from cinder import exception
+from oslo_log import log
+
+from weft_cinder.client import ApiError, Client, Json, path
+
+LOG = log.getLogger(__name__)
+
+#: What the name of a snapshot begins with that only exists for the clone of a volume.
+BASE_PREFIX = "base-of-"
+
+
+def is_disposable(snapshot: Json) -> bool:
+    """Whether a snapshot was taken for a schedule, a backup, an export or a clone, and not by a user."""
+    # Agents before 0.2.0 do not report `internal`.
+    is_automatic = snapshot.get("internal") or snapshot["schedule_seconds"] is not None
+    return bool(is_automatic or snapshot["name"].startswith(BASE_PREFIX))
+
+
+def delete(api: Client, name: str) -> None:
+    """Delete a volume, or raise VolumeIsBusy if an operator keeps one of its snapshots."""
+    target = path("volumes", name)
+    info = api.find("GET", target)
+    if info is not None and info["state"] != "deleting":
+        if kept := [one["name"] for one in api.items(f"{target}/snapshots") if not is_disposable(one)]:
+            raise _busy(name, f"it has the snapshots {', '.join(kept)}; run `weft snapshot delete {name} NAME` first")
+        if info["allowed_hosts"]:
+            # Cinder deletes only detached volumes, but a reset of their state detaches them without the driver.
+            LOG.warning("Volume %s is deleted, so the hosts %r lose their access.", name, info["allowed_hosts"])
+        _force(api, name)
+    delete_base(api, name, info["clone_of"] if info else None)
+
+
+def delete_base(api: Client, clone: str, clone_of: str | None = None) -> None:
+    """Delete the snapshot that was taken for a clone. `clone_of` finds it if the clone has been renamed since."""
+    for snapshot in list(api.items("/snapshots")):
+        reference = f"{snapshot['volume']}@{snapshot['name']}"
+        is_own = snapshot["name"] == BASE_PREFIX + clone or reference == clone_of
+        if is_own and snapshot["name"].startswith(BASE_PREFIX) and not snapshot["clones"]:
+            try:
+                api.find("DELETE", path("volumes", snapshot["volume"], "snapshots", snapshot["name"]))
+            except ApiError as error:
+                if error.status != 409:
+                    raise
+                LOG.warning("Snapshot %s stays until its volume is deleted: %s", reference, error)
+
+
+def _force(api: Client, name: str) -> None:
+    """Weft keeps the volume in the trash for as long as it has clones, or a backup reads it."""
+    target = path("volumes", name)
+    # A backup that starts during the first request has it refused. The second one sees the backup.
+    for _ in range(2):
+        try:
+            api.find("DELETE", target, {"force": "true"})
+            return
+        except ApiError as error:
+            if error.status != 409:
+                raise
+            refusal = error
+        # A deletion that takes longer than the request goes on, and cannot be undone.
+        info = api.find("GET", target)
+        if info is None or info["state"] == "deleting":
+            return
+    raise _busy(name, str(refusal))
+
+
+def _busy(name: str, reason: str) -> Exception:
+    # Cinder makes the volume available again, and logs no reason.
+    LOG.error("Volume %s is not deleted: %s", name, reason)
+    error: Exception = exception.VolumeIsBusy(volume_name=name)
+    return error
