@@ -1,17 +1,20 @@
 """The volume driver. Volumes and snapshots have Cinder's names in Weft."""
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from cinder import exception
 from cinder.common import constants
 from cinder.objects import Snapshot, Volume
-from cinder.volume import configuration, driver, volume_types
+from cinder.volume import configuration, driver
 from oslo_config import cfg
+from oslo_log import log
 
-from weft_cinder import access, deletion
+from weft_cinder import access, deletion, specs
 from weft_cinder.client import GIB, ApiError, Client, Json, path
+
+LOG = log.getLogger(__name__)
 
 OPTIONS = [
     cfg.ListOpt("weft_api_urls", default=[], help="URLs of the management listeners of some agents."),
@@ -23,45 +26,21 @@ OPTIONS = [
 cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
 
 
-def _boolean(text: str) -> bool:
-    word = text.removeprefix("<is>").strip().lower()
-    if word not in ("true", "false"):
-        raise ValueError("use true or false")
-    return word == "true"
-
-
-#: The extra specs `weft:NAME` of a volume type, which are fields of the REST API.
-AT_CREATION: dict[str, Callable[[str], object]] = {
-    "ec": str,
-    "compression": str.lower,
-    "encrypt": _boolean,
-    "block_bytes": int,
-}
-LIMITS: dict[str, Callable[[str], object]] = {"max_iops": int, "max_bytes_per_second": int, "weight": int}
-
-
-def _specs(volume: Volume) -> Json:
-    specs = volume_types.get_volume_type_extra_specs(volume.volume_type_id) if volume.volume_type_id else {}
-    readers, values = AT_CREATION | LIMITS, {}
-    for key, text in specs.items():
-        scope, _, name = key.partition(":")
-        if scope != "weft":
-            continue
-        try:
-            if name not in readers:
-                raise ValueError(f"it is unknown; use {', '.join(readers)}")
-            values[name] = readers[name](text.strip())
-        except ValueError as error:
-            raise exception.InvalidVolumeType(reason=f"extra spec {key}={text}: {error}") from error
-    return values
-
-
 @contextlib.contextmanager
 def _translated() -> Iterator[None]:
     try:
         yield
     except ApiError as error:
         raise exception.VolumeBackendAPIException(data=str(error)) from error
+
+
+@contextlib.contextmanager
+def _cleanup(what: str) -> Iterator[None]:
+    """Keep a failed cleanup from hiding the error that has caused it."""
+    try:
+        yield
+    except ApiError as error:
+        LOG.error("A request has failed, and %s is left behind: %s", what, error)
 
 
 def _host(connector: Json) -> str:
@@ -122,32 +101,49 @@ class WeftDriver(driver.VolumeDriver):
             "thick_provisioning_support": False,
             "online_extend_support": True,
             "multiattach": True,
+            "QoS_support": True,
         }
 
-    def _create(self, volume: Volume, clone_of: str | None = None) -> None:
-        specs = _specs(volume)
-        new = {key: value for key, value in specs.items() if key in AT_CREATION}
-        # Most images of operating systems need 512-byte blocks. A clone keeps those of its source.
-        block_bytes = new.pop("block_bytes", 512)
-        new |= {"clone_of": clone_of} if clone_of else {"block_bytes": block_bytes}
+    def _create(self, volume: Volume, wanted: Json, clone_of: str | None = None) -> None:
+        new = specs.select(wanted, specs.AT_CREATION)
+        if clone_of:
+            # A clone keeps the block size of its source.
+            new.pop("block_bytes", None)
+            new["clone_of"] = clone_of
         new |= {"name": volume.name, "size_bytes": volume.size * GIB, "pool": self.configuration.weft_pool}
         self._api.call("POST", "/volumes", new)
-        if limits := {key: value for key, value in specs.items() if key in LIMITS}:
-            self._api.call("PATCH", path("volumes", volume.name), limits)
+        if limits := specs.select(wanted, specs.LIMITS):
+            try:
+                self._api.call("PATCH", path("volumes", volume.name), limits)
+            except ApiError:
+                # Cinder schedules the volume anew, and never asks this back end to delete it.
+                with _cleanup(f"volume {volume.name}"):
+                    self._api.find("DELETE", path("volumes", volume.name))
+                raise
 
     @_translated()
     def create_volume(self, volume: Volume) -> None:
-        self._create(volume)
+        wanted = specs.of_new(volume)
+        # Most images of operating systems need 512-byte blocks.
+        wanted.setdefault("block_bytes", 512)
+        self._create(volume, wanted)
 
     @_translated()
     def create_volume_from_snapshot(self, volume: Volume, snapshot: Snapshot) -> None:
-        self._create(volume, f"{snapshot.volume_name}@{snapshot.name}")
+        wanted = specs.of_new(volume)
+        self._create(volume, wanted, f"{snapshot.volume_name}@{snapshot.name}")
 
     @_translated()
     def create_cloned_volume(self, volume: Volume, src_vref: Volume) -> None:
+        wanted = specs.of_new(volume)
         base = deletion.BASE_PREFIX + volume.name
         self._api.call("POST", path("volumes", src_vref.name, "snapshots"), {"name": base})
-        self._create(volume, f"{src_vref.name}@{base}")
+        try:
+            self._create(volume, wanted, f"{src_vref.name}@{base}")
+        except ApiError:
+            with _cleanup(f"snapshot {src_vref.name}@{base}"):
+                deletion.delete_base(self._api, volume.name)
+            raise
 
     @_translated()
     def delete_volume(self, volume: Volume) -> None:
@@ -155,7 +151,19 @@ class WeftDriver(driver.VolumeDriver):
 
     @_translated()
     def extend_volume(self, volume: Volume, new_size: int) -> None:
-        self._api.call("PATCH", path("volumes", volume.name), {"size_bytes": new_size * GIB})
+        info = self._api.call("PATCH", path("volumes", volume.name), {"size_bytes": new_size * GIB})
+        self._follow_qos_specs(volume, new_size, info)
+
+    def _follow_qos_specs(self, volume: Volume, size_gib: int, info: Json) -> None:
+        """Catch up with QoS specs, which can change without a call to the driver. Bad ones leave the volume usable."""
+        try:
+            limits = specs.qos_limits(volume.volume_type_id, size_gib)
+            if limits != specs.select(info["qos"], limits):
+                self._api.call("PATCH", path("volumes", volume.name), limits)
+        except (exception.InvalidVolumeType, ApiError) as error:
+            if isinstance(error, ApiError) and error.status not in (400, 403, 409):
+                raise
+            LOG.error("Volume %s keeps its limits, because those of its type are refused: %s", volume.name, error)
 
     @_translated()
     def create_snapshot(self, snapshot: Snapshot) -> None:
@@ -202,6 +210,7 @@ class WeftDriver(driver.VolumeDriver):
     def initialize_connection(self, volume: Volume, connector: Json) -> Json:
         host = _host(connector)
         info = self._api.call("GET", path("volumes", volume.name))
+        self._follow_qos_specs(volume, volume.size, info)
         # Last, because Cinder does not terminate a connection that has failed.
         attached = self._access.grant(volume, host)
         addresses = (address.rpartition(":") for address in attached["addresses"])

@@ -12,6 +12,8 @@ from weft_cinder.client import path
 
 HOST = "nqn.2026-01.test:compute1"
 OTHER_HOST = "nqn.2026-01.test:compute2"
+MIB = 1 << 20
+NO_LIMITS = {"max_iops": 0, "max_bytes_per_second": 0, "burst_ms": 100, "weight": 100}
 
 # Cinder takes long to start, so the tests share it.
 shared_cluster = pytest.fixture(scope="module", name="shared_cluster")(conftest.cluster.__wrapped__)
@@ -44,6 +46,13 @@ def wait_for_checks(cloud, volume):
     """Wait until a check of a deferred revocation has started and ended."""
     count = len(cloud.events("check", volume=volume))
     wait_until(lambda: len(cloud.events("check", volume=volume)) >= count + 2)
+
+
+def connection(cloud, volume):
+    attachment = cloud.reserve(volume)
+    data = cloud.connect(attachment, HOST)
+    cloud.detach(attachment)
+    return data
 
 
 def test_a_volume_is_reverted_and_deleted_after_a_reset_of_its_state(cloud):
@@ -205,3 +214,51 @@ def test_a_deferred_revocation_survives_a_restart(cloud):
     assert cloud.weft.call("GET", path("volumes", f"volume-{volume}"))["allowed_hosts"] == [HOST]
     cloud.start()
     wait_until(lambda: cloud.hosts(volume) == [])
+
+
+def test_qos_specs_are_applied_and_follow_the_size(cloud):
+    qos = {"total_iops_sec_per_gb": 100, "total_iops_sec_per_gb_min": 150, "total_iops_sec_max": 250}
+    volume = cloud.create(cloud.volume_type(qos | {"total_bytes_sec": 8 * MIB}, max_bytes_per_second=4 * MIB, weight=7))
+    expected = NO_LIMITS | {"max_iops": 150, "max_bytes_per_second": 4 * MIB, "weight": 7}
+    assert cloud.info(volume)["qos"] == expected
+    for size, iops in ((2, 200), (3, 250)):
+        assert cloud.act(volume, "os-extend", new_size=size)["size"] == size
+        assert cloud.info(volume)["qos"] == expected | {"max_iops": iops}
+    assert cloud.info(cloud.create(size=3, source_volid=volume))["qos"] == expected | {"max_iops": 250}
+
+
+def test_qos_specs_reach_their_consumers(cloud):
+    for consumer, iops in (("front-end", 0), ("both", 500)):
+        volume = cloud.create(cloud.volume_type({"consumer": consumer, "total_iops_sec": 500, "read_iops_sec": 300}))
+        assert connection(cloud, volume)["qos_specs"] == {"total_iops_sec": "500", "read_iops_sec": "300"}
+        assert cloud.info(volume)["qos"]["max_iops"] == iops
+
+
+def test_qos_specs_that_cannot_be_applied_are_refused_and_leave_nothing(cloud):
+    for qos, reason in [
+        ({"read_iops_sec": 100}, "only Nova enforces it; set the consumer to both"),
+        ({"consumer": "both", "maxIOPS": 100}, "it is unknown; use total_iops_sec or total_bytes_sec"),
+        ({"consumer": "front-end", "weft:weight": 5}, "set it as the extra spec weft:weight"),
+        ({"total_iops_sec": "many"}, "QoS spec 'total_iops_sec=many'"),
+        ({"total_iops_sec_per_gb_min": 100}, "it has no effect without"),
+        ({"total_iops_sec": 5}, "5 is not from 10 to 100000000"),
+    ]:
+        cloud.create(cloud.volume_type(qos), status="error")
+        assert reason in cloud.log()
+        assert cloud.names() == set()
+    source = cloud.create(cloud.volume_type())
+    cloud.create(cloud.volume_type({"total_iops_sec": 5}), source_volid=source, status="error")
+    assert cloud.names() == {cloud.name(source)}
+
+
+def test_later_qos_specs_apply_at_the_next_attach_and_bad_ones_keep_the_volume_usable(cloud):
+    for qos, iops in (({"total_iops_sec": 700}, 700), ({"total_iops_sec": 5}, 0), ({"read_iops_sec": 100}, 0)):
+        volume_type = cloud.volume_type()
+        volume = cloud.create(volume_type)
+        cloud.associate(volume_type, qos)
+        cloud.attach(volume, HOST)
+        assert (cloud.hosts(volume), cloud.info(volume)["qos"]["max_iops"]) == ([HOST], iops)
+        assert (f"Volume volume-{volume} keeps its limits" in cloud.log()) == (iops == 0)
+    # Cinder makes a temporary clone of the volume's type for this, as it does for a backup.
+    cloud.act(volume, "os-reset_status", status="available", attach_status="detached")
+    assert cloud.act(volume, "os-reimage", image_id=cloud.snapshot(volume))["status"] == "available"
