@@ -11,7 +11,7 @@ from cinder.volume import configuration, driver
 from oslo_config import cfg
 from oslo_log import log
 
-from weft_cinder import access, deletion, specs
+from weft_cinder import access, deletion, geometry, specs
 from weft_cinder.client import GIB, ApiError, Client, Json, path
 
 LOG = log.getLogger(__name__)
@@ -121,20 +121,24 @@ class WeftDriver(driver.VolumeDriver):
                     self._api.find("DELETE", path("volumes", volume.name))
                 raise
 
-    @_translated()
-    def create_volume(self, volume: Volume) -> None:
-        wanted = specs.of_new(volume)
-        # Most images of operating systems need 512-byte blocks.
-        wanted.setdefault("block_bytes", 512)
-        self._create(volume, wanted)
+    def _geometry(self, block_bytes: int) -> Json:
+        return {"provider_geometry": geometry.choose(block_bytes, self.configuration.safe_get("disk_geometry"))}
 
     @_translated()
-    def create_volume_from_snapshot(self, volume: Volume, snapshot: Snapshot) -> None:
+    def create_volume(self, volume: Volume) -> Json | None:
+        wanted = specs.of_new(volume)
+        wanted["block_bytes"] = geometry.block_bytes(volume, wanted.get("block_bytes"))
+        self._create(volume, wanted)
+        return None if volume.is_migration_target() else self._geometry(wanted["block_bytes"])
+
+    @_translated()
+    def create_volume_from_snapshot(self, volume: Volume, snapshot: Snapshot) -> Json:
         wanted = specs.of_new(volume)
         self._create(volume, wanted, f"{snapshot.volume_name}@{snapshot.name}")
+        return {"provider_geometry": snapshot.volume.provider_geometry}
 
     @_translated()
-    def create_cloned_volume(self, volume: Volume, src_vref: Volume) -> None:
+    def create_cloned_volume(self, volume: Volume, src_vref: Volume) -> Json:
         wanted = specs.of_new(volume)
         base = deletion.BASE_PREFIX + volume.name
         self._api.call("POST", path("volumes", src_vref.name, "snapshots"), {"name": base})
@@ -144,6 +148,7 @@ class WeftDriver(driver.VolumeDriver):
             with _cleanup(f"snapshot {src_vref.name}@{base}"):
                 deletion.delete_base(self._api, volume.name)
             raise
+        return {"provider_geometry": src_vref.provider_geometry}
 
     @_translated()
     def delete_volume(self, volume: Volume) -> None:
@@ -222,7 +227,7 @@ class WeftDriver(driver.VolumeDriver):
             "ns_id": 1,
             "discard": True,
         }
-        return {"driver_volume_type": "nvmeof", "data": data}
+        return {"driver_volume_type": "nvmeof", "data": data | geometry.connection_data(volume)}
 
     @_translated()
     def terminate_connection(self, volume: Volume, connector: Json | None, **options: Any) -> None:

@@ -100,6 +100,12 @@ class TestDriver(test.TestCase):
             driver.delete_volume(volume)
         assert self.cluster.weft("volume", "list") == []
 
+    def test_the_option_disk_geometry_applies_to_volumes_with_small_blocks(self):
+        driver = self.start_driver()
+        self.override_config("disk_geometry", "512", configuration.SHARED_CONF_GROUP)
+        assert driver.create_volume(self.volume()) == {"provider_geometry": None}
+        assert driver.create_volume(self.volume(block_bytes="4096")) == {"provider_geometry": "4096 4096"}
+
     def test_clones_keep_their_data_when_their_sources_are_deleted(self):
         driver = self.start_driver()
         source, restored, cloned = self.volume(), self.volume(size=2), self.volume()

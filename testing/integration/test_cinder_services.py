@@ -55,6 +55,11 @@ def connection(cloud, volume):
     return data
 
 
+def block_sizes(cloud, volume):
+    data = connection(cloud, volume)
+    return data.get("logical_block_size"), data.get("physical_block_size")
+
+
 def test_a_volume_is_reverted_and_deleted_after_a_reset_of_its_state(cloud):
     volume = cloud.create()
     snapshot = cloud.snapshot(volume)
@@ -262,3 +267,18 @@ def test_later_qos_specs_apply_at_the_next_attach_and_bad_ones_keep_the_volume_u
     # Cinder makes a temporary clone of the volume's type for this, as it does for a backup.
     cloud.act(volume, "os-reset_status", status="available", attach_status="detached")
     assert cloud.act(volume, "os-reimage", image_id=cloud.snapshot(volume))["status"] == "available"
+
+
+def test_nova_gets_the_block_sizes_that_the_contents_were_written_with(cloud):
+    assert block_sizes(cloud, cloud.create()) == ("512", "4096")
+    source = cloud.create(cloud.volume_type(block_bytes=4096))
+    snapshot = cloud.snapshot(source)
+    plain = cloud.volume_type()
+
+    def copies():
+        return [source, cloud.create(plain, source_volid=source), cloud.create(snapshot_id=snapshot)]
+
+    assert {block_sizes(cloud, volume) for volume in copies()} == {("4096", "4096")}
+    # As an earlier release has left it: instances have partitioned this volume with 512-byte blocks.
+    cloud.sql("update volumes set provider_geometry=null where id=?", source)
+    assert {block_sizes(cloud, volume) for volume in copies()} == {(None, None)}
