@@ -6,7 +6,7 @@ from typing import Any
 
 from cinder import exception
 from cinder.common import constants
-from cinder.objects import Snapshot, Volume
+from cinder.objects import Snapshot, Volume, VolumeType
 from cinder.volume import configuration, driver
 from oslo_config import cfg
 from oslo_log import log
@@ -169,6 +169,34 @@ class WeftDriver(driver.VolumeDriver):
             if isinstance(error, ApiError) and error.status not in (400, 403, 409):
                 raise
             LOG.error("Volume %s keeps its limits, because those of its type are refused: %s", volume.name, error)
+
+    @_translated()
+    def retype(self, context: object, volume: Volume, new_type: VolumeType, diff: Json, host: Json) -> bool:
+        """Change the volume in place. After False or an error, Cinder migrates it if the request allows that."""
+        target = path("volumes", volume.name)
+        wanted = specs.settings(new_type.id, volume.size)
+        info = self._api.call("GET", target)
+        if difference := specs.fixed_difference(wanted, info):
+            LOG.warning("The type of volume %s cannot be changed in place: %s.", volume.name, difference)
+            return False
+        # A pool's defaults change over time. They are only for the settings that the former type had.
+        for name in ("ec", "compression"):
+            if name not in wanted and f"weft:{name}" in diff["extra_specs"]:
+                wanted[name] = self._api.call("GET", path("pools", info["pool"]))[name]
+        before = specs.select(info["qos"], specs.LIMITS) | {"compression": info["compression"]}
+        after = specs.LIMITS | specs.select(wanted, before)
+        change = {name: value for name, value in after.items() if value != before[name]}
+        if change:
+            self._api.call("PATCH", target, change)
+        if wanted.get("ec", info["ec"]) != info["ec"]:
+            # Last, because it moves data, and so cannot be undone at once. It needs an administrator's credential.
+            try:
+                self._api.call("POST", f"{target}/reencode", {"ec": wanted["ec"]})
+            except ApiError:
+                with _cleanup(f"the change {change} of volume {volume.name}"):
+                    self._api.call("PATCH", target, specs.select(before, change))
+                raise
+        return True
 
     @_translated()
     def create_snapshot(self, snapshot: Snapshot) -> None:

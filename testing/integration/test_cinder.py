@@ -100,6 +100,17 @@ class TestDriver(test.TestCase):
             driver.delete_volume(volume)
         assert self.cluster.weft("volume", "list") == []
 
+    def test_an_administrators_credential_changes_the_erasure_code_in_place(self):
+        driver = self.start_driver(token=self.cluster.token)
+        volume = self.volume()
+        driver.create_volume(volume)
+        for specs, ec in (({"weft:ec": "1+1"}, "1+1"), ({}, "2+1")):
+            kind = volume_types.create(self.context, str(uuid.uuid4()), specs)
+            diff, _ = volume_types.volume_types_diff(self.context, volume.volume_type_id, kind["id"])
+            assert driver.retype(self.context, volume, objects.VolumeType.get_by_id(self.context, kind["id"]), diff, {})
+            volume.volume_type_id = kind["id"]
+            wait_until(lambda ec=ec: self.info(volume)["ec"] == ec)
+
     def test_the_option_disk_geometry_applies_to_volumes_with_small_blocks(self):
         driver = self.start_driver()
         self.override_config("disk_geometry", "512", configuration.SHARED_CONF_GROUP)

@@ -269,6 +269,27 @@ def test_later_qos_specs_apply_at_the_next_attach_and_bad_ones_keep_the_volume_u
     assert cloud.act(volume, "os-reimage", image_id=cloud.snapshot(volume))["status"] == "available"
 
 
+def test_an_attached_volume_is_retyped_in_place_or_not_at_all(cloud):
+    plain = cloud.volume_type()
+    volume = cloud.create(plain)
+    cloud.attach(volume, HOST)
+
+    def settings():
+        info = cloud.info(volume)
+        return info["uuid"], info["allowed_hosts"], info["ec"], info["compression"], info["qos"]
+
+    before = settings()
+    for refused in ({"ec": "8+2"}, {"weight": 0}, {"encrypt": True}, {"block_bytes": 4096}, {"colour": "red"}):
+        assert not cloud.retype(volume, cloud.volume_type(max_iops=900, compression="zstd", **refused))
+        assert settings() == before
+    assert cloud.retype(volume, cloud.volume_type({"total_iops_sec": 900}, ec="2+1", compression="zstd", burst_ms=2000))
+    changed = (*before[:3], "zstd", NO_LIMITS | {"max_iops": 900, "burst_ms": 2000})
+    assert settings() == changed
+    assert cloud.retype(volume, plain)
+    assert settings() == before
+    assert cloud.settled(volume)["status"] == "in-use"
+
+
 def test_nova_gets_the_block_sizes_that_the_contents_were_written_with(cloud):
     assert block_sizes(cloud, cloud.create()) == ("512", "4096")
     source = cloud.create(cloud.volume_type(block_bytes=4096))
