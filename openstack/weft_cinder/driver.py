@@ -1,6 +1,7 @@
 """The volume driver. Volumes and snapshots have Cinder's names in Weft."""
 
 import contextlib
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,7 +12,7 @@ from cinder.volume import configuration, driver
 from oslo_config import cfg
 from oslo_log import log
 
-from weft_cinder import access, deletion, geometry, specs
+from weft_cinder import access, deletion, geometry, sparse, specs
 from weft_cinder.client import GIB, ApiError, Client, Json, path
 
 LOG = log.getLogger(__name__)
@@ -56,8 +57,20 @@ class WeftDriver(driver.VolumeDriver):
     CI_WIKI_NAME = "Weft"
 
     def __init__(self, *args: Any, **options: Any) -> None:
+        self._capabilities_lock = threading.Lock()
         super().__init__(*args, **options)
         self.configuration.append_config_values(OPTIONS)
+
+    @property
+    def capabilities(self) -> Json:
+        """Cinder reads this before each copy between volumes."""
+        with self._capabilities_lock:
+            self._capabilities["sparse_copy_volume"] = sparse.is_safe(self.host)
+        return self._capabilities
+
+    @capabilities.setter
+    def capabilities(self, value: Json) -> None:
+        self._capabilities = value
 
     @staticmethod
     def get_driver_options() -> list[Any]:

@@ -290,6 +290,32 @@ def test_an_attached_volume_is_retyped_in_place_or_not_at_all(cloud):
     assert cloud.settled(volume)["status"] == "in-use"
 
 
+def test_a_retype_that_migrates_copies_sparsely_and_keeps_the_block_size(cloud):
+    volume = cloud.create(cloud.volume_type(block_bytes=4096))
+    assert not cloud.retype(volume, cloud.volume_type(block_bytes=512), "on-demand")
+    assert "the contents of the volume need 4096" in cloud.log()
+    # A volume operator may not re-encode.
+    assert cloud.retype(volume, cloud.volume_type(ec="1+1"), "on-demand")
+    info = cloud.info(volume)
+    assert (info["ec"], info["block_bytes"], info["allowed_hosts"]) == ("1+1", 4096, [])
+    assert [copy["sparse"] for copy in cloud.events("copy", target=info["uuid"])] == [True]
+    assert block_sizes(cloud, volume) == ("4096", "4096")
+    wait_until(lambda: cloud.names() == {info["name"]})
+    assert cloud.delete(volume) == "gone"
+    assert cloud.names() == set()
+
+
+def test_copies_over_old_data_or_through_dm_crypt_are_not_sparse(cloud):
+    volume = cloud.create()
+    assert cloud.act(volume, "os-reimage", image_id=cloud.snapshot(cloud.create()))["status"] == "available"
+    assert [copy["sparse"] for copy in cloud.events("copy", target=cloud.info(volume)["uuid"])] == [False]
+    luks = cloud.volume_type()
+    encryption = {"provider": "luks", "control_location": "front-end", "cipher": "aes-xts-plain64", "key_size": 256}
+    cloud.call("POST", f"/types/{luks}/encryption", {"encryption": encryption})
+    assert cloud.retype(volume, luks, "on-demand")
+    assert [copy["sparse"] for copy in cloud.events("copy", target=cloud.info(volume)["uuid"])] == [False]
+
+
 def test_nova_gets_the_block_sizes_that_the_contents_were_written_with(cloud):
     assert block_sizes(cloud, cloud.create()) == ("512", "4096")
     source = cloud.create(cloud.volume_type(block_bytes=4096))
