@@ -8,11 +8,11 @@ from typing import Any
 from cinder import exception
 from cinder.common import constants
 from cinder.objects import Snapshot, Volume, VolumeType
-from cinder.volume import configuration, driver
+from cinder.volume import configuration, driver, volume_utils
 from oslo_config import cfg
 from oslo_log import log
 
-from weft_cinder import access, deletion, geometry, sparse, specs
+from weft_cinder import access, deletion, geometry, manageable, sparse, specs
 from weft_cinder.client import GIB, ApiError, Client, Json, path
 
 LOG = log.getLogger(__name__)
@@ -165,6 +165,10 @@ class WeftDriver(driver.VolumeDriver):
 
     @_translated()
     def delete_volume(self, volume: Volume) -> None:
+        if volume.status == "error_managing_deleting":
+            # The attempt may have renamed the volume, but the data was never Cinder's.
+            LOG.info("Managing %s has failed, so no volume of that name is deleted in Weft.", volume.name)
+            return
         deletion.delete(self._api, volume.name)
 
     @_translated()
@@ -210,6 +214,52 @@ class WeftDriver(driver.VolumeDriver):
                     self._api.call("PATCH", target, specs.select(before, change))
                 raise
         return True
+
+    @_translated()
+    def get_manageable_volumes(
+        self,
+        cinder_volumes: list[Volume],
+        marker: Json | str | None,
+        limit: int,
+        offset: int | None,
+        sort_keys: list[str],
+        sort_dirs: list[str],
+    ) -> list[Json]:
+        cinder_ids = {volume.name: volume.id for volume in cinder_volumes}
+        entries = manageable.entries(self._api, self.configuration.weft_pool, cinder_ids)
+        return list(volume_utils.paginate_entries_list(entries, marker, limit, offset, sort_keys, sort_dirs))
+
+    @_translated()
+    def manage_existing_get_size(self, volume: Volume, existing_ref: Json) -> int:
+        return manageable.size_gib(manageable.find(self._api, self.configuration.weft_pool, existing_ref))
+
+    @_translated()
+    def manage_existing(self, volume: Volume, existing_ref: Json) -> Json:
+        """Rename a volume, round its size up and apply its type, in one request that Weft checks as a whole."""
+        info = manageable.find(self._api, self.configuration.weft_pool, existing_ref)
+        size_gib = manageable.size_gib(info)
+        wanted = specs.settings(volume.volume_type_id, size_gib)
+        difference = specs.fixed_difference(wanted, info)
+        if wanted.get("ec", info["ec"]) != info["ec"]:
+            difference = f"the type has weft:ec={wanted['ec']!r}, and volume {info['name']} has {info['ec']}"
+        if difference:
+            raise exception.ManageExistingVolumeTypeMismatch(reason=f"{difference}; choose another type")
+        change = specs.select(wanted, specs.LIMITS | {"compression": None})
+        change |= {"name": volume.name, "size_bytes": size_gib * GIB}
+        try:
+            self._api.call("PATCH", path("volumes", info["name"]), change)
+        except ApiError as error:
+            # If a response was lost, the repeated request has not found the former name.
+            renamed = self._api.find("GET", path("volumes", volume.name)) if error.status == 404 else None
+            if renamed is None or renamed["uuid"] != info["uuid"]:
+                raise
+        LOG.info("Volume %s is now managed by Cinder, and called %s.", info["name"], volume.name)
+        return self._geometry(info["block_bytes"])
+
+    @_translated()
+    def unmanage(self, volume: Volume) -> None:
+        """The volume keeps its name, data and settings."""
+        self._access.revoke_all(volume)
 
     @_translated()
     def create_snapshot(self, snapshot: Snapshot) -> None:

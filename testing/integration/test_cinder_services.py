@@ -1,14 +1,15 @@
 """The Cinder driver behind Cinder's API, scheduler and volume service, against a secure cluster."""
 
+import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import conftest
 import pytest
 import requests
-from cinder_cloud import Cloud
+from cinder_cloud import BACK_END, Cloud
 from conftest import wait_until
-from weft_cinder.client import path
+from weft_cinder.client import GIB, path
 
 HOST = "nqn.2026-01.test:compute1"
 OTHER_HOST = "nqn.2026-01.test:compute2"
@@ -301,6 +302,12 @@ def test_a_retype_that_migrates_copies_sparsely_and_keeps_the_block_size(cloud):
     assert [copy["sparse"] for copy in cloud.events("copy", target=info["uuid"])] == [True]
     assert block_sizes(cloud, volume) == ("4096", "4096")
     wait_until(lambda: cloud.names() == {info["name"]})
+
+    # Its name in Weft has the ID of a temporary volume now.
+    assert info["name"] != f"volume-{volume}"
+    wait_until(lambda: cloud.settled(info["name"].removeprefix("volume-"))["status"] == "gone")
+    cloud.manage({"source-name": info["name"]}, status="error")
+    assert f"Volume {info['name']} already managed" in cloud.log()
     assert cloud.delete(volume) == "gone"
     assert cloud.names() == set()
 
@@ -329,3 +336,64 @@ def test_nova_gets_the_block_sizes_that_the_contents_were_written_with(cloud):
     # As an earlier release has left it: instances have partitioned this volume with 512-byte blocks.
     cloud.sql("update volumes set provider_geometry=null where id=?", source)
     assert {block_sizes(cloud, volume) for volume in copies()} == {(None, None)}
+
+
+def test_a_volume_is_managed_and_unmanaged_with_its_data(cloud):
+    data = os.urandom(MIB)
+    image = cloud.cluster.directory / "image"
+    image.write_bytes(data)
+    cloud.cluster.weft("volume", "import", image, "legacy", "--size", "100MiB")
+    uuid = cloud.weft.call("GET", "/volumes/legacy")["uuid"]
+
+    def listed():
+        entries = cloud.call("GET", f"/manageable_volumes/detail?host={BACK_END.partition('#')[0]}")
+        (entry,) = entries["manageable-volumes"]
+        return entry["reference"]["source-name"], entry["size"], entry["safe_to_manage"], entry["cinder_id"]
+
+    assert listed() == ("legacy", 1, True, None)
+    volume = cloud.manage({"source-name": "legacy"}, cloud.volume_type({"total_iops_sec": 400}, compression="lz4"))
+    info = cloud.info(volume)
+    assert (info["uuid"], info["size_bytes"], info["qos"]["max_iops"], info["compression"]) == (uuid, GIB, 400, "lz4")
+    assert listed() == (info["name"], 1, False, volume)
+    assert block_sizes(cloud, volume) == (str(info["block_bytes"]), "4096")
+    cloud.manage({"source-id": uuid}, status="error")
+
+    cloud.attach(volume, HOST)
+    cloud.act(volume, "os-reset_status", status="available", attach_status="detached")
+    assert cloud.act(volume, "os-unmanage")["status"] == "gone"
+    assert listed() == (info["name"], 1, True, None)
+    again = cloud.manage({"source-id": uuid})
+    cloud.cluster.weft("volume", "export", cloud.name(again), image.with_name("exported"))
+    with open(image.with_name("exported"), "rb") as exported:
+        assert exported.read(MIB) == data
+    assert cloud.delete(again) == "gone"
+    assert cloud.names() == set()
+
+
+def test_a_volume_that_cannot_be_managed_stays_as_it_is(cloud):
+    for name in ("free", "used"):
+        cloud.weft.call("POST", "/volumes", {"name": name, "size_bytes": 100 * MIB})
+    cloud.weft.call("POST", "/volumes/used/hosts", {"host": HOST})
+
+    def volumes():
+        return [(one["name"], one["size_bytes"], one["compression"]) for one in cloud.weft.items("/volumes")]
+
+    before = volumes()
+    for reference, specs, reason in [
+        ({"name": "free"}, {}, "give the volume's name as source-name"),
+        ({"source-name": "../pools/default\n"}, {}, r"'../pools/default\n'}: pool default has no such volume"),
+        ({"source-name": "used"}, {}, f"it is attached to {HOST}; run `weft volume detach used`"),
+        ({"source-name": "free"}, {"encrypt": True}, "weft:encrypt=True, and volume free has False"),
+        ({"source-name": "free"}, {"ec": "1+1"}, "weft:ec='1+1', and volume free has 2+1"),
+        ({"source-name": "free"}, {"max_iops": 7, "compression": "lz4"}, "7 is not from 10"),
+    ]:
+        volume = cloud.manage(reference, cloud.volume_type(**specs), status="error")
+        wait_until(lambda reason=reason: reason in cloud.log())
+        assert cloud.delete(volume) == "gone"
+        assert volumes() == before
+
+    # A failure after the volume has got Cinder's name.
+    volume = cloud.manage({"source-name": "free"})
+    cloud.sql("update volumes set status='error_managing' where id=?", volume)
+    assert cloud.delete(volume) == "gone"
+    assert cloud.names() == {f"volume-{volume}", "used"}
