@@ -153,6 +153,30 @@ impl Contents {
         Ok((ranges.collect(), reply.next_offset))
     }
 
+    /// Whether any byte from `offset` on is not zero, in its own blocks or in those that it inherits. It reads only
+    /// ranges that may have data, and stops at the first that has, so its cost does not depend on the size.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub async fn has_data(&self, offset: u64) -> Result<bool> {
+        let mut next = Some(offset);
+        while let Some(from) = next {
+            let ranges;
+            (ranges, next) = self.changes(None, from).await?;
+            for range in ranges {
+                let end = self.size_bytes.min(range.offset + range.length);
+                for offset in (range.offset.max(from)..end).step_by(CHUNK_BYTES as usize) {
+                    let length = CHUNK_BYTES.min(end - offset);
+                    let data = self.read(ByteRange { offset, length }).await?;
+                    if data.iter().any(|byte| *byte != 0) {
+                        return Ok(true);
+                    }
+                }
+            }
+        }
+        Ok(false)
+    }
+
     /// Reads at most [`CHUNK_BYTES`].
     ///
     /// # Errors
