@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 
-use crate::tools;
+use crate::{check, tools};
 
 /// The file systems that Weft can create and grow. The first is the default.
 pub const TYPES: [&str; 2] = ["ext4", "xfs"];
@@ -41,7 +41,8 @@ pub fn probe(device: &Path) -> anyhow::Result<Option<String>> {
     }
 }
 
-/// Creates a file system of one of [`TYPES`] on a device that [`probe`] has found empty.
+/// Creates a file system of one of [`TYPES`] on an empty device. [`format::run`](crate::format::run) also records that
+/// it has started.
 ///
 /// # Errors
 /// `mkfs` fails.
@@ -56,6 +57,13 @@ pub fn create(device: &Path, kind: &str) -> anyhow::Result<()> {
         ),
     }
     .map(drop)
+}
+
+/// Whether mount options, each of which may be a list with commas, include `wanted`.
+#[must_use]
+pub fn has_option(options: &[String], wanted: &str) -> bool {
+    let mut all = options.iter().flat_map(|list| list.split(','));
+    all.any(|option| option == wanted)
 }
 
 /// Mounts the file system of the type `kind` at `directory`, which is created.
@@ -93,8 +101,9 @@ pub fn mount(
 /// Grows the file system that is mounted at `directory` to the size of its device, if it is smaller.
 ///
 /// # Errors
-/// Its program fails, or it is not one of [`TYPES`].
+/// It is dead or damaged, its program fails, or it is not one of [`TYPES`].
 pub fn grow(device: &Path, directory: &Path) -> anyhow::Result<()> {
+    check::before_growing(device, directory)?;
     match probe(device)?.as_deref() {
         Some("ext4") => tools::run("resize2fs", &[&device]),
         Some("xfs") => tools::run("xfs_growfs", &[&directory]),

@@ -6,12 +6,15 @@
 //!
 //! This crate never calls the cluster's control plane.
 
+pub mod check;
 pub mod export;
 pub mod filesystem;
+pub mod format;
 mod fuse;
 mod kernel;
 pub mod loop_device;
 pub mod mounts;
+pub mod superblock;
 mod tools;
 
 use std::fs;

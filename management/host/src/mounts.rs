@@ -2,13 +2,48 @@
 
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
 use anyhow::Context as _;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
+
+use crate::superblock::BLOCK_BYTES;
+
+/// A line of the kernel's table of mounts.
+pub(crate) struct Entry {
+    device: u64,
+    pub(crate) mount_options: String,
+    /// They are common to all mounts of the file system.
+    pub(crate) filesystem_options: String,
+}
+
+/// Returns the mount that holds `path`, without asking its file system.
+pub(crate) fn entry(path: &Path) -> io::Result<Entry> {
+    let handle = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let details = fs::read_to_string(format!("/proc/self/fdinfo/{}", handle.as_raw_fd()))?;
+    let id = details
+        .lines()
+        .find_map(|line| line.strip_prefix("mnt_id:"))
+        .map(str::trim);
+    let parse = |line: &str| {
+        let fields = Vec::from_iter(line.split(' '));
+        let (major, minor) = fields.get(2)?.split_once(':')?;
+        Some(Entry {
+            device: rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?),
+            mount_options: (*fields.get(5)?).to_owned(),
+            filesystem_options: (*fields.last()?).to_owned(),
+        })
+    };
+    let table = fs::read("/proc/self/mountinfo")?;
+    let table = String::from_utf8_lossy(&table);
+    let line = table.lines().find(|line| line.split(' ').next() == id);
+    line.and_then(parse)
+        .ok_or_else(|| io::Error::other("its mount is not in /proc/self/mountinfo"))
+}
 
 /// Whether something is mounted at `path`, which need not exist. It does not wait for a file system that hangs.
 ///
@@ -29,7 +64,11 @@ pub fn is_mount_point(path: &Path) -> anyhow::Result<bool> {
 /// # Errors
 /// The path cannot be examined.
 pub fn device_number(path: &Path) -> io::Result<u64> {
-    let found = path.metadata()?;
+    let found = match path.metadata() {
+        // XFS after a shutdown.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => return Ok(entry(path)?.device),
+        found => found?,
+    };
     Ok(if found.file_type().is_block_device() {
         found.rdev()
     } else {
@@ -44,6 +83,14 @@ pub fn device_number(path: &Path) -> io::Result<u64> {
 pub fn device_bytes(device: &Path) -> anyhow::Result<u64> {
     let size = File::open(device).and_then(|mut file| file.seek(io::SeekFrom::End(0)));
     size.with_context(|| format!("cannot open {}", device.display()))
+}
+
+/// Reads the [`BLOCK_BYTES`] at `offset` of a block device.
+pub(crate) fn read_block(device: &Path, offset: u64) -> anyhow::Result<Vec<u8>> {
+    let mut block = vec![0; BLOCK_BYTES as usize];
+    let read = File::open(device).and_then(|file| file.read_exact_at(&mut block, offset));
+    read.with_context(|| format!("cannot read {} at byte {offset}", device.display()))?;
+    Ok(block)
 }
 
 /// Whether a file system in any mount namespace, or another exclusive user, holds a block device.

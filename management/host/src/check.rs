@@ -1,0 +1,167 @@
+//! Checks of a file system: before it is mounted or grown, and while it is mounted.
+
+use std::path::Path;
+
+use anyhow::{Context as _, bail, ensure};
+use rustix::io::Errno;
+
+use crate::superblock::Superblock;
+use crate::{filesystem, format, mounts, tools};
+
+/// A device with less room than this behind its file system has not been resized. Both `mkfs` programs leave out a last
+/// group that is too small, which for XFS is less than 16 MiB.
+const GROWTH_BYTES_MIN: u64 = 32 << 20;
+
+/// Most lines of a checker's report that go into an error.
+const REPORT_LINES_MAX: usize = 6;
+
+fn superblock(device: &Path) -> anyhow::Result<Option<Superblock>> {
+    Ok(Superblock::parse(&mounts::read_block(device, 0)?))
+}
+
+/// Whether the file system on `device`, which is not mounted, has to be recovered before it shows all synced files.
+///
+/// # Errors
+/// The device cannot be read.
+pub fn needs_recovery(device: &Path) -> anyhow::Result<bool> {
+    let bytes = mounts::device_bytes(device)?;
+    superblock(device)?.map_or(Ok(false), |found| {
+        found.needs_recovery(bytes, |offset| mounts::read_block(device, offset))
+    })
+}
+
+/// Recovers the file system of a device that no other host has. XFS is mounted at `directory` for a moment.
+///
+/// # Errors
+/// It has damage that needs an administrator.
+pub fn recover(device: &Path, directory: &Path, kind: &str, options: &[String]) -> anyhow::Result<()> {
+    if kind == "xfs" {
+        replay_xfs(device, directory, options, true)?;
+    } else {
+        e2fsck(device, "-p")?;
+    }
+    ensure!(
+        !needs_recovery(device)?,
+        "the journal of {} is not empty after its recovery; check the file system by hand",
+        device.display()
+    );
+    Ok(())
+}
+
+/// Prepares a file system for a mount for writing, at `directory` and with `options`.
+///
+/// ext4 is repaired if it has recorded an error. XFS checks its metadata as the kernel reads it. Both are checked in
+/// full if they are about to grow.
+///
+/// # Errors
+/// It has damage that needs an administrator.
+pub fn before_writing(device: &Path, directory: &Path, kind: &str, options: &[String]) -> anyhow::Result<()> {
+    format::finish(device)?;
+    // It is mounted at another directory already, or else the mount will fail.
+    if mounts::is_claimed(device) {
+        return Ok(());
+    }
+    let bytes = mounts::device_bytes(device)?;
+    let will_grow =
+        superblock(device)?.is_some_and(|found| bytes.saturating_sub(found.bytes) >= GROWTH_BYTES_MIN);
+    match kind {
+        "ext4" if will_grow => e2fsck(device, "-pf"),
+        "ext2" | "ext3" | "ext4" => e2fsck(device, "-p"),
+        "xfs" if will_grow => {
+            // xfs_repair would take the changes in the log for damage.
+            if needs_recovery(device)? {
+                replay_xfs(device, directory, options, false)?;
+            }
+            run_checker("xfs_repair", "-n", device, &[0]).map(drop)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Only the kernel can replay the log of XFS. A caller that is killed here leaves the mount that it has asked for.
+fn replay_xfs(device: &Path, directory: &Path, options: &[String], is_read_only: bool) -> anyhow::Result<()> {
+    filesystem::mount(device, directory, "xfs", options, is_read_only)?;
+    mounts::unmount(directory)
+}
+
+/// Replays the journal, and makes the repairs that need no decision.
+fn e2fsck(device: &Path, flags: &str) -> anyhow::Result<()> {
+    // With 1 and 2 it has corrected all that it has found.
+    if let Some(report) = run_checker("e2fsck", flags, device, &[0, 1, 2])? {
+        tracing::warn!(device = %device.display(), report, "e2fsck has repaired the file system");
+    }
+    Ok(())
+}
+
+/// Returns the end of the checker's report, unless its exit code is 0.
+fn run_checker(
+    program: &str,
+    flags: &str,
+    device: &Path,
+    accepted: &[i32],
+) -> anyhow::Result<Option<String>> {
+    let output = tools::output(program, &[&flags, &device])?;
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&text);
+    let lines = Vec::from_iter(text.lines().map(str::trim).filter(|line| !line.is_empty()));
+    let report = lines[lines.len().saturating_sub(REPORT_LINES_MAX)..].join(" ");
+    match output.status.code() {
+        Some(code) if accepted.contains(&code) => Ok((code != 0).then_some(report)),
+        _ => bail!(
+            "the file system on {} has not passed its check; take a snapshot and repair it with {program}, \
+             or mount it read-only. `{program} {flags}` ended with {}: {report}",
+            device.display(),
+            output.status
+        ),
+    }
+}
+
+/// Says why the file system that is mounted at `directory` fails its users' I/O, if it does.
+///
+/// # Errors
+/// The kernel's table of mounts cannot be read.
+pub fn failure(directory: &Path) -> anyhow::Result<Option<String>> {
+    let entry =
+        mounts::entry(directory).with_context(|| format!("cannot examine {}", directory.display()))?;
+    let has = |options: &str, wanted: &str| options.split(',').any(|option| option == wanted);
+    // ext4 still answers stat after a shutdown. Both file systems refuse this before they read anything.
+    let state = if rustix::fs::getxattr(directory, "user.weft", &mut [0_u8; 1]) == Err(Errno::IO) {
+        "has shut down"
+    } else if has(&entry.filesystem_options, "emergency_ro")
+        || has(&entry.filesystem_options, "ro") && has(&entry.mount_options, "rw")
+    {
+        "has become read-only"
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(format!(
+        "the file system {state}, and the kernel's log says why; unmount it everywhere on this host, and \
+         mount it again"
+    )))
+}
+
+/// Says that the mounted file system of `device` has recorded errors, if it has. Only ext4 goes on after one.
+#[must_use]
+pub fn damage(device: &Path) -> Option<String> {
+    let attributes = Path::new("/sys/fs/ext4").join(device.file_name()?);
+    let count: u64 = tools::attribute(&attributes, "errors_count").parse().ok()?;
+    (count > 0).then(|| {
+        format!(
+            "the file system has recorded errors ({count}); unmount it everywhere on this host, and the \
+             next mount checks it"
+        )
+    })
+}
+
+/// Fails if a mounted file system is dead, or is damaged and has room to grow.
+pub(crate) fn before_growing(device: &Path, directory: &Path) -> anyhow::Result<()> {
+    if let Some(failure) = failure(directory)? {
+        bail!(failure);
+    }
+    if let Some(damage) = damage(device)
+        && let Some(found) = superblock(device)?
+    {
+        ensure!(found.bytes >= mounts::device_bytes(device)?, damage);
+    }
+    Ok(())
+}
