@@ -2,13 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use weft_client::{ErrorKind, HostAttachment, parse};
-use weft_host::{Host, Method, Target, filesystem, mounts};
+use weft_host::format::{self, Finding};
+use weft_host::superblock::BLOCK_BYTES;
+use weft_host::{Host, Method, Target, check, filesystem, mounts};
 use weft_proto::nqn::Nqn;
+use weft_state::Feature;
 use weft_state::secrets::{Holder, Kind, SecretSet};
 
 use super::values::one_of;
@@ -34,7 +37,7 @@ pub(crate) struct MountArgs {
     pub(crate) name: String,
     /// Where to mount it. It is created if it does not exist.
     pub(crate) directory: PathBuf,
-    /// Create a file system of this type if the volume has none.
+    /// Create a file system of this type if the volume holds no data.
     #[arg(long, value_name = "TYPE", value_parser = one_of(weft_host::filesystem::TYPES.map(|kind| (kind, kind))))]
     pub(crate) mkfs: Option<&'static str>,
     /// Options for mount(8), separated by commas.
@@ -92,24 +95,21 @@ fn is_mounted_at(host: &Host, volume: &str, directory: &Path) -> bool {
     mounts::device_number(directory).is_ok_and(|number| host.has_device(volume, number))
 }
 
-/// Returns the device and the type of its file system.
-fn connect_and_mount(host: &Host, target: &Target, args: &MountArgs) -> anyhow::Result<(PathBuf, String)> {
-    let MountArgs { name, directory, .. } = args;
-    let device = host.connect(name, target)?;
-    let kind = match (filesystem::probe(&device)?, args.mkfs) {
-        (Some(found), _) => found,
-        (None, Some(kind)) => filesystem::create(&device, kind).map(|()| kind.to_owned())?,
-        (None, None) => bail!("volume {name} has no file system; create one with --mkfs ext4"),
-    };
-    if !is_mounted_at(host, name, directory) {
-        ensure!(
-            !mounts::is_mount_point(directory)?,
-            "{} has another mount; choose another directory",
-            directory.display()
-        );
-        filesystem::mount(&device, directory, &kind, &args.options, false)?;
+fn check_and_mount(device: &Path, kind: &str, args: &MountArgs) -> anyhow::Result<()> {
+    let MountArgs {
+        directory, options, ..
+    } = args;
+    ensure!(
+        !mounts::is_mount_point(directory)?,
+        "{} has another mount; choose another directory",
+        directory.display()
+    );
+    // A read-only mount is the way to save files from a file system that fails its check.
+    let is_read_only = filesystem::has_option(options, "ro");
+    if !is_read_only {
+        check::before_writing(device, directory, kind, options)?;
     }
-    Ok((device, kind))
+    filesystem::mount(device, directory, kind, options, is_read_only)
 }
 
 impl Session {
@@ -119,8 +119,7 @@ impl Session {
             self.client.volume(name).await?.info.size_bytes,
             self.client.attach_sole_host(name, &nqn).await?,
         );
-        let mounted = async { Ok(connect_and_mount(&host, &self.target(attached).await?, &args)?) };
-        let mounted: Result<_> = mounted.await;
+        let mounted = self.connect_and_mount(&host, attached, &args).await;
         // The disconnect fails if an earlier mount is still there, which then keeps its access.
         if mounted.is_err() && host.disconnect(name).is_ok() {
             let _ = self.client.detach_host(name, &nqn).await;
@@ -145,6 +144,56 @@ impl Session {
         Ok(())
     }
 
+    /// Returns the device and the type of its file system.
+    async fn connect_and_mount(
+        &self,
+        host: &Host,
+        attached: HostAttachment,
+        args: &MountArgs,
+    ) -> Result<(PathBuf, String)> {
+        let device = host.connect(&args.name, &self.target(attached).await?)?;
+        let kind = self.find_or_create_filesystem(&device, args).await?;
+        if is_mounted_at(host, &args.name, &args.directory) {
+            if let Some(failure) = check::failure(&args.directory)? {
+                return Err(anyhow!(failure).into());
+            }
+        } else {
+            check_and_mount(&device, &kind, args)?;
+        }
+        Ok((device, kind))
+    }
+
+    async fn find_or_create_filesystem(&self, device: &Path, args: &MountArgs) -> Result<String> {
+        let name = &args.name;
+        let has_data = match format::examine(device)? {
+            Finding::Content(kind) => return Ok(kind),
+            Finding::Unfinished => false,
+            Finding::MarkedBlank => self.has_data(name, device, BLOCK_BYTES).await?,
+            Finding::Unknown => self.has_data(name, device, 0).await?,
+        };
+        if has_data {
+            return Err(anyhow!(
+                "volume {name} holds data but no known file system, so it is not formatted; connect it with \
+                 `weft volume attach` and repair it with e2fsck or xfs_repair, or revert it to a snapshot"
+            )
+            .into());
+        }
+        let kind = args
+            .mkfs
+            .with_context(|| format!("volume {name} has no file system; create one with --mkfs ext4"))?;
+        format::run(device, kind)?;
+        Ok(kind.to_owned())
+    }
+
+    /// Whether a volume, of which this machine is the only host, has data from `offset` on.
+    async fn has_data(&self, name: &str, device: &Path, offset: u64) -> Result<bool> {
+        if self.client.map().await?.supports(Feature::Contents) {
+            Ok(self.client.contents(name).await?.has_data(offset).await?)
+        } else {
+            Ok(format::scan_for_data(device)?)
+        }
+    }
+
     async fn target(&self, attached: HostAttachment) -> Result<Target> {
         let secrets = match attached.secrets.is_empty() {
             true => SecretSet::new(),
@@ -167,9 +216,7 @@ impl Session {
 
     pub(super) async fn unmount(&self, args: UnmountArgs) -> Result<()> {
         let (name, directory, (host, _lock)) = (&args.name, &args.directory, args.connection.locked_host()?);
-        // A file system that has shut down does not say which device it is on.
-        let has_failed = mounts::device_number(directory).is_err() && host.device(name).is_some();
-        if is_mounted_at(&host, name, directory) || has_failed {
+        if is_mounted_at(&host, name, directory) {
             mounts::unmount(directory)?;
         }
         host.disconnect(name)?;
