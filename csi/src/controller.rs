@@ -1,19 +1,22 @@
 //! The controller service.
 
+use std::collections::BTreeMap;
+
 use tonic::{Code, Request, Response, Status};
 use weft_client::Client;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::MIB;
+use weft_state::Feature;
 use weft_state::secrets::{Holder, SecretChange, SecretSet};
 
 use crate::parameters::Parameters;
 use crate::proto::controller_server::Controller;
 use crate::proto::*;
 use crate::request::{
-    self, ADDRESSES, Busy, Reply, Result, SUBNQN, Sizes, Usage, invalid, page, required, status, status_with,
-    unless_gone,
+    self, ADDRESSES, Busy, EXAMINED, RECOVER, Reply, Result, SUBNQN, Sizes, Usage, invalid, page, required,
+    status, status_with, unless_gone,
 };
-use crate::{names, snapshots, volumes};
+use crate::{inspection, names, snapshots, volumes};
 
 const CAPABILITIES: [i32; 13] = [
     1,  // CREATE_DELETE_VOLUME
@@ -105,13 +108,30 @@ impl Controller for ControllerService {
             request::host_secrets(&request.secrets)?,
         );
         let _claim = self.busy.claim(id)?;
-        self.volume(id).await?;
+        let map = self.client.map().await.map_err(status)?;
+        let volume = volumes::find(&map, id)?;
         let host =
             names::host_of_id(node).ok_or_else(|| Status::not_found(format!("node {node:?} not found")))?;
         self.store_secrets(&host, secrets).await.map_err(status)?;
-        let attached = match usage.is_multi_node {
-            true => self.client.attach_host(id, &host).await,
-            false => self.client.attach_sole_host(id, &host).await,
+        let mut publish_context = BTreeMap::new();
+        if map.supports(Feature::Contents) && usage.filesystem.is_some() {
+            if !usage.is_read_only && inspection::mark_if_blank(&self.client, volume).await? {
+                publish_context.insert(EXAMINED.to_owned(), "true".to_owned());
+            }
+            if usage.shares_recovered_filesystem() && inspection::needs_recovery(&self.client, id).await? {
+                if let Some(other) = volume.allowed_hosts.iter().find(|other| **other != host) {
+                    return Err(Status::failed_precondition(format!(
+                        "volume {id} has synced files in its journal; other nodes can read it when {other} has \
+                         replayed that, or is detached"
+                    )));
+                }
+                publish_context.insert(RECOVER.to_owned(), "true".to_owned());
+            }
+        }
+        let attached = if usage.is_multi_node && !publish_context.contains_key(RECOVER) {
+            self.client.attach_host(id, &host).await
+        } else {
+            self.client.attach_sole_host(id, &host).await
         };
         let attached = attached.map_err(status)?;
         // The same for each call, whichever node owns the volume.
@@ -122,13 +142,9 @@ impl Controller for ControllerService {
             .take(weft_host::PATHS_MAX)
             .map(ToString::to_string)
             .collect();
-        let publish_context = [
-            (SUBNQN.to_owned(), attached.subnqn.into()),
-            (ADDRESSES.to_owned(), addresses.join(",")),
-        ];
-        Ok(Response::new(ControllerPublishResponse {
-            publish_context: publish_context.into(),
-        }))
+        publish_context.insert(SUBNQN.to_owned(), attached.subnqn.into());
+        publish_context.insert(ADDRESSES.to_owned(), addresses.join(","));
+        Ok(Response::new(ControllerPublishResponse { publish_context }))
     }
 
     async fn controller_unpublish_volume(

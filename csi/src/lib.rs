@@ -5,11 +5,13 @@
 
 mod controller;
 mod identity;
+mod inspection;
 mod names;
 mod node;
 mod parameters;
 mod request;
 mod snapshots;
+mod staging;
 mod volumes;
 
 /// The messages, servers and clients of `proto/csi.proto`.

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
-use weft_host::{Host, Target, filesystem, loop_device, mounts};
-use weft_proto::nqn::{Nqn, escape};
+use weft_host::{Host, Target, check, filesystem, loop_device, mounts};
+use weft_proto::nqn::Nqn;
 use weft_state::secrets::Kind;
 
-use crate::names;
 use crate::proto::node_server::Node;
 use crate::proto::*;
-use crate::request::{self, ADDRESSES, Busy, Reply, Result, SUBNQN, Sizes, Usage, invalid, required};
+use crate::request::{self, ADDRESSES, Busy, Reply, Result, SUBNQN, Sizes, Usage, failed, invalid, required};
+use crate::{names, staging};
 
 const CAPABILITIES: [i32; 5] = [
     1, // STAGE_UNSTAGE_VOLUME
@@ -26,10 +26,6 @@ pub(crate) struct NodeService {
     nqn: Nqn,
     host: Arc<Host>,
     busy: Busy,
-}
-
-fn failed(error: impl Into<anyhow::Error>) -> Status {
-    Status::internal(escape(&format!("{:#}", error.into())))
 }
 
 fn absolute(field: &str, path: &str) -> Result<PathBuf> {
@@ -100,64 +96,59 @@ impl NodeService {
     }
 }
 
-fn stage(host: &Host, id: &str, target: &Target, path: &Path, usage: Usage) -> Result<()> {
+fn stage(
+    host: &Host,
+    id: &str,
+    target: &Target,
+    path: &Path,
+    usage: &Usage,
+    context: staging::Context,
+) -> Result<()> {
     let device = host.connect(id, target).map_err(failed)?;
-    let Some((wanted, mut options)) = usage.filesystem else {
+    let Some((wanted, options)) = &usage.filesystem else {
         return Ok(());
     };
-    let is_mounted = mounts::is_mount_point(path).map_err(failed)?;
-    if is_mounted
-        && (!shows(path, &device)?
-            || mounts::is_read_only(path).map_err(failed)? != is_read_only(usage.is_read_only, &options))
-    {
-        return Err(Status::already_exists(format!("{path:?} has another mount")));
-    }
-    let kind = match filesystem::probe(&device).map_err(failed)? {
-        Some(found) if wanted.is_empty() || found == wanted => found,
-        Some(found) if is_mounted => {
+    let is_read_only = usage.is_read_only || filesystem::has_option(options, "ro");
+    let volume = staging::Volume {
+        id,
+        device: &device,
+        usage,
+        context,
+    };
+    let kind = if mounts::is_mount_point(path).map_err(failed)? {
+        if !shows(path, &device)? {
+            return Err(Status::already_exists(format!("{path:?} has another mount")));
+        }
+        check_alive(id, path)?;
+        if mounts::is_read_only(path).map_err(failed)? != is_read_only {
+            return Err(Status::already_exists(format!("{path:?} has another mount")));
+        }
+        let found = filesystem::probe(&device)
+            .map_err(failed)?
+            .unwrap_or_else(|| wanted.clone());
+        if !wanted.is_empty() && found != *wanted {
             return Err(Status::already_exists(format!(
                 "volume {id} is staged as {found}"
             )));
         }
-        Some(found) => {
-            return Err(Status::failed_precondition(format!(
-                "volume {id} holds {found}, not {wanted}"
-            )));
-        }
-        None if usage.is_read_only => {
-            return Err(Status::failed_precondition(format!(
-                "volume {id} is read-only, and has no file system"
-            )));
-        }
-        None => {
-            let kind = if wanted.is_empty() {
-                filesystem::TYPES[0].to_owned()
-            } else {
-                wanted
-            };
-            filesystem::create(&device, &kind).map_err(failed)?;
-            kind
-        }
+        found
+    } else {
+        let kind = volume.find_or_create_filesystem(wanted)?;
+        volume.check_and_mount(path, &kind, options, is_read_only)?;
+        kind
     };
-    let read_only = is_read_only(usage.is_read_only, &options);
-    if !is_mounted {
-        // Even a read-only mount replays the journal, which two nodes must not do at once.
-        options.extend(usage.is_multi_node.then(|| "norecovery".to_owned()));
-        filesystem::mount(&device, path, &kind, &options, read_only).map_err(failed)?;
-    }
     // A clone may be larger than its source.
-    if !read_only && filesystem::TYPES.contains(&&*kind) {
+    if !is_read_only && filesystem::TYPES.contains(&&*kind) {
         filesystem::grow(&device, path).map_err(failed)?;
     }
     Ok(())
 }
 
-fn is_read_only(by_mode: bool, options: &[String]) -> bool {
-    by_mode
-        || options
-            .iter()
-            .flat_map(|option| option.split(','))
-            .any(|option| option == "ro")
+fn check_alive(id: &str, path: &Path) -> Result<()> {
+    match check::failure(path).map_err(failed)? {
+        Some(failure) => Err(Status::failed_precondition(format!("volume {id}: {failure}"))),
+        None => Ok(()),
+    }
 }
 
 fn publish(host: &Host, id: &str, staging: &Path, target: &Path, usage: &Usage) -> Result<()> {
@@ -176,7 +167,7 @@ fn publish(host: &Host, id: &str, staging: &Path, target: &Path, usage: &Usage) 
     let source = match usage.filesystem {
         // Otherwise the pod would write to the node's own disk.
         Some(_) if !shows(staging, &device)? => return Err(unstaged()),
-        Some(_) => staging.to_owned(),
+        Some(_) => check_alive(id, staging).map(|()| staging.to_owned())?,
         None if usage.is_read_only => loop_device::read_only_view(&device).map_err(failed)?,
         None => device,
     };
@@ -196,7 +187,26 @@ fn publish(host: &Host, id: &str, staging: &Path, target: &Path, usage: &Usage) 
 }
 
 fn statistics(host: &Host, id: &str, path: &Path) -> Result<VolumeStats> {
-    let (device, problem) = (device_at(host, id, path)?, host.problem(id));
+    let device = device_at(host, id, path)?;
+    let failure = if is_device(path) {
+        None
+    } else {
+        check::failure(path).map_err(failed)?
+    };
+    let is_dead = failure.is_some();
+    let problems = Vec::from_iter(
+        [failure.or_else(|| check::damage(&device)), host.problem(id)]
+            .into_iter()
+            .flatten(),
+    );
+    let condition = VolumeCondition {
+        abnormal: !problems.is_empty(),
+        message: if problems.is_empty() {
+            "the volume is connected".to_owned()
+        } else {
+            problems.join("; ")
+        },
+    };
     let usage = |unit: Unit, [total, free, available]: [u64; 3]| VolumeUsage {
         total: total as i64,
         used: total.saturating_sub(free) as i64,
@@ -211,16 +221,21 @@ fn statistics(host: &Host, id: &str, path: &Path) -> Result<VolumeStats> {
             ..VolumeUsage::default()
         }]
     } else {
-        let found = rustix::fs::statvfs(path).map_err(failed)?;
+        let found = match rustix::fs::statvfs(path) {
+            // An error would keep the condition from the caller.
+            Err(_) if is_dead => {
+                return Ok(VolumeStats {
+                    usage: Vec::new(),
+                    volume_condition: Some(condition),
+                });
+            }
+            found => found.map_err(failed)?,
+        };
         let bytes = [found.f_blocks, found.f_bfree, found.f_bavail].map(|blocks| blocks * found.f_frsize);
         vec![
             usage(Unit::Bytes, bytes),
             usage(Unit::Inodes, [found.f_files, found.f_ffree, found.f_favail]),
         ]
-    };
-    let condition = VolumeCondition {
-        abnormal: problem.is_some(),
-        message: problem.unwrap_or_else(|| "the volume is connected".to_owned()),
     };
     Ok(VolumeStats {
         usage,
@@ -250,8 +265,9 @@ impl Node for NodeService {
             Usage::of(request.volume_capability.as_ref())?,
             self.target(request)?,
         );
+        let context = staging::Context::of(&request.publish_context);
         self.work_on(id, id, move |host, id| {
-            stage(host, id, &target, &path, usage).map(|()| Empty {})
+            stage(host, id, &target, &path, &usage, context).map(|()| Empty {})
         })
         .await
     }

@@ -18,6 +18,11 @@ pub(crate) type Reply<T> = Result<Response<T>>;
 /// The keys of a publish context.
 pub(crate) const SUBNQN: &str = "subnqn";
 pub(crate) const ADDRESSES: &str = "addresses";
+/// The controller has found data or left the blank mark, so the node need not read the whole volume. This key never
+/// allows a format: Kubernetes keeps a context for as long as the volume is attached.
+pub(crate) const EXAMINED: &str = "examined";
+/// The file system needs recovery, and no other node is attached until that is done.
+pub(crate) const RECOVER: &str = "recover";
 
 /// The keys of a Kubernetes secret with a host's secrets.
 const SECRET_KEYS: [(&str, Kind); 2] = [
@@ -59,6 +64,11 @@ pub(crate) fn unless_gone<T>(result: weft_client::Result<T>) -> Result<()> {
 
 pub(crate) fn invalid(message: impl AsRef<str>) -> Status {
     Status::invalid_argument(escape(message.as_ref()))
+}
+
+/// Converts an error of this machine.
+pub(crate) fn failed(error: impl Into<anyhow::Error>) -> Status {
+    Status::internal(escape(&format!("{:#}", error.into())))
 }
 
 pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
@@ -127,6 +137,16 @@ impl Usage {
             is_multi_node,
             is_read_only,
             is_exclusive: mode == Mode::SingleNodeSingleWriter,
+        })
+    }
+
+    /// Whether several nodes read the file system, and expect its journal to have been replayed.
+    pub(crate) fn shares_recovered_filesystem(&self) -> bool {
+        self.filesystem.as_ref().is_some_and(|(_, options)| {
+            let is_declined = ["norecovery", "noload"]
+                .iter()
+                .any(|option| filesystem::has_option(options, option));
+            self.is_multi_node && !is_declined
         })
     }
 

@@ -5,6 +5,7 @@
 
 use tonic::{Code, Status};
 use weft_client::{Client, ErrorKind, VolumeDetails, VolumeSpec, VolumeState};
+use weft_host::{filesystem, format};
 use weft_state::map::{Phase, Volume};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::services::Qos;
@@ -13,7 +14,7 @@ use weft_state::{ClusterMap, Feature};
 use crate::parameters::Parameters;
 use crate::proto::{self, ContentSource, CreateVolumeRequest, VolumeCondition, VolumeEntry, VolumeStatus};
 use crate::request::{Result, Sizes, Usage, invalid, status, status_with, unless_gone};
-use crate::{names, snapshots};
+use crate::{inspection, names, snapshots};
 
 /// The size of a volume whose request names none.
 const DEFAULT_BYTES: u64 = 1 << 30;
@@ -43,6 +44,52 @@ fn source(map: &ClusterMap, name: &str, source: &ContentSource) -> Result<(Strin
     }
 }
 
+/// Refuses a claim whose file system could never be mounted, and returns those of `sizes` that have room for it.
+fn mountable_sizes(usages: &[Usage], sizes: &Sizes, has_source: bool) -> Result<Sizes> {
+    if !has_source
+        && usages
+            .iter()
+            .all(|usage| usage.is_read_only && usage.filesystem.is_some())
+    {
+        return Err(invalid(
+            "a new read-only volume would never get a file system; give the claim a data source, or ReadWriteOnce",
+        ));
+    }
+    let mut least = *sizes.0.start();
+    let most = *sizes.0.end();
+    for (kind, _) in usages.iter().filter_map(|usage| usage.filesystem.as_ref()) {
+        let kind = if kind.is_empty() {
+            filesystem::TYPES[0]
+        } else {
+            kind
+        };
+        let needed = format::bytes_min(kind);
+        if needed > most {
+            return Err(Status::out_of_range(format!(
+                "{kind} needs {} MiB, and the limit is {most} bytes; raise the limit",
+                needed >> 20
+            )));
+        }
+        least = least.max(needed);
+    }
+    Ok(Sizes(least..=most))
+}
+
+/// Refuses a claim for another type of file system than that of `VOLUME` or `VOLUME@SNAPSHOT`.
+async fn check_source_type(client: &Client, usages: &[Usage], source: &str) -> Result<()> {
+    let wanted = usages.iter().filter_map(|usage| usage.filesystem.as_ref());
+    for (kind, _) in wanted.filter(|(kind, _)| !kind.is_empty()) {
+        if let Some(found) = inspection::filesystem_type(client, source).await?
+            && found != kind
+        {
+            return Err(invalid(format!(
+                "the source {source} holds {found}, not {kind}; use a StorageClass with the fstype {found}"
+            )));
+        }
+    }
+    Ok(())
+}
+
 pub(crate) async fn create(
     client: &Client,
     name: &str,
@@ -51,12 +98,15 @@ pub(crate) async fn create(
     if request.volume_capabilities.is_empty() {
         return Err(invalid("the volume capabilities are missing"));
     }
-    Usage::check_all(&request.volume_capabilities)?;
+    let usages = request
+        .volume_capabilities
+        .iter()
+        .map(|capability| Usage::of(Some(capability)));
+    let usages = usages.collect::<Result<Vec<_>>>()?;
     let parameters = Parameters::parse(&request.parameters, &request.mutable_parameters)?;
-    let (sizes, map) = (
-        Sizes::of(request.capacity_range)?,
-        client.map().await.map_err(status)?,
-    );
+    let requested = Sizes::of(request.capacity_range)?;
+    let sizes = mountable_sizes(&usages, &requested, request.volume_content_source.is_some())?;
+    let map = client.map().await.map_err(status)?;
     let source = request
         .volume_content_source
         .as_ref()
@@ -75,7 +125,10 @@ pub(crate) async fn create(
     let existing = map.volume_named(name);
     let mut spec = match &source {
         Some((volume, snapshot)) => {
-            if existing.is_none() && *snapshot == names::base(name) {
+            if existing.is_none() && *snapshot != names::base(name) {
+                check_source_type(client, &usages, &format!("{volume}@{snapshot}")).await?;
+            } else if existing.is_none() {
+                check_source_type(client, &usages, volume).await?;
                 sizes.smallest(find(&map, volume)?.size_bytes)?;
                 client
                     .create_snapshots_if_not_exist(&[volume], snapshot)
@@ -87,7 +140,9 @@ pub(crate) async fn create(
                 .await
                 .map_err(status_with(Code::AlreadyExists))?
         }
-        None if *sizes.0.start() == 0 => VolumeSpec::new(name, DEFAULT_BYTES.min(*sizes.0.end() >> 20 << 20)),
+        None if *requested.0.start() == 0 => {
+            VolumeSpec::new(name, DEFAULT_BYTES.min(*sizes.0.end() >> 20 << 20))
+        }
         None => VolumeSpec::new(name, 0),
     };
     spec.apply(&parameters.options);
@@ -98,7 +153,7 @@ pub(crate) async fn create(
         .unwrap_or(spec.block_bytes);
     spec.size_bytes = match existing
         .map(|volume| volume.size_bytes)
-        .filter(|size| sizes.0.contains(size))
+        .filter(|size| requested.0.contains(size))
     {
         Some(size) => size,
         None => sizes.smallest(spec.size_bytes)?,

@@ -1,10 +1,12 @@
 //! `weft csi` on real agents, called as Kubernetes calls it.
 
+mod filesystems;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command};
 
 use hyper_util::rt::TokioIo;
 use serde_json::json;
@@ -83,6 +85,11 @@ pub(crate) fn code<T>(result: Result<T, tonic::Status>) -> Code {
 
 impl Driver {
     pub(crate) fn start(agents: &Agents, folder: &Path, node: &str) -> Self {
+        Self::start_with(agents, folder, node, |_| {})
+    }
+
+    /// The driver's log is the file `log` in its directory.
+    fn start_with(agents: &Agents, folder: &Path, node: &str, configure: impl FnOnce(&mut Command)) -> Self {
         let folder = folder.join(node);
         fs::create_dir_all(&folder).unwrap();
         let socket = folder.join("csi.sock");
@@ -90,7 +97,11 @@ impl Driver {
         command
             .arg(folder.join("state"))
             .env("CSI_ENDPOINT", format!("unix://{}", socket.display()));
-        let child = command.stderr(Stdio::null()).spawn().unwrap();
+        configure(&mut command);
+        let child = command
+            .stderr(fs::File::create(folder.join("log")).unwrap())
+            .spawn()
+            .unwrap();
         agents
             .wait_until("the driver listens", |_| {
                 std::os::unix::net::UnixStream::connect(&socket).is_ok()
@@ -203,17 +214,28 @@ impl Driver {
             .map(|_| self.at(volume, pod).path.into())
     }
 
+    async fn stage(
+        &self,
+        volume: &str,
+        usage: &VolumeCapability,
+        publish_context: BTreeMap<String, String>,
+        secrets: &[(&str, &str)],
+    ) -> Result<(), tonic::Status> {
+        let request = NodeStageRequest {
+            volume_id: volume.into(),
+            publish_context,
+            staging_target_path: self.at(volume, "staging").path,
+            volume_capability: Some(usage.clone()),
+            secrets: map(secrets),
+        };
+        self.node().node_stage_volume(request).await.map(drop)
+    }
+
     /// Does each step twice, and returns the pod's path.
     async fn mount(&self, volume: &str, usage: &VolumeCapability, secrets: &[(&str, &str)]) -> PathBuf {
         for _ in 0..2 {
-            let request = NodeStageRequest {
-                volume_id: volume.into(),
-                publish_context: self.attach(volume, usage, secrets).await.unwrap(),
-                staging_target_path: self.at(volume, "staging").path,
-                volume_capability: Some(usage.clone()),
-                secrets: map(secrets),
-            };
-            self.node().node_stage_volume(request).await.unwrap();
+            let context = self.attach(volume, usage, secrets).await.unwrap();
+            self.stage(volume, usage, context, secrets).await.unwrap();
             self.publish(volume, "pod", usage, false).await.unwrap();
         }
         self.at(volume, "pod").path.into()
@@ -455,7 +477,10 @@ fn pods_keep_their_data_through_restarts_expansions_and_clones() {
         assert_eq!(one.total_mib("v").await, before + 100);
 
         one.controller()
-            .create_volume(new_volume("copy", 520, "v"))
+            .create_volume(CreateVolumeRequest {
+                volume_capabilities: vec![xfs.clone()],
+                ..new_volume("copy", 520, "v")
+            })
             .await
             .unwrap();
         let exclusive = capability("xfs", Mode::SingleNodeSingleWriter);
