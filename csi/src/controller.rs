@@ -16,7 +16,7 @@ use crate::request::{
     self, ADDRESSES, Busy, EXAMINED, RECOVER, Reply, Result, SUBNQN, Sizes, Usage, invalid, page, required,
     status, status_with, unless_gone,
 };
-use crate::{inspection, names, snapshots, volumes};
+use crate::{deletion, inspection, names, snapshots, volumes};
 
 const CAPABILITIES: [i32; 13] = [
     1,  // CREATE_DELETE_VOLUME
@@ -89,7 +89,7 @@ impl Controller for ControllerService {
     async fn delete_volume(&self, request: Request<VolumeRequest>) -> Reply<Empty> {
         let id = required("volume_id", &request.get_ref().volume_id)?;
         let _claim = self.busy.claim(id)?;
-        volumes::delete(&self.client, id)
+        deletion::delete(&self.client, id)
             .await
             .map(|()| Response::new(Empty {}))
     }
@@ -121,8 +121,8 @@ impl Controller for ControllerService {
             if usage.shares_recovered_filesystem() && inspection::needs_recovery(&self.client, id).await? {
                 if let Some(other) = volume.allowed_hosts.iter().find(|other| **other != host) {
                     return Err(Status::failed_precondition(format!(
-                        "volume {id} has synced files in its journal; other nodes can read it when {other} has \
-                         replayed that, or is detached"
+                        "volume {id} has synced files in its journal; other nodes can read it when {other} \
+                         has replayed that, or is detached"
                     )));
                 }
                 publish_context.insert(RECOVER.to_owned(), "true".to_owned());

@@ -4,6 +4,7 @@
 //! needs no credential: it gets a volume's addresses from the controller, and connects with [`weft_host`].
 
 mod controller;
+mod deletion;
 mod identity;
 mod inspection;
 mod names;
@@ -76,7 +77,14 @@ impl Driver {
             name: self.name,
             version: self.version,
         };
-        tonic::transport::Server::builder()
+        let cluster = self.controller.clone();
+        let collector = async {
+            match cluster {
+                Some(client) => deletion::keep_collecting(client).await,
+                None => std::future::pending().await,
+            }
+        };
+        let server = tonic::transport::Server::builder()
             .add_service(IdentityServer::new(identity))
             .add_optional_service(
                 self.controller
@@ -84,8 +92,10 @@ impl Driver {
                     .map(ControllerServer::new),
             )
             .add_optional_service(node.map(NodeServer::new))
-            .serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop)
-            .await?;
-        Ok(())
+            .serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop);
+        tokio::select! {
+            served = server => Ok(served?),
+            never = collector => match never {},
+        }
     }
 }

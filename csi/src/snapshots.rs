@@ -11,7 +11,7 @@ use weft_state::services::Snapshot;
 
 use crate::proto::{self, SnapshotEntry, Timestamp};
 use crate::request::{Result, status, unless_gone};
-use crate::{names, volumes};
+use crate::{deletion, names, volumes};
 
 /// For how long a deletion waits for the snapshot's clones to become independent. The caller then repeats it.
 const FLATTEN_WAIT: Duration = Duration::from_secs(8);
@@ -96,5 +96,5 @@ pub(crate) async fn delete(client: &Client, id: &str) -> Result<()> {
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    volumes::collect_garbage(client, None).await
+    deletion::collect_garbage(client, None).await
 }

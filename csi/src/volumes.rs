@@ -1,7 +1,4 @@
-//! Creating, changing and deleting volumes.
-//!
-//! For Kubernetes a snapshot outlives its volume, and in Weft it belongs to it. So a deleted volume with snapshots is
-//! renamed, and goes with its last snapshot.
+//! Creating, changing and listing volumes.
 
 use tonic::{Code, Status};
 use weft_client::{Client, ErrorKind, VolumeDetails, VolumeSpec, VolumeState};
@@ -13,7 +10,7 @@ use weft_state::{ClusterMap, Feature};
 
 use crate::parameters::Parameters;
 use crate::proto::{self, ContentSource, CreateVolumeRequest, VolumeCondition, VolumeEntry, VolumeStatus};
-use crate::request::{Result, Sizes, Usage, invalid, status, status_with, unless_gone};
+use crate::request::{Result, Sizes, Usage, invalid, status, status_with};
 use crate::{inspection, names, snapshots};
 
 /// The size of a volume whose request names none.
@@ -52,7 +49,8 @@ fn mountable_sizes(usages: &[Usage], sizes: &Sizes, has_source: bool) -> Result<
             .all(|usage| usage.is_read_only && usage.filesystem.is_some())
     {
         return Err(invalid(
-            "a new read-only volume would never get a file system; give the claim a data source, or ReadWriteOnce",
+            "a new read-only volume would never get a file system; give the claim a data source, or \
+             ReadWriteOnce",
         ));
     }
     let mut least = *sizes.0.start();
@@ -199,66 +197,6 @@ pub(crate) async fn change(client: &Client, id: &str, parameters: &Parameters) -
     let map = client.map().await.map_err(status)?;
     let change = parameters.change_from(&find(&map, id)?.services);
     client.change_volume(id, &change).await.map(drop).map_err(status)
-}
-
-pub(crate) async fn delete(client: &Client, id: &str) -> Result<()> {
-    let map = client.map().await.map_err(status)?;
-    if let Some(volume) = map
-        .volume_named(id)
-        .filter(|volume| names::before_deletion(&volume.name).is_none())
-    {
-        if let Some(host) = volume.allowed_hosts.first() {
-            return Err(Status::failed_precondition(format!(
-                "volume {id} is in use by {host}"
-            )));
-        }
-        if volume.services.snapshots.is_empty() {
-            unless_gone(client.delete_volume(id, false).await)?;
-        } else {
-            // They would take snapshots for ever, and so keep the volume.
-            for every in volume.services.schedules.keys() {
-                unless_gone(
-                    client
-                        .set_schedule(id, std::time::Duration::from_secs(*every), 0)
-                        .await,
-                )?;
-            }
-            unless_gone(client.rename_volume(id, &names::kept(id)).await)?;
-        }
-    }
-    collect_garbage(client, Some(id)).await
-}
-
-/// Deletes the snapshots that were taken for clones which are gone, and then the deleted volumes without snapshots.
-pub(crate) async fn collect_garbage(client: &Client, deleted: Option<&str>) -> Result<()> {
-    /// The clone of a younger snapshot may be about to be created.
-    const CREATION_SECONDS: u64 = 3600;
-    let (map, own) = (client.map().await.map_err(status)?, deleted.map(names::base));
-    let now = client.cluster_time().await.map_err(status)?;
-    for (volume, id, snapshot) in map
-        .snapshots()
-        .filter(|(_, _, snapshot)| snapshot.name.starts_with(names::BASE_PREFIX))
-    {
-        let is_due = own.as_ref() == Some(&snapshot.name)
-            || snapshot.created_at.saturating_add(CREATION_SECONDS) < now;
-        if is_due && map.clones_of(volume.id, Some(id)).next().is_none() {
-            unless_gone(client.delete_snapshot(&volume.name, &snapshot.name, false).await)?;
-        }
-    }
-    let map = client.map().await.map_err(status)?;
-    let is_unused = |volume: &&Volume| {
-        volume.services.trashed.is_none()
-            && volume.services.snapshots.is_empty()
-            && volume.allowed_hosts.is_empty()
-    };
-    for volume in map.existing_volumes().filter(is_unused) {
-        if let Some(former) = names::before_deletion(&volume.name) {
-            unless_gone(client.delete_volume(&volume.name, false).await)?;
-            // It may have been a clone itself.
-            return Box::pin(collect_garbage(client, Some(former))).await;
-        }
-    }
-    Ok(())
 }
 
 pub(crate) fn entry(details: &VolumeDetails) -> VolumeEntry {

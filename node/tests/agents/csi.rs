@@ -1,5 +1,6 @@
 //! `weft csi` on real agents, called as Kubernetes calls it.
 
+mod deletion;
 mod filesystems;
 
 use std::collections::BTreeMap;
