@@ -3,6 +3,7 @@
 //! The `controller` service calls the cluster through [`weft_client`], and keeps no state of its own. The `node` service
 //! needs no credential: it gets a volume's addresses from the controller, and connects with [`weft_host`].
 
+mod calls;
 mod controller;
 mod deletion;
 mod identity;
@@ -23,6 +24,7 @@ pub mod proto {
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use tokio::net::{UnixListener, UnixStream};
@@ -30,6 +32,9 @@ use tokio_stream::wrappers::UnixListenerStream;
 use weft_client::Client;
 use weft_host::Host;
 
+pub use calls::METRICS;
+use calls::Observed;
+pub use identity::is_ready;
 use proto::controller_server::ControllerServer;
 use proto::identity_server::IdentityServer;
 use proto::node_server::NodeServer;
@@ -52,8 +57,9 @@ impl Driver {
     /// # Errors
     /// The socket is in use or cannot be created, or the node's name is invalid.
     pub async fn serve(self, socket: &Path, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
-        let node = self
-            .node
+        let node = self.node.map(|(name, host)| (name, Arc::new(host)));
+        let host = node.as_ref().map(|(_, host)| Arc::clone(host));
+        let node = node
             .map(|(name, host)| node::NodeService::new(&name, host))
             .transpose()?;
         ensure!(
@@ -76,6 +82,9 @@ impl Driver {
         let identity = identity::IdentityService {
             name: self.name,
             version: self.version,
+            cluster: self.controller.clone(),
+            host,
+            problem: Default::default(),
         };
         let cluster = self.controller.clone();
         let collector = async {
@@ -85,13 +94,14 @@ impl Driver {
             }
         };
         let server = tonic::transport::Server::builder()
-            .add_service(IdentityServer::new(identity))
+            .add_service(IdentityServer::new(Observed(identity)))
             .add_optional_service(
                 self.controller
                     .map(controller::ControllerService::new)
+                    .map(Observed)
                     .map(ControllerServer::new),
             )
-            .add_optional_service(node.map(NodeServer::new))
+            .add_optional_service(node.map(Observed).map(NodeServer::new))
             .serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop);
         tokio::select! {
             served = server => Ok(served?),

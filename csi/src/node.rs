@@ -59,11 +59,11 @@ fn device_at(host: &Host, id: &str, path: &Path) -> Result<PathBuf> {
 }
 
 impl NodeService {
-    pub(crate) fn new(name: &str, host: Host) -> anyhow::Result<Self> {
+    pub(crate) fn new(name: &str, host: Arc<Host>) -> anyhow::Result<Self> {
         anyhow::ensure!(!name.is_empty(), "the node's name is empty");
         Ok(Self {
             nqn: names::host(name),
-            host: Arc::new(host),
+            host,
             busy: Busy::default(),
         })
     }

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
@@ -18,6 +18,16 @@ use crate::{Connector, Target, export, file_name, loop_device, mounts};
 pub(crate) struct Fuse {
     pub(crate) directory: PathBuf,
     pub(crate) exporter: Vec<OsString>,
+}
+
+pub(crate) fn check_ready() -> anyhow::Result<()> {
+    for (device, module) in [("/dev/fuse", "fuse"), ("/dev/loop-control", "loop")] {
+        ensure!(
+            Path::new(device).exists(),
+            "{device} is missing; load the module {module}"
+        );
+    }
+    Ok(())
 }
 
 impl Fuse {

@@ -23,6 +23,19 @@ pub(crate) fn is_available() -> bool {
     is_loaded() || tools::run("modprobe", &[&"nvme-tcp"]).is_ok() && is_loaded()
 }
 
+pub(crate) fn check_ready() -> anyhow::Result<()> {
+    ensure!(
+        is_available(),
+        "this kernel has no NVMe/TCP; load the module nvme-tcp, or attach by FUSE"
+    );
+    let has_multipath = attribute(Path::new("/sys/module/nvme_core/parameters"), "multipath") == "Y";
+    ensure!(
+        has_multipath,
+        "NVMe multipath is off, so each path would be a disk of its own; boot with nvme_core.multipath=Y"
+    );
+    Ok(())
+}
+
 fn of_subsystem(class: &str, subnqn: &Nqn) -> Vec<PathBuf> {
     entries(class)
         .filter(|entry| attribute(entry, "subsysnqn") == subnqn.as_str())
@@ -63,10 +76,7 @@ fn options(target: &Target, address: SocketAddr) -> anyhow::Result<String> {
 
 impl Connector for Kernel {
     fn connect(&self, target: &Target) -> anyhow::Result<()> {
-        ensure!(
-            is_available(),
-            "this kernel has no NVMe/TCP; load the module nvme-tcp, or attach by FUSE"
-        );
+        check_ready()?;
         let open = |address: SocketAddr| {
             let own = format!("traddr={},trsvcid={},", address.ip(), address.port());
             if controllers(&target.subnqn)
@@ -82,11 +92,6 @@ impl Connector for Kernel {
                 .and_then(|mut file| file.write_all(options.as_bytes()));
             opened.with_context(|| format!("cannot connect to {address}"))
         };
-        let has_multipath = attribute(Path::new("/sys/module/nvme_core/parameters"), "multipath") == "Y";
-        ensure!(
-            has_multipath,
-            "NVMe multipath is off, so each path would be a disk of its own; boot with nvme_core.multipath=Y"
-        );
         // A node learns a moment later than the caller that the host is allowed.
         let (mut missing, mut attempts) = (target.paths().to_vec(), 0..4);
         let mut failure = anyhow::anyhow!("the volume has no path");

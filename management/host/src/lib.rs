@@ -123,6 +123,24 @@ impl Host {
         })
     }
 
+    /// Checks that this machine has what it needs to connect volumes.
+    ///
+    /// # Errors
+    /// They say what is missing.
+    pub fn check_ready(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.directory.is_dir(),
+            "the directory {} is gone; restart this process",
+            self.directory.display()
+        );
+        ensure!(rustix::process::geteuid().is_root(), "mounts need root");
+        match self.method {
+            Method::Kernel => kernel::check_ready(),
+            Method::Auto if kernel::is_available() => kernel::check_ready(),
+            Method::Auto | Method::Fuse => fuse::check_ready(),
+        }
+    }
+
     fn record(&self, volume: &str) -> PathBuf {
         self.directory.join(format!("{}.nqn", file_name(volume)))
     }

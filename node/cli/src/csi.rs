@@ -1,10 +1,15 @@
 //! `weft csi`.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Context as _;
+use axum::Router;
 use clap::Args;
 use futures_util::FutureExt as _;
+use weft_common::listener::{BoundedListener, Limits};
+use weft_common::metrics::{Recorder, describe};
 use weft_common::signals::Signals;
 use weft_common::supervisor;
 use weft_csi::Driver;
@@ -37,6 +42,12 @@ pub(crate) struct CsiArgs {
     /// The name that StorageClasses give as their provisioner.
     #[arg(long, value_name = "NAME", default_value = "csi.weft.io")]
     pub(crate) driver_name: String,
+    /// Serve Prometheus metrics at this address, without authentication. Default: no listener.
+    #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
+    pub(crate) metrics_listen: Option<SocketAddr>,
+    /// Serve nothing. Ask the driver at --endpoint whether it is ready, and exit with 0 if it is.
+    #[arg(long, conflicts_with = "metrics_listen")]
+    pub(crate) check: bool,
     #[command(flatten)]
     pub(crate) connection: ConnectionArgs,
 }
@@ -44,7 +55,40 @@ pub(crate) struct CsiArgs {
 /// How long calls in progress may take after a task has failed; a guess. They may be waiting for that task.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Also takes an IPv4 address in brackets, because the chart cannot know the family of a pod's address.
+fn listen_address(text: &str) -> Result<SocketAddr, String> {
+    let parsed = text
+        .parse()
+        .or_else(|_| text.replacen('[', "", 1).replacen("]:", ":", 1).parse());
+    parsed.map_err(|_| "use an IP address and a port, such as 10.0.0.1:9421 or [::1]:9421".to_owned())
+}
+
+async fn serve_metrics(address: SocketAddr) -> anyhow::Result<()> {
+    let listener = tokio::net::TcpListener::bind(address).await;
+    let listener = listener
+        .with_context(|| format!("cannot listen at --metrics-listen {address}; choose another address"))?;
+    tracing::info!(address = %listener.local_addr()?, "serving metrics");
+    let recorder = Recorder::install();
+    weft_csi::METRICS.iter().for_each(describe);
+    let routes = Router::new().fallback(move || async move { recorder.render() });
+    supervisor::spawn(
+        "metrics",
+        axum::serve(BoundedListener::new(listener, Limits::METRICS), routes).into_future(),
+    );
+    Ok(())
+}
+
 impl Session {
+    async fn check_driver(&self, socket: &str) -> Result<()> {
+        if !weft_csi::is_ready(Path::new(socket)).await? {
+            return Err(anyhow::anyhow!("the driver at {socket} is not ready; its log says why").into());
+        }
+        self.output.one(&serde_json::json!({ "ready": true }), |_| {
+            "the driver is ready\n".to_owned()
+        });
+        Ok(())
+    }
+
     pub(super) async fn csi(&self, args: CsiArgs) -> Result<()> {
         let socket = args
             .endpoint
@@ -56,6 +100,9 @@ impl Session {
             return Err(
                 anyhow::anyhow!("--endpoint {endpoint} is not a Unix socket; use unix:///PATH").into(),
             );
+        }
+        if args.check {
+            return self.check_driver(socket).await;
         }
         weft_client::validate::name("driver name", &args.driver_name)?;
         let host = (args.services != Services::Controller)
@@ -70,6 +117,9 @@ impl Session {
         let mut signals = Signals::listen()?;
         // A panic in the blocking work on one volume fails only that call.
         supervisor::install(|thread| thread == "main");
+        if let Some(address) = args.metrics_listen {
+            serve_metrics(address).await?;
+        }
         let signal = supervisor::spawn_local("signal-handler", async move { signals.next().await });
         let failed = supervisor::restart_due().shared();
         let stop = async {

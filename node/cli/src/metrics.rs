@@ -23,11 +23,12 @@ pub const METRICS: &[Metric] = &{
     all
 };
 
-/// Every metric that an agent or an adapter can export, by name.
+/// Every metric that an agent, an adapter or a CSI driver can export, by name.
 #[must_use]
 pub fn list() -> Vec<Metric> {
     let mut metrics = weft_agent::metrics::list();
     metrics.extend_from_slice(weft_adapter::METRICS);
+    metrics.extend_from_slice(weft_csi::METRICS);
     metrics.sort_by_key(|metric| metric.name);
     metrics
 }

@@ -2,6 +2,7 @@
 
 mod deletion;
 mod filesystems;
+mod monitoring;
 
 use std::collections::BTreeMap;
 use std::fs;
