@@ -38,13 +38,19 @@ driver:
     - operator: Exists
   # Needs the VolumeSnapshot definitions and their controller in the cluster.
   snapshots: false
+  # Ports for Prometheus metrics, or 0 for none. The node pods use the network of their node.
+  metrics:
+    controllerPort: 0
+    nodePort: 0
 
 sidecars:
   # Where the Kubernetes project's CSI sidecar images are, or your mirror of them. Required.
   repository: ""
-  provisioner: csi-provisioner:v5.3.0
+  # From provisioner v6 and resizer v2 on, VolumeAttributesClasses work wherever Kubernetes serves them as
+  # storage.k8s.io/v1. Do not set their feature gate: the sidecars then no longer check for that.
+  provisioner: csi-provisioner:v6.1.1
   attacher: csi-attacher:v4.10.0
-  resizer: csi-resizer:v1.14.0
+  resizer: csi-resizer:v2.1.0
   snapshotter: csi-snapshotter:v8.3.0
   registrar: csi-node-driver-registrar:v2.15.0
 
@@ -54,3 +60,6 @@ storageClasses:
     default: false
     reclaimPolicy: Delete
     parameters: {}
+
+# By name, each with its parameters, such as gold: {parameters: {maxIops: 20000}}. Needs Kubernetes 1.34.
+volumeAttributesClasses: {}

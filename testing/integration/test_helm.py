@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import urllib.request
 
 import pytest
 from conftest import PROGRAM, TOP, run, wait_until
@@ -68,13 +69,24 @@ def test_the_chart_is_installed_upgraded_and_removed(kubernetes, tmp_path):
     values = tmp_path / "values.json"
     agent = {"drives": ["/dev/absent"], "api": True, "bootstrapSecret": "bootstrap", "clusterKeySecret": "keys"}
     fast = {"parameters": {"ec": "2+1", "encrypt": True, "maxIops": 2000000}}
-    values.write_text(json.dumps({"agent": agent, "storageClasses": {"fast": fast}}))
+    gold = {"parameters": {"maxIops": 2000000}}
+    classes = {"storageClasses": {"fast": fast}, "volumeAttributesClasses": {"gold": gold}}
+    values.write_text(json.dumps({"agent": agent, **classes}))
     run("helm", "install", "weft", CHART, "--create-namespace", "-f", values, *IMAGES, env=kubernetes)
     rendered = run("helm", "template", "weft", CHART, "-f", values, *IMAGES, env=kubernetes).stdout
     kubectl("apply", "--dry-run=server", "--validate=strict", "-f", "-", input=rendered)
     parameters = json.loads(kubectl("get", "storageclass", "fast", "-o", "json"))["parameters"]
     assert parameters == {"ec": "2+1", "encrypt": "true", "maxIops": "2000000"}
+    gold = json.loads(kubectl("get", "volumeattributesclasses.v1.storage.k8s.io", "gold", "-o", "json"))
+    assert (gold["driverName"], gold["parameters"]) == ("csi.weft.io", {"maxIops": "2000000"})
+    # Older sidecars know only v1beta1. With an explicit feature gate, newer ones would need Kubernetes 1.34.
+    for name, major in [("provisioner", 6), ("resizer", 2)]:
+        sidecar = containers("deployment", "weft-controller")[name]
+        assert int(sidecar["image"].split(":v")[1].split(".")[0]) >= major
+        assert not any("feature-gates" in word for word in sidecar["args"])
+    assert "metrics-listen" not in rendered
     for question, answer in [
+        ("watch volumeattributesclasses", "yes"),
         ("create persistentvolumes", "yes"),
         ("patch volumeattachments --subresource=status", "yes"),
         ("update leases", "yes"),
@@ -86,9 +98,11 @@ def test_the_chart_is_installed_upgraded_and_removed(kubernetes, tmp_path):
 
     def command(container):
         """Return its command, with its paths moved and its variables filled in as a kubelet does."""
-        words = [
-            word.replace("$(NODE_NAME)", "a.example").replace("$(NODE_IP)", "127.0.0.1") for word in container["args"]
-        ]
+        words = container["args"]
+        fields = {"spec.nodeName": "a.example", "status.hostIP": "127.0.0.1", "status.podIP": "127.0.0.1"}
+        for variable in container.get("env", []):
+            value = fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+            words = [word.replace(f"$({variable['name']})", value) for word in words]
         return [PROGRAM, *(word.replace("=/", f"={tmp_path}/") for word in words)]
 
     setup = containers("daemonset", "weft-agent")["setup"]
@@ -102,6 +116,7 @@ def test_the_chart_is_installed_upgraded_and_removed(kubernetes, tmp_path):
     assert config["encryption"]["key_file"].endswith("/etc/weft-keys/keys")
 
     outside = ["--set", "agent.enabled=false,cluster={127.0.0.1:7420},credentialSecret="]
+    outside += ["--set", "driver.metrics.controllerPort=9421,driver.metrics.nodePort=9421"]
     run("helm", "upgrade", "weft", CHART, *IMAGES, *outside, env=kubernetes)
     assert kubectl("get", "daemonsets", "-o", "name").split() == ["daemonset.apps/weft-node"]
     (tmp_path / "csi").mkdir()
@@ -109,9 +124,17 @@ def test_the_chart_is_installed_upgraded_and_removed(kubernetes, tmp_path):
         ("daemonset", "weft-node", "var/lib/kubelet/plugins/csi.weft.io/csi.sock"),
         ("deployment", "weft-controller", "csi/csi.sock"),
     ]:
-        driver = subprocess.Popen(command(containers(kind, name)["driver"]))
-        wait_until(lambda socket=socket, driver=driver: (tmp_path / socket).exists() or driver.poll() is not None)
-        driver.terminate()
+        container = containers(kind, name)["driver"]
+        driver = subprocess.Popen(command(container))
+        try:
+            wait_until(lambda socket=socket, driver=driver: (tmp_path / socket).exists() or driver.poll() is not None)
+            probe = run(*command({"args": container["readinessProbe"]["exec"]["command"][1:]}), check=False)
+            with urllib.request.urlopen(f"http://127.0.0.1:{container['ports'][0]['containerPort']}/metrics") as reply:
+                assert f"weft_csi_ready {int(probe.returncode == 0)}" in reply.read().decode().splitlines()
+            # No cluster runs. Whether the node is ready depends on this machine's kernel.
+            assert kind == "daemonset" or "is not ready" in probe.stderr
+        finally:
+            driver.terminate()
         assert driver.wait() == 0
 
     snapshots = run("helm", "template", CHART, *IMAGES, "--set", "driver.snapshots=true").stdout

@@ -28,3 +28,17 @@ allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true
 capabilities: {drop: [ALL]}
 {{- end }}
+
+{{- define "weft.parameters" -}}
+{{- range $key, $value := . }}
+{{ quote $key }}: {{ kindIs "float64" $value | ternary (int64 $value) $value | quote }}
+{{- end }}
+{{- end }}
+
+{{- /* The timeout is above the six seconds for which the driver waits for the cluster. */}}
+{{- define "weft.readiness" -}}
+exec:
+  command: [/usr/bin/weft, csi, --check, {{ printf "--endpoint=%s" . | quote }}]
+periodSeconds: 15
+timeoutSeconds: 10
+{{- end }}

@@ -20,10 +20,19 @@ reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" | quote }}
 allowVolumeExpansion: true
 # The volume is thin, so the file system should return what it frees.
 mountOptions: {{ $class.mountOptions | default (list "discard") | toJson }}
-parameters:
-  {{- range $key, $value := $class.parameters }}
-  {{ quote $key }}: {{ kindIs "float64" $value | ternary (int64 $value) $value | quote }}
-  {{- end }}
+parameters: {{- include "weft.parameters" $class.parameters | indent 2 }}
+{{- end }}
+{{- range $name, $class := .Values.volumeAttributesClasses }}
+---
+apiVersion: storage.k8s.io/v1
+kind: VolumeAttributesClass
+metadata:
+  name: {{ quote $name }}
+driverName: {{ $.Values.driver.name | quote }}
+{{- if not $class.parameters }}
+{{- fail (printf "set volumeAttributesClasses.%s.parameters to at least one parameter, such as maxIops" $name) }}
+{{- end }}
+parameters: {{- include "weft.parameters" $class.parameters | indent 2 }}
 {{- end }}
 {{- if .Values.driver.snapshots }}
 ---

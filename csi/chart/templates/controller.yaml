@@ -1,3 +1,4 @@
+{{- $metricsPort := dig "metrics" "controllerPort" 0 .Values.driver | int }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -33,6 +34,14 @@ spec:
             {{- if .Values.credentialSecret }}
             - --credential=/etc/weft/credential.pem
             {{- end }}
+          {{- if $metricsPort }}
+            - --metrics-listen=[$(POD_IP)]:{{ $metricsPort }}
+          env:
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+          ports:
+            - {name: metrics, containerPort: {{ $metricsPort }}}
+          {{- end }}
+          readinessProbe: {{- include "weft.readiness" "/csi/csi.sock" | nindent 12 }}
           securityContext: {{- include "weft.unprivileged" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}

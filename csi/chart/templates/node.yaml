@@ -1,4 +1,5 @@
 {{- $plugin := printf "%s/plugins/%s" .Values.driver.kubeletDirectory .Values.driver.name }}
+{{- $metricsPort := dig "metrics" "nodePort" 0 .Values.driver | int }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -30,8 +31,17 @@ spec:
             - {{ printf "--state-dir=%s/volumes" $plugin | quote }}
             - {{ printf "--driver-name=%s" .Values.driver.name | quote }}
             - {{ printf "--attach=%s" .Values.driver.attach | quote }}
+            {{- if $metricsPort }}
+            - --metrics-listen=[$(POD_IP)]:{{ $metricsPort }}
+            {{- end }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          {{- if $metricsPort }}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+          ports:
+            - {name: metrics, containerPort: {{ $metricsPort }}}
+          {{- end }}
+          readinessProbe: {{- include "weft.readiness" (printf "%s/csi.sock" $plugin) | nindent 12 }}
           securityContext: {privileged: true}
           volumeMounts:
             - {name: kubelet, mountPath: {{ .Values.driver.kubeletDirectory | quote }}, mountPropagation: Bidirectional}
