@@ -7,6 +7,8 @@ use serde::Serialize;
 use weft_client::ErrorKind;
 use weft_proto::nqn::escape;
 
+use crate::wording::{self, FieldOf, Fields};
+
 /// The result of an operation.
 pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
@@ -15,7 +17,7 @@ pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 pub struct Failure {
     /// What went wrong. The wording may change between releases.
     pub error: String,
-    /// The way out, in terms of `weft` commands.
+    /// The way out, in terms of fields, requests and `weft` commands.
     pub hint: Option<String>,
     /// The HTTP status.
     #[serde(serialize_with = "as_number")]
@@ -50,6 +52,29 @@ impl Failure {
     /// The request is well-formed, but contradicts itself or the cluster's state.
     pub fn conflict(message: impl AsRef<str>) -> Self {
         Self::new(StatusCode::CONFLICT, message)
+    }
+
+    /// Replaces the command line's flags with an interface's own fields, and leaves out advice that needs any other
+    /// flag. `fields` has each flag without its dashes, and its field.
+    #[must_use]
+    pub fn with_field_names(self, fields: &[(&str, &str)]) -> Self {
+        self.reworded(&|flag, _| {
+            let found = fields.iter().find(|(known, _)| *known == flag);
+            found.map(|(_, field)| (*field).to_owned())
+        })
+    }
+
+    /// Does [`Self::with_field_names`] for an operation of the REST API.
+    pub(crate) fn in_terms_of(self, fields: Fields) -> Self {
+        self.reworded(&|flag, value| fields.name(flag, value))
+    }
+
+    fn reworded(self, field_of: FieldOf<'_>) -> Self {
+        Self {
+            error: wording::message(&self.error, field_of),
+            hint: self.hint.and_then(|hint| wording::hint(&hint, field_of)),
+            status: self.status,
+        }
     }
 
     /// Adds the headers that belong to the status.

@@ -6,6 +6,7 @@
 //! - [`Authenticator`] turns a request's headers into a [`Caller`]. Redfish uses it too.
 //! - `v1` lists the operations. `operation` serves each, and `openapi` describes them from the same types.
 //! - `tasks` follows long work. `console` serves the files of the directory `console`.
+//! - `wording` replaces the flags in the cluster's messages with fields.
 //!
 //! The routes need a `LocalRuntime`, and a [`Remote`] in each request's extensions. This crate opens no socket.
 
@@ -21,6 +22,7 @@ mod sessions;
 mod tasks;
 mod v1;
 mod values;
+mod wording;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -19,12 +19,15 @@ use weft_client::Client;
 use crate::failure::Result;
 use crate::request::{self, json_response};
 use crate::tasks::Task;
+use crate::wording::Fields;
 use crate::{Caller, Failure, PREFIX, Service};
 
 /// A request whose caller is known.
 pub(crate) struct Call {
     pub(crate) service: Arc<Service>,
     pub(crate) caller: Caller,
+    /// The input of its operation.
+    pub(crate) fields: Fields,
     parameters: BTreeMap<String, String>,
     /// The body of an upload, with its length.
     pub(crate) upload: Option<(Body, Option<u64>)>,
@@ -229,6 +232,7 @@ impl Operation {
         let mut call = Call {
             service,
             caller,
+            fields: Fields(self.input_schema),
             parameters,
             upload: None,
         };
@@ -248,6 +252,12 @@ impl Operation {
                 query
             }
         };
-        request::run(|| async move { (self.handler)(call, &input)?.await }).await
+        let fields = call.fields;
+        // An error of decoding names fields already, and may quote anything that the caller has sent.
+        request::run(|| async move {
+            let handled = (self.handler)(call, &input)?.await;
+            handled.map_err(|failure| failure.in_terms_of(fields))
+        })
+        .await
     }
 }

@@ -14,6 +14,7 @@ use weft_client::{Client, Target};
 use weft_transfer::Observer;
 
 use crate::failure::Result;
+use crate::operation::Call;
 use crate::{Caller, Failure};
 
 /// Jobs that run at once.
@@ -251,11 +252,13 @@ impl Jobs {
     /// Starts a job, unless the same `request` of this caller is running. Then it returns that one's task.
     pub(crate) fn start<T: Serialize>(
         &self,
-        caller: &Caller,
+        call: &Call,
         (kind, subject): (&str, &str),
         request: &impl std::fmt::Debug,
         work: impl AsyncFnOnce(&Client, &Progress) -> Result<T> + 'static,
     ) -> Result<Task> {
+        let caller = &call.caller;
+        let fields = call.fields;
         let (mut all, request) = (self.all(), format!("{kind} {subject:?} {request:?}"));
         let running = || all.iter().filter(|job| job.progress.is_running());
         if let Some(same) =
@@ -288,10 +291,10 @@ impl Jobs {
             abort: job.abort_handle(),
         });
         tokio::task::spawn_local(async move {
-            ended.end(
-                job.await
-                    .unwrap_or_else(|error| Err(Failure::conflict(error.to_string()))),
-            );
+            let outcome: Result<Value> = job
+                .await
+                .unwrap_or_else(|error| Err(Failure::conflict(error.to_string())));
+            ended.end(outcome.map_err(|failure| failure.in_terms_of(fields)));
         });
         Ok(task)
     }

@@ -16,6 +16,7 @@ mod volumes;
 
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_client::ErrorKind;
@@ -61,7 +62,10 @@ struct Force {
 /// the request and not with the cluster.
 fn of_given_address(error: weft_client::Error) -> Failure {
     match error.kind() {
-        ErrorKind::Unreachable => Failure::conflict(error.to_string()),
+        ErrorKind::Unreachable => Failure {
+            status: StatusCode::CONFLICT,
+            ..error.into()
+        },
         _ => error.into(),
     }
 }

@@ -31,6 +31,9 @@ use resource::{Reply, Result};
 /// The service's root.
 const ROOT: &str = "/redfish/v1";
 
+/// The flags in the cluster's messages for which Redfish has a property.
+const FIELDS: [(&str, &str); 1] = [("ec", "Oem.Weft.ErasureCode")];
+
 /// A request whose caller is known.
 struct Call {
     authenticator: Arc<Authenticator>,
@@ -53,7 +56,7 @@ async fn handle(State(authenticator): State<Arc<Authenticator>>, request: Reques
     let segments: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).skip(1).collect();
     let mut response = match serve(authenticator, &segments, request).await {
         Ok(reply) => reply.respond(),
-        Err(failure) => resource::error_response(&failure),
+        Err(failure) => resource::error_response(&failure.with_field_names(&FIELDS)),
     };
     let headers = response.headers_mut();
     headers.insert("odata-version", HeaderValue::from_static("4.0"));

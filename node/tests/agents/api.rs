@@ -205,6 +205,59 @@ fn images_backups_and_tasks_outlast_broken_uploads_and_a_killed_agent() {
 }
 
 #[test]
+fn errors_name_fields_and_not_flags() {
+    let folder = folder();
+    let repositories = vec![RepositoryConfig {
+        name: "r".into(),
+        location: folder.path().join("backups").display().to_string(),
+        key_file: None,
+    }];
+    let config = ApiConfig {
+        repositories,
+        ..ApiConfig::default()
+    };
+    let agents = cluster(folder.path(), 3, false, config);
+    let api = Http::new(&agents, 0);
+    let names = |failure: &Value, expected: &str| {
+        let text = failure.to_string();
+        assert!(text.contains(expected) && !text.contains("--"), "{text}");
+    };
+    let new = |ec: &str| json!({ "name": "v", "size_bytes": 8 << 20, "ec": ec });
+    names(
+        &api.expect(409, "POST volumes", new("2+0")),
+        "add `no_redundancy`",
+    );
+    names(&api.expect(409, "POST volumes", new("4+2")), "`ec` 2+1");
+    api.expect(201, "POST volumes", new("2+1"));
+    api.expect(200, "POST volumes/v/hosts", json!({ "host": HOSTNQN }));
+    names(&api.expect(409, "DELETE volumes/v", NONE), "with `force`");
+    names(
+        &api.expect(409, "DELETE nodes/n3", NONE),
+        "`POST /api/v1/nodes/n3/drain`",
+    );
+
+    let backup = api.expect(202, "POST repositories/r/backups", json!({ "source": "v" }));
+    assert_eq!(finished(&agents, &api, &backup)["state"], "done");
+    let too_small = json!({ "backup": "v", "name": "w", "size_bytes": 1 << 20 });
+    let restore = api.expect(202, "POST repositories/r/restore", too_small);
+    names(
+        &finished(&agents, &api, &restore)["failure"],
+        "`size_bytes` is less",
+    );
+
+    let redfish = "/redfish/v1/Storage/Weft/Volumes";
+    let wide = json!({ "Name": "w", "CapacityBytes": 1, "Oem": { "Weft": { "ErasureCode": "4+2" } } });
+    names(
+        &api.expect(409, &format!("POST {redfish}"), wide),
+        "`Oem.Weft.ErasureCode` 2+1",
+    );
+    // Redfish cannot force a deletion.
+    let in_use = api.expect(409, &format!("DELETE {redfish}/v"), NONE);
+    names(&in_use, "detach");
+    assert!(!in_use.to_string().contains("force"), "{in_use}");
+}
+
+#[test]
 fn a_secure_cluster_needs_tls_and_keeps_each_token_to_its_role() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, true, ApiConfig::default());

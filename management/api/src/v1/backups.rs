@@ -113,7 +113,7 @@ async fn create(call: Call, new: NewBackup) -> Result<Task> {
     let (backups, NewBackup { source, name, full }) = (open(&call).await?, new.clone());
     call.client().contents(&source).await?;
     call.service.jobs.start(
-        &call.caller,
+        &call,
         ("backup", &new.source),
         &(&call["repository"], &new),
         async move |client, progress| {
@@ -151,7 +151,7 @@ async fn restore(call: Call, given: Restore) -> Result<Task> {
         skip_damaged: given.skip_damaged,
     };
     call.service.jobs.start(
-        &call.caller,
+        &call,
         ("restore", &given.name.0),
         &(&call["repository"], &given),
         async move |client, progress| {
@@ -182,7 +182,7 @@ async fn verify(call: Call, given: Verify) -> Result<Task> {
     let backups = open(&call).await?;
     let Verify { backup, origin } = given.clone();
     call.service.jobs.start(
-        &call.caller,
+        &call,
         ("verify", &call["repository"]),
         &given,
         async move |_, progress| {
@@ -222,7 +222,7 @@ async fn prune(call: Call, given: Prune) -> Result<Task> {
     let backups = open(&call).await?;
     given.selection()?;
     call.service.jobs.start(
-        &call.caller,
+        &call,
         ("prune", &call["repository"]),
         &given.clone(),
         async move |_, _| Ok(backups.prune(given.selection()?, given.dry_run).await?),

@@ -156,7 +156,7 @@ async fn erase(call: Call, given: Erase) -> Result<Task> {
         .remove_drive_to_erase(&call["drive"], given.path.as_deref())
         .await?;
     call.service.jobs.start(
-        &call.caller,
+        &call,
         ("erase", &call["drive"]),
         &given,
         async move |client, progress| {

@@ -135,9 +135,11 @@ async fn import(mut call: Call, new: NewImage) -> Result<Json<Imported>> {
         options,
         block_bytes: new.block_bytes.as_ref().map(|bytes| bytes.0),
     };
-    Ok(Json(
-        image::import(call.client(), &call["volume"], source, &new.options(), &Log).await?,
-    ))
+    let mut imported = image::import(call.client(), &call["volume"], source, &new.options(), &Log).await?;
+    for warning in &mut imported.warnings {
+        *warning = crate::wording::message(warning, &|flag, value| call.fields.name(flag, value));
+    }
+    Ok(Json(imported))
 }
 
 /// A response whose body is still being read from the volume. If that fails it ends short of its length.

@@ -331,7 +331,7 @@ async fn salvage(call: Call, given: Salvage) -> Result<Task> {
     let (dry_run, powered_off) = (given.dry_run, given.powered_off.clone().map(|node| node.0));
     // The preview is part of the request: it has replaced that of any earlier job.
     call.service.jobs.start(
-        &call.caller,
+        &call,
         ("salvage", &call["volume"]),
         &pending.clone(),
         async move |client, _| {
