@@ -3,11 +3,11 @@
 /**
  * @typedef {{reads_per_second: number, writes_per_second: number, read_bytes_per_second: number,
  *   write_bytes_per_second: number, read_latency_micros: number, write_latency_micros: number}} Io
- * @typedef {{severity: string, message: string, action: string}} Check
+ * @typedef {{code: string, severity: string, message: string, action: string, subjects: string[], count: number}} Check
  * @typedef {{status: string, checks: Check[]}} Health
  * @typedef {{name: string | null, ec: string, usable_bytes: number, stored_bytes: number | null,
  *   outage_bytes: number | null, rebuild_room_bytes: number | null,
- *   free_for_hosts_bytes: number}} Capacity
+ *   free_for_hosts_bytes: number, too_few_domains: string | null}} Capacity
  * @typedef {{done: boolean, remaining_bytes: number, done_bytes: number, bytes_per_second: number,
  *   seconds_left: number | null, waiting: string | null, blocked: string | null}} Recovery
  * @typedef {Health & {name: string | null, leader: string, nodes: number, nodes_up: number, drives: number,
@@ -19,19 +19,31 @@
  * @typedef {{name: string, state: string, flags: string[], node: string | null, external: {domain: string} | null,
  *   size_bytes: number, allocated_bytes: number, errors: number}} Drive
  * @typedef {{servers: number, drives: number}} Failures
- * @typedef {{name: string, state: string, health: string | null, failures_to_spare: number | null, pool: string,
+ * @typedef {{max_iops: number, max_bytes_per_second: number, burst_ms: number, weight: number}} Limits
+ * @typedef {{name: string, uuid: string, state: string, health: string | null, failures_to_spare: number | null, pool: string,
  *   ec: string, size_bytes: number, stored_bytes: number | null, owner: string | null, subnqn: string,
  *   allowed_hosts: string[], connected_hosts: {host: string, nodes: string[]}[], snapshots: number,
- *   clone_of: string | null, encrypted: boolean, compression: string, io: Io | null,
+ *   clone_of: string | null, encrypted: boolean, compression: string, io: Io | null, qos: Limits,
  *   may_fail: {intact: Failures, served: Failures} | null}} Volume
- * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[], holds: string[]}} Snapshot
- * @typedef {{time: number, subject: string, message: string, actor: string | null}} ClusterEvent
- * @typedef {{credential: string | null, role: string | null}} Caller
- */
-
-/**
- * @typedef {{volume: string | null, repository: string, schedule: {every_seconds: number}, state: string | null, problem: string | null,
+ * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[], holds: string[],
+ *   allowed_hosts: string[], internal: boolean}} Snapshot
+ * @typedef {{volume: string, every_seconds: number, keep: number, last_at: number | null}} SnapshotSchedule
+ * @typedef {{name: string, ec: string, automatic_ec: boolean, domain: string, shards_per_domain: number, volumes: number,
+ *   compression: string, trash_seconds: number, quota_bytes: number, rebuild_room: string}} Pool
+ * @typedef {{name: string, entry: string, pool: string, size_bytes: number, deleted_at: number, purge_at: number,
+ *   clones: string[], held: boolean}} Trashed
+ * @typedef {{keep: number, keep_within_seconds: number, keep_daily: number, keep_weekly: number, keep_monthly: number}} Retention
+ * @typedef {{volume: string | null, pool: string | null, repository: string, state: string | null, problem: string | null,
+ *   schedule: {every_seconds: number, retention: Retention, verify_every_seconds: number},
  *   status: {last_at: number | null, verified_at: number | null} | null}} BackupSchedule
+ * @typedef {{volume: string, name: string, state: string, created_at: number | null, size_bytes: number | null,
+ *   added_bytes: number | null, origin: string | null, scheduled: boolean}} Backup
+ * @typedef {{error: string, hint: string | null}} Failure
+ * @typedef {{id: string, kind: string, subject: string, state: string, remaining_bytes: number | null,
+ *   message: string | null, result: any, failure: Failure | null}} Task
+ * @typedef {{sequence: number, time: number, kind: string, subject: string, message: string, cause: string | null,
+ *   actor: string | null}} ClusterEvent
+ * @typedef {{credential: string | null, role: string | null}} Caller
  */
 
 const SESSION = "weft-session";
@@ -42,6 +54,12 @@ export class ApiError extends Error {
     super(message);
     this.status = status;
   }
+}
+
+/** @param {Failure} failure */
+export function explain({ error, hint }) {
+  // An error lists all objects of the kind that was not found, and the console has pages for that.
+  return [error.replace(/(` not found); [a-z ]+: .*/, "$1"), hint].filter(Boolean).join(": ");
 }
 
 /** @returns {{id: string, token: string} | null} */
@@ -71,8 +89,7 @@ export async function call(method, target, body, token = session()?.token) {
   });
   const result = await response.json().catch(() => null);
   if (response.ok) return result;
-  const message = [result?.error ?? `HTTP status ${response.status}`, result?.hint].filter(Boolean).join(": ");
-  throw new ApiError(message, response.status);
+  throw new ApiError(result?.error ? explain(result) : `HTTP status ${response.status}`, response.status);
 }
 
 /** Returns all pages of a list. @template T @param {string} target @returns {Promise<T[]>} */

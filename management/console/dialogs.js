@@ -1,6 +1,6 @@
 // Forms that ask before something is changed.
 
-import { button, h, muted, prose } from "./dom.js";
+import { button, h, muted, paragraph, prose } from "./dom.js";
 
 /** @typedef {import("./dom.js").Child} Child */
 /** @typedef {(field: string) => string} Values */
@@ -15,9 +15,19 @@ export function input(name, attributes = { required: true }) {
   return h("input", { name, autocomplete: "off", spellcheck: "false", ...attributes });
 }
 
-/** @param {string} name @param {[string, string][]} choices each with its value and its text */
-export function select(name, choices) {
-  return h("select", { name }, ...choices.map(([value, text]) => h("option", { value }, text)));
+/** @param {string} name @param {[string, string][]} choices each with its value and its text @param {string} [chosen] */
+export function select(name, choices, chosen) {
+  return h("select", { name }, ...choices.map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
+}
+
+/** @param {string} name @param {string} label */
+export function checkbox(name, label) {
+  return h("label", { class: "check" }, input(name, { type: "checkbox" }), label);
+}
+
+/** Makes the page read the cluster again. */
+export function announceChange() {
+  window.dispatchEvent(new Event("weft-changed"));
 }
 
 /**
@@ -36,7 +46,7 @@ export function form(body, action, submit, other) {
       problem.hidden = false;
     });
     confirm.disabled = false;
-    window.dispatchEvent(new Event("weft-changed"));
+    announceChange();
   };
   return element;
 }
@@ -47,14 +57,59 @@ function open(title, content) {
   dialog.append(content(h("h2", {}, title), () => dialog.close()));
   dialog.onclose = () => dialog.remove();
   document.body.appendChild(dialog).showModal();
+  return dialog;
 }
 
 /** @param {string} title @param {Child[]} body @param {string} action @param {(values: Values) => Promise<unknown>} submit */
 export function ask(title, body, action, submit) {
-  open(title, (heading, close) => form([heading, ...body], action, (values) => submit(values).then(close), button("Cancel", close)));
+  return open(title, (heading, close) => form([heading, ...body], action, (values) => submit(values).then(close), button("Cancel", close)));
+}
+
+/**
+ * Asks before data is destroyed. Unless `name` is empty, the user has to type it.
+ * @param {string} title @param {Child[]} body @param {string} name @param {string} action @param {(values: Values) => Promise<unknown>} submit
+ */
+export function confirmLoss(title, body, name, action, submit) {
+  const typed = name && field(`Type “${name}” to confirm`, input("confirmation"));
+  const dialog = ask(title, [...body, typed], action, async (value) => {
+    if (value("confirmation") !== name) throw new Error(`That is not the name ${name}.`);
+    await submit(value);
+  });
+  dialog.classList.add("destructive");
+}
+
+/**
+ * @typedef {object} Setting
+ * @property {string} name its field in the request
+ * @property {string} label
+ * @property {string} value as it is now
+ * @property {string} [help]
+ * @property {[string, string][]} [choices]
+ * @property {(text: string) => unknown} [parse]
+ */
+
+/** @param {Setting} setting */
+export function settingField({ name, label, value, help, choices }) {
+  return field(label, choices ? select(name, choices, value) : input(name, { value }), help);
+}
+
+/** Returns the fields of a request. @param {Setting[]} settings @param {Values} value */
+export function readSettings(settings, value) {
+  return Object.fromEntries(settings.map(({ name, parse = String }) => [name, parse(value(name))]));
+}
+
+/**
+ * Submits only what the user has changed. The others are shown rounded, and another operator may have changed them.
+ * @param {string} title @param {string} note @param {Setting[]} settings @param {(changed: object) => Promise<unknown>} submit
+ */
+export function edit(title, note, settings, submit) {
+  ask(title, [paragraph(note), ...settings.map(settingField)], "Save", async (value) => {
+    const changed = settings.filter((setting) => value(setting.name) !== setting.value);
+    if (changed.length > 0) await submit(readSettings(changed, value));
+  });
 }
 
 /** @param {string} title @param {Child[]} body */
 export function tell(title, ...body) {
-  open(title, (heading, close) => form([heading, ...body], "Close", async () => close()));
+  return open(title, (heading, close) => form([heading, ...body], "Close", async () => close()));
 }

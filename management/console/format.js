@@ -39,7 +39,38 @@ export function duration(seconds) {
   return seconds < 7200 ? `${Math.round(seconds / 60)} min` : `${(seconds / 3600).toFixed(1)} h`;
 }
 
-/** Formats seconds since 1970 in the browser's time zone. @param {number} seconds @returns {string} */
+/** @type {[string, number][]} */
+const INTERVAL_UNITS = [["d", 86_400], ["h", 3600], ["m", 60], ["s", 1]];
+
+/** Formats a setting without rounding, as `parseInterval` reads it. @param {number} seconds @returns {string} */
+export function interval(seconds) {
+  const [unit, size] = INTERVAL_UNITS.find(([, size]) => seconds % size === 0) ?? ["s", 1];
+  return `${seconds / size}${unit}`;
+}
+
+/** @param {string} text @returns {number} seconds */
+export function parseInterval(text) {
+  const [, number, letter] = /^(\d+)\s*([dhms])(?:in)?$/i.exec(text) ?? [];
+  const size = INTERVAL_UNITS.find(([unit]) => unit === letter?.toLowerCase())?.[1];
+  if (!size) throw new Error(`“${text}” is not a duration; use a whole number with s, m, h or d, such as 7d.`);
+  return Number(number) * size;
+}
+
+/** @param {string} text @returns {number} */
+export function parseCount(text) {
+  if (!/^(\d+|\d{1,3}(,\d{3})+)$/.test(text)) throw new Error(`“${text}” is not a whole number.`);
+  return Number(text.replaceAll(",", ""));
+}
+
+/** Reads a limit, of which an empty one is 0. @param {(text: string) => number} parse @returns {(text: string) => number} */
+export function orNone(parse) {
+  return (text) => (/^(|0|off|none)$/i.test(text) ? 0 : parse(text));
+}
+
+/** Orders names as people do: `n2` comes before `n10`. */
+export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
+
+/** Formats seconds since 1970 in the browser's time zone. @param {number | null | undefined} seconds @returns {string} */
 export function time(seconds) {
-  return new Date(seconds * 1000).toLocaleString("sv-SE");
+  return seconds ? new Date(seconds * 1000).toLocaleString("sv-SE") : "–";
 }

@@ -1,15 +1,51 @@
 // Chooses the page from the address, keeps it up to date, and signs in.
 
+import { address, href } from "./address.js";
 import { ApiError, call, signIn, signOut } from "./api.js";
+import { backupSchedulesOf } from "./backup-schedules.js";
+import { backupsPage } from "./backups.js";
 import { record } from "./chart.js";
 import { field, form, input } from "./dialogs.js";
-import { badge, button, card, h, muted, prose, update } from "./dom.js";
-import { events, overview, verdict } from "./overview.js";
-import { volume, volumes } from "./volumes.js";
+import { badge, button, card, h, heading, muted, paragraph, present, prose, update } from "./dom.js";
+import { eventsPage } from "./events.js";
+import { drivePage, nodePage } from "./hardware.js";
+import { VERDICTS, verdict } from "./health.js";
+import { overviewPage } from "./overview.js";
+import { poolPage, poolsPage } from "./pools.js";
+import { mayAdminister, maySeeAllPools } from "./roles.js";
+import { snapshotSchedules } from "./snapshot-schedules.js";
+import { trashPage } from "./trash.js";
+import { volumePage } from "./volume.js";
+import { volumesPage } from "./volumes.js";
 
-/** @typedef {import("./api.js").Caller} Caller */
+/** @typedef {import("./api.js").Caller} Caller @typedef {import("./api.js").Status} Status */
+
+/**
+ * A page reads what it needs, and returns a view of that. The view is drawn again when the user searches, sorts or pages.
+ * @typedef {() => (HTMLElement | null | false)[]} View
+ * @typedef {(context: {caller: Caller, status: Status, name: string}) => Promise<View>} Page
+ */
 
 const INTERVAL_MS = 2000;
+
+/** @type {Page} */
+async function schedulesPage({ caller }) {
+  const [snapshots, backups] = await Promise.all([snapshotSchedules(caller), backupSchedulesOf(caller)]);
+  return () => [heading(["Schedules"]), snapshots(), backups()];
+}
+
+/** `all` is the page without a name in the address. @type {Map<string, {title?: string, all?: Page, one?: Page, isFor?: (caller: Caller) => boolean}>} */
+const SECTIONS = new Map([
+  ["", { title: "Overview", all: overviewPage }],
+  ["volumes", { title: "Volumes", all: volumesPage, one: volumePage }],
+  ["pools", { title: "Pools", all: poolsPage, one: poolPage }],
+  ["schedules", { title: "Schedules", all: schedulesPage }],
+  ["backups", { title: "Backups", all: backupsPage, one: backupsPage, isFor: mayAdminister }],
+  ["trash", { title: "Trash", all: trashPage }],
+  ["events", { title: "Events", all: eventsPage, isFor: maySeeAllPools }],
+  ["nodes", { one: nodePage }],
+  ["drives", { one: drivePage }],
+]);
 
 /** @param {string} id */
 const part = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
@@ -17,19 +53,35 @@ const part = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
 /** Counts the updates, so that a slow one cannot overwrite a later one. */
 let latest = 0;
 let timer = 0;
+/** The address without its parameters. @type {string | undefined} */
+let place;
+/** @type {View} */
+let view = () => [];
+/** What the agents know while there is no leader. @type {import("./api.js").Health | undefined} */
+let leaderless;
 
-/** @param {Caller} caller @param {import("./api.js").Status} status @returns {Promise<HTMLElement[]>} */
-async function page(caller, status) {
-  const [, section, name] = location.hash.split("/");
-  if (section === "events") return [await events("Events", "limit=500")];
-  if (section !== "volumes") return overview(caller, status);
-  if (name) return volume(caller, decodeURIComponent(name));
-  const filter = document.getElementById("filter");
-  return volumes(caller, status, filter instanceof HTMLInputElement ? filter.value : "");
+function draw() {
+  const content = present(view()).filter((element) => !leaderless || element.dataset.key !== "verdict");
+  update(part("page"), leaderless ? [verdict(leaderless), ...content] : content);
+}
+
+/** @param {Caller} caller @param {Status} status @returns {Promise<View>} */
+async function load(caller, status) {
+  const { section, name } = address();
+  const { all, one, isFor } = SECTIONS.get(section) ?? {};
+  if (isFor && !isFor(caller)) return () => [card("Not allowed", paragraph(`The role ${caller.role} cannot see this page.`))];
+  try {
+    return await ((name ? one : all) ?? overviewPage)({ caller, status, name });
+  } catch (error) {
+    if (!(error instanceof ApiError && error.status === 404)) throw error;
+    const events = () => maySeeAllPools(caller) && h("a", { href: href("events", "", { subject: name }) }, "Show its events");
+    return () => [card("Not found", paragraph(...prose(error.message)), events())];
+  }
 }
 
 function showSignIn() {
-  [part("cluster"), part("caller")].forEach((element) => element.replaceChildren());
+  view = () => [];
+  for (const id of ["cluster", "pages", "status", "caller"]) part(id).replaceChildren();
   if (document.querySelector(".sign-in")) return;
   const file = input("file", { type: "file" });
   const body = [
@@ -41,11 +93,22 @@ function showSignIn() {
     field("Or a credential's file", file),
   ];
   const submit = form(body, "Sign in", async (value) => signIn(value("token") || ((await file.files?.[0]?.slice(0, 1 << 16).text()) ?? "")));
-  part("page").replaceChildren(h("section", { class: "card sign-in" }, submit));
+  part("page").replaceChildren(h("section", { class: "card sign-in", "data-key": "sign-in" }, submit));
+}
+
+/** @param {string} status the verdict */
+function showStatus(status) {
+  const warning = status !== "ok" && h("a", { href: href("") }, badge(status, VERDICTS.get(status) ?? status));
+  update(part("status"), present([warning]));
+  document.title = present([part("cluster").textContent, status, "Weft"]).join(" · ");
 }
 
 /** @param {Caller} caller */
-function showCaller({ credential, role }) {
+function showCaller(caller) {
+  const { credential, role } = caller;
+  const links = [...SECTIONS].map(([section, { title, isFor }]) =>
+    title && (isFor?.(caller) ?? true) && h("a", { href: href(section), "data-key": section, "aria-current": section === address().section && "page" }, title));
+  update(part("pages"), present(links));
   const leave = button("Sign out", () => signOut().then(refresh));
   update(part("caller"), credential ? [muted(`${credential} · ${role}`), leave] : [badge("warning", "open cluster: no sign-in")]);
 }
@@ -60,44 +123,52 @@ function showOutage(message) {
 async function refresh() {
   clearTimeout(timer);
   const own = ++latest;
-  /** @type {HTMLElement[] | undefined} */
-  let content;
+  let loaded = view;
+  /** @type {typeof leaderless} */
+  let health;
   let outage = "";
   try {
     /** @type {Caller} */
     const caller = await call("GET", "/caller");
+    if (own !== latest) return;
     showCaller(caller);
-    /** @type {import("./api.js").Status} */
+    /** @type {Status} */
     const status = await call("GET", "/status");
+    if (own !== latest) return;
     record(status.io);
     part("cluster").textContent = status.name;
-    document.title = `${status.name} · ${status.status} · Weft`;
-    content = await page(caller, status);
+    showStatus(status.status);
+    loaded = await load(caller, status);
   } catch (error) {
-    const [status, message] = [error instanceof ApiError ? error.status : 404, error instanceof Error ? error.message : String(error)];
-    if (status === 401) {
+    const status = error instanceof ApiError ? error.status : 0;
+    if (status === 401 && own === latest) {
       showOutage("");
       return showSignIn();
     }
-    if (status === 404) content = [card("Not found", h("p", {}, ...prose(message)))];
-    else outage = message;
-    // Without a leader, the agents still know what is wrong.
-    if (status === 503) content = await call("GET", "/health").then((health) => [verdict(health)], () => undefined);
+    // The page stays as it was, with the user's search and focus.
+    outage = error instanceof Error ? error.message : String(error);
+    if (status === 503) health = await call("GET", "/health").catch(() => undefined);
   }
   if (own !== latest) return;
+  view = loaded;
+  leaderless = health;
+  if (health) showStatus(health.status);
   showOutage(outage);
-  if (content) update(part("page"), content);
   // A hidden page asks nothing, so its session ends.
   if (!document.hidden) timer = setTimeout(refresh, INTERVAL_MS);
+  draw();
 }
 
 function navigate() {
-  const section = `#/${location.hash.split("/")[1] ?? ""}`;
-  for (const link of document.querySelectorAll("nav a")) {
-    if (link.getAttribute("href") === section) link.setAttribute("aria-current", "page");
-    else link.removeAttribute("aria-current");
+  const { section, name } = address();
+  if (place === href(section, name)) {
+    if (!document.querySelector(".sign-in")) draw();
+    return;
   }
+  place = href(section, name);
+  window.dispatchEvent(new Event("weft-navigated"));
   // The buttons of the former page must not act while the new one loads.
+  view = () => [];
   part("page").replaceChildren();
   refresh();
 }
@@ -105,5 +176,4 @@ function navigate() {
 window.addEventListener("hashchange", navigate);
 window.addEventListener("weft-changed", refresh);
 document.addEventListener("visibilitychange", refresh);
-part("page").addEventListener("input", (event) => event.target === document.getElementById("filter") && refresh());
 navigate();

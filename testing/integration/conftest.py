@@ -45,12 +45,12 @@ class Cluster:
         self.program = shutil.copy(PROGRAM, directory / "program")
         self.environment = {"XDG_CONFIG_HOME": str(directory), "WEFT_CLUSTER": "127.0.1.1:7420,127.0.1.2:7420"}
 
-    def start(self, number, rack="rack1", drives=1, api=""):
+    def start(self, number, rack="rack1", drives=1, api="", size="2G"):
         own = self.directory / f"n{number}"
         own.mkdir()
         setup = ["setup", "--no-start", "--name", f"n{number}", "--rack", rack, "--address", f"127.0.1.{number}"]
         for index in range(drives):
-            run("truncate", "--size=2G", own / f"drive{index}")
+            run("truncate", f"--size={size}", own / f"drive{index}")
             setup += ["--drive", own / f"drive{index}"]
         self.weft(*setup, "--api", "--config", own / "agent.toml", "--data-dir", own / "data")
         (own / "agent.toml").write_text((own / "agent.toml").read_text().replace("[api]\n", f"[api]\n{api}\n"))

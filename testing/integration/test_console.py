@@ -1,16 +1,19 @@
 """The web console in headless Chromium."""
 
 import os
+import re
 import shutil
 import subprocess
 import threading
+import uuid
 from pathlib import Path
 
 import pytest
+import requests
 from conftest import wait_until
 from playwright.sync_api import expect, sync_playwright
 
-HOSTILE = "nqn.<img/src=x/onerror=alert(1)>\"'</code><script>alert(2)</script>/../%2F?#&" + "x" * 100
+HOSTILE = "nqn.<img/src=x/onerror=alert(1)>\"'</code><script>alert(2)</script>/../%2F?#&`id`" + "x" * 100
 
 expect.set_options(timeout=120_000)
 
@@ -37,11 +40,49 @@ def screenshot(page, name):
         page.screenshot(path=Path(directory) / f"{name}.png", full_page=True)
 
 
-def submit(page, opener, action=None, **fields):
-    page.get_by_role("button", name=opener, exact=True).first.click()
+def submit(scope, opener, action=None, **fields):
+    """Open a dialogue with a button of the page, or of a part of it, and submit that."""
+    scope.get_by_role("button", name=opener, exact=True).first.click()
+    confirm(getattr(scope, "page", scope), action or opener, **fields)
+
+
+def confirm(page, action, **fields):
     for name, value in fields.items():
         page.locator(f"dialog [name={name}]").fill(value)
-    page.locator("dialog").get_by_role("button", name=action or opener, exact=True).click()
+    page.locator("dialog").get_by_role("button", name=action, exact=True).click()
+
+
+def closed(page):
+    expect(page.locator("dialog")).to_have_count(0)
+
+
+def acknowledge(page, text):
+    expect(page.locator("dialog").filter(has_text=text)).to_be_visible()
+    page.get_by_role("button", name="Close").click()
+    closed(page)
+
+
+def follow(scope, name):
+    scope.get_by_role("link", name=name, exact=True).first.click()
+
+
+def card(page, title):
+    return page.get_by_role("region", name=title, exact=True)
+
+
+def row(scope, text):
+    return scope.locator("tbody tr").filter(has_text=text)
+
+
+def sign_in(page, token, place=""):
+    page.goto(f"https://127.0.1.1:8420/#/{place}")
+    page.get_by_label("Token").fill(token)
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("button", name="Sign out")).to_be_visible()
+
+
+def repository(cluster):
+    return f'[[api.repository]]\nname = "nas"\nlocation = "{cluster.directory}/backups"'
 
 
 def test_an_operator_signs_in_and_manages_a_volume(cluster, page):
@@ -78,7 +119,7 @@ def test_an_operator_signs_in_and_manages_a_volume(cluster, page):
     submit(page, "Detach")
     expect(page.get_by_text("No host may use this volume.")).to_be_visible()
 
-    page.get_by_role("link", name="Events").click()
+    follow(page, "Events")
     expect(page.locator("main")).to_contain_text(HOSTILE)
     page.goto("https://127.0.1.1:8420/#/volumes/<img src=x onerror=alert(3)>")
     expect(page.locator("main")).to_contain_text("<img src=x onerror=alert(3)> not found")
@@ -88,7 +129,7 @@ def test_an_operator_signs_in_and_manages_a_volume(cluster, page):
     page.get_by_label("Token").fill(cluster.credential("viewer", "--role", "read-only"))
     page.keyboard.press("Enter")
     page.get_by_role("link", name="Volumes").click()
-    page.get_by_label("Filter by name").fill("COP")
+    page.get_by_label("Search volumes").fill("COP")
     expect(page.locator("tbody tr")).to_have_count(1)
     expect(page.locator("main").get_by_role("button")).to_have_count(0)
     cluster.weft("credential", "revoke", "viewer")
@@ -103,9 +144,7 @@ def test_the_overview_follows_load_a_drain_and_the_loss_of_nodes(cluster, page):
     data.write_bytes(os.urandom(1 << 20) * 256)
     for name in ("db", "logs"):
         cluster.weft("volume", "import", data, name)
-    page.goto("https://127.0.1.1:8420/")
-    page.get_by_label("Token").fill(cluster.token)
-    page.keyboard.press("Enter")
+    sign_in(page, cluster.token)
     expect(page.get_by_role("heading", level=1)).to_have_text("Healthy")
     expect(page.locator(".node")).to_have_count(6)
 
@@ -134,9 +173,15 @@ def test_the_overview_follows_load_a_drain_and_the_loss_of_nodes(cluster, page):
         stop.set()
         loader.join()
 
-    page.get_by_role("button", name="n6 up").click()
-    page.get_by_role("button", name="Drain", exact=True).click()
-    expect(page.get_by_role("button", name="n6 draining")).to_be_visible()
+    page.get_by_role("link", name="n6 up").click()
+    page.get_by_role("link", name="n6-drive1").first.click()
+    expect(page.get_by_role("heading", level=1)).to_have_text("Drive n6-drive1 online")
+    follow(card(page, "Drive"), "n6")
+    expect(page.get_by_role("heading", level=1)).to_have_text("Node n6 up")
+    submit(page, "Drain")
+    closed(page)
+    follow(page, "Overview")
+    expect(page.get_by_role("link", name="n6 draining")).to_be_visible()
     assert cluster.weft("node", "show", "n6")["info"]["draining"]
     for number in (2, 3, 4, 6):
         cluster.kill(number)
@@ -145,3 +190,335 @@ def test_the_overview_follows_load_a_drain_and_the_loss_of_nodes(cluster, page):
     screenshot(page, "no-leader")
     cluster.kill(1)
     expect(page.locator("#outage")).to_contain_text("This agent does not reply")
+
+
+def test_300_volumes_are_searched_sorted_and_paged_and_a_failed_node_comes_first(cluster, page):
+    for number in range(1, 5):
+        cluster.start(number, size="64G")
+    cluster.form(nodes=4, secure=False)
+    api = "http://127.0.1.1:8420/api/v1"
+    claims = [f"pvc-{uuid.uuid5(uuid.NAMESPACE_OID, str(number))}" for number in range(288)]
+    machines = [f"vm{number}" for number in range(1, 13)]
+    for number, name in enumerate(claims + machines):
+        created = requests.post(f"{api}/volumes", json={"name": name, "size_bytes": (number + 1) << 20}, timeout=120)
+        assert created.status_code == 201, created.text
+
+    page.goto("http://127.0.1.1:8420/#/volumes")
+    names = page.locator("tbody td:first-child")
+    search = page.get_by_label("Search volumes")
+    expect(page.get_by_role("link", name="healthy 300")).to_be_visible()
+    expect(names).to_have_count(25)
+    assert page.evaluate("document.documentElement.scrollHeight") < 1300
+    follow(page, "Size")
+    expect(names.first).to_have_text("vm12")
+    follow(page, "Size")
+    expect(names).to_have_text(claims[:25])
+    follow(page, "Last")
+    expect(page.locator(".pager")).to_contain_text("276–300 of 300")
+    follow(page, "Name")
+    search.press_sequentially("VM default")
+    expect(names).to_have_text(machines)
+    search.fill("<b>&q=%")
+    expect(page.get_by_text("No volumes match this search.")).to_be_visible()
+    page.reload()
+    expect(search).to_have_value("<b>&q=%")
+
+    # An update inserts a row above the focused one, and later ones arrive while a dialogue is open.
+    search.fill("vm")
+    focused = page.get_by_role("link", name="vm5", exact=True)
+    focused.focus()
+    cluster.weft("volume", "create", "vm0", "--size", "1MiB")
+    expect(names).to_have_text(["vm0", *machines])
+    expect(focused).to_be_focused()
+    search.fill("pvc")
+    follow(page, "Next")
+    page.get_by_role("button", name="Create volume").click()
+    page.keyboard.type("half")
+    cluster.weft("volume", "delete", "vm0")
+    expect(page.locator(".chips")).to_contain_text("all 300")
+    expect(page.locator("dialog [name=name]")).to_be_focused()
+    expect(page.locator("dialog [name=name]")).to_have_value("half")
+    page.keyboard.press("Escape")
+    expect(page.get_by_role("button", name="Create volume")).to_be_focused()
+    expect(search).to_have_value("pvc")
+    expect(page.locator(".pager")).to_contain_text("26–50 of 288")
+
+    follow(page, "Overview")
+    cluster.kill(4)
+    findings = page.locator(".finding")
+    critical = findings.get_by_role("link", name=re.compile(r"^\d+ critical volumes"))
+    expect(critical).to_be_visible()
+    expect(findings.first).to_contain_text("nodes that are down: n4")
+    expect(page.locator(".verdict")).to_contain_text("300 of 300 volumes serving")
+    expect(page.locator(".verdict")).not_to_contain_text("pvc-")
+    recent = card(page, "Recent events")
+    expect(recent).to_contain_text(re.compile(r"node n4 is down.*\d+ volumes became critical"))
+    screenshot(page, "300-overview")
+    critical.click()
+    expect(page.locator(".chip[aria-current]")).to_contain_text("critical")
+    expect(page.locator("tbody .badge")).to_have_text(["critical"] * 25)
+    screenshot(page, "300-volumes")
+    page.go_back()
+    follow(findings.first, "n4")
+    expect(page.get_by_role("heading", level=1)).to_have_text("Node n4 down")
+
+    follow(page, "Events")
+    expect(page.locator("tbody")).to_contain_text(re.compile(r"node n4 is down.*\d+ volumes failed over"))
+    screenshot(page, "300-events")
+    page.get_by_role("link", name="volumes failed over").click()
+    expect(row(page, "the agent on n4 failed")).to_have_count(25)
+    page.locator("tbody a").first.click()
+    card(page, "Access").get_by_role("link").click()
+    card(page, "Node").get_by_role("link").click()
+    expect(page.locator(".chip").first).to_contain_text("owner n")
+    expect(names).to_have_count(25)
+    assert len(set(page.locator("tbody td:nth-child(7)").all_inner_texts())) == 1
+
+    search.press_sequentially("pvc")
+    for number in (2, 3):
+        cluster.kill(number)
+    expect(page.locator(".verdict")).to_contain_text("no leader")
+    expect(search).to_be_focused()
+    expect(search).to_have_value("pvc")
+
+
+def test_an_incident_stands_above_its_effects_also_if_they_were_recorded_first(cluster, page):
+    cluster.start(1)
+    page.goto("http://127.0.1.1:8420/")
+    history = [
+        (0, "node_up", None, ["n1"]),
+        (5000, "owner_changed", "spreading", ["late"]),
+        (9000, "volume_health_changed", None, ["a", "b"]),
+        (9002, "node_down", "timeout", ["n2"]),
+        (9003, "volume_health_changed", None, ["c", "d"]),
+        (9004, "volume_deleted", None, ["e"]),
+        (9600, "drive_out", None, ["d1", "d2", "d3", "d4"]),
+        (9601, "rebuild_started", None, ["a"]),
+    ]
+    events = [
+        {"time": time, "kind": kind, "cause": cause, "subject": subject, "message": "", "actor": None}
+        for time, kind, cause, subjects in history
+        for subject in subjects
+    ]
+    arranged = page.evaluate(
+        """async (events) => {
+            const { arrange } = await import("/console/history.js");
+            const names = (groups) => groups.map((group) => group.map((event) => event.subject).join(" "));
+            const entries = arrange(events.map((event, sequence) => ({ ...event, sequence })));
+            return entries.map((entry) => [names(entry.groups), names(entry.effects)]);
+        }""",
+        events,
+    )
+    assert arranged == [[["d1 d2 d3 d4"], ["a"]], [["e"], []], [["n2"], ["a b c d"]], [["late"], []], [["n1"], []]]
+
+
+def test_the_verdict_shortens_uuids_and_keeps_the_text_of_details(cluster, page):
+    cluster.start(1)
+    page.goto("http://127.0.1.1:8420/")
+    claim = "pvc-0abdf48e-8951-572c-9176-397f800b77c7"
+    checks = [
+        ("volume_lost", "error", f"lost: {claim} (missing d1, d2), db (<b>x</b> (a), b)", [claim, "db"], 2),
+        ("volume_degraded", "warning", f"degraded: {claim} (1 to spare), db (1 to spare) and 7 more", [claim, "db"], 9),
+        ("drive_failed", "warning", "failed: d1, d10", ["d1", "d10"], 2),
+        ("of_a_later_release", "warning", "new: x", ["x"], 1),
+        ("drive_drained", "note", "in other words", ["d3"], 1),
+    ]
+    findings = page.evaluate(
+        """async (checks) => {
+            const { verdict } = await import("/console/health.js");
+            const check = ([code, severity, message, subjects, count]) =>
+                ({ code, severity, message, subjects, count });
+            const findings = [...verdict({ status: "error", checks: checks.map(check) }).querySelectorAll(".finding")];
+            return findings.map((finding) => [finding.children[1].textContent, finding.querySelector("a")?.hash ?? ""]);
+        }""",
+        [list(check) for check in checks],
+    )
+    assert findings == [
+        ["failed: d1, d10", "#/drives/d1"],
+        ["lost: pvc-0abdf48e… (missing d1, d2), db (<b>x</b> (a), b)", f"#/volumes/{claim}"],
+        ["9 degraded: db and 8 more", "#/volumes?state=degraded"],
+        ["new: x", ""],
+        ["in other words", ""],
+    ]
+
+
+def test_pools_limits_schedules_revert_and_the_trash(cluster, page):
+    cluster.form()
+    sign_in(page, cluster.token, "pools")
+    submit(page, "Create pool", "Create", name="fast", ec="2+1")
+    expect(page.get_by_role("heading", level=1)).to_have_text("Pool fast")
+    page.get_by_role("button", name="Change").click()
+    # The dialogue must not undo what was changed behind it.
+    cluster.weft("pool", "set", "fast", "--compression", "lz4")
+    confirm(page, "Save", quota_bytes="1GiB", trash_seconds="a week")
+    expect(page.locator("dialog .problem")).to_contain_text("“a week” is not a duration")
+    confirm(page, "Save", trash_seconds="7d")
+    closed(page)
+    pool = cluster.weft("pool", "show", "fast")["info"]
+    assert (pool["quota_bytes"], pool["trash_seconds"], pool["compression"]) == (1 << 30, 7 * 86400, "lz4")
+    screenshot(page, "pool")
+
+    follow(page, "0 volumes")
+    submit(page, "Create volume", "Create", name="db", size="8MiB")
+    submit(page, "Change limits", "Save", max_iops="5,000", max_bytes_per_second="200MiB/s", weight="400")
+    expect(card(page, "Limits")).to_contain_text("200 MiB/s")
+    submit(page, "Change limits", "Save", max_iops="")
+    closed(page)
+    info = cluster.weft("volume", "show", "db")["info"]
+    assert info["pool"] == "fast"
+    assert info["qos"] == {"max_iops": 0, "max_bytes_per_second": 200 << 20, "burst_ms": 100, "weight": 400}
+
+    submit(page, "Take snapshot", name="monday")
+    submit(row(card(page, "Snapshots"), "monday"), "Revert", confirmation="monday")
+    expect(page.locator("dialog .problem")).to_have_text("That is not the name db.")
+    screenshot(page, "revert")
+    assert "volume_reverted" not in str(cluster.weft("events", "db"))
+    confirm(page, "Revert", confirmation="db")
+    acknowledge(page, "It has the contents of monday.")
+    assert "volume_reverted" in str(cluster.weft("events", "db"))
+
+    submit(page, "Schedule snapshots", "Save", every="1h", keep="24")
+    closed(page)
+    follow(page, "Schedules")
+    submit(row(page, "db"), "Change", "Save", keep="12")
+    closed(page)
+    [schedule] = cluster.weft("snapshot", "schedule", "list")
+    assert (schedule["every_seconds"], schedule["keep"]) == (3600, 12)
+    submit(row(page, "db"), "Remove")
+    closed(page)
+    assert cluster.weft("snapshot", "schedule", "list") == []
+
+    page.goto("https://127.0.1.1:8420/#/volumes/db")
+    submit(page, "Delete", confirmation="db")
+    closed(page)
+    follow(page, "Trash")
+    submit(row(page, "db"), "Restore", name="old")
+    expect(page.get_by_role("heading", level=1)).to_contain_text("old")
+    assert cluster.weft("volume", "show", "old")["info"]["uuid"] == info["uuid"]
+
+    # While the dialogue is open, the trash is shortened, and then another volume gets the name.
+    page.get_by_role("button", name="Delete").first.click()
+    expect(page.locator("dialog")).to_contain_text("It stays in the trash for 7d.")
+    cluster.weft("pool", "set", "fast", "--trash", "1h")
+    confirm(page, "Delete", confirmation="old")
+    expect(page.locator("dialog .problem")).to_contain_text("The trash of pool fast was changed meanwhile.")
+    cluster.weft("volume", "delete", "old")
+    cluster.weft("volume", "create", "old", "--size", "8MiB")
+    cluster.weft("snapshot", "create", "old", "s")
+    confirm(page, "Delete", confirmation="old")
+    expect(page.locator("dialog .problem")).to_contain_text("Another volume is now called old.")
+    page.keyboard.press("Escape")
+    expect(card(page, "Storage")).to_contain_text("default")
+    expect(card(page, "Snapshots").locator("tbody td:first-child")).to_have_text(["s"])
+    submit(page, "Delete", confirmation="old")
+    expect(page.locator("dialog .problem")).to_contain_text("together with its snapshots")
+    page.get_by_label("Also delete its 1 snapshot").check()
+    cluster.weft("volume", "attach", "old", "--host", "nqn.2014-08.org.example:host")
+    confirm(page, "Delete")
+    expect(page.locator("dialog .problem")).to_contain_text("Detach nqn.2014-08.org.example:host first.")
+    cluster.weft("volume", "detach", "old", "--host", "nqn.2014-08.org.example:host")
+    confirm(page, "Delete")
+    expect(page.get_by_text("There are no volumes yet.")).to_be_visible()
+
+    follow(page, "Trash")
+    submit(row(page, "old"), "Purge", confirmation="old")
+    expect(page.get_by_text("The trash is empty.")).to_be_visible()
+    page.goto("https://127.0.1.1:8420/#/pools/fast")
+    submit(page, "Delete")
+    expect(page.locator("tbody td:first-child")).to_have_text(["default"])
+
+
+def test_backups_are_made_scheduled_verified_restored_and_deleted(cluster, page):
+    cluster.form(api=repository(cluster))
+    data = cluster.directory / "data"
+    data.write_bytes(os.urandom(1 << 20))
+    cluster.weft("volume", "import", data, "db")
+    sign_in(page, cluster.token, "volumes/db")
+    submit(page, "Back up now", "Back up", name="monday")
+    acknowledge(page, "Backup db@monday is complete.")
+    follow(page, "Show backups")
+    submit(row(page, "monday"), "Verify")
+    acknowledge(page, "No damage was found in 1 backup.")
+    submit(row(page, "monday"), "Restore", name="db")
+    acknowledge(page, "failed")
+    submit(row(page, "monday"), "Restore", name="copy")
+    acknowledge(page, "Volume copy is restored.")
+    cluster.weft("volume", "export", "copy", cluster.directory / "copy")
+    assert (cluster.directory / "copy").read_bytes() == data.read_bytes()
+    expect(card(page, "Tasks of this agent")).to_contain_text("restore db")
+    screenshot(page, "backups")
+    page.get_by_role("button", name="Dismiss").click()
+    expect(card(page, "Tasks of this agent")).to_have_count(0)
+
+    files = [file for file in (cluster.directory / "backups").rglob("*") if file.is_file()]
+    max(files, key=lambda file: file.stat().st_size).write_bytes(b"damaged")
+    submit(row(page, "monday"), "Verify")
+    acknowledge(page, "Damage was found in 1 backup")
+    submit(row(page, "db").filter(has=page.get_by_role("button", name="Restore")), "Delete", confirmation="monday")
+    acknowledge(page, "Deleted 1 backup")
+    expect(page.get_by_text("Repository nas has no backups of this volume.")).to_be_visible()
+
+    page.goto("https://127.0.1.1:8420/#/pools/default")
+    submit(page, "Schedule backups", "Save")
+    expect(page.locator("dialog .problem")).to_contain_text("retention.keep")
+    screenshot(page, "schedule-backups")
+    confirm(page, "Save", keep_daily="7")
+    closed(page)
+    follow(page, "Schedules")
+    schedules = card(page, "Backup schedules")
+    expect(row(schedules, "copy").locator(".badge")).to_have_text("ok")
+    expect(row(schedules, "copy").get_by_role("button")).to_have_count(0)
+    submit(schedules, "Change", "Save", every_seconds="12h", keep_weekly="4")
+    expect(row(schedules, "copy")).to_contain_text("12h7 daily, 4 weekly")
+    screenshot(page, "schedules")
+    submit(schedules, "Remove")
+    closed(page)
+    assert cluster.weft("backup", "schedule", "list") == []
+
+
+def test_a_role_sees_only_the_pages_and_actions_that_it_may_use(cluster, page):
+    cluster.form(api=repository(cluster))
+    cluster.weft("pool", "set", "default", "--trash", "1d")
+    for name in ("db", "old"):
+        cluster.weft("volume", "create", name, "--size", "8MiB")
+    cluster.weft("volume", "delete", "old")
+    cluster.weft("volume", "attach", "db", "--host", "nqn.2014-08.org.example:host")
+    cluster.weft("snapshot", "create", "db", "s")
+    cluster.weft("snapshot", "schedule", "set", "db", "--every", "1d", "--keep", "1")
+    cluster.weft("backup", "schedule", "set", "db", "-r", "nas", "--every", "1d", "--keep", "1")
+    # The title of each page, and the buttons of a volume operator.
+    places = {
+        "volumes": ("Volumes", {"Create volume"}),
+        "volumes/db": (
+            "db",
+            {"Grow", "Delete", "Change limits", "Attach", "Detach", "Take snapshot", "Clone", "Revert"}
+            | {"Schedule snapshots", "Change", "Remove"},
+        ),
+        "pools": ("Pools", set()),
+        "pools/default": ("Pool default", set()),
+        "schedules": ("Schedules", {"Change", "Remove"}),
+        "trash": ("Trash", {"Restore", "Purge"}),
+        "nodes/n1": ("Node n1", set()),
+        "drives/n1-drive0": ("Drive n1-drive0", set()),
+    }
+    common = ["Overview", "Volumes", "Pools", "Schedules", "Trash"]
+    refused = []
+    page.on("response", lambda response: response.status == 403 and refused.append(response.url))
+    for role, options, pages in (
+        ("read-only", [], [*common, "Events"]),
+        ("volume-operator", ["--pool", "default"], common),
+    ):
+        sign_in(page, cluster.credential(role, "--role", role, *options))
+        expect(card(page, "Capacity")).to_be_visible()
+        expect(page.locator("nav a")).to_have_text(pages)
+        for place, (title, allowed) in places.items():
+            page.goto(f"https://127.0.1.1:8420/#/{place}")
+            expect(page.get_by_role("heading", level=1)).to_contain_text(title)
+            buttons = set(page.locator("main button").all_inner_texts())
+            assert buttons == (set() if role == "read-only" else allowed), (role, place)
+            assert card(page, "Backup schedules").get_by_role("button").count() == 0
+        page.goto("https://127.0.1.1:8420/#/backups")
+        expect(page.locator("main")).to_contain_text(f"The role {role} cannot see this page.")
+        page.get_by_role("button", name="Sign out").click()
+        expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
+    assert refused == []

@@ -23,7 +23,10 @@ pub(crate) fn routes() -> Router {
     let files = files! {
         "text/css": "console.css";
         "image/svg+xml": "icon.svg";
-        "text/javascript": "main.js" "api.js" "dom.js" "format.js" "chart.js" "dialogs.js" "overview.js" "volumes.js";
+        "text/javascript": "address.js" "api.js" "backup-schedules.js" "backups.js" "chart.js" "dialogs.js" "dom.js"
+            "events.js" "fields.js" "format.js" "hardware.js" "health.js" "history.js" "links.js" "listing.js"
+            "main.js" "overview.js" "pools.js" "roles.js" "snapshot-schedules.js" "snapshots.js" "tasks.js"
+            "trash.js" "volume.js" "volumes.js";
     };
     files
         .into_iter()

@@ -1,0 +1,116 @@
+// Racks, nodes and drives: their tiles on the overview, and the page of each.
+
+import { href } from "./address.js";
+import { call, list, path } from "./api.js";
+import { ask } from "./dialogs.js";
+import { badge, bar, button, card, facts, h, heading, muted, paragraph } from "./dom.js";
+import { eventsOf } from "./events.js";
+import { bytes, compareNames, plural, time } from "./format.js";
+import { link, volumesLink } from "./links.js";
+import { mayAdminister } from "./roles.js";
+
+/** @typedef {import("./api.js").Server} Server @typedef {import("./api.js").Drive} Drive */
+
+/** @param {Drive} drive */
+function driveStates(drive) {
+  return [...(drive.state === "online" ? [] : [drive.state]), ...drive.flags];
+}
+
+/** @param {Drive} drive */
+function driveTone(drive) {
+  if (drive.state !== "online") return "error";
+  return drive.flags.length > 0 || drive.allocated_bytes / drive.size_bytes > 0.9 ? "warning" : "";
+}
+
+/** @param {Server} node */
+function nodeCondition(node) {
+  const unfit = node.unreachable ? "unreachable" : node.flapping ? "flapping" : null;
+  return node.out ? "out" : node.draining ? "draining" : node.maintenance_until ? "maintenance" : unfit;
+}
+
+/** @param {Server} node */
+function nodeTone(node) {
+  return node.state !== "up" ? "error" : nodeCondition(node) ? "warning" : "ok";
+}
+
+/** @param {Server} node */
+function nodeBadge(node) {
+  return badge(nodeTone(node), node.state === "up" ? (nodeCondition(node) ?? "up") : node.state);
+}
+
+/** @param {Drive} drive */
+function driveTile(drive) {
+  const share = drive.allocated_bytes / drive.size_bytes;
+  const text = [...driveStates(drive), `${Math.round(share * 100)} % of ${bytes(drive.size_bytes)}`].join(" · ");
+  return h("a", { class: `drive ${driveTone(drive)}`, href: href("drives", drive.name), "data-key": drive.name },
+    h("span", { class: "row" }, h("span", {}, drive.name), muted(text)), bar(share, "Fill"));
+}
+
+/** @param {Server} node @param {Drive[]} drives @param {boolean} isLeader */
+function nodeTile(node, drives, isLeader) {
+  const title = h("span", { class: "row" }, h("strong", {}, node.name), isLeader && muted("leader"), node.witness && muted("witness"), nodeBadge(node));
+  return h("div", { class: `node ${nodeTone(node)}`, "data-key": node.name }, h("a", { href: href("nodes", node.name) }, title), ...drives.map(driveTile));
+}
+
+/** @param {string} leader @param {Server[]} nodes @param {Drive[]} drives */
+export function hardware(leader, nodes, drives) {
+  /** @param {string} title @param {HTMLElement[]} tiles */
+  const group = (title, tiles) => tiles.length > 0 && h("div", { "data-key": title }, h("h3", {}, title), h("div", { class: "nodes" }, ...tiles));
+  nodes.sort((a, b) => compareNames(a.name, b.name));
+  const racks = [...new Set(nodes.map((node) => node.rack))].sort((a, b) => compareNames(a ?? "", b ?? "")).map((rack) =>
+    group(rack ?? "No rack", nodes.filter((node) => node.rack === rack).map((node) =>
+      nodeTile(node, drives.filter((drive) => drive.node === node.name), node.name === leader))));
+  const targets = [...new Set(drives.flatMap((drive) => drive.external?.domain ?? []))].map((domain) =>
+    h("div", { class: "node", "data-key": domain }, h("strong", {}, domain), ...drives.filter((drive) => drive.external?.domain === domain).map(driveTile)));
+  return card("Racks, nodes and drives", ...racks, group("External targets", targets));
+}
+
+/** Offers to drain a node or a drive, or to take it back. @param {"node" | "drive"} noun @param {string} name @param {boolean} isLeaving */
+function drainButton(noun, name, isLeaving) {
+  const target = path`/${`${noun}s`}/${name}`;
+  if (isLeaving) {
+    const note = "It gets new data again. Data that has moved stays where it is.";
+    return button("Use it again", () => ask(`Use ${noun} ${name} again`, [paragraph(note)], "Use it again", () => call("POST", `${target}/in`)));
+  }
+  const note = "A drain moves all its data elsewhere, without lowering redundancy, so that it can be removed.";
+  return button("Drain", () => ask(`Drain ${noun} ${name}`, [paragraph(note)], "Drain", () => call("POST", `${target}/drain`)));
+}
+
+/** @type {import("./main.js").Page} */
+export async function nodePage({ caller, name }) {
+  /** @type {[Server, Drive[], () => HTMLElement | null]} */
+  const [node, drives, events] = await Promise.all([call("GET", path`/nodes/${name}`), list("/drives"), eventsOf(caller, "node", name)]);
+  const own = drives.filter((drive) => drive.node === node.name);
+  return () => [
+    heading([`Node ${node.name} `, nodeBadge(node)], mayAdminister(caller) && drainButton("node", node.name, node.out || node.draining)),
+    h("div", { class: "columns" },
+      card("Node", facts([
+        ["State", [node.state, nodeCondition(node)].filter(Boolean).join(", ")],
+        ["Maintenance until", node.maintenance_until !== null && time(node.maintenance_until)],
+        ["Rack", node.rack],
+        ["Owns", volumesLink({ owner: node.name }, plural(node.volumes, "volume"))],
+        ["Control", node.control_address],
+        ["NVMe/TCP", node.nvme_address],
+      ])),
+      card("Drives", own.length > 0 ? h("div", { class: "node" }, ...own.map(driveTile)) : muted("It has no drives."))),
+    events(),
+  ];
+}
+
+/** @type {import("./main.js").Page} */
+export async function drivePage({ caller, name }) {
+  /** @type {[Drive, () => HTMLElement | null]} */
+  const [drive, events] = await Promise.all([call("GET", path`/drives/${name}`), eventsOf(caller, "drive", name)]);
+  const isLeaving = drive.flags.some((flag) => ["out", "draining", "drained"].includes(flag));
+  return () => [
+    heading([`Drive ${drive.name} `, badge(driveTone(drive) || "ok", driveStates(drive).join(", ") || drive.state)],
+      mayAdminister(caller) && drainButton("drive", drive.name, isLeaving)),
+    card("Drive", facts([
+      ["Node", drive.node && link("node", drive.node)],
+      ["External target", drive.external?.domain],
+      ["Allocated", `${bytes(drive.allocated_bytes)} of ${bytes(drive.size_bytes)}`],
+      ["Errors", String(drive.errors)],
+    ])),
+    events(),
+  ];
+}

@@ -1,0 +1,87 @@
+// The verdict: what has failed comes first, and then what it does to volumes.
+
+import { badge, h, joined, muted, present, prose, span } from "./dom.js";
+import { count } from "./format.js";
+import { isGenerated, shortLink, volumesLink } from "./links.js";
+
+/** @typedef {import("./api.js").Check} Check @typedef {import("./links.js").Noun} Noun */
+
+export const VERDICTS = new Map([["ok", "Healthy"], ["warning", "Needs attention"], ["error", "Needs action now"]]);
+
+/** What the subjects of a check are, by its code. @type {[Noun, RegExp][]} */
+const SUBJECTS = [
+  ["volume", /^(volume_|backup_|base_unavailable|data_damaged|blocks_lost|shared_domain|healing_blocked|scrub_overdue|schedule_stalled|no_server_to_spare|no_failover|copy_stalled|too_many_bands)/],
+  ["node", /^(node_|voter_|data_dir_|key_|no_voter_to_spare|agent_not_reporting|raft_stopped|cluster_open|security_unfinished|certificate_expiring|task_failed|clock_skew)/],
+  ["drive", /^(drive_(?!left_out)|metadata_outdated)/],
+  ["pool", /^(pool_|quarantine_large|rebuild_room_used|no_spare_domain|outage_capacity|writes_wait_for_space)/],
+];
+
+/** The faults that other checks follow from. */
+const CAUSES = /^(no_leader|no_agent|metadata_outdated|node_|drive_|link_fault|data_dir_full|task_failed|key_missing|pool_full|repository_failing)/;
+
+/** More volumes than these are counted. */
+const NAMED_MAX = 3;
+
+/** Checks of one rank keep the cluster's order, which is by severity. @param {Check} check */
+function rank(check) {
+  if (check.severity === "note") return 2;
+  return CAUSES.test(check.code) ? 0 : 1;
+}
+
+/**
+ * Takes apart a message of the form "SUMMARY: NAME (DETAIL), NAME (DETAIL) and 7 more". Returns null for any other.
+ * @param {Check} check @returns {{summary: string, named: {name: string, detail: string}[]} | null}
+ */
+function parse({ message, subjects }) {
+  const start = message.indexOf(`: ${subjects[0]}`);
+  if (start < 0) return null;
+  let rest = message.slice(start + 2).replace(/ and \d+ more$/, "");
+  const named = [];
+  for (const [index, name] of subjects.entries()) {
+    rest = rest.slice(name.length);
+    const next = rest.indexOf(`${rest.startsWith(" (") ? ")" : ""}, ${subjects[index + 1]}`);
+    const end = next < 0 ? rest.length : rest.indexOf(",", next);
+    const detail = /^(?: \((.*)\))?$/.exec(rest.slice(0, end));
+    if (!detail) return null;
+    named.push({ name, detail: detail[1] ?? "" });
+    if (next < 0) break;
+    rest = rest.slice(end + 2);
+  }
+  return { summary: message.slice(0, start), named };
+}
+
+/** Returns the filter for the volumes of a check. A check lists only the first 100. @param {Check} check @returns {Record<string, string>} */
+function filterOf({ code }) {
+  const state = /^volume_(lost|critical|degraded)$/.exec(code)?.[1];
+  return state ? { state } : { check: code };
+}
+
+/** @param {Check} check @returns {HTMLElement[]} */
+function statement(check) {
+  const noun = SUBJECTS.find(([, codes]) => codes.test(check.code))?.[0];
+  const parsed = parse(check);
+  if (!noun || !parsed) return [span(...prose(check.message))];
+  /** @param {number} shown */
+  const more = (shown) => shown < check.count && ` and ${count(check.count - shown)} more`;
+  if (noun !== "volume" || check.count <= NAMED_MAX) {
+    const names = parsed.named.map(({ name, detail }) => span(shortLink(noun, name), ...prose(detail && ` (${detail})`)));
+    return [span(`${parsed.summary}: `, joined(names), more(names.length))];
+  }
+  const names = check.subjects.filter((name) => !isGenerated(name)).slice(0, NAMED_MAX).map((name) => shortLink(noun, name));
+  const details = present([...new Set(parsed.named.map(({ detail }) => detail))]).slice(0, NAMED_MAX);
+  return present([
+    span(volumesLink(filterOf(check), `${count(check.count)} ${parsed.summary}`), names.length > 0 && span(": ", joined(names), more(names.length))),
+    details.length > 0 && h("span", { class: "muted" }, ...prose(`for example: ${details.join(" · ")}`)),
+  ]);
+}
+
+/** @param {import("./api.js").Health} health @param {import("./dom.js").Child} [summary] */
+export function verdict(health, summary) {
+  const findings = [...health.checks].sort((a, b) => rank(a) - rank(b)).map((check) =>
+    h("div", { class: "finding", "data-key": `${check.code} ${check.severity}` }, badge(check.severity, check.severity), ...statement(check),
+      check.action && h("span", { class: "muted" }, ...prose(check.action))));
+  const title = h("div", { class: "row" }, h("h1", {}, VERDICTS.get(health.status) ?? health.status), summary);
+  const isWithheld = health.status !== "ok" && findings.length === 0;
+  return h("section", { class: `card verdict ${health.status}`, "data-key": "verdict" }, title, ...findings,
+    isWithheld && muted("Your role does not show the findings. Ask an administrator."));
+}

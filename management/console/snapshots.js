@@ -1,0 +1,79 @@
+// The snapshots of a volume.
+
+import { call, path } from "./api.js";
+import { ask, confirmLoss, field, input, tell } from "./dialogs.js";
+import { button, joined, paragraph, section } from "./dom.js";
+import { NAME_HELP } from "./fields.js";
+import { bytes, time } from "./format.js";
+import { shortLink } from "./links.js";
+import { listing } from "./listing.js";
+
+/** @typedef {import("./api.js").Volume} Volume @typedef {import("./api.js").Snapshot} Snapshot */
+
+/** Returns the volume as it is now. Another one may have got its name while a dialogue was open. @param {Volume} volume */
+export async function readAgain({ name, uuid }) {
+  /** @type {Volume} */
+  const now = await call("GET", path`/volumes/${name}`);
+  if (now.uuid !== uuid) throw new Error(`Another volume is now called ${name}. Nothing was changed.`);
+  return now;
+}
+
+/** @param {Volume} volume */
+function take({ name }) {
+  ask(`Take a snapshot of ${name}`, [field("Name", input("name"), NAME_HELP)], "Take snapshot",
+    (value) => call("POST", path`/volumes/${name}/snapshots`, { name: value("name") }));
+}
+
+/** @param {Volume} volume @param {Snapshot} snapshot */
+function clone(volume, snapshot) {
+  const reference = `${volume.name}@${snapshot.name}`;
+  ask(`Clone ${reference}`, [field("Name of the new volume", input("name"), NAME_HELP)], "Clone",
+    (value) => call("POST", "/volumes", { name: value("name"), clone_of: reference }));
+}
+
+/** @param {Volume} volume @param {Snapshot} snapshot */
+function revert(volume, snapshot) {
+  const body = [
+    paragraph(`It gets its contents of ${time(snapshot.created_at)}. What was written since its newest snapshot is lost. All snapshots stay.`),
+    volume.allowed_hosts.length > 0 && paragraph("Its hosts must be detached first."),
+  ];
+  confirmLoss(`Revert ${volume.name} to ${snapshot.name}`, body, volume.name, "Revert", async () => {
+    await readAgain(volume);
+    await call("POST", path`/volumes/${volume.name}/snapshots/${snapshot.name}/revert`);
+    tell(`Volume ${volume.name} is reverted`, paragraph(`It has the contents of ${snapshot.name}.`));
+  });
+}
+
+/** @param {Volume} volume @param {Snapshot} snapshot */
+function remove(volume, snapshot) {
+  confirmLoss(`Delete ${volume.name}@${snapshot.name}`, [paragraph("This cannot be undone.")], "", "Delete", async () => {
+    await readAgain(volume);
+    await call("DELETE", path`/volumes/${volume.name}/snapshots/${snapshot.name}`);
+  });
+}
+
+/** @param {Volume} volume @param {Snapshot[]} snapshots @param {boolean} mayChange */
+export function snapshotsCard(volume, snapshots, mayChange) {
+  /** @param {Snapshot} snapshot */
+  const actions = (snapshot) => mayChange && joined([
+    button("Clone", () => clone(volume, snapshot)),
+    button("Revert", () => revert(volume, snapshot), "danger"),
+    button("Delete", () => remove(volume, snapshot), "danger"),
+  ], " ");
+  return section("Snapshots", [mayChange && button("Take snapshot", () => take(volume))], ...listing(snapshots, {
+    noun: "snapshots",
+    columns: [
+      ["*Name", (snapshot) => snapshot.name, (snapshot) => snapshot.name],
+      ["Taken", (snapshot) => time(snapshot.created_at), (snapshot) => snapshot.created_at],
+      ["#Exclusive", (snapshot) => bytes(snapshot.exclusive_bytes), (snapshot) => snapshot.exclusive_bytes],
+      ["*Clones", (snapshot) => joined(snapshot.clones.map((name) => shortLink("volume", name)))],
+      ["*Holds", (snapshot) => snapshot.holds.join(", ")],
+      ["#", actions],
+    ],
+    key: (snapshot) => snapshot.name,
+    words: (snapshot) => [snapshot.name, time(snapshot.created_at), ...snapshot.clones, ...snapshot.holds],
+    empty: "There are no snapshots.",
+    sort: "-Taken",
+    isPart: true,
+  }));
+}
