@@ -467,13 +467,7 @@ impl MetadataService {
     /// the new leader, or `None` if this member did not lead, no voter is eligible, or no successor was elected in time.
     pub fn transfer_leadership(&self, eligible: BTreeSet<NodeId>) -> BoxFuture<'_, Option<NodeId>> {
         async move {
-            let metrics = self.raft.metrics().borrow_watched().clone();
-            // Only a leader has these.
-            let replicated = metrics.replication.as_ref()?;
-            let voters = metrics.membership_config.membership().voter_ids();
-            let successor = voters
-                .filter(|voter| *voter != metrics.id && eligible.contains(&node_of(*voter)))
-                .max_by_key(|voter| replicated.get(voter).copied().flatten())?;
+            let successor = successor(&self.raft, &eligible)?;
             self.raft.trigger().transfer_leader(successor).await.ok()?;
             let wait = self.raft.wait(Some(TRANSFER_TIMEOUT));
             let elected = wait.metrics(
@@ -513,6 +507,17 @@ pub fn has_log(directory: &Path) -> bool {
         // It may be there: to open it will say what is wrong.
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
+}
+
+/// If this member leads, returns the other voter among `eligible` that has the most of the log.
+fn successor(raft: &RaftGroup, eligible: &BTreeSet<NodeId>) -> Option<u64> {
+    let metrics = raft.metrics().borrow_watched().clone();
+    // Only a leader has these.
+    let replicated = metrics.replication.as_ref()?;
+    let voters = metrics.membership_config.membership().voter_ids();
+    voters
+        .filter(|voter| *voter != metrics.id && eligible.contains(&node_of(*voter)))
+        .max_by_key(|voter| replicated.get(voter).copied().flatten())
 }
 
 /// Whether openraft has ended here. What its server's metrics said last stays as it was: who led then leads for ever by

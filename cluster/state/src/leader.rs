@@ -3,6 +3,7 @@
 //! - An incarnation whose process has ended is dead at once: its session breaks, and its control port refuses.
 //! - One that is silent for longer than the node timeout is dead. A new leader gives sessions as long to come, and asks
 //!   every control port at once, that of the former leader among them.
+//! - If most agents are silent while their Raft members answer, the leader resigns instead.
 //! - The volumes of the dead go to live nodes that are heard, evenly, in one batch with the declarations of death.
 //! - Volumes without an owner get one: the node that they are to move to, are pinned to or prefer, or the one with the
 //!   fewest. A node that is draining, in maintenance or [unfit](crate::fitness) gets one only if no other node can serve it.
@@ -12,6 +13,7 @@
 //!
 //! `docs/design/metadata.md`, "The leader's duties".
 
+mod doubts;
 pub mod drives;
 mod eviction;
 mod fitness;
@@ -74,6 +76,8 @@ pub struct Decisions {
     pub deaths: Vec<(IncarnationId, Cause)>,
     /// Propose this.
     pub command: Option<Command>,
+    /// Pass the leadership on: this leader's own link seems to be faulty.
+    pub resigns: bool,
 }
 
 /// The decisions of one leadership. A new leader begins with [`LeaderCore::default`].
@@ -88,6 +92,7 @@ pub struct LeaderCore {
     awake_at: Option<Duration>,
     /// The node timeout at the last decision.
     timeout: Duration,
+    doubts: doubts::Doubts,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -152,6 +157,11 @@ impl LeaderCore {
         before.is_none_or(|before| before.is_missing() || before.refused)
     }
 
+    /// Sets the other nodes whose Raft members have just answered this leader.
+    pub fn set_answering(&mut self, nodes: BTreeSet<NodeId>) {
+        self.doubts.answering = nodes;
+    }
+
     /// A session broke.
     pub fn broken(&mut self, now: Duration, incarnation: IncarnationId) {
         let heard = self.heard.entry(incarnation).or_insert(Heard::new(now));
@@ -204,7 +214,10 @@ impl LeaderCore {
         self.assigned.retain(|id, _| map.volumes.contains_key(id));
         self.deleted.retain(|id, _| map.volumes.contains_key(id));
 
-        let mut decisions = Decisions::default();
+        let mut decisions = Decisions {
+            resigns: self.weigh_doubts(now, map),
+            ..Decisions::default()
+        };
         let mut alive = BTreeSet::new();
         let mut dead = BTreeSet::new();
         for incarnation in map.incarnations.values() {
@@ -224,9 +237,10 @@ impl LeaderCore {
                 heard.probed_at = Some(now);
                 decisions.probes.push((incarnation.id, address));
             }
+            let is_deferral_over = self.doubts.is_over(now, incarnation.id);
             let cause = if heard.refused {
                 Some(Cause::Refused)
-            } else if now.saturating_sub(heard.last()) > self.timeout {
+            } else if is_deferral_over.unwrap_or(now.saturating_sub(heard.last()) > self.timeout) {
                 Some(Cause::Silent)
             } else {
                 None
@@ -240,7 +254,7 @@ impl LeaderCore {
                         decisions.deaths.push((incarnation.id, cause));
                     }
                 }
-                None if heard.at.is_some() => {
+                None if heard.at.is_some() && is_deferral_over.is_none() => {
                     alive.insert(incarnation.id);
                 }
                 None => {}
@@ -262,6 +276,17 @@ impl LeaderCore {
             _ => Some(Command::Batch(commands)),
         };
         decisions
+    }
+
+    /// Defers the deaths that may be this leader's own fault. Returns whether it is to resign.
+    fn weigh_doubts(&mut self, now: Duration, map: &ClusterMap) -> bool {
+        for (id, heard) in &self.heard {
+            let is_silent = !heard.is_missing() && now.saturating_sub(heard.last()) > self.timeout;
+            if is_silent && map.is_live(*id) && !self.declared.contains_key(id) {
+                self.doubts.consider(now, *id, map.incarnations[id].node);
+            }
+        }
+        self.doubts.blames_leader(now, map)
     }
 
     /// Takeovers of all volumes without a live owner, one command for each new owner.

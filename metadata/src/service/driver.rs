@@ -1,15 +1,16 @@
 //! The leader's duties: [`LeaderCore`] decides, this does. It runs on every member and rests on all but the leader.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
+use openraft::{Instant as _, ReadPolicy};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use weft_proto::id::IncarnationId;
+use weft_proto::id::{IncarnationId, NodeId};
 use weft_state::Reply;
 use weft_state::events::Stamp;
 use weft_state::leader::{Decisions, LeaderCore};
@@ -18,7 +19,7 @@ use weft_state::map::node_of;
 use super::monitor::leads_with_quorum;
 use super::reports::ReportStore;
 use super::rounds::Rounds;
-use super::{RaftGroup, has_stopped};
+use super::{RaftGroup, has_stopped, successor};
 use crate::metrics;
 use crate::store::Shared;
 
@@ -30,6 +31,8 @@ const FOLLOWER_LOOK: Duration = Duration::from_secs(1);
 const SPACE_LOOK: Duration = Duration::from_secs(5);
 /// Until a probed control port counts as one that does not refuse.
 const PROBE: Duration = Duration::from_millis(500);
+/// A Raft member answers if it has done so within this time, which is well below the least node timeout.
+const ANSWERED: Duration = Duration::from_millis(400);
 
 /// What sessions and probes tell.
 #[derive(Clone, Copy, Debug)]
@@ -150,6 +153,7 @@ impl Driver {
                 due = started + core.due(now);
                 continue;
             }
+            core.set_answering(self.answering());
             let decisions = self.shared.read(|state| core.decide(now, &state.map));
             let round = now + self.rounds.until_next(started + now);
             due = started + core.due(now).min(round);
@@ -163,7 +167,11 @@ impl Driver {
             probes,
             deaths,
             command,
+            resigns,
         } = decisions;
+        if resigns {
+            tokio::spawn(self.clone().resign());
+        }
         for (incarnation, address) in probes {
             tokio::spawn(probe(incarnation, address, self.events.clone()));
         }
@@ -186,6 +194,31 @@ impl Driver {
             let _ = finished.send(());
         });
         true
+    }
+
+    /// Returns the other nodes whose Raft members answer.
+    fn answering(&self) -> BTreeSet<NodeId> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let answers = metrics.heartbeat.iter().flatten();
+        answers
+            .filter(|(member, at)| **member != metrics.id && at.is_some_and(|at| at.elapsed() < ANSWERED))
+            .map(|(member, _)| node_of(*member))
+            .collect()
+    }
+
+    /// A leader that has begun a transfer sends no more heartbeats, so an election follows even if the transfer fails.
+    async fn resign(self) {
+        let Some(member) = successor(&self.raft, &self.answering()) else {
+            return;
+        };
+        tracing::warn!(
+            node = %node_of(member),
+            "most agents answer, and their heartbeats do not arrive; passing the leadership on; check this node's MTU and network"
+        );
+        if let Err(error) = self.raft.trigger().transfer_leader(member).await {
+            tracing::debug!(%error, "leadership not transferred");
+        }
     }
 
     /// Has the metrics say how full the pools are.

@@ -217,6 +217,40 @@ fn silence_is_death_after_a_second() {
     );
 }
 
+/// Runs the leader n1 of three nodes, whose Raft members all answer. Each agent sends heartbeats while `beats` says so.
+/// Returns the times of its resignations, and of the first declaration of each death.
+fn with_answering_members(beats: fn(u64, u64) -> bool) -> (Vec<u64>, BTreeMap<u64, u64>) {
+    let map = map(3);
+    let mut core = settled(&map, ms(0));
+    core.set_answering([NodeId(2), NodeId(3)].into());
+    let mut resignations = Vec::new();
+    let mut deaths = BTreeMap::new();
+    for now in (0..6000).step_by(100) {
+        for agent in (1..=3).filter(|agent| beats(*agent, now)) {
+            core.heartbeat(ms(now), IncarnationId(agent));
+        }
+        let decisions = core.decide(ms(now), &map);
+        resignations.extend(decisions.resigns.then_some(now));
+        for (incarnation, _) in decisions.deaths {
+            deaths.entry(incarnation.0).or_insert(now);
+        }
+    }
+    (resignations, deaths)
+}
+
+#[test]
+fn a_leader_that_most_answering_nodes_cannot_reach_resigns_before_it_declares_any_dead() {
+    let (resignations, deaths) = with_answering_members(|agent, now| agent == 1 || agent == 3 && now <= 1000);
+    assert_eq!(resignations, [2100]);
+    assert_eq!(deaths, [(2, 3500), (3, 3500)].into(), "if it still leads then");
+}
+
+#[test]
+fn one_silent_node_that_answers_is_dead_although_new_connections_carry_heartbeats() {
+    let (resignations, deaths) = with_answering_members(|agent, now| agent != 2 || now % 1500 == 0);
+    assert_eq!((resignations, deaths), (vec![], [(2, 2500)].into()));
+}
+
 #[test]
 fn a_new_leader_gives_sessions_a_second_and_asks_every_port_at_once() {
     let map = map(3);
