@@ -100,8 +100,9 @@ impl Error {
     }
 
     pub(crate) fn in_no_cluster(address: &str) -> Self {
-        Self::unreachable(format!("the agent at {address} is in no cluster yet"))
-            .with_hint("run `weft init` or `weft join`")
+        Self::unreachable(format!("the agent at {address} is in no cluster yet")).with_hint(
+            "run `weft init` or `weft join`; if a whole cluster has lost its metadata, run `weft recover`",
+        )
     }
 
     pub(crate) fn no_agent(message: String) -> Self {

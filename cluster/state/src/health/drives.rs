@@ -92,7 +92,7 @@ fn check_missing(map: &ClusterMap, drive: &Drive, used_mib: Option<u64>, found: 
     let (code, repair) = match (drive.state, &drive.home) {
         (DriveState::Failed, _) => (
             Code::DriveFailed,
-            "add a replacement with `weft drive add`".to_owned(),
+            "add a replacement with `weft drive add`, unless that is done".to_owned(),
         ),
         // The node's check covers its drives.
         _ if is_home_down => return,

@@ -198,6 +198,16 @@ fn a_node_that_is_down_earns_no_advice_of_a_narrower_code() {
 }
 
 #[test]
+fn a_drive_that_only_the_owner_misses_earns_no_advice_to_take_it_out() {
+    let mut cluster = Cluster::new(3, 4096, geometry(2, 1));
+    cluster.drive(3).condition = DriveCondition::Unreachable;
+    cluster.report();
+    cluster.drive(3).condition = cluster.drive(2).condition;
+    let action = cluster.check(Code::VolumeCritical).action;
+    assert!(action.contains("links") && !action.contains(" out "), "{action}");
+}
+
+#[test]
 fn each_loss_shows_before_the_owner_reports_it_and_afterwards() {
     let mut cluster = Cluster::roomy();
     for (node, code, expected) in [

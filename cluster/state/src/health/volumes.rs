@@ -319,6 +319,13 @@ impl Assessed<'_> {
                 None => "follow the rebuild with `weft rebuild watch`".to_owned(),
             };
         };
+        if self.map.in_service(drive) {
+            // Taking it out would not repair the link, and costs every other volume its redundancy.
+            return format!(
+                "drive {} is in service, and the volume's owner cannot use it; see the checks of links and drives",
+                drive.name
+            );
+        }
         let node = match drive.home {
             DriveHome::Node(node) => self.map.nodes.get(&node),
             DriveHome::ThirdParty { .. } => None,
