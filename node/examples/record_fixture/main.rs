@@ -1,6 +1,7 @@
 //! Records what a `weft` binary stores, as the archives in `testing/fixtures/`. It drives the binary from outside, so it works
 //! with any release. `testing/fixtures/README.md` says when and how to run it.
 
+mod access;
 mod cluster;
 #[path = "../../tests/agents/fixtures/contents.rs"]
 mod contents;

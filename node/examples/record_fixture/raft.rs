@@ -340,10 +340,15 @@ impl Driver {
             self.client
                 .enable_security("admin", Key::generate().public())
                 .await?;
-            for node in map.nodes.into_keys().skip(1) {
+            for &node in map.nodes.keys().skip(1) {
                 let key = Key::generate().public();
                 self.propose(Command::Security(SecurityCommand::Enroll { node, key }))
                     .await?;
+            }
+        }
+        if map.supports(Feature::HostAccess) {
+            for command in crate::access::commands(&map)? {
+                self.propose(command).await?.accepted()?;
             }
         }
         Ok(())
