@@ -462,6 +462,14 @@ groups:
         annotations:
           summary: "the former secrets of {{ $labels.subject }} are still valid a day after a rotation began"
           runbook: "docs/operating/alerts.md#weftsecretrotationunfinished"
+      - alert: WeftHostWithoutSecret
+        expr: "max by (subject) (weft_health_check{code=~\"adapter_without_secret|host_without_secret\", severity!=\"note\"})"
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.subject }} is attached without a secret"
+          runbook: "docs/operating/alerts.md#wefthostwithoutsecret"
       - alert: WeftMixedVersions
         expr: "max(weft_health_check{code=\"mixed_versions\"})"
         for: 1d
