@@ -83,14 +83,15 @@ fn stream_must_have_its_announced_length() {
 
 #[test]
 fn odd_length_is_suspect_only_in_a_stream() {
-    assert!(
-        import(file(b"odd"), named("x"))
-            .unwrap()
-            .summary
-            .warnings
-            .is_empty()
-    );
-    assert!(import(stream(b"odd"), named("x")).unwrap().summary.warnings[0].contains("inside a sector"));
+    let warnings = |input| import(input, named("x")).unwrap().summary.warnings;
+    assert!(warnings(file(&[1; 515])).is_empty());
+    assert!(warnings(stream(&[1; 515]))[0].contains("inside a sector"));
+}
+
+#[test]
+fn a_file_below_one_sector_is_suspect() {
+    let imported = import(file(b"404: Not Found"), named("x")).unwrap();
+    assert!(imported.summary.warnings[0].contains("error page"));
 }
 
 #[test]
