@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use crate::lock::{Holder, Lock};
-use crate::repository::{COMPLETE, COPIES, PARTIAL};
+use crate::repository::{COMPLETE, PARTIAL};
 use crate::upload::Upload;
 use crate::{BackupName, Description, Entry, Error, Manifest, Origin, Repository, Result};
 
@@ -112,7 +112,7 @@ impl Repository {
             None => self.publish(&manifest).await?,
         }
         // The backup is complete without it, and a prune adds it too.
-        let _ = self.put_manifest(COPIES, &manifest).await;
+        let _ = self.add_to_roster(name).await;
         let is_abandoned = |partial: &Manifest| {
             let description = &partial.description;
             description.volume_uuid == empty.description.volume_uuid

@@ -20,6 +20,7 @@ mod prune;
 mod repository;
 mod restore;
 mod retention;
+mod roster;
 mod store;
 mod successors;
 #[cfg(test)]

@@ -1,13 +1,11 @@
 //! Finding the backups of a repository, and their order.
 
-use std::collections::BTreeSet;
-
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
 use weft_state::names::is_name_character;
 
 use crate::foreign::is_foreign;
-use crate::repository::{COMPLETE, COPIES, PARTIAL};
+use crate::repository::{COMPLETE, PARTIAL};
 use crate::{BackupName, DEPTH, Error, Manifest, Repository, Result};
 
 /// A backup as [`Repository::list`] finds it.
@@ -21,8 +19,6 @@ pub struct Entry {
     pub manifest: Option<Manifest>,
     /// It needs an object that is damaged. [`Repository::recall_damage`] and a prune set this.
     pub has_damaged_object: bool,
-    /// Its manifest is missing or damaged, and comes from the copy.
-    pub is_from_copy: bool,
 }
 
 impl Entry {
@@ -68,10 +64,16 @@ impl Repository {
         let mut entries = Vec::new();
         // In this order a backup that is completed meanwhile is found at least once.
         for directory in [PARTIAL, COMPLETE] {
-            let names = self.names_in(directory, volume).await?;
-            entries.extend(self.entries(directory, names).await?);
+            let volumes = match volume {
+                Some(volume) => vec![volume.to_owned()],
+                None => self.volume_folders(directory).await?,
+            };
+            let names = stream::iter(volumes).map(|volume| self.backup_names(directory, volume));
+            let names = names.buffered(DEPTH).try_concat().await?;
+            let read = stream::iter(names).map(|name| self.entry(directory, name));
+            let read: Vec<Option<Entry>> = read.buffered(self.store.depth()).try_collect().await?;
+            entries.extend(read.into_iter().flatten());
         }
-        self.add_from_copies(&mut entries, volume).await?;
         entries.retain(|entry| volume.is_none_or(|volume| entry.name.volume == volume));
         entries.sort_by_cached_key(|entry| {
             (
@@ -82,43 +84,6 @@ impl Repository {
             )
         });
         Ok(entries)
-    }
-
-    /// Adds the backups whose manifest only the copy has. A prune deletes the copy first, so none that it deletes is added.
-    async fn add_from_copies(&self, entries: &mut Vec<Entry>, volume: Option<&str>) -> Result<()> {
-        let complete = || entries.iter().filter(|entry| entry.is_complete);
-        let listed = BTreeSet::from_iter(complete().map(|entry| entry.name.clone()));
-        let readable = complete().filter(|entry| entry.manifest.is_some());
-        let readable = BTreeSet::from_iter(readable.map(|entry| entry.name.clone()));
-        let mut names = self.names_in(COPIES, volume).await?;
-        names.retain(|name| !readable.contains(name));
-        for mut copy in self.entries(COPIES, names).await? {
-            if readable.contains(&copy.name) || copy.manifest.is_none() && listed.contains(&copy.name) {
-                continue;
-            }
-            // The backup may have been completed since the listing.
-            let original = self.get_manifest(COMPLETE, &copy.name).await;
-            copy.is_from_copy = copy.manifest.is_some() && !matches!(original, Ok(Some(_)));
-            entries.retain(|entry| !entry.is_complete || entry.name != copy.name);
-            entries.push(copy);
-        }
-        Ok(())
-    }
-
-    /// Returns the names of the manifests in `directory`, of one volume or of all.
-    pub(crate) async fn names_in(&self, directory: &str, volume: Option<&str>) -> Result<Vec<BackupName>> {
-        let volumes = match volume {
-            Some(volume) => vec![volume.to_owned()],
-            None => self.volume_folders(directory).await?,
-        };
-        let names = stream::iter(volumes).map(|volume| self.backup_names(directory, volume));
-        names.buffered(DEPTH).try_concat().await
-    }
-
-    async fn entries(&self, directory: &str, names: Vec<BackupName>) -> Result<Vec<Entry>> {
-        let read = stream::iter(names).map(|name| self.entry(directory, name));
-        let read: Vec<Option<Entry>> = read.buffered(self.store.depth()).try_collect().await?;
-        Ok(read.into_iter().flatten().collect())
     }
 
     pub(crate) async fn volume_folders(&self, directory: &str) -> Result<Vec<String>> {
@@ -164,10 +129,9 @@ impl Repository {
             name: manifest
                 .as_ref()
                 .map_or(name, |manifest| manifest.description.name.clone()),
-            is_complete: directory != PARTIAL,
+            is_complete: directory == COMPLETE,
             manifest,
             has_damaged_object: false,
-            is_from_copy: false,
         }))
     }
 }

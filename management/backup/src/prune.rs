@@ -10,7 +10,8 @@ use serde::Serialize;
 use crate::codec::Id;
 use crate::damage::mark_path;
 use crate::lock::{Holder, Lock};
-use crate::repository::{COMPLETE, COPIES, OBJECTS, PARTIAL};
+use crate::repository::{COMPLETE, OBJECTS, PARTIAL};
+use crate::roster::{self, ROSTER};
 use crate::store::{DELETE_BATCH, File, Store, listed};
 use crate::{BackupName, DEPTH, Entry, Error, Repository, Result};
 
@@ -78,7 +79,8 @@ impl Repository {
     ///
     /// # Errors
     /// `Refused`, with nothing deleted, if the index of a backup that stays is damaged: its objects are unknown. If
-    /// another damaged backup was chosen, only the manifests are deleted.
+    /// another damaged backup was chosen, only the manifests are deleted. Also `Refused` while a backup is
+    /// [missing](Self::list_with_missing), unless [`Self::forgetting_missing`] was called.
     pub async fn prune(
         &self,
         choose: impl FnOnce(&[Entry]) -> Result<Vec<&Entry>>,
@@ -132,7 +134,10 @@ impl Repository {
         mut choose: impl FnMut(&[Entry]) -> Result<Vec<&Entry>>,
         is_retention: bool,
     ) -> Result<Pruned> {
-        let mut entries = self.list(None).await?;
+        let (mut entries, missing) = self.list_with_missing(None).await?;
+        if !missing.is_empty() && !self.forgets_missing {
+            return Err(roster::refusal(&missing));
+        }
         let mut inventory = self.inventory().await?;
         let marked = self.marked().await?;
         let mut damaged = marked.clone();
@@ -160,7 +165,7 @@ impl Repository {
         }
         let manifests: HashSet<Path> = chosen.iter().map(|entry| entry.path()).collect();
         let staying = Vec::from_iter(entries.iter().filter(|entry| !manifests.contains(&entry.path())));
-        let mut obsolete_marks = damaged;
+        let mut obsolete_marks = damaged.clone();
         let walked = self.for_each_object(&staying, |id| {
             inventory.set_needed(id);
             obsolete_marks.remove(id);
@@ -168,9 +173,10 @@ impl Repository {
         let obstacle = match walked.await {
             // Two damaged backups would otherwise keep each other from being deleted.
             Err(Error::Refused(reason)) if chosen.iter().any(|entry| !entry.is_intact()) => Some(reason),
-            Ok(()) if is_retention && entries.is_empty() && inventory.has_objects() => Some(
+            // Release 0.1 keeps no roster.
+            Ok(()) if is_retention && entries.is_empty() && inventory.has_objects() && !self.forgets_missing => Some(
                 "the repository has data and no backup; check that it is whole, or free the data with `weft backup \
-                 prune` and no rule"
+                 prune --forget-missing`"
                     .to_owned(),
             ),
             result => result.map(|()| None)?,
@@ -179,8 +185,9 @@ impl Repository {
         let complete = BTreeSet::from_iter(complete.map(|entry| &entry.name));
         // Credentials that may not delete leave the record of progress beside a complete backup.
         let is_backup = |entry: &&&Entry| entry.is_complete || !complete.contains(&entry.name);
+        let deleted = chosen.iter().filter(is_backup).map(|entry| entry.name.clone());
         let mut pruned = Pruned {
-            deleted: Vec::from_iter(chosen.iter().filter(is_backup).map(|entry| entry.name.clone())),
+            deleted: deleted.chain(missing).collect(),
             freed_bytes: 0,
             damaged: staying
                 .iter()
@@ -190,39 +197,25 @@ impl Repository {
             obstacle,
         };
         if let Some(lock) = lock {
-            // In this order, so that no backup is listed whose objects are gone, or looks as if it had lost its manifest.
-            let copies = chosen.iter().filter(|entry| entry.is_complete);
-            lock.delete(&Vec::from_iter(copies.map(|entry| entry.name.path(COPIES))))
-                .await?;
+            // In this order, so that no deleted backup counts as missing, and none is listed whose objects are gone.
+            lock.check()?;
+            self.reset_roster(&staying).await?;
             lock.delete(&Vec::from_iter(manifests)).await?;
             lock.delete(&self.temporary_manifests().await?).await?;
         }
         if pruned.obstacle.is_some() {
             return Ok(pruned);
         }
-        pruned.freed_bytes = self.delete_garbage(&inventory, lock).await?;
+        pruned.freed_bytes = self
+            .delete_garbage(&inventory, &(&damaged - &obsolete_marks), lock)
+            .await?;
         if let Some(lock) = lock {
             lock.delete(&Vec::from_iter(obsolete_marks.into_iter().map(mark_path)))
                 .await?;
-            // The disk may still be too full for this.
-            let _ = self.complete_pairs(&staying, lock).await;
+            // There may be room for it only now.
+            self.reset_roster(&staying).await?;
         }
         Ok(pruned)
-    }
-
-    /// Gives each backup its manifest and the copy again. Release 0.1 writes no copies.
-    async fn complete_pairs(&self, entries: &[&Entry], lock: &Lock) -> Result<()> {
-        let copies = BTreeSet::from_iter(self.names_in(COPIES, None).await?);
-        for entry in entries.iter().filter(|entry| entry.is_complete) {
-            let missing = if entry.is_from_copy { COMPLETE } else { COPIES };
-            if let Some(manifest) = &entry.manifest
-                && (entry.is_from_copy || !copies.contains(&entry.name))
-            {
-                lock.check()?;
-                self.put_manifest(missing, manifest).await?;
-            }
-        }
-        Ok(())
     }
 
     async fn inventory(&self) -> Result<Inventory> {
@@ -290,7 +283,12 @@ impl Repository {
     /// Returns what killed commands have left beside the manifests.
     async fn temporary_manifests(&self) -> Result<Vec<Path>> {
         let mut paths = Vec::new();
-        for directory in [PARTIAL, COMPLETE, COPIES]
+        if matches!(self.store, Store::Directory(_)) {
+            let mut names = self.store.names(&Path::default()).await?;
+            names.retain(|name| name.starts_with(&format!("{ROSTER}#")));
+            paths.extend(names.iter().filter_map(|name| Path::parse(name).ok()));
+        }
+        for directory in [PARTIAL, COMPLETE]
             .into_iter()
             .filter(|_| matches!(self.store, Store::Directory(_)))
         {
@@ -306,11 +304,16 @@ impl Repository {
         Ok(paths)
     }
 
-    /// Lists the folders with garbage again, since the inventory has no names. Returns the size of the garbage.
-    async fn delete_garbage(&self, inventory: &Inventory, lock: Option<&Lock>) -> Result<u64> {
-        let is_garbage = |file: &&File| {
-            file.is_temporary() || Id::parse(&file.name).is_some_and(|id| !inventory.is_needed(&id))
-        };
+    /// Lists the folders with garbage again, since the inventory has no names. Returns the size of the garbage. The
+    /// `damaged` objects that backups need stay even if they are empty: another program may be copying them.
+    async fn delete_garbage(
+        &self,
+        inventory: &Inventory,
+        damaged: &HashSet<Id>,
+        lock: Option<&Lock>,
+    ) -> Result<u64> {
+        let is_unused = |id: Id| !inventory.is_needed(&id) && !damaged.contains(&id);
+        let is_garbage = |file: &&File| file.is_temporary() || Id::parse(&file.name).is_some_and(is_unused);
         let folders = inventory
             .0
             .iter()

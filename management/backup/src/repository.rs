@@ -16,11 +16,10 @@ use crate::{BackupName, CHUNK_BYTES, Error, Location, Manifest, Result};
 
 const FORMAT: u32 = 1;
 pub(crate) const HEAD: &str = "weft-repository.json";
+const HEAD_BYTES_MAX: usize = 4096;
 pub(crate) const OBJECTS: &str = "objects";
 pub(crate) const COMPLETE: &str = "backups";
 pub(crate) const PARTIAL: &str = "partial";
-/// Has each manifest of [`COMPLETE`] a second time. A prune would take the data of a lost one for garbage.
-pub(crate) const COPIES: &str = "copies";
 
 /// Several times the manifest of the largest volume.
 const MANIFEST_BYTES_MAX: usize = 32 << 20;
@@ -40,6 +39,7 @@ pub struct Repository {
     codec: Arc<Codec>,
     head: Head,
     is_new: bool,
+    pub(crate) forgets_missing: bool,
     /// Has a receiver for each lock of this process that is not deleted yet.
     pub(crate) locks: watch::Sender<()>,
 }
@@ -98,7 +98,7 @@ impl Repository {
     async fn open_store(store: Store, location: &Location, keys: &[ClusterKey]) -> Result<Self> {
         let path = HEAD.into();
         let bytes = store
-            .read(&path, 4096)
+            .read(&path, HEAD_BYTES_MAX)
             .await?
             .ok_or_else(|| location.has_no_repository())?;
         let json: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -138,8 +138,18 @@ impl Repository {
             codec,
             head,
             is_new: false,
+            forgets_missing: false,
             locks: watch::Sender::new(()),
         })
+    }
+
+    /// Sets whether a prune gives up the backups whose manifests are missing, and frees their data.
+    #[must_use]
+    pub fn forgetting_missing(self, forgets_missing: bool) -> Self {
+        Self {
+            forgets_missing,
+            ..self
+        }
     }
 
     /// Whether [`Self::open_or_create`] has created it.
@@ -169,13 +179,25 @@ impl Repository {
         blocking(move || work(&codec)).await
     }
 
+    /// Checks that the disk is still mounted or the bucket still there. Otherwise every object would look damaged.
+    async fn check_present(&self) -> Result<()> {
+        match self.store.read(&HEAD.into(), HEAD_BYTES_MAX).await {
+            Ok(None) | Err(Error::Damaged { .. }) => Err(Error::Directory(
+                "the repository has gone away; check its disk or bucket, and run the command again"
+                    .to_owned(),
+            )),
+            read => read.map(drop),
+        }
+    }
+
     async fn get_object(&self, id: Id, bytes: usize) -> Result<Vec<u8>> {
         let path = object_path(id);
-        let stored = self
-            .store
-            .read(&path, 2 * bytes)
-            .await?
-            .ok_or_else(|| Error::damaged(&path, "is missing"))?;
+        let stored = self.store.read(&path, 2 * bytes).await;
+        let stored = stored.and_then(|stored| stored.ok_or_else(|| Error::damaged(&path, "is missing")));
+        if matches!(stored, Err(Error::Damaged { .. })) {
+            self.check_present().await?;
+        }
+        let stored = stored?;
         let plain = self
             .with_codec(move |codec| codec.decode(id, stored, bytes))
             .await;

@@ -79,9 +79,12 @@ impl Store {
     pub(crate) async fn read(&self, path: &Path, bytes_max: usize) -> Result<Option<Vec<u8>>> {
         let bytes = match self {
             Self::Directory(directory) => {
-                directory
-                    .run("read", path, move |_, file| directory::read(file, bytes_max + 1))
-                    .await?
+                let read = move |_: &_, file: &_| match directory::read(file, bytes_max + 1) {
+                    Err(error) if directory::is_media_error(&error) => Ok(None),
+                    read => read.map(Some),
+                };
+                let read = directory.run("read", path, read).await?;
+                read.ok_or_else(|| Error::damaged(path, "cannot be read from its disk"))?
             }
             Self::S3(bucket) => bucket.read(path, bytes_max).await?,
         };

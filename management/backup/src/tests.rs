@@ -226,9 +226,7 @@ async fn damage_to_any_object_is_found_never_restored_and_repaired_by_a_full_bac
             volume.back_up(&repository, true).await.unwrap();
             assert_eq!(damaged().await, 0);
         }
-        for folder in ["backups", "copies"] {
-            fs::write(format!("{location}/{folder}/v/s0"), [7; 99]).unwrap();
-        }
+        fs::write(format!("{location}/backups/v/s0"), [7; 99]).unwrap();
         assert_eq!(damaged().await, 1);
         assert!(matches!(
             repository.prune(|_| Ok(Vec::new()), false).await,

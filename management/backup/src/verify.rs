@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::codec::Id;
 use crate::damage::mark_path;
-use crate::repository::{COPIES, HEAD};
+use crate::repository::HEAD;
 use crate::{BackupName, CHUNK_BYTES, Entry, Error, Repository, Result};
 
 /// Damaged objects that are named for one backup.
@@ -31,6 +31,21 @@ pub struct Verified {
 }
 
 impl Verified {
+    /// Returns the result for a backup whose manifest is missing.
+    #[must_use]
+    pub fn missing(name: BackupName) -> Self {
+        Self {
+            name,
+            data_bytes: 0,
+            damaged: 1,
+            problems: vec![
+                "its manifest is missing; put it back, or run `weft backup prune --forget-missing`"
+                    .to_owned(),
+            ],
+            is_unrecorded: false,
+        }
+    }
+
     /// Counts damage, and passes other errors on.
     fn note<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
         match result {
@@ -70,11 +85,6 @@ impl Repository {
                 .manifest
                 .as_ref()
                 .ok_or_else(|| Error::damaged(&entry.path(), "does not match its checksum"));
-            if entry.is_from_copy {
-                let problem =
-                    "is missing or damaged; its copy is in use, and `weft backup prune` puts it back";
-                found.note::<()>(Err(Error::damaged(&entry.path(), problem)))?;
-            }
             if let Some(manifest) = found.note(manifest)? {
                 for (number, id) in &manifest.pages {
                     let page = pass
@@ -94,10 +104,9 @@ impl Repository {
         Ok(results)
     }
 
-    /// Whether the manifest of `entry` and its copy are gone, and not the whole repository with them.
+    /// Whether the manifest of `entry` is gone, and not the whole repository with it.
     async fn was_pruned(&self, entry: &Entry) -> Result<bool> {
         Ok(self.store.length(&entry.path()).await?.is_none()
-            && self.store.length(&entry.name.path(COPIES)).await?.is_none()
             && self.store.length(&HEAD.into()).await?.is_some())
     }
 }

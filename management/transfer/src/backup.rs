@@ -110,12 +110,19 @@ impl Backups {
     pub async fn verify_chosen(&self, choice: Choice<'_>, observer: &impl Observer) -> Result<Vec<Verified>> {
         let repository = self.open().await?;
         let verify = async {
-            let entries = repository.list(choice.source.map(|source| source.volume)).await?;
-            let chosen = choice.among(entries.iter().filter(|entry| entry.is_complete))?;
-            let chosen: Vec<Entry> = chosen.into_iter().cloned().collect();
-            repository
+            let volume = choice.source.map(|source| source.volume);
+            let (entries, mut missing) = repository.list_with_missing(volume).await?;
+            let named = choice.source.and_then(|source| source.snapshot);
+            missing.retain(|backup| named.is_none_or(|name| backup.name == name));
+            let chosen = match choice.among(entries.iter().filter(|entry| entry.is_complete)) {
+                Err(weft_backup::Error::NotFound(_)) if !missing.is_empty() => Vec::new(),
+                chosen => chosen?.into_iter().cloned().collect(),
+            };
+            let mut found = repository
                 .verify(&chosen, |bytes| observer.progress(bytes, None))
-                .await
+                .await?;
+            found.extend(missing.into_iter().map(Verified::missing));
+            Ok(found)
         };
         verify.await.map_err(of_repository)
     }
@@ -133,6 +140,7 @@ impl Backups {
         observer: &impl Observer,
     ) -> Result<Pruned> {
         let repository = unless_interrupted(observer, self.open()).await?;
+        let repository = repository.forgetting_missing(selection.forgets_missing);
         let prune = async {
             let pruned = if selection.has_rules() {
                 repository

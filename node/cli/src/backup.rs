@@ -107,6 +107,9 @@ pub(crate) enum BackupCommand {
         origin: OriginArgs,
         #[command(flatten)]
         retention: RetentionArgs,
+        /// Give up all backups whose manifests are missing, and free their data.
+        #[arg(long)]
+        forget_missing: bool,
         /// Only show what would be deleted.
         #[arg(long)]
         dry_run: bool,
@@ -264,13 +267,15 @@ impl Session {
                 source,
                 origin,
                 retention,
+                forget_missing,
                 dry_run,
                 place,
             } => {
                 let selection =
                     Selection::with_retention(origin.choose(source.as_deref())?, retention.rules());
                 let selection = selection.map_err(|error| Failure::Error(Exit::Usage, error.to_string()))?;
-                self.prune_backups(selection, dry_run, place).await?
+                self.prune_backups(selection.forgetting_missing(forget_missing), dry_run, place)
+                    .await?
             }
             BackupCommand::Schedule(command) => self.backup_schedule(command).await?,
         }

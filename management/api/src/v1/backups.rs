@@ -204,6 +204,9 @@ struct Prune {
     keep: Option<Bounded<0, 1_000_000>>,
     /// Further rules for the backups that stay.
     retention: Option<RetentionRules>,
+    /// Give up all backups whose manifests are missing, and free their data.
+    #[serde(default)]
+    forget_missing: bool,
     /// Only report what would be deleted.
     #[serde(default)]
     dry_run: bool,
@@ -214,7 +217,8 @@ impl Prune {
         let mut rules = self.retention.clone().unwrap_or_default().rules();
         rules.keep = rules.keep.max(self.keep.map_or(0, |keep| keep.0 as u32));
         let rules = (self.keep.is_some() || !rules.is_empty()).then_some(rules);
-        Selection::with_retention(choice(self.backup.as_deref(), self.origin.as_deref())?, rules)
+        let choice = choice(self.backup.as_deref(), self.origin.as_deref())?;
+        Ok(Selection::with_retention(choice, rules)?.forgetting_missing(self.forget_missing))
     }
 }
 

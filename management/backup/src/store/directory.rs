@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use object_store::path::Path as Key;
+use rustix::io::Errno;
 use tempfile::TempPath;
 
 use super::{File, blocking, mounts};
@@ -187,6 +188,14 @@ pub(super) fn read(path: &Path, bytes_max: usize) -> io::Result<Option<Vec<u8>>>
     let mut bytes = Vec::with_capacity(bytes_max.min(file.metadata()?.len() as usize));
     file.take(bytes_max as u64).read_to_end(&mut bytes)?;
     Ok(Some(bytes))
+}
+
+/// Whether a read has failed for a bad sector or a wrong checksum of the file system.
+pub(super) fn is_media_error(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN)
+    )
 }
 
 pub(super) fn length(path: &Path) -> io::Result<Option<u64>> {

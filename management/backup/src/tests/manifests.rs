@@ -16,42 +16,63 @@ async fn keep(repository: &Repository, keep: u32) -> Result<Pruned> {
 }
 
 #[tokio::test]
-async fn a_backup_outlives_the_loss_of_its_manifest_or_the_copy() {
-    let (_directory, location, repository) = repository(&[]).await;
-    let volume = volume_with([(1, 1), (2, 2)]);
+async fn no_prune_frees_the_data_of_a_backup_whose_manifest_is_away() {
+    let (directory, location, repository) = repository(&[]).await;
+    let mut volume = volume_with([(1, 1)]);
     volume.back_up(&repository, false).await.unwrap();
-    let remove = |folder: &str| fs::remove_dir_all(format!("{location}/{folder}")).unwrap();
-    let overwrite = |folder: &str| fs::write(format!("{location}/{folder}/v/s0"), [7; 99]).unwrap();
-    let faults: [(&dyn Fn(&str), &str, u64); 3] = [
-        (&remove, "copies", 0),
-        (&remove, "backups", 1),
-        (&overwrite, "backups", 1),
+    let [manifest, aside] = [
+        format!("{location}/backups/v/s0").into(),
+        directory.path().join("aside"),
     ];
-    for (fault, folder, reported) in faults {
-        fault(folder);
-        assert_eq!(damaged(&repository).await, reported);
-        let manifest = repository.list(None).await.unwrap().remove(0).manifest.unwrap();
-        assert_eq!(keep(&repository, 1).await.unwrap(), Pruned::default());
-        assert_eq!(
-            volume.restore(&repository, &manifest).await.unwrap(),
-            volume.snapshots[0]
-        );
-        assert_eq!(damaged(&repository).await, 0);
+    fs::rename(&manifest, &aside).unwrap();
+    volume.snapshots.push([(1, 2)].into());
+    volume.back_up(&repository, false).await.unwrap();
+    for refused in [
+        keep(&repository, 14).await,
+        repository.prune(|_| Ok(Vec::new()), false).await,
+    ] {
+        assert!(refused.unwrap_err().to_string().contains("manifests of v@s0,"));
     }
+    fs::rename(&aside, &manifest).unwrap();
+    assert_eq!(keep(&repository, 14).await.unwrap(), Pruned::default());
+    assert_eq!(damaged(&repository).await, 0);
+
+    fs::remove_file(&manifest).unwrap();
+    let repository = repository.forgetting_missing(true);
+    assert_eq!(keep(&repository, 14).await.unwrap().deleted[0].name, "s0");
+    assert_eq!(objects(&location).len(), 2);
+    assert_eq!(repository.list_with_missing(None).await.unwrap().1, []);
 }
 
 #[tokio::test]
-async fn no_rule_empties_a_repository_whose_manifests_are_all_away() {
-    let (_directory, location, repository) = repository(&[]).await;
+async fn a_repository_without_a_roster_is_not_emptied_and_gets_one() {
+    let (directory, location, repository) = repository(&[]).await;
     volume_with([(1, 1)]).back_up(&repository, false).await.unwrap();
-    for folder in ["backups", "copies"] {
-        fs::remove_dir_all(format!("{location}/{folder}")).unwrap();
-    }
+    let roster = format!("{location}/weft-backups.txt");
+    let [manifests, aside] = [
+        format!("{location}/backups").into(),
+        directory.path().join("aside"),
+    ];
+    fs::remove_file(&roster).unwrap();
+    fs::rename(&manifests, &aside).unwrap();
     assert!(keep(&repository, 14).await.unwrap().obstacle.is_some());
     assert_eq!(objects(&location).len(), 2);
-    repository.prune(|_| Ok(Vec::new()), false).await.unwrap();
-    assert_eq!(objects(&location).len(), 0);
+    fs::rename(&aside, &manifests).unwrap();
     assert_eq!(keep(&repository, 14).await.unwrap(), Pruned::default());
+    assert_eq!(fs::read_to_string(roster).unwrap(), "v@s0\n");
+}
+
+#[tokio::test]
+async fn a_prune_leaves_an_empty_object_that_a_backup_needs() {
+    let (_directory, location, repository) = repository(&[]).await;
+    volume_with([(1, 1)]).back_up(&repository, false).await.unwrap();
+    let chunk = format!(
+        "{location}/{}",
+        repository::object_path(codec::Codec::new(None).id(&data(1)))
+    );
+    fs::write(&chunk, []).unwrap();
+    assert_eq!(keep(&repository, 1).await.unwrap().damaged.len(), 1);
+    assert!(fs::exists(chunk).unwrap());
 }
 
 #[tokio::test]
@@ -61,9 +82,7 @@ async fn no_rule_deletes_a_backup_of_unknown_age() {
     volume.back_up(&repository, false).await.unwrap();
     volume.snapshots.push([(1, 2)].into());
     volume.back_up(&repository, false).await.unwrap();
-    for folder in ["backups", "copies"] {
-        fs::write(format!("{location}/{folder}/v/s1"), [7; 99]).unwrap();
-    }
+    fs::write(format!("{location}/backups/v/s1"), [7; 99]).unwrap();
     assert!(matches!(keep(&repository, 1).await, Err(Error::Refused(_))));
     assert_eq!(objects(&location).len(), 4);
 }
@@ -82,7 +101,7 @@ async fn a_leftover_record_of_progress_is_not_reported_as_a_deleted_backup() {
 }
 
 #[tokio::test]
-async fn a_restore_can_skip_a_damaged_chunk_and_a_damaged_page() {
+async fn a_restore_skips_damaged_and_unreadable_objects_but_not_a_repository_that_is_away() {
     #[derive(Default)]
     struct Lenient {
         volume: Volume,
@@ -99,16 +118,24 @@ async fn a_restore_can_skip_a_damaged_chunk_and_a_damaged_page() {
             true
         }
     }
-    let (_directory, location, repository) = repository(&[]).await;
+    let (directory, location, repository) = repository(&[]).await;
     let volume = volume_with([(1, 1), (2, 2), (1500, 3), (2050, 4)]);
     let manifest = volume.back_up(&repository, false).await.unwrap();
     for id in [codec::Codec::new(None).id(&data(2)), manifest.pages[&2]] {
         fs::remove_file(format!("{location}/{}", repository::object_path(id))).unwrap();
     }
+    // Reading the start of a process's memory fails with EIO, as a bad sector does.
+    let page = format!("{location}/{}", repository::object_path(manifest.pages[&2]));
+    std::os::unix::fs::symlink("/proc/self/mem", page).unwrap();
     let sink = Lenient::default();
     repository.restore_from(&manifest, &sink, 0).await.unwrap();
     assert_eq!(sink.volume.restored.take(), [(1, 1), (1500, 3)].into());
     let mut skipped = sink.skipped.take();
     skipped.sort_by_key(|range| range.start);
     assert_eq!(skipped, [2..3, 2048..CHUNKS]);
+
+    fs::rename(location.to_string(), directory.path().join("unmounted")).unwrap();
+    let error = repository.restore_from(&manifest, &sink, 0).await.unwrap_err();
+    assert!(error.to_string().contains("gone away"), "{error}");
+    assert_eq!(sink.skipped.take(), []);
 }

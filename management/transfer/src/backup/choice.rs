@@ -109,6 +109,7 @@ impl Choice<'_> {
 pub struct Selection<'a> {
     choice: Choice<'a>,
     retention: Option<Retention>,
+    pub(super) forgets_missing: bool,
 }
 
 impl<'a> Selection<'a> {
@@ -136,9 +137,24 @@ impl<'a> Selection<'a> {
                 (None, Some(rules)) if rules.is_empty() => {
                     "--keep 0 would delete every backup; name a volume"
                 }
-                _ => return Ok(Self { choice, retention }),
+                _ => {
+                    return Ok(Self {
+                        choice,
+                        retention,
+                        forgets_missing: false,
+                    });
+                }
             },
         ))
+    }
+
+    /// Sets whether the backups whose manifests are missing are selected too, whatever their volume.
+    #[must_use]
+    pub fn forgetting_missing(self, forgets_missing: bool) -> Self {
+        Self {
+            forgets_missing,
+            ..self
+        }
     }
 
     pub(super) fn has_rules(&self) -> bool {

@@ -72,7 +72,6 @@ impl Backups {
             is_complete: true,
             manifest: Some(manifest),
             has_damaged_object: false,
-            is_from_copy: false,
         }))
     }
 }
