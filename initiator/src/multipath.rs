@@ -354,10 +354,8 @@ impl Paths {
             .iter()
             .filter(|path| !path.is_replacing())
             .filter_map(|path| {
-                let (state, address) = (
-                    path.ana().filter(|state| state.is_accessible())?,
-                    Some(path.options().address),
-                );
+                let state = path.ana().filter(|state| state.is_accessible())?;
+                let address = Some(path.options().address);
                 let rank = (
                     address != preferred,
                     state != AnaState::OPTIMIZED,
