@@ -173,7 +173,8 @@ pub(super) fn lose_spare_domains(cluster: &Rc<Cluster>) -> Result<bool, String> 
             }
         }
         // The voters are fixed, and a majority of three survives one loss.
-        if how == 1 && !has_lost_server && cluster.agent(node).is_some() {
+        let has_voter_to_spare = !has_lost_server && !cluster.raft.has_rejoining_voter();
+        if how == 1 && has_voter_to_spare && cluster.agent(node).is_some() {
             cluster.world().note(|| format!("{node} is gone"));
             cluster.lose_server(node);
             has_lost_server = true;

@@ -156,6 +156,11 @@ impl Raft {
         &self.voters
     }
 
+    /// Whether a voter with an outdated log has yet to be taken in again.
+    pub(super) fn has_rejoining_voter(&self) -> bool {
+        !self.rejoining.borrow().is_empty()
+    }
+
     /// Takes a server's vote until it has rejoined. Returns `false`, and does nothing, if no majority would be left.
     pub(super) fn outdate(&self, node: NodeId) -> bool {
         let mut rejoining = self.rejoining.borrow_mut();
