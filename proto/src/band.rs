@@ -35,6 +35,24 @@ impl BandPurpose {
     }
 }
 
+/// Which of a volume's pools a band is in.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Tier {
+    /// The volume's own pool.
+    #[default]
+    Capacity,
+    /// The fast pool in front of it. Level 7.
+    Fast,
+}
+
+impl Tier {
+    /// Whether it is [`Self::Capacity`].
+    #[must_use]
+    pub fn is_capacity(&self) -> bool {
+        *self == Self::Capacity
+    }
+}
+
 /// k data and m parity shards. k and m are per band.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Geometry {
@@ -139,19 +157,39 @@ pub enum DriveClass {
     Tlc,
     /// Quad-level cell flash: large and sequential.
     Qlc,
+    /// A rotating disk. Labels and the cluster map have its [stored](Self::stored) form. Level 7.
+    Hdd,
 }
 
 impl DriveClass {
-    /// All of them.
+    /// The classes that labels and the cluster map store.
     pub const ALL: [Self; 3] = [Self::Scm, Self::Tlc, Self::Qlc];
+    /// All classes, the fastest first.
+    pub const BY_SPEED: [Self; 4] = [Self::Scm, Self::Tlc, Self::Qlc, Self::Hdd];
+
+    /// Returns the class that stands for this one where older releases read it.
+    #[must_use]
+    pub fn stored(self) -> Self {
+        self.min(Self::Qlc)
+    }
+
+    /// Undoes [`Self::stored`] for a drive that `is_rotational` or not.
+    #[must_use]
+    pub fn with_rotation(self, is_rotational: bool) -> Self {
+        if self == Self::Qlc && is_rotational {
+            Self::Hdd
+        } else {
+            self
+        }
+    }
 }
 
 impl std::str::FromStr for DriveClass {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let named = Self::ALL.into_iter().find(|class| class.to_string() == text);
-        named.ok_or_else(|| format!("class `{text}` is not one of scm, tlc, qlc"))
+        let named = Self::BY_SPEED.into_iter().find(|class| class.to_string() == text);
+        named.ok_or_else(|| format!("class `{text}` is not one of scm, tlc, qlc, hdd"))
     }
 }
 
@@ -161,6 +199,7 @@ impl std::fmt::Display for DriveClass {
             Self::Scm => "scm",
             Self::Tlc => "tlc",
             Self::Qlc => "qlc",
+            Self::Hdd => "hdd",
         })
     }
 }
@@ -226,6 +265,9 @@ pub struct Replacement {
 
 /// Rows in flight per band where the grant says nothing else (`docs/design/overview.md`, "The volume engine").
 pub const WINDOW_ROWS_DEFAULT: u32 = 256;
+
+/// A band with a rotating drive has so many times the cluster's window, since each of its writes is much longer.
+pub const WINDOW_FACTOR_HDD: u32 = 4;
 
 /// Where the stripe of a page-map root lies. Enough to read it degraded with nothing else known but the band.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

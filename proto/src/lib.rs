@@ -17,6 +17,7 @@ pub mod fabrics;
 #[cfg(feature = "grpc")]
 pub mod grpc;
 pub mod id;
+pub mod media;
 pub mod metric;
 pub mod nqn;
 pub mod nvme;

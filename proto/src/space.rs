@@ -84,6 +84,31 @@ pub struct SpaceUsage {
     pub is_final: bool,
 }
 
+/// What volumes with a fast tier have written, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TierWrites {
+    /// The writes of hosts.
+    pub host_bytes: u64,
+    /// Those of them that went straight to the capacity tier.
+    pub bypassed_bytes: u64,
+    /// All stripes in the fast tier, with parity, headers and the page map.
+    pub fast_bytes: u64,
+    /// All stripes in the capacity tier, with parity, headers and compaction.
+    pub capacity_bytes: u64,
+}
+
+impl std::iter::Sum for TierWrites {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), |sum, part| Self {
+            host_bytes: sum.host_bytes + part.host_bytes,
+            bypassed_bytes: sum.bypassed_bytes + part.bypassed_bytes,
+            fast_bytes: sum.fast_bytes + part.fast_bytes,
+            capacity_bytes: sum.capacity_bytes + part.capacity_bytes,
+        })
+    }
+}
+
 impl Geometry {
     /// Returns the host blocks in a stripe as compaction writes it, and the rows that it takes in each column.
     #[must_use]

@@ -393,6 +393,13 @@ pub mod rescap {
 }
 
 impl IdentifyNamespace {
+    /// Returns the Namespace Preferred Write Granularity in logical blocks, if the namespace states one.
+    #[must_use]
+    pub fn preferred_write_blocks(&self) -> Option<u32> {
+        const OPTPERF: u8 = 1 << 4;
+        (self.nsfeat & OPTPERF != 0).then(|| u32::from(self.npwg.get()) + 1)
+    }
+
     /// States that a Copy takes 256 source ranges (MSRC) and `blocks` blocks, in one range (MSSRL) or in all (MCL).
     pub fn set_copy_limits(&mut self, blocks: u16) {
         self.rsvd74[..2].copy_from_slice(&blocks.to_le_bytes());
