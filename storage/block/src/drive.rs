@@ -22,6 +22,7 @@
 
 mod error;
 mod lock;
+mod lun;
 mod operation;
 mod port;
 mod probe;
@@ -29,6 +30,7 @@ mod registered;
 mod ring;
 mod shared;
 mod smart;
+mod sysfs;
 mod threads;
 mod within;
 
@@ -51,7 +53,9 @@ use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::units::{Lba, LbaRange, MIB};
 
 pub use error::{DriveError, GoneReason, Health};
+pub use lun::Reserved;
 pub use shared::{SharedDrive, WriteSignal};
+pub use sysfs::Stated;
 pub use within::open_directory_within;
 
 use crate::metrics::{DriveMetrics, Op};
@@ -199,6 +203,18 @@ impl Drive {
         self.0.shared.direct
     }
 
+    /// Returns the bytes of all writes that were submitted since it was opened, on any thread.
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        self.0.shared.written_bytes.load(Relaxed)
+    }
+
+    /// Returns what the device stated of its medium when it was opened.
+    #[must_use]
+    pub fn stated(&self) -> Stated {
+        self.0.shared.stated
+    }
+
     /// Whether worker threads do its I/O, because they were asked to or io_uring is not permitted.
     #[must_use]
     pub fn uses_threads(&self) -> bool {
@@ -303,6 +319,7 @@ impl Inner {
         if offset >= MIB {
             self.shared.writes.set();
         }
+        self.shared.written_bytes.fetch_add(bytes, Relaxed);
         // Without a volatile cache every write promises durability, so hosts do not ask for it.
         let durable = durable || !self.shared.info().volatile_write_cache;
         self.submit(offset, action, Asked::Write { durable }, Op::Write, bytes)

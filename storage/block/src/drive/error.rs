@@ -97,6 +97,12 @@ pub enum GoneReason {
     /// The file has no name any more: what is written to it is lost when the agent ends.
     #[error("the file was deleted")]
     Unlinked,
+    /// A write or a discard to an iSCSI LUN failed, and the array may still carry it out. Or another server has taken the LUN.
+    #[error("a command to the LUN failed, and may still take effect (errno {errno})")]
+    LunInDoubt {
+        /// As the kernel gave it.
+        errno: i32,
+    },
 }
 
 /// What was asked, as far as the meaning of an error depends on it.
@@ -149,9 +155,42 @@ pub(super) fn interpret(errno: Errno, asked: Asked) -> (BlockError, Option<GoneR
     }
 }
 
+/// Does [`interpret`] for an iSCSI LUN, on which a failed command may take effect later. A conflict is about this server
+/// there, and not about the sender of the command.
+pub(super) fn interpret_for_lun(errno: Errno, asked: Asked) -> (BlockError, Option<GoneReason>) {
+    let (error, gone) = interpret(errno, asked);
+    let is_refused = matches!(error, BlockError::CapacityExceeded | BlockError::WriteProtected)
+        || matches!(errno, Errno::INVAL | Errno::OPNOTSUPP | Errno::NOTTY);
+    let is_harmless = is_refused || matches!(asked, Asked::Read { .. }) && errno != Errno::BADE;
+    if gone.is_some() || is_harmless {
+        return (error, gone);
+    }
+    (
+        BlockError::Gone,
+        Some(GoneReason::LunInDoubt {
+            errno: errno.raw_os_error(),
+        }),
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lun_is_gone_after_any_command_that_may_still_change_it() {
+        let is_gone = |errno, asked| interpret_for_lun(errno, asked).1.is_some();
+        let read = Asked::Read { start: Lba(7) };
+        for asked in [Asked::Write { durable: false }, Asked::Discard] {
+            assert!(
+                [Errno::IO, Errno::TIMEDOUT, Errno::NOLINK, Errno::BADE]
+                    .iter()
+                    .all(|errno| is_gone(*errno, asked))
+            );
+            assert!(!is_gone(Errno::NOSPC, asked) && !is_gone(Errno::OPNOTSUPP, asked));
+        }
+        assert!(!is_gone(Errno::IO, read) && is_gone(Errno::BADE, read));
+    }
 
     #[test]
     fn only_a_failed_promise_of_durability_or_a_missing_device_costs_the_drive() {

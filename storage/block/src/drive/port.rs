@@ -18,7 +18,7 @@ use std::time::Instant;
 use tokio::sync::Notify;
 use weft_buffer::{AlignedBuf, Bytes};
 
-use super::error::{Asked, GoneReason, interpret};
+use super::error::{Asked, GoneReason, interpret, interpret_for_lun};
 use super::operation::{Operation, Step};
 use super::registered::ReadBuffer;
 use super::ring::Ring;
@@ -189,6 +189,11 @@ impl Port {
                 Err(ticket) => (*ticket, Err(BlockError::Unknown)),
             },
             Step::Failed(errno) => {
+                let interpret = if self.shared.lun.is_some() {
+                    interpret_for_lun
+                } else {
+                    interpret
+                };
                 let (error, gone) = interpret(errno, ticket.asked);
                 if let Some(reason) = gone {
                     self.shared.condemn(reason);

@@ -12,6 +12,8 @@ use weft_buffer::AlignedBuf;
 
 use super::error::DriveError;
 use super::lock;
+use super::lun::Lun;
+use super::sysfs::{Stated, device_directory, disk_directory, queue_attribute};
 use super::within::open_directory_within;
 
 /// Logical block of a file: the fabric's own block, and the page of every file system.
@@ -35,6 +37,8 @@ pub(super) struct Probed {
     /// Of the memory that direct I/O uses.
     pub(super) memory_align: usize,
     pub(super) volatile_write_cache: bool,
+    pub(super) stated: Stated,
+    pub(super) lun: Option<Lun>,
 }
 
 /// What a drive is, as far as operations differ.
@@ -112,7 +116,7 @@ pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Optio
     }
     let queue = |attribute| match kind {
         DriveKind::File => None,
-        DriveKind::BlockDevice => queue_attribute(stat.st_rdev, attribute),
+        DriveKind::BlockDevice => queue_attribute(&disk_directory(stat.st_rdev), attribute),
     };
     if queue("zoned").as_deref() == Some("host-managed") {
         return Err(DriveError::Zoned {
@@ -152,6 +156,13 @@ pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Optio
         direct,
         memory_align,
         volatile_write_cache,
+        lun: (kind == DriveKind::BlockDevice)
+            .then(|| Lun::find(&device_directory(stat.st_rdev)))
+            .flatten(),
+        stated: match kind {
+            DriveKind::File => Stated::default(),
+            DriveKind::BlockDevice => Stated::read(&disk_directory(stat.st_rdev)),
+        },
     }))
 }
 
@@ -206,15 +217,4 @@ fn direct_alignment(file: &OwnedFd, kind: DriveKind, block_bytes: u32) -> Option
         // Any other trouble is not about alignment, and the first real operation will tell.
         _ => Some(memory_align),
     }
-}
-
-/// What the kernel says of a block device's queue (Documentation/ABI/stable/sysfs-block); `None` where it does not.
-fn queue_attribute(device: u64, attribute: &str) -> Option<String> {
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-    let device = format!("/sys/dev/block/{major}:{minor}");
-    // A partition has no queue of its own: its disk has, one folder up.
-    [format!("{device}/queue"), format!("{device}/../queue")]
-        .iter()
-        .find_map(|queue| std::fs::read_to_string(format!("{queue}/{attribute}")).ok())
-        .map(|value| value.trim().to_owned())
 }

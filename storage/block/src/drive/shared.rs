@@ -30,7 +30,10 @@ pub(super) struct Shared {
     pub(super) block_bytes: u32,
     pub(super) blocks: AtomicU64,
     pub(super) volatile_write_cache: bool,
+    pub(super) stated: super::Stated,
+    pub(super) lun: Option<super::lun::Lun>,
     pub(super) writes: Arc<WriteSignal>,
+    pub(super) written_bytes: AtomicU64,
     pub(super) health: watch::Sender<Health>,
     /// What `health` says, without its lock.
     is_gone: AtomicBool,
@@ -60,7 +63,10 @@ impl Shared {
             block_bytes: probed.block_bytes,
             blocks: AtomicU64::new(probed.blocks),
             volatile_write_cache: probed.volatile_write_cache,
+            stated: probed.stated,
+            lun: probed.lun,
             writes: Arc::default(),
+            written_bytes: AtomicU64::new(0),
             health: watch::Sender::new(Health::Good),
             is_gone: AtomicBool::new(false),
         })

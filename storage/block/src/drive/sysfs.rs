@@ -1,0 +1,127 @@
+//! What the kernel says of a block device (Documentation/ABI/stable/sysfs-block).
+
+use std::path::{Path, PathBuf};
+
+use weft_proto::media::IndirectionUnit;
+
+/// What a drive states of its medium. A file states nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Stated {
+    /// It is a rotating disk.
+    pub is_rotational: bool,
+    /// Its preferred write granularity.
+    pub unit: IndirectionUnit,
+    /// It is a block device that takes discards.
+    pub discards: bool,
+}
+
+impl Stated {
+    /// Reads the attributes of the disk at `directory`.
+    pub(super) fn read(directory: &Path) -> Self {
+        let number = |name| {
+            queue_attribute(directory, name)
+                .and_then(|value| value.parse::<u64>().ok())
+                .unwrap_or(0)
+        };
+        // Linux caps the physical block of an NVMe drive at its atomic write size, and puts NPWG into the minimum I/O size.
+        let unit = IndirectionUnit::stated(number("physical_block_size"))
+            .max(IndirectionUnit::stated(number("minimum_io_size")));
+        let is_rotational = number("rotational") == 1 && !always_claims_rotation(directory);
+        Self {
+            is_rotational,
+            unit,
+            discards: number("discard_max_bytes") > 0,
+        }
+    }
+}
+
+/// Whether the driver cannot know the medium, and says that it rotates. That is so for the disks of most virtual machines, and
+/// a stacked device inherits it from them.
+fn always_claims_rotation(directory: &Path) -> bool {
+    let Ok(directory) = directory.canonicalize() else {
+        return false;
+    };
+    let name = directory.file_name().unwrap_or_default().to_string_lossy();
+    let lower = std::fs::read_dir(directory.join("slaves"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let mut lower = lower.map(|entry| whole_disk(entry.path())).peekable();
+    ["vd", "xvd", "loop", "nbd", "drbd"]
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
+        || lower.peek().is_some() && lower.all(|disk| always_claims_rotation(&disk))
+}
+
+/// Returns the directory of the block device with this number.
+pub(super) fn device_directory(device: u64) -> PathBuf {
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    format!("/sys/dev/block/{major}:{minor}").into()
+}
+
+/// Returns the directory of the disk that has the block device with this number.
+pub(super) fn disk_directory(device: u64) -> PathBuf {
+    whole_disk(device_directory(device))
+}
+
+/// A partition has no queue of its own. Its disk is the directory above it.
+pub(super) fn whole_disk(device: PathBuf) -> PathBuf {
+    if device.join("queue").exists() {
+        device
+    } else {
+        device.join("..")
+    }
+}
+
+/// Returns an attribute of a disk's queue, if it has that.
+pub(super) fn queue_attribute(disk: &Path, name: &str) -> Option<String> {
+    let value = std::fs::read_to_string(disk.join("queue").join(name)).ok()?;
+    Some(value.trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn disk(root: &Path, name: &str, [physical, minimum, rotational]: [u32; 3]) -> PathBuf {
+        let queue = root.join(name).join("queue");
+        std::fs::create_dir_all(&queue).unwrap();
+        for (name, value) in [
+            ("physical_block_size", physical),
+            ("minimum_io_size", minimum),
+            ("rotational", rotational),
+        ] {
+            std::fs::write(queue.join(name), format!("{value}\n")).unwrap();
+        }
+        root.join(name)
+    }
+
+    #[test]
+    fn the_unit_and_the_rotation_are_read_where_they_mean_something() {
+        let root = tempfile::tempdir().unwrap();
+        for (name, attributes, rows, is_rotational) in [
+            ("nvme0n1", [4096, 65536, 0], 16, false),
+            ("nvme1n1", [16384, 16384, 0], 4, false),
+            ("sda", [512, 512, 1], 1, true),
+            ("md0", [4096, 524_288, 1], 1, true),
+            ("vdb", [512, 512, 1], 1, false),
+        ] {
+            let stated = Stated::read(&disk(root.path(), name, attributes));
+            assert_eq!(
+                (stated.unit.rows(), stated.is_rotational),
+                (rows, is_rotational),
+                "{name}"
+            );
+        }
+        for (name, lower, is_rotational) in [("dm-0", "vdb", false), ("dm-1", "sda", true)] {
+            let upper = disk(root.path(), name, [512, 512, 1]);
+            let partition = root.path().join(lower).join("part1");
+            std::fs::create_dir(&partition).unwrap();
+            std::fs::create_dir(upper.join("slaves")).unwrap();
+            std::os::unix::fs::symlink(partition, upper.join("slaves/part1")).unwrap();
+            assert_eq!(Stated::read(&upper).is_rotational, is_rotational, "{name}");
+        }
+        assert_eq!(Stated::read(&root.path().join("absent")), Stated::default());
+    }
+}
