@@ -8,6 +8,7 @@
 //!
 //! [`ChunkAddress`]: weft_proto::band::ChunkAddress
 
+mod freed;
 mod scanning;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,9 @@ pub struct DriveSpace {
     slabs: BTreeMap<u32, Slab>,
     /// Sum of the chunks taken.
     allocated_mib: u64,
+    /// What is left to deallocate, once an agent has begun to. Level 7.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    freed: Option<freed::Freed>,
     // What follows says where there is room, as the slabs do: each request for bands asks every drive, and a drive of
     // 15 TB has a quarter of a million slabs.
     /// In slabs carved for each size.
@@ -50,12 +54,15 @@ struct Stored {
     end_mib: u32,
     slabs: BTreeMap<u32, Slab>,
     allocated_mib: u64,
+    #[serde(default)]
+    freed: Option<freed::Freed>,
 }
 
 impl From<Stored> for DriveSpace {
     fn from(stored: Stored) -> Self {
         let mut space = Self::new(stored.start_mib, stored.end_mib);
         space.allocated_mib = stored.allocated_mib;
+        space.freed = stored.freed;
         for (index, slab) in stored.slabs {
             space.replace(index, Some(slab));
         }
@@ -90,6 +97,7 @@ impl DriveSpace {
             end_mib: end_mib.max(start_mib),
             slabs: BTreeMap::new(),
             allocated_mib: 0,
+            freed: None,
             carved: Default::default(),
             first_free: 0,
             uncovered: BTreeSet::new(),
@@ -215,6 +223,9 @@ impl DriveSpace {
         });
         self.replace(index, slab.filter(|slab| slab.taken != 0));
         self.allocated_mib -= u64::from(size.mib());
+        if let Some(freed) = &mut self.freed {
+            freed.add(index, size, slot);
+        }
         true
     }
 

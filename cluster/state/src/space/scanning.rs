@@ -15,7 +15,7 @@ pub(crate) type Area = BTreeMap<u32, u64>;
 const SLABS_MAX: u64 = 256;
 
 /// Returns the bits of the chunk in `slot`.
-fn mask(size: ChunkSize, slot: u32) -> u64 {
+pub(super) fn mask(size: ChunkSize, slot: u32) -> u64 {
     (u64::MAX >> (SLAB_MIB - size.mib())) << (slot * size.mib())
 }
 
@@ -62,7 +62,12 @@ impl DriveSpace {
     }
 
     /// Returns the free slots for `size` among the `bits` of a slab.
-    fn free_slots(&self, index: u32, bits: u64, size: ChunkSize) -> impl Iterator<Item = u32> + use<> {
+    pub(super) fn free_slots(
+        &self,
+        index: u32,
+        bits: u64,
+        size: ChunkSize,
+    ) -> impl Iterator<Item = u32> + use<> {
         let (slots, taken) = match self.slabs.get(&index) {
             Some(slab) if slab.size != size => (0, 0),
             slab => (self.slots(index, size), slab.map_or(0, |slab| slab.taken)),
