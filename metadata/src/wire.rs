@@ -129,6 +129,9 @@ pub struct Status {
     /// The cluster time, in seconds since 1970. A leader of an older release states none.
     #[serde(default)]
     pub time: Option<u64>,
+    /// The bytes that each drive is written in a day, as far as agents report it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub written_per_day: BTreeMap<DriveId, u64>,
 }
 
 /// How full a drive is, in MiB.
@@ -171,6 +174,7 @@ impl Status {
             pools,
             hosts_active: false,
             time: None,
+            written_per_day: Default::default(),
         }
     }
 }

@@ -24,6 +24,6 @@ pub(crate) const FILL_STATED: u64 = 90;
 /// The share at which a pool is full. The difference covers page maps and the error of the owners' estimates.
 pub(crate) const FILL_ADMITTED: u64 = 92;
 /// The share at which background copies stop: just above 95 % of the stated capacity.
-const FILL_BY_COPIES: u64 = 86;
+pub(crate) const FILL_BY_COPIES: u64 = 86;
 /// Background copies leave the capacity, and the quota, divided by this to hosts.
 pub(crate) const KEPT_FOR_HOSTS_DIVISOR: u64 = 20;

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
-use weft_proto::band::{Band, BandPurpose, ChunkAddress, ChunkSize, Geometry, RootUpdate};
+use weft_proto::band::{
+    Band, BandPurpose, ChunkAddress, ChunkSize, Geometry, RootUpdate, Tier, WINDOW_FACTOR_HDD,
+};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, IncarnationId, VolumeId};
 
@@ -78,7 +80,7 @@ impl ClusterState {
         id: VolumeId,
         epoch: Epoch,
         request: u64,
-        purpose: BandPurpose,
+        (tier, purpose): (Tier, BandPurpose),
         size: ChunkSize,
         proposals: &[BandProposal],
     ) -> Result<Reply, Refusal> {
@@ -94,12 +96,8 @@ impl ClusterState {
         let cluster = self.map.cluster.as_ref().ok_or(Refusal::NotInitialised)?;
         let window_rows = cluster.settings.window_rows;
         let volume = self.volume(id)?;
-        let (layer, geometry) = (volume.layer, volume.geometry);
-        let pool = self
-            .map
-            .pools
-            .get(&volume.pool)
-            .ok_or(Refusal::NoSuchPool(volume.pool))?;
+        let layer = volume.layer;
+        let (pool, geometry) = self.map.granting_pool(volume, tier)?;
         let pool_id = pool.id;
         let limit = self.map.rule(pool).grant_limit(geometry);
         for proposal in proposals {
@@ -114,10 +112,16 @@ impl ClusterState {
         if budget.available_mib < needed_mib {
             return Err(budget.no_space());
         }
-        let may_add_data = purpose.is_for_hosts() && !pool.pressure.admission.is_closed();
+        let own_pool = self.map.granting_pool(volume, Tier::Capacity)?.0;
+        let may_add_data = purpose.is_for_hosts() && !own_pool.pressure.admission.is_closed();
         let chunks = self.allocate(proposals, size)?;
         let mut granted = Vec::with_capacity(proposals.len());
         for (proposal, columns) in proposals.iter().zip(chunks) {
+            let has_hdd = proposal
+                .drives
+                .iter()
+                .any(|drive| self.map.drives[drive].is_rotational);
+            let window_rows = window_rows.saturating_mul(if has_hdd { WINDOW_FACTOR_HDD } else { 1 });
             let band = Band {
                 id: BandId(self.next.band),
                 volume: id,
@@ -135,6 +139,7 @@ impl ClusterState {
                 self.count_granted(chunk.drive, size);
             }
             self.note_exposure(pool_id, &band);
+            self.update_spread(id, None, Some(&band));
             granted.push(band);
         }
         // The next band's number is kept with the map.
@@ -355,6 +360,7 @@ impl ClusterState {
         if let Some(usage) = &mut self.layout_mut(id).usage {
             usage.held_mib -= record.raw_mib();
         }
+        self.update_spread(id, Some(&record.band), None);
         self.give_up_replacements(id, |replacement| replacement.band == band);
         let size = record.band.chunk_size;
         for (column, chunk) in (0u8..).zip(&record.band.columns) {

@@ -117,7 +117,10 @@ struct Footprint {
     /// `None` if neither a report nor a root tells. All its bands then count as live.
     stored: Option<u64>,
     live: u64,
+    /// In its own pool.
     held: u64,
+    /// The part of `live` that is still on its way there.
+    inbound: u64,
 }
 
 impl ClusterState {
@@ -145,7 +148,46 @@ impl ClusterState {
             ),
             (None, None) => (None, held),
         };
-        Footprint { stored, live, held }
+        let elsewhere = layout.spread.total_mib() * MIB;
+        let held = held.saturating_sub(elsewhere);
+        let inbound = if elsewhere > 0 {
+            live.saturating_sub(held)
+        } else {
+            0
+        };
+        Footprint {
+            stored,
+            live,
+            held,
+            inbound,
+        }
+    }
+
+    /// Returns the live and the held space that fast tiers and displaced bands have on the drives of `pool`.
+    fn guest_bytes(&self, pool: &Pool) -> (u64, u64) {
+        let displaced = self.displaced_mib(pool) * MIB;
+        let mut sum = (displaced / 100 * FILL_STATED, displaced);
+        for other in self
+            .map
+            .pools
+            .values()
+            .filter(|other| other.shares_drives_with(pool))
+        {
+            let held = self.fast_mib(other) * MIB;
+            sum.0 += held.min(self.volume_sums(other).served_maps_mib * MIB);
+            sum.1 += held;
+        }
+        sum
+    }
+
+    /// Returns the space that the fast tiers of other pools' volumes hold in `pool`.
+    pub(crate) fn fast_mib(&self, pool: &Pool) -> u64 {
+        let served = self
+            .map
+            .users_of(pool)
+            .filter(|(volume, _)| volume.pool != pool.id);
+        let layouts = served.filter_map(|(volume, _)| self.layouts.get(&volume.id));
+        layouts.map(|layout| layout.spread.fast_mib).sum()
     }
 
     /// Returns the capacity of `pool`.
@@ -165,20 +207,22 @@ impl ClusterState {
         let forecast = Forecast::new(map, pool, data_of);
         let data_bytes = forecast.stored_bytes();
         let geometry = forecast.geometry;
-        let live = footprints
-            .values()
-            .fold((0, 0), |sum, volume| (sum.0 + volume.live, sum.1 + volume.held));
+        let inbound_mib = footprints.values().map(|volume| volume.inbound).sum::<u64>() / MIB;
+        let live = footprints.values().fold(self.guest_bytes(pool), |sum, volume| {
+            (sum.0 + volume.live - volume.inbound, sum.1 + volume.held)
+        });
         let ledger = self.ledger(pool);
         let space = self.pool_space(pool);
         let kept_mib = space.reserve_mib() + ledger.reserve.open_mib;
-        let room = |live, fill| {
+        let room_beside = |live, fill, inbound_mib: u64| {
             stated_bytes(
                 room_in(&ledger.columns, live, fill),
-                kept_mib + space.quarantined_mib,
+                kept_mib + space.quarantined_mib + inbound_mib * 100 / fill,
                 geometry,
             )
         };
-        let empty_bytes = room((0, 1), FILL_STATED);
+        let room = |live, fill| room_beside(live, fill, inbound_mib);
+        let empty_bytes = room_beside((0, 1), FILL_STATED, 0);
 
         let mut free_bytes = room(live, FILL_STATED);
         let degraded_bytes = forecast.degraded();

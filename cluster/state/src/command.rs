@@ -7,12 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use weft_proto::band::{Band, BandPurpose, ChunkAddress, ChunkSize, Geometry, Replacement, RootUpdate};
+use weft_proto::band::{Band, BandPurpose, ChunkAddress, ChunkSize, Geometry, Replacement, RootUpdate, Tier};
 use weft_proto::compression::Compression;
 use weft_proto::id::{
     BandId, ClusterId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, NodeId, PoolId, StripeNumber,
     VolumeId,
 };
+use weft_proto::media::IndirectionUnit;
 use weft_proto::nqn::Nqn;
 
 use super::constants::Constant;
@@ -161,6 +162,9 @@ pub enum Command {
         request: u64,
         /// Host writes leave the pool's reserve alone.
         purpose: BandPurpose,
+        /// The pool that the bands are in.
+        #[serde(default, skip_serializing_if = "Tier::is_capacity")]
+        tier: Tier,
         /// Of all chunks.
         chunk_size: ChunkSize,
         /// One band each.
@@ -395,6 +399,9 @@ pub struct NewDrive {
     pub home: DriveHome,
     /// Its class.
     pub class: DriveClass,
+    /// Its indirection unit. Level 7.
+    #[serde(default, skip_serializing_if = "IndirectionUnit::is_block")]
+    pub indirection_unit: IndirectionUnit,
     /// Where the chunk area begins, in MiB; at least 1.
     pub start_mib: u32,
     /// Where it ends, exclusive.
@@ -515,6 +522,8 @@ pub enum Reply {
     AwaitedBand(Option<BandId>),
     /// The set that has been prepared for a drive.
     ScanSet(weft_proto::scan_set::ScanSet),
+    /// To [`DriveCommand::BeginDeallocation`].
+    Deallocation(crate::deallocation::Deallocation),
 }
 
 impl Reply {

@@ -115,6 +115,7 @@ impl ClusterMap {
             is_partial: self.is_partial,
             uptime: self.uptime,
             scan_sets_due: self.scan_sets_due.clone(),
+            deallocating_generation: self.deallocating_generation,
         }
     }
 

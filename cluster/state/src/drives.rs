@@ -8,7 +8,7 @@ use weft_proto::id::{DriveId, IncarnationId};
 
 use super::command::{NewDrive, Refusal, Reply};
 use super::layout::DriveChunks;
-use super::map::{Drive, DriveCondition, DriveHome, DriveState, Registration};
+use super::map::{Drive, DriveClass, DriveCondition, DriveHome, DriveState, Registration};
 use super::space::DriveSpace;
 use super::{ClusterState, Feature, invalid, names};
 
@@ -52,10 +52,12 @@ impl ClusterState {
             name,
             home,
             class,
+            indirection_unit,
             start_mib,
             end_mib,
             registrants_max,
         } = new;
+        self.keep_out_slower_class(class);
         self.will_change_drive(id);
         self.map.drives.insert(
             id,
@@ -64,7 +66,9 @@ impl ClusterState {
                 uuid,
                 name,
                 home,
-                class,
+                class: class.stored(),
+                is_rotational: class == DriveClass::Hdd,
+                indirection_unit,
                 start_mib,
                 end_mib,
                 state: DriveState::Online,
@@ -76,6 +80,7 @@ impl ClusterState {
                 errors: 0,
                 unverified_volumes: BTreeSet::new(),
                 is_evacuated: false,
+                array: None,
             },
         );
         self.chunks.insert(

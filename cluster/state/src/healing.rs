@@ -125,7 +125,10 @@ impl ClusterState {
                         drive.errors = drive.errors.max(total)
                     })?
             }
-            HealCommand::SetPolicy { setting, value } => self.map.policy.set(setting, value)?,
+            HealCommand::SetPolicy { setting, value } => {
+                let has_changed = self.map.policy.set(setting, value)?;
+                setting == PolicySetting::DeallocateMibPerSecond && self.resume_deallocation() || has_changed
+            }
             HealCommand::ReleaseQuarantine { incarnation, chunks } => {
                 return self.release_quarantined(incarnation, &chunks);
             }

@@ -13,6 +13,7 @@ mod security;
 mod services;
 #[cfg(test)]
 mod tests;
+mod tiers;
 mod tolerance;
 mod volumes;
 
@@ -25,12 +26,13 @@ use weft_proto::id::{DriveId, NodeId, PoolId, VolumeId};
 use crate::capacity::PoolCapacity;
 use crate::recovery::Outdated;
 use crate::redundancy::VolumeHealth;
-use crate::report::{AgentReport, HealingProgress, IoRates, Reports};
+use crate::report::{AgentReport, HealingProgress, IoRates, Reports, TierWrites};
 use crate::time::Clocks;
 use crate::{ClusterMap, ClusterState};
 
 use check::Findings;
 pub use check::{Check, Code, SUBJECTS_MAX, Severity};
+pub use tiers::TierStatus;
 use tolerance::Margins;
 pub use tolerance::Tolerance;
 use volumes::Volumes;
@@ -96,6 +98,9 @@ pub struct ClusterHealth {
     /// The seconds by which each node's clock is ahead of the cluster time.
     #[serde(default)]
     pub clock_offsets: BTreeMap<NodeId, i64>,
+    /// The tiers of each pool that has a fast pool.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tiers: BTreeMap<PoolId, TierStatus>,
 }
 
 /// The health and the activity of one volume.
@@ -120,6 +125,9 @@ pub struct VolumeStatus {
     pub lacks_base: bool,
     /// The servers and drives that may still fail. `None` without a leader, and under a leader of an older release.
     pub may_fail: Option<Tolerance>,
+    /// What it has written to its two tiers, if it has two.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub written: TierWrites,
 }
 
 /// The progress of rebuilds, drains, re-encoding and rebalancing, in bytes of chunks.
@@ -192,7 +200,9 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     security::check(state, unix_now, &mut found);
     secrets::check(map, &mut found);
     let pools = pools::assess_all(state, reports, &mut found);
+    let tiers = tiers::assess_all(state, &volumes.volumes, &mut found);
     ClusterHealth {
+        tiers,
         clock_offsets: clocks.offsets,
         ..ClusterHealth::new(found, volumes, pools)
     }
@@ -248,6 +258,7 @@ impl ClusterHealth {
             pools,
             missing_drives,
             clock_offsets: BTreeMap::new(),
+            tiers: BTreeMap::new(),
         }
     }
 }

@@ -42,6 +42,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         crate::services::services_are_consistent,
         crate::services::selected_schedules_are_current,
         crate::admission::usage_counts_every_band,
+        crate::tiers::spreads_are_current,
         crate::sums::the_sums_are_current,
         crate::presentation::slots_are_unique,
         crate::scan_sets::roots_are_uncovered,

@@ -37,6 +37,9 @@ pub struct VolumeLayout {
     /// Its owner has got bands for a relocation, and has not published the root that frees their source. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_relocating: bool,
+    /// What it holds outside its own pool. Level 7.
+    #[serde(default, skip_serializing_if = "crate::map::is_default")]
+    pub spread: crate::tiers::BandSpread,
 }
 
 /// A fresh chunk that an attempt to rebuild a column may write to.

@@ -9,7 +9,7 @@ use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_proto::band::BandPurpose;
+use weft_proto::band::{BandPurpose, DriveClass, Tier};
 use weft_proto::id::{IncarnationId, NodeId};
 
 use crate::command::DriveCommand;
@@ -226,6 +226,8 @@ features! {
         StopReservations,
         /// Volumes have labels, and schedules select by them.
         Labels,
+        /// Drives have an indirection unit and the class `hdd`. Pools have fast pools, and volumes move between pools.
+        Tiers,
     }
 }
 
@@ -262,6 +264,18 @@ impl Command {
             Self::CreateVolume(new) if !new.labels.is_empty() => Feature::Labels.level(),
             Self::Service(ServiceCommand::Clone { new, .. } | ServiceCommand::CreateEncrypted { new, .. })
                 if !new.labels.is_empty() => Feature::Labels.level(),
+            Self::AddDrive(new) if new.class == DriveClass::Hdd || !new.indirection_unit.is_block() => {
+                Feature::Tiers.level()
+            }
+            Self::CreatePool(new) if new.classes.contains(&DriveClass::Hdd) => Feature::Tiers.level(),
+            Self::GrantBands { tier: Tier::Fast, .. }
+            | Self::Heal(HealCommand::SetPolicy { setting: PolicySetting::DeallocateMibPerSecond, .. })
+            | Self::Drive(
+                DriveCommand::SetMedia { .. }
+                | DriveCommand::SetArray { .. }
+                | DriveCommand::BeginDeallocation { .. }
+                | DriveCommand::FinishDeallocation { .. },
+            ) => Feature::Tiers.level(),
             Self::CreateVolume(new) if new.compression.is_some() => Level::SERVICES,
             Self::GrantBands { purpose: BandPurpose::Overdue | BandPurpose::Relocation, .. }
             | Self::Service(ServiceCommand::CancelFlatten { .. })

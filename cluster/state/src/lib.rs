@@ -18,6 +18,7 @@
 //! - [`services`]: snapshots, clones, limits and the trash;
 //! - [`events`]: the cluster's recent history;
 //! - [`rule`]: which drives a band may use together; [`reserve`]: the space that host writes never get;
+//! - [`classes`]: which drives a pool takes; [`tiers`]: fast pools, and moves between pools;
 //! - [`admission`]: who gets a pool's space, and when its volumes collect garbage;
 //! - [`invariants`]: what is true after every command, each as one function;
 //! - [`propose`]: which drives a band should take; [`leader`]: who is dead, and who should own what.
@@ -29,8 +30,10 @@
 
 pub mod admission;
 pub mod capacity;
+pub mod classes;
 pub mod command;
 pub mod constants;
+pub mod deallocation;
 pub mod delta;
 pub mod endpoints;
 pub mod events;
@@ -60,6 +63,7 @@ pub mod services;
 pub mod space;
 pub mod stops;
 pub mod subsystems;
+pub mod tiers;
 pub mod time;
 pub mod working_set;
 
@@ -271,9 +275,10 @@ impl ClusterState {
                 epoch,
                 request,
                 purpose,
+                tier,
                 chunk_size,
                 proposals,
-            } => self.grant_bands(volume, epoch, request, purpose, chunk_size, &proposals),
+            } => self.grant_bands(volume, epoch, request, (tier, purpose), chunk_size, &proposals),
             Command::ReturnBands { volume, epoch, bands } => self.return_bands(volume, epoch, &bands),
             Command::GrantReplacement { request, drive } => self.grant_replacement(&request, drive),
             Command::InstallReplacement {

@@ -14,6 +14,7 @@ use weft_proto::id::{
     ClusterId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, LayerId, MapVersion, NodeId, PoolId,
     VolumeId,
 };
+use weft_proto::media::{Array, IndirectionUnit, Media};
 use weft_proto::nqn::Nqn;
 use weft_proto::space::Pressure;
 
@@ -29,6 +30,7 @@ use crate::salvage::SalvageState;
 use crate::scrub::ScrubState;
 use crate::security::Summary;
 use crate::services::{BackupSchedule, RepositoryStatus, Selection, Services};
+use crate::tiers::{FastPool, VolumeTiers};
 
 pub use weft_placement::{Domain, DomainLevel, DriveClass, Home};
 
@@ -79,6 +81,9 @@ pub struct ClusterMap {
     /// The drives that need a new [scan set](crate::scan_sets). Level 7.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub scan_sets_due: BTreeSet<DriveId>,
+    /// The generation in which the operator has last set the rate of [deallocation](crate::deallocation). Level 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub deallocating_generation: u64,
     /// The ID of the cluster key that the last rotation has replaced. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_cluster_key: Option<String>,
@@ -120,6 +125,7 @@ impl Default for ClusterMap {
             is_partial: false,
             uptime: 0,
             scan_sets_due: BTreeSet::new(),
+            deallocating_generation: 0,
             former_cluster_key: None,
             repositories: BTreeMap::new(),
             requires_host_secrets: false,
@@ -316,8 +322,17 @@ pub struct Drive {
     pub name: String,
     /// Who serves it.
     pub home: DriveHome,
-    /// Its class.
+    /// Its class, in the [stored](DriveClass::stored) form. [`Self::media`] has the real one.
     pub class: DriveClass,
+    /// It is of the class `hdd`. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rotational: bool,
+    /// Writes of segments and rebuilds to it are whole multiples of this. Level 7.
+    #[serde(default, skip_serializing_if = "IndirectionUnit::is_block")]
+    pub indirection_unit: IndirectionUnit,
+    /// Its array, if it is an iSCSI LUN. Level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub array: Option<Box<Array>>,
     /// Where the chunk area begins, in MiB from the start of the namespace. Never 0: the label is there.
     pub start_mib: u32,
     /// Where the chunk area ends, exclusive, in MiB.
@@ -372,6 +387,15 @@ pub enum Origin {
 }
 
 impl Drive {
+    /// Returns its class and indirection unit.
+    #[must_use]
+    pub fn media(&self) -> Media {
+        Media {
+            class: self.class.with_rotation(self.is_rotational),
+            unit: self.indirection_unit,
+        }
+    }
+
     /// Whether its chunks are to go to other drives.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
@@ -449,8 +473,17 @@ pub struct Pool {
     pub geometry: Geometry,
     /// The level of its failure domains.
     pub domain: DomainLevel,
-    /// Classes its bands may use.
+    /// Classes its bands may use, in the [stored](DriveClass::stored) form. [`Self::drive_classes`] has the real ones.
     pub classes: BTreeSet<DriveClass>,
+    /// Of the drives that are stored as `qlc`, it takes only those that rotate, or only the others. Level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rotational: Option<bool>,
+    /// An operator has named its classes, so it takes new drives of those however slow they are. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_named_classes: bool,
+    /// The pool that takes the small writes and the page maps of its volumes. Level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fast_pool: Option<FastPool>,
     /// Little is left of what host writes may use: owners compact ahead of need, each for all of them.
     pub tight: bool,
     /// For how long a deleted volume stays in the trash, in seconds. Level 5.
@@ -548,6 +581,9 @@ pub struct Volume {
     /// Its snapshots, base and limits. Level 5.
     #[serde(default, skip_serializing_if = "Services::is_unused")]
     pub services: Services,
+    /// Its fast tier, and its move to another pool. Level 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tiers: VolumeTiers,
 }
 
 /// Which nodes present a volume.
@@ -661,14 +697,14 @@ impl ClusterMap {
     /// leaving, but using one is safe.
     pub(crate) fn takes_chunks(&self, drive: &Drive, pool: &Pool, writer: IncarnationId) -> bool {
         self.in_service(drive)
-            && pool.takes(drive.class)
+            && pool.uses(drive)
             && drive.registrations.get(&writer) == Some(&Registration::Registered)
     }
 
     /// The drives of `pool` that are in service and are not leaving.
     pub fn staying_drives<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Drive> + Clone {
         let drives = self.drives.values();
-        drives.filter(|drive| self.in_service(drive) && !drive.is_leaving() && pool.takes(drive.class))
+        drives.filter(|drive| self.in_service(drive) && !drive.is_leaving() && pool.uses(drive))
     }
 
     /// Counts the failure domains of `drives` in `pool`.
@@ -686,8 +722,8 @@ impl ClusterMap {
         }
         let rule = self.rule(pool);
         let staying = self.spread(pool, self.staying_drives(pool));
-        let mut volumes = self.volumes.values().filter(|volume| volume.pool == pool.id);
-        volumes.any(|volume| staying.columns(rule.grant_limit(volume.geometry)) <= volume.geometry.m.into())
+        self.users_of(pool)
+            .any(|(_, geometry)| staying.columns(rule.grant_limit(geometry)) <= geometry.m.into())
     }
 
     /// Node or box of `drive`: what fails together with it at least.

@@ -118,6 +118,7 @@ impl ClusterState {
         // What the former epoch's rebuilds were writing counts no more, and is not known to have ended.
         self.give_up_replacements(id, |_| true);
         self.present_on_owner(id, node);
+        self.start_tiers(id);
         let Some(volume) = self.any_volume_mut(id) else {
             unreachable!("the caller has just found volume {id}");
         };

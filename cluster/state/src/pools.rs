@@ -4,19 +4,22 @@ use weft_proto::band::Geometry;
 use weft_proto::id::PoolId;
 
 use super::command::{NewPool, Refusal, Reply};
-use super::map::Pool;
-use super::{ClusterState, invalid, names};
+use super::map::{DriveClass, Pool};
+use super::{ClusterState, Feature, invalid, names};
 
 impl Pool {
     /// Returns a pool whose other settings are the defaults.
     #[must_use]
     pub fn new(id: PoolId, new: NewPool) -> Self {
-        Self {
+        let mut pool = Self {
             id,
             name: new.name,
             geometry: new.geometry,
             domain: new.domain,
-            classes: new.classes,
+            classes: new.classes.clone(),
+            rotational: None,
+            has_named_classes: false,
+            fast_pool: None,
             tight: false,
             trash_seconds: 0,
             compression: Default::default(),
@@ -27,7 +30,11 @@ impl Pool {
             quota_bytes: 0,
             backup_schedules: Default::default(),
             rebuild_room: Default::default(),
+        };
+        if new.classes.contains(&DriveClass::Hdd) {
+            pool.set_classes(&new.classes);
         }
+        pool
     }
 }
 
@@ -40,16 +47,23 @@ impl ClusterState {
             return Err(invalid("classes", "at least one"));
         }
         if let Some(known) = self.map.pool_named(&new.name) {
+            // A pool that was created for all classes may have left out slower ones since.
+            let has_same_classes = known.drive_classes() == new.drive_classes()
+                || self.map.supports(Feature::Tiers)
+                    && !new.has_named_classes
+                    && new.classes == DriveClass::ALL.into();
             let same = known.configured_geometry() == new.configured_geometry()
                 && known.domain == new.domain
                 && known.shards_per_domain == new.shards_per_domain
-                && known.classes == new.classes;
+                && has_same_classes
+                && new.fast_pool.is_none_or(|fast| known.fast_pool == Some(fast));
             return if same {
                 Ok(Reply::Pool(known.id))
             } else {
                 Err(Refusal::NameTaken(new.name))
             };
         }
+        self.check_fast_pool(&new)?;
         let id = new.id;
         self.next.pool += 1;
         self.map.pools.insert(id, new);
@@ -59,6 +73,16 @@ impl ClusterState {
 
     pub(super) fn set_pool_geometry(&mut self, id: PoolId, geometry: Geometry) -> Result<Reply, Refusal> {
         check_pool_geometry(geometry)?;
+        if let Some(old) = self.map.pools.get(&id) {
+            let new = Pool {
+                geometry,
+                ..old.clone()
+            };
+            self.map.check_tiers_with(&new)?;
+            if self.map.served_by(id).next().is_some() {
+                self.map.check_fast_width(&new)?;
+            }
+        }
         let pool = self.map.pools.get_mut(&id).ok_or(Refusal::NoSuchPool(id))?;
         let changed = std::mem::replace(&mut pool.geometry, geometry) != geometry;
         let was_automatic = std::mem::take(&mut pool.automatic_geometry);
@@ -84,6 +108,7 @@ impl ClusterState {
                 volumes: u32::try_from(volumes).unwrap_or(u32::MAX),
             });
         }
+        self.map.check_not_a_tier(pool)?;
         self.map.pools.remove(&id);
         Ok(self.reply_to_change(true))
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use weft_placement::{self as placement, FreeChunks, Topology};
-use weft_proto::band::{BandPurpose, ChunkSize};
+use weft_proto::band::{BandPurpose, ChunkSize, Tier};
 use weft_proto::id::{DriveId, Epoch, IncarnationId, VolumeId};
 
 use crate::admission::Budget;
@@ -27,6 +27,9 @@ pub struct BandRequest {
     pub request: u64,
     /// Host writes leave the reserve alone.
     pub purpose: BandPurpose,
+    /// The pool that the bands are to be in.
+    #[serde(default, skip_serializing_if = "Tier::is_capacity")]
+    pub tier: Tier,
     /// The size of the chunks. From level 7 on the leader may choose another.
     pub chunk_size: ChunkSize,
     /// Bands wanted; fewer may be granted where space ends.
@@ -41,7 +44,12 @@ pub struct BandRequest {
 /// # Errors
 /// [`Refusal`] where not one band can be granted.
 pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Command, Refusal> {
-    let (volume, _, pool) = asking(state, request.volume, request.epoch)?;
+    let (volume, _) = asking(state, request.volume, request.epoch)?;
+    // Only an earlier epoch can ask for a tier that the volume lacks.
+    let (pool, geometry) = state.map.tier(volume, request.tier).ok_or(Refusal::Stale {
+        epoch: request.epoch,
+        current: volume.epoch,
+    })?;
     if state.answered(request.volume, request.request).is_some() {
         // Granted before, and perhaps the last space: the answer is on record, and nothing is placed anew.
         return Ok(grant(request, Vec::new()));
@@ -67,7 +75,7 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         if best.as_ref().is_none_or(|(_, bands)| bands[0].geometry.k < k) {
             best = Some((resized, proposals));
         }
-        if k == volume.geometry.k {
+        if k == geometry.k {
             break;
         }
     }
@@ -81,10 +89,11 @@ fn place_bands(
     request: &BandRequest,
     budget: &Budget,
 ) -> Result<Vec<BandProposal>, Refusal> {
-    let (volume, owner, pool) = asking(state, request.volume, request.epoch)?;
-    let limit = state.map.rule(pool).grant_limit(volume.geometry);
+    let (volume, owner) = asking(state, request.volume, request.epoch)?;
+    let (pool, geometry) = state.map.granting_pool(volume, request.tier)?;
+    let limit = state.map.rule(pool).grant_limit(geometry);
     let wanted = placement::Request {
-        geometry: volume.geometry,
+        geometry,
         k_min: 1,
         chunk_size: request.chunk_size,
         count: request
@@ -108,7 +117,7 @@ fn place_bands(
         Err(placement::Refusal::TooFewDomains { in_service, fits, .. }) => {
             return Err(Refusal::TooFewDomains {
                 available: in_service,
-                needed: 1 + u32::from(volume.geometry.m),
+                needed: 1 + u32::from(geometry.m),
                 fits,
             });
         }
@@ -266,25 +275,22 @@ fn grant(request: &BandRequest, proposals: Vec<BandProposal>) -> Command {
         epoch: request.epoch,
         request: request.request,
         purpose: request.purpose,
+        tier: request.tier,
         chunk_size: request.chunk_size,
         proposals,
     }
 }
 
-/// The volume, its owner and its pool, for an owner that asks in `epoch`. The command that is proposed is checked
+/// The volume and its owner, for an owner that asks in `epoch`. The command that is proposed is checked
 /// against the epoch.
-fn asking(state: &ClusterState, id: VolumeId, epoch: Epoch) -> Result<(&Volume, Owner, &Pool), Refusal> {
+fn asking(state: &ClusterState, id: VolumeId, epoch: Epoch) -> Result<(&Volume, Owner), Refusal> {
     let map = &state.map;
     let volume = map.volumes.get(&id).ok_or(Refusal::NoSuchVolume(id))?;
     let owner = volume.phase.owner().ok_or(Refusal::Stale {
         epoch,
         current: volume.epoch,
     })?;
-    let pool = map
-        .pools
-        .get(&volume.pool)
-        .ok_or(Refusal::NoSuchPool(volume.pool))?;
-    Ok((volume, owner, pool))
+    Ok((volume, owner))
 }
 
 /// k of the first band, and 0 where there is none.
@@ -315,7 +321,7 @@ fn topology_of<'a>(
             id: drive.id,
             home: state.map.home(drive),
             rack: state.map.rack(drive).map(str::to_owned),
-            class: drive.class,
+            class: drive.media().class,
             free_chunks: FreeChunks {
                 mib1: chunks.space.available_beside(ChunkSize::Mib1, kept),
                 mib8: chunks.space.available_beside(ChunkSize::Mib8, kept),

@@ -56,7 +56,7 @@ impl ClusterState {
             return Err(Refusal::NoSuchReplacement { band, column });
         }
         self.check_replacement(id, record, column, drive, owner.incarnation)?;
-        let pool = &self.map.pools[&self.volume(id)?.pool];
+        let (pool, _) = self.map.home_of(self.volume(id)?, &record.band)?;
         self.check_room_for_chunk(pool, record.band.columns[usize::from(column)].drive, drive, size)?;
         let chunk = self.allocate_chunk(drive, size, 1)?;
         self.count_granted(drive, size);
@@ -130,6 +130,7 @@ impl ClusterState {
         let Some(record) = layout.bands.get_mut(&band) else {
             unreachable!("band {band} has just been found");
         };
+        let former = record.band.clone();
         record.band.columns[usize::from(column)] = replacement.chunk;
         record.band.version += 1;
         record.aborted.clear();
@@ -141,6 +142,7 @@ impl ClusterState {
             },
         );
         let band = record.band.clone();
+        self.update_spread(id, Some(&former), Some(&band));
         match unsettled {
             Some(writer) => self.quarantine(old, size, writer),
             None => self.release(old, size),
@@ -266,13 +268,9 @@ impl ClusterState {
         drive: DriveId,
         incarnation: IncarnationId,
     ) -> Result<(), Refusal> {
-        let pool = self.volume(id)?.pool;
-        let pool = self.map.pools.get(&pool).ok_or(Refusal::NoSuchPool(pool))?;
+        let (pool, geometry) = self.map.home_of(self.volume(id)?, &record.band)?;
         let found = self.map.drives.get(&drive).ok_or(Refusal::NoSuchDrive(drive))?;
-        let limit = self
-            .map
-            .rule(pool)
-            .band_limit(self.volume(id)?.geometry, record.band.geometry);
+        let limit = self.map.rule(pool).band_limit(geometry, record.band.geometry);
         let neighbours = Neighbours::of(&self.map, limit, &record.band, column);
         if self.map.takes_chunks(found, pool, incarnation) && neighbours.permits(found) {
             Ok(())

@@ -84,6 +84,23 @@ pub struct Redundancy {
     pub fenceable: Option<Failures>,
 }
 
+impl Redundancy {
+    /// Returns the redundancy of these bands together with `other` ones.
+    #[must_use]
+    pub fn with(mut self, other: Self) -> Self {
+        let least = |one: Option<Failures>, other| one.into_iter().chain(other).reduce(Failures::least);
+        self.health = self.health.max(other.health);
+        self.failures_to_spare = self.failures_to_spare.min(other.failures_to_spare);
+        self.missing_bytes += other.missing_bytes;
+        self.missing_drives.extend(other.missing_drives);
+        self.critical_drives.extend(other.critical_drives);
+        self.shared_drives.extend(other.shared_drives);
+        self.intact = least(self.intact, other.intact);
+        self.fenceable = least(self.fenceable, other.fenceable);
+        self
+    }
+}
+
 /// How many servers, or else how many drives, may fail at once, whichever they are. An external target is a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Failures {

@@ -157,6 +157,9 @@ pub struct DriveObservations {
     /// What the SMART data of its own server's drives warns of.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub smart_warnings: BTreeMap<DriveId, String>,
+    /// The bytes that its own server's drives are written in a day.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub written_per_day: BTreeMap<DriveId, u64>,
 }
 
 /// A device that an agent has opened and refuses to use.
@@ -207,7 +210,12 @@ pub struct VolumeReport {
     pub is_locked: bool,
     /// Commands that have waited for a limit or for their share, in this epoch.
     pub delayed_commands: u64,
+    /// What it has written to its two tiers in this epoch, if it has two.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub written: TierWrites,
 }
+
+pub use weft_proto::space::TierWrites;
 
 /// Host I/O, measured at the volumes' owners.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -17,10 +17,11 @@ use weft_placement::Policy;
 use weft_proto::band::Geometry;
 use weft_proto::id::DriveId;
 
-use crate::map::{DomainLevel, Drive, DriveClass, DriveState, Pool};
+use crate::map::{DomainLevel, Drive, DriveState, Pool};
 use crate::{ClusterMap, Feature};
 
 pub use commands::PlacementCommand;
+pub(crate) use commands::check_shards;
 pub(crate) use invariant::grants_survive_a_server;
 pub use neighbours::Neighbours;
 pub use spread::Spread;
@@ -61,17 +62,6 @@ impl Limit {
 }
 
 impl Pool {
-    /// Whether the pool's bands may lie on drives of `class`.
-    #[must_use]
-    pub fn takes(&self, class: DriveClass) -> bool {
-        self.classes.contains(&class)
-    }
-
-    /// Whether the two pools compete for the same drives.
-    pub(crate) fn shares_drives_with(&self, other: &Self) -> bool {
-        !self.classes.is_disjoint(&other.classes)
-    }
-
     /// Returns the limit that the operator has set, for a band with `m` parity shards.
     #[must_use]
     pub fn configured_limit(&self, m: u8) -> Limit {
@@ -100,7 +90,7 @@ impl Pool {
         Policy {
             level: limit.level,
             shards_per_domain: limit.shards,
-            classes: self.classes.clone(),
+            classes: self.drive_classes(),
         }
     }
 }
@@ -132,7 +122,7 @@ impl ClusterMap {
     /// Returns the drives of `pool` that are not removed.
     pub fn installed_drives<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Drive> + Clone {
         let drives = self.drives.values();
-        drives.filter(|drive| drive.state != DriveState::Removed && pool.takes(drive.class))
+        drives.filter(|drive| drive.state != DriveState::Removed && pool.uses(drive))
     }
 
     /// Counts the servers and external targets that have drives of `pool`, up or down. More than three count as three.

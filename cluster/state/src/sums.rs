@@ -3,18 +3,21 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::iter::zip;
 
 use weft_placement::column_space;
 use weft_proto::band::{ChunkSize, Geometry};
 use weft_proto::id::{DriveId, MapVersion, NodeId, PoolId, VolumeId};
+use weft_proto::units::MIB;
 
-use crate::admission::UsageSums;
+use crate::admission::{FILL_STATED, UsageSums};
 use crate::constants::Constants;
 use crate::invariants::Violation;
 use crate::layout::{DriveChunks, VolumeLayout};
 use crate::map::{
     ClusterMap, Domain, Drive, DriveClass, DriveCondition, DriveHome, DriveState, NodeState, Pool, Volume,
 };
+use crate::reserve::COMPRESSED_MAP_FACTOR;
 use crate::rule::Limit;
 use crate::{ClusterState, Level};
 
@@ -26,6 +29,19 @@ struct Share {
     geometry: Geometry,
     was_compressed: bool,
     usage: UsageSums,
+    /// As in [`VolumeSums`].
+    served_maps_mib: u64,
+    displaced_mib: ByClass,
+}
+
+/// A figure for each of [`DriveClass::BY_SPEED`].
+type ByClass = [u64; DriveClass::BY_SPEED.len()];
+
+/// What one volume adds to the sums.
+#[derive(Clone, Copy, Debug)]
+struct Shares {
+    own: Share,
+    fast: Option<Share>,
     /// The hashes of its name, NQN and UUID.
     keys: [u64; 3],
 }
@@ -46,21 +62,53 @@ fn role_of(drive: &Drive) -> DriveRole {
             drive.draining.is_some(),
             drive.state == DriveState::Removed,
         ],
-        drive.class,
+        drive.media().class,
         drive.home.clone(),
         drive.capacity_mib(),
     )
 }
 
-impl Share {
+impl Shares {
     fn of(volume: &Volume, layout: Option<&VolumeLayout>, constants: &Constants) -> Self {
-        let chunk = ChunkSize::filling(constants.volume_bands_min, volume.size_bytes, volume.geometry);
-        Self {
+        let chunk_mib = |geometry| {
+            ChunkSize::filling(constants.volume_bands_min, volume.size_bytes, geometry)
+                .mib()
+                .into()
+        };
+        let displaced = |class| layout.and_then(|layout| layout.spread.displaced_mib.get(&class).copied());
+        let own = Share {
             pool: volume.pool,
-            chunk_mib: chunk.mib().into(),
+            chunk_mib: chunk_mib(volume.geometry),
             geometry: volume.geometry,
             was_compressed: volume.services.was_compressed,
             usage: layout.map(UsageSums::of).unwrap_or_default(),
+            served_maps_mib: 0,
+            displaced_mib: DriveClass::BY_SPEED.map(|class| displaced(class).unwrap_or(0)),
+        };
+        // All but the page map can leave a fast pool at any time.
+        let fast = volume.tiers.fast.map(|fast| {
+            let factor = if own.was_compressed {
+                COMPRESSED_MAP_FACTOR
+            } else {
+                1
+            };
+            let map_bytes = fast
+                .geometry
+                .raw_bytes(own.usage.stored_bytes * factor / constants.map_divisor);
+            let held_bytes = layout.map_or(0, |layout| layout.spread.fast_mib * MIB);
+            Share {
+                pool: fast.pool,
+                chunk_mib: chunk_mib(fast.geometry),
+                geometry: fast.geometry,
+                was_compressed: false,
+                usage: UsageSums::of_bands(held_bytes, map_bytes),
+                served_maps_mib: map_bytes / MIB,
+                displaced_mib: ByClass::default(),
+            }
+        });
+        Self {
+            own,
+            fast,
             keys: [
                 hash(&volume.name),
                 hash(volume.subnqn.as_str()),
@@ -68,9 +116,13 @@ impl Share {
             ],
         }
     }
+
+    fn iter(&self) -> impl Iterator<Item = Share> + use<> {
+        [self.own].into_iter().chain(self.fast)
+    }
 }
 
-/// The volumes of one pool.
+/// The volumes that get bands from one pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VolumeSums {
     pub(crate) count: u64,
@@ -80,6 +132,10 @@ pub(crate) struct VolumeSums {
     pub(crate) bands_mib: u64,
     pub(crate) usage: UsageSums,
     pub(crate) compressed: u64,
+    /// The page maps of the volumes whose fast pool it is.
+    pub(crate) served_maps_mib: u64,
+    /// The displaced bands of its own volumes.
+    displaced_mib: ByClass,
     /// How many have each geometry. No count is 0.
     pub(crate) by_geometry: BTreeMap<Geometry, u64>,
 }
@@ -88,7 +144,7 @@ impl VolumeSums {
     /// Adds up `volumes` without their usage, which the map does not have.
     pub(crate) fn of<'a>(volumes: impl Iterator<Item = &'a Volume>, constants: &Constants) -> Self {
         let mut sums = Self::default();
-        volumes.for_each(|volume| sums.add(Share::of(volume, None, constants)));
+        volumes.for_each(|volume| sums.add(Shares::of(volume, None, constants).own));
         sums
     }
 
@@ -97,6 +153,7 @@ impl VolumeSums {
         self.chunks_mib += other.chunks_mib;
         self.bands_mib += other.bands_mib;
         self.compressed += other.compressed;
+        self.served_maps_mib += other.served_maps_mib;
         self.usage.add(other.usage);
         for (geometry, count) in &other.by_geometry {
             *self.by_geometry.entry(*geometry).or_default() += count;
@@ -109,6 +166,8 @@ impl VolumeSums {
         self.usage.add(share.usage);
         self.chunks_mib += share.chunk_mib;
         self.compressed += u64::from(share.was_compressed);
+        self.served_maps_mib += share.served_maps_mib;
+        zip(&mut self.displaced_mib, share.displaced_mib).for_each(|(sum, mib)| *sum += mib);
         *self.by_geometry.entry(share.geometry).or_default() += 1;
     }
 
@@ -118,6 +177,8 @@ impl VolumeSums {
         self.usage.remove(share.usage);
         self.chunks_mib -= share.chunk_mib;
         self.compressed -= u64::from(share.was_compressed);
+        self.served_maps_mib -= share.served_maps_mib;
+        zip(&mut self.displaced_mib, share.displaced_mib).for_each(|(sum, mib)| *sum -= mib);
         self.by_geometry
             .entry(share.geometry)
             .and_modify(|count| *count -= 1);
@@ -154,19 +215,21 @@ impl DriveSums {
 pub(crate) struct Sums {
     /// Of the map that they were computed for. `None` in a state that has just been loaded.
     source: Option<(MapVersion, Constants)>,
-    shares: BTreeMap<VolumeId, Share>,
+    shares: BTreeMap<VolumeId, Shares>,
     volumes: BTreeMap<PoolId, VolumeSums>,
     drives: BTreeMap<PoolId, DriveSums>,
-    /// The volumes by each of their [`Share::keys`].
+    /// The volumes by each of their [`Shares::keys`].
     index: BTreeSet<(u64, VolumeId)>,
-    /// What `drives` was computed from: these, the level, and each pool's rule and geometries.
+    /// What `drives` was computed from: these, the level, and each pool's rule, classes and geometries.
     roles: BTreeMap<DriveId, DriveRole>,
     nodes: Vec<(NodeId, NodeState, Option<String>)>,
-    pools: Vec<(PoolId, Level, Limit, Vec<Geometry>)>,
+    pools: Vec<PoolInputs>,
     pub(crate) stale_drives: BTreeSet<DriveId>,
     pub(crate) stale_volumes: BTreeSet<VolumeId>,
     pub(crate) stale_chunks: BTreeSet<DriveId>,
 }
+
+type PoolInputs = (PoolId, Level, Limit, BTreeSet<DriveClass>, Vec<Geometry>);
 
 impl ClusterState {
     fn current_sums(&self) -> Option<&Sums> {
@@ -208,7 +271,26 @@ impl ClusterState {
         {
             sums.merge(&self.volume_sums(other));
         }
+        let displaced_bytes = self.displaced_mib(pool) * MIB;
+        sums.usage.add(UsageSums::of_bands(
+            displaced_bytes,
+            displaced_bytes / 100 * FILL_STATED,
+        ));
         sums
+    }
+
+    /// Returns the space that displaced bands of any volume take on the drives of `pool`.
+    pub(crate) fn displaced_mib(&self, pool: &Pool) -> u64 {
+        let of_pools = self
+            .map
+            .pools
+            .values()
+            .map(|other| self.volume_sums(other).displaced_mib);
+        let by_class = of_pools.flat_map(|mib| zip(DriveClass::BY_SPEED, mib));
+        by_class
+            .filter(|(class, _)| pool.takes(*class))
+            .map(|(_, mib)| mib)
+            .sum()
     }
 
     pub(crate) fn drive_sums(&self, pool: &Pool) -> Cow<'_, DriveSums> {
@@ -245,12 +327,12 @@ impl ClusterState {
 
     fn sum_volumes(&self, pool: &Pool) -> VolumeSums {
         let mut sums = VolumeSums::default();
-        for volume in self.map.volumes.values().filter(|volume| volume.pool == pool.id) {
-            sums.add(Share::of(
-                volume,
-                self.layouts.get(&volume.id),
-                &self.map.constants,
-            ));
+        for (volume, _) in self.map.users_of(pool) {
+            let shares = Shares::of(volume, self.layouts.get(&volume.id), &self.map.constants);
+            shares
+                .iter()
+                .filter(|share| share.pool == pool.id)
+                .for_each(|share| sums.add(share));
         }
         sums
     }
@@ -261,7 +343,7 @@ impl ClusterState {
         for drive in self.map.drives.values() {
             let is_usable = self.map.in_service(drive) && (uses_leaving || !drive.is_leaving());
             let chunks = self.chunks.get(&drive.id);
-            let Some(chunks) = chunks.filter(|_| is_usable && pool.takes(drive.class)) else {
+            let Some(chunks) = chunks.filter(|_| is_usable && pool.uses(drive)) else {
                 continue;
             };
             let domain = self.map.domain(drive, pool.domain);
@@ -285,18 +367,22 @@ impl ClusterState {
             stale.extend(sums.shares.keys().chain(map.volumes.keys()));
         }
         for id in stale {
-            if let Some(share) = sums.shares.remove(&id) {
-                sums.volumes.entry(share.pool).or_default().remove(share);
-                share
+            if let Some(shares) = sums.shares.remove(&id) {
+                for share in shares.iter() {
+                    sums.volumes.entry(share.pool).or_default().remove(share);
+                }
+                shares
                     .keys
                     .iter()
                     .for_each(|key| _ = sums.index.remove(&(*key, id)));
             }
             if let Some(volume) = map.volumes.get(&id) {
-                let share = Share::of(volume, self.layouts.get(&id), &map.constants);
-                sums.volumes.entry(share.pool).or_default().add(share);
-                sums.shares.insert(id, share);
-                sums.index.extend(share.keys.map(|key| (key, id)));
+                let shares = Shares::of(volume, self.layouts.get(&id), &map.constants);
+                for share in shares.iter() {
+                    sums.volumes.entry(share.pool).or_default().add(share);
+                }
+                sums.shares.insert(id, shares);
+                sums.index.extend(shares.keys.map(|key| (key, id)));
             }
         }
         let stale = std::mem::take(&mut sums.stale_chunks);
@@ -382,6 +468,7 @@ impl Sums {
                 pool.id,
                 map.level,
                 pool.configured_limit(u8::MAX),
+                pool.drive_classes(),
                 geometries.collect(),
             )
         }));

@@ -75,6 +75,7 @@ impl Checked {
                 start_mib: 1,
                 end_mib: 1 + drive_mib,
                 registrants_max: 16,
+                indirection_unit: Default::default(),
             }));
         }
         for index in 1..=nodes {
@@ -164,6 +165,7 @@ impl Checked {
             purpose,
             chunk_size: size,
             proposals: vec![BandProposal { geometry, drives }],
+            tier: Default::default(),
         })
     }
 

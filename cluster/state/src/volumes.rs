@@ -87,7 +87,11 @@ impl ClusterState {
         if widest < usize::from(geometry.n()) {
             return Err(too_few_domains(widest, geometry));
         }
+        self.map.check_fast_parity(pool, geometry)?;
         self.check_room_for_volume(pool, geometry)?;
+        if let Some(fast) = pool.fast_pool.and_then(|fast| self.map.pools.get(&fast.pool)) {
+            self.check_room_for_bands(fast, fast.geometry)?;
+        }
         let id = VolumeId(self.next.volume);
         self.next.volume += 1;
         let layer = LayerId(self.next.layer);
@@ -132,6 +136,7 @@ impl ClusterState {
                 scrub: ScrubState::default(),
                 salvage: Default::default(),
                 services,
+                tiers: Default::default(),
             },
         );
         self.present_new_volume(id);
@@ -269,7 +274,13 @@ impl ClusterState {
         if volume.next_geometry == next {
             return Ok(Reply::Unchanged);
         }
-        if next.is_some() {
+        let to = volume.next_placement().pool;
+        let to = self.map.pools.get(&to).ok_or(Refusal::NoSuchPool(to))?;
+        self.map.check_fast_parity(to, geometry)?;
+        if volume.tiers.next_pool.is_some() {
+            self.check_size(volume.size_bytes, geometry)?;
+            self.check_move_fits(volume, to, geometry)?;
+        } else if next.is_some() {
             self.check_size(volume.size_bytes, geometry)?;
             self.check_reencoding_fits(volume, geometry)?;
         }
@@ -278,7 +289,7 @@ impl ClusterState {
     }
 
     /// Volumes may do without parity from level 2 on.
-    fn check_geometry(&self, geometry: Geometry) -> Result<(), Refusal> {
+    pub(super) fn check_geometry(&self, geometry: Geometry) -> Result<(), Refusal> {
         let is_valid = Geometry::with_optional_parity(geometry.k, geometry.m).is_some();
         if is_valid && self.map.supports(Feature::NoParity) {
             return Ok(());
@@ -323,7 +334,7 @@ impl ClusterState {
         }
     }
 
-    fn check_size(&self, size_bytes: u64, geometry: Geometry) -> Result<(), Refusal> {
+    pub(super) fn check_size(&self, size_bytes: u64, geometry: Geometry) -> Result<(), Refusal> {
         if size_bytes == 0 || !size_bytes.is_multiple_of(BLOCK_BYTES as u64) {
             return Err(invalid("size_bytes", "whole blocks of 4096 bytes, at least one"));
         }

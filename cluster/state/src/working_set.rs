@@ -81,7 +81,7 @@ impl ClusterMap {
         let per_domain = (wanted / domains.max(1)).max(limit.shards.into());
         let mut taken: BTreeMap<Domain, usize> = BTreeMap::new();
         let usable = self.ranked_drives(node).filter(|drive| {
-            pool.takes(drive.class)
+            pool.uses(drive)
                 && drive.condition == DriveCondition::Normal
                 && !drive.is_leaving()
                 && self.in_service(drive)

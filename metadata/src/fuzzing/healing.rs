@@ -18,6 +18,7 @@ use weft_state::report::{AgentReport, Reports, VolumeReport, collect_host_comman
 use weft_state::rule::PlacementCommand;
 use weft_state::scan_sets::ScanSetCommand;
 use weft_state::scrub::ScrubProgress;
+use weft_state::tiers::{FastPool, TierCommand};
 use weft_state::{ClusterState, Command, Level};
 
 use crate::envelope::{self, Kind};
@@ -96,6 +97,31 @@ pub(super) fn commands() -> Vec<Command> {
         ScanSetCommand::Confirm {
             drive: chunk.drive,
             number: 1,
+        }
+        .into(),
+        Command::Drive(weft_state::command::DriveCommand::BeginDeallocation {
+            drive: chunk.drive,
+            by: IncarnationId(1),
+            max_mib: 8,
+        }),
+        TierCommand::MoveVolume {
+            volume,
+            pool,
+            geometry: Some(geometry),
+        }
+        .into(),
+        TierCommand::CancelMove { volume }.into(),
+        TierCommand::SetClasses {
+            pool,
+            classes: [weft_proto::band::DriveClass::Hdd].into(),
+        }
+        .into(),
+        TierCommand::SetFastPool {
+            pool,
+            fast_pool: Some(FastPool {
+                pool,
+                may_be_weaker: true,
+            }),
         }
         .into(),
         Command::SetGeometry { volume, geometry },

@@ -350,6 +350,7 @@ impl ClientService {
             learners: membership.learner_ids().filter_map(node).collect(),
             hosts_active: self.reports.hosts_active(tokio::time::Instant::now()),
             time: Some(unix_now()),
+            written_per_day: self.reports.written_per_day(tokio::time::Instant::now()),
             ..Status::of(state)
         }
     }

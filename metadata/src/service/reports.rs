@@ -79,6 +79,17 @@ impl ReportStore {
             .any(|(at, report)| report.hosts_active && now.saturating_duration_since(*at) <= REPORT_LIFETIME)
     }
 
+    /// Returns what fresh reports say of the daily writes to drives.
+    pub(super) fn written_per_day(&self, now: Instant) -> BTreeMap<weft_proto::id::DriveId, u64> {
+        let reports = self.lock();
+        let fresh = reports
+            .values()
+            .filter(|(at, _)| now.saturating_duration_since(*at) <= REPORT_LIFETIME);
+        fresh
+            .flat_map(|(_, report)| report.drives.written_per_day.clone())
+            .collect()
+    }
+
     /// Discards all reports.
     pub(super) fn clear(&self) {
         self.lock().clear();

@@ -302,6 +302,7 @@ fn drive(node: NodeId, name: &str) -> Command {
         start_mib: 1,
         end_mib: 1 + 32_768,
         registrants_max: 64,
+        indirection_unit: Default::default(),
     })
 }
 
@@ -500,6 +501,7 @@ fn a_volume_of_very_many_bands_is_granted_with_all_of_them() {
             chunk_size: ChunkSize::Mib1,
             count: 256,
             patient: false,
+            tier: Default::default(),
         };
         granted.extend(
             cluster

@@ -12,6 +12,9 @@ use crate::{ClusterState, Feature, Refusal};
 /// Below level 7, the hosts of a volume with snapshots and so many bands get no more.
 const SNAPSHOTTED_BANDS_MAX: usize = 3 << 18;
 
+/// Bands beyond [`bands_max`] that a volume gets for the data in its fast tier.
+const DESTAGE_BANDS: u64 = 64;
+
 /// Returns the number of bands from which a volume's hosts get no more, so that its root has room for all of them.
 #[must_use]
 pub fn bands_max(geometry: Geometry) -> u64 {
@@ -102,8 +105,13 @@ impl ClusterState {
             .values()
             .next()
             .map_or(volume.geometry, |record| record.band.geometry);
-        let outgrows_root = layout.bands.len() as u64 >= bands_max(volume.geometry).min(bands_max(oldest));
-        let is_only_relocation = ledger.volumes.usage.relocating == u64::from(layout.is_relocating);
+        // Destaging lowers the number of bands, so the limit holds back only the tier that takes the hosts' writes.
+        let is_destaging =
+            volume.tiers.fast.is_some() && pool.id == volume.pool && layout.spread.fast_mib > 0;
+        let most = bands_max(volume.geometry).min(bands_max(oldest));
+        let outgrows_root = layout.bands.len() as u64 >= most + if is_destaging { DESTAGE_BANDS } else { 0 };
+        let is_own = pool.id == volume.pool;
+        let is_only_relocation = ledger.volumes.usage.relocating == u64::from(layout.is_relocating && is_own);
         let (available_mib, is_last_resort) = match purpose {
             BandPurpose::User | BandPurpose::Overdue if outgrows_root => (0, false),
             BandPurpose::User => (
@@ -118,7 +126,13 @@ impl ClusterState {
             BandPurpose::Relocation if is_only_relocation => (leaving(reserve.band_mib), true),
             BandPurpose::Relocation => (leaving(reserve.takeover_mib), false),
         };
-        let held_mib = layout.usage.map_or(0, |usage| usage.held_mib);
+        let held_mib = if is_own {
+            layout
+                .usage
+                .map_or(0, |usage| usage.held_mib - layout.spread.total_mib())
+        } else {
+            layout.spread.fast_mib
+        };
         Budget {
             space,
             available_mib,
@@ -176,10 +190,24 @@ impl ClusterState {
 
     /// Checks that `pool` has room for the open bands and the takeover of one more volume.
     pub(crate) fn check_room_for_volume(&self, pool: &Pool, geometry: Geometry) -> Result<(), Refusal> {
-        const BANDS: u64 = 4;
         if !self.map.supports(Feature::SpaceAccounting) {
             return Ok(());
         }
+        self.check_room_for_bands(pool, geometry)?;
+        let name = &pool.name;
+        if (1..=self.volume_sums(pool).usage.stored_bytes).contains(&pool.quota_bytes) {
+            return Err(Refusal::Conflict(format!(
+                "pool {name} is full: it has reached its quota of {}; raise that with `weft pool set {name} --quota`, or \
+                 delete data",
+                format_bytes(pool.quota_bytes)
+            )));
+        }
+        Ok(())
+    }
+
+    /// Does [`Self::check_room_for_volume`] without the quota, which does not count the bands of a fast tier.
+    pub(crate) fn check_room_for_bands(&self, pool: &Pool, geometry: Geometry) -> Result<(), Refusal> {
+        const BANDS: u64 = 4;
         let ledger = self.ledger(pool);
         let needed_mib = BANDS * u64::from(geometry.n());
         let name = &pool.name;
@@ -188,13 +216,6 @@ impl ClusterState {
                 "pool {name} is full: even an empty volume needs {} on its drives; add drives, or delete volumes or \
                  snapshots",
                 format_bytes(needed_mib * MIB)
-            )));
-        }
-        if (1..=self.volume_sums(pool).usage.stored_bytes).contains(&pool.quota_bytes) {
-            return Err(Refusal::Conflict(format!(
-                "pool {name} is full: it has reached its quota of {}; raise that with `weft pool set {name} --quota`, or \
-                 delete data",
-                format_bytes(pool.quota_bytes)
             )));
         }
         Ok(())

@@ -49,7 +49,7 @@ impl Reserve {
         } else {
             1
         };
-        let maps_mib = reach_mib * map_factor / constants.map_divisor;
+        let maps_mib = reach_mib * map_factor / constants.map_divisor + volumes.served_maps_mib;
         // The band that was open when the owner died is among the open ones.
         let takeover_mib = (smallest_mib * (constants.takeover_bands_per_volume - 1) + band_mib)
             .min(reach_mib / constants.takeover_max_divisor);
@@ -122,8 +122,12 @@ impl Ledger {
     /// A pool that cannot be written is unavailable and not full. Data of unknown size refuses no write.
     pub(crate) fn has_room(&self, live_bytes: u64, fill: u64, extra_mib: u64) -> bool {
         let usage = &self.volumes.usage;
-        let live = (if usage.unknown > 0 { 0 } else { live_bytes }, usage.held_bytes);
-        let wanted_mib = self.reserve.overhead_mib() + extra_mib;
+        let present_bytes = live_bytes.saturating_sub(usage.inbound_bytes);
+        let live = (
+            if usage.unknown > 0 { 0 } else { present_bytes },
+            usage.held_bytes,
+        );
+        let wanted_mib = self.reserve.overhead_mib() + usage.inbound_mib(fill) + extra_mib;
         self.reach_mib == 0 || self.reach(room_in(&self.columns, live, fill)) > wanted_mib
     }
 }

@@ -120,7 +120,9 @@ fn price(ledger: &Ledger, old: u64) -> u64 {
     let usage = &ledger.volumes.usage;
     let sealed_bytes = usage.held_bytes.saturating_sub(ledger.reserve.open_mib * MIB / 2);
     let mean = match usage.unknown {
-        0 => sealed_bytes.saturating_sub(usage.live_bytes) / (sealed_bytes / 100).max(1),
+        0 => {
+            sealed_bytes.saturating_sub(usage.live_bytes - usage.inbound_bytes) / (sealed_bytes / 100).max(1)
+        }
         _ => UNKNOWN_PERCENT,
     };
     let percent = if (mean * 2 / 3..=mean).contains(&old) {

@@ -58,6 +58,7 @@ impl Pool {
             chunk_size: ChunkSize::Mib1,
             count: 1,
             patient: false,
+            tier: Default::default(),
         };
         propose_bands(state, &request).is_ok_and(|command| state.apply(command).accepted().is_ok())
     }

@@ -1,6 +1,7 @@
 //! The space that each volume holds and needs.
 
 use serde::{Deserialize, Serialize};
+use weft_proto::band::PARITY_SHARDS_MAX;
 use weft_proto::space::SpaceUsage;
 use weft_proto::units::MIB;
 
@@ -49,7 +50,8 @@ impl VolumeLayout {
         self.usage = usage.map(|mut published| {
             let held_mib = self.held_mib();
             // No sum overflows, whatever an owner sends. Deep stripes hold a little more than full ones.
-            let most = held_mib * MIB / 16 * 17;
+            // Data outside the pool may take more space once it is there.
+            let most = (held_mib + self.spread.total_mib() * u64::from(PARITY_SHARDS_MAX)) * MIB / 16 * 17;
             for bytes in [
                 &mut published.stored_bytes,
                 &mut published.live_bytes,
@@ -68,6 +70,8 @@ pub(crate) struct UsageSums {
     pub(crate) held_bytes: u64,
     pub(crate) stored_bytes: u64,
     pub(crate) live_bytes: u64,
+    /// The part of `live_bytes` that the bands in the pool cannot hold, because it is still on its way there.
+    pub(crate) inbound_bytes: u64,
     pub(crate) open_bytes: u64,
     /// Volumes whose root has not told their usage. The other fields leave them out.
     pub(crate) unknown: u64,
@@ -79,14 +83,32 @@ pub(crate) struct UsageSums {
 impl UsageSums {
     pub(crate) fn of(layout: &VolumeLayout) -> Self {
         let published = layout.usage.map(|usage| usage.published).unwrap_or_default();
+        let elsewhere_mib = layout.spread.total_mib();
+        let held_bytes = layout
+            .usage
+            .map_or(0, |usage| usage.held_mib.saturating_sub(elsewhere_mib) * MIB);
         Self {
-            held_bytes: layout.usage.map_or(0, |usage| usage.held_mib * MIB),
+            held_bytes,
+            inbound_bytes: if elsewhere_mib > 0 {
+                published.live_bytes.saturating_sub(held_bytes)
+            } else {
+                0
+            },
             stored_bytes: published.stored_bytes,
             live_bytes: published.live_bytes,
             open_bytes: published.open_bytes,
             unknown: u64::from(layout.usage.is_none() && layout.root.is_some()),
             growing: u64::from(layout.usage.is_some() && !published.is_final),
             relocating: u64::from(layout.is_relocating),
+        }
+    }
+
+    /// Returns the usage of bands of `held_bytes` of which only `live_bytes` have to stay.
+    pub(crate) fn of_bands(held_bytes: u64, live_bytes: u64) -> Self {
+        Self {
+            held_bytes,
+            live_bytes: live_bytes.min(held_bytes),
+            ..Self::default()
         }
     }
 
@@ -103,6 +125,7 @@ impl UsageSums {
             held_bytes: with(self.held_bytes, other.held_bytes),
             stored_bytes: with(self.stored_bytes, other.stored_bytes),
             live_bytes: with(self.live_bytes, other.live_bytes),
+            inbound_bytes: with(self.inbound_bytes, other.inbound_bytes),
             open_bytes: with(self.open_bytes, other.open_bytes),
             unknown: with(self.unknown, other.unknown),
             growing: with(self.growing, other.growing),
@@ -110,12 +133,19 @@ impl UsageSums {
         };
     }
 
+    /// Returns the space that the data which is on its way needs at `fill` percent.
+    pub(crate) fn inbound_mib(&self, fill: u64) -> u64 {
+        self.inbound_bytes / MIB * 100 / fill
+    }
+
     /// Returns the space that the data in `mib` of these volumes' bands needs, if background copies are to go on.
     pub(crate) fn needed_by_copies(&self, mib: u64) -> u64 {
         if self.unknown > 0 || self.held_bytes == 0 {
             return mib;
         }
-        let claimed = self.held_bytes.min(self.live_bytes + self.open_bytes);
+        let claimed = self
+            .held_bytes
+            .min(self.live_bytes - self.inbound_bytes + self.open_bytes);
         super::ledger::needed_mib(mib, (claimed, self.held_bytes), FILL_BY_COPIES)
     }
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use weft_proto::band::Band;
 use weft_proto::id::{BandId, DriveId, IncarnationId, NodeId, VolumeId};
+use weft_proto::media::{Array, Media};
 
+use crate::healing::QuarantinedChunk;
 use crate::map::{Drive, DriveHome, DriveState, Origin, Phase};
 use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid};
 
@@ -68,9 +70,49 @@ pub enum DriveCommand {
         /// The drives that the scan could not read.
         unread: BTreeSet<DriveId>,
     },
+    /// Changes the class or the indirection unit, unless a pool would lose a drive with data. Level 7.
+    SetMedia {
+        /// The drive.
+        drive: DriveId,
+        /// What its agent has found, or has been told.
+        media: Media,
+    },
+    /// Records the array that a drive lies in. Level 7.
+    SetArray {
+        /// The drive.
+        drive: DriveId,
+        /// `None` if it is no iSCSI LUN.
+        array: Option<Array>,
+    },
+    /// Puts chunks into quarantine that were free at the previous such command that found none. Level 7.
+    BeginDeallocation {
+        /// The drive.
+        drive: DriveId,
+        /// Who deallocates them.
+        by: IncarnationId,
+        /// Their total size, at most.
+        max_mib: u64,
+    },
+    /// Frees chunks whose deallocation has succeeded. Level 7.
+    FinishDeallocation {
+        /// Who has deallocated them.
+        by: IncarnationId,
+        /// As in [`Reply::Deallocation`].
+        chunks: Vec<QuarantinedChunk>,
+    },
 }
 
 impl ClusterMap {
+    /// Returns a drive of `array` on another server than `home`. The two servers would fail together.
+    #[must_use]
+    pub fn lun_elsewhere(&self, array: &Array, home: &DriveHome) -> Option<&Drive> {
+        let mut others = self
+            .drives
+            .values()
+            .filter(|drive| drive.home != *home && drive.state != DriveState::Removed);
+        others.find(|drive| drive.array.as_ref().is_some_and(|other| other.is_same_as(array)))
+    }
+
     /// Whether `drive` may move to another node: its own is down, or has released it.
     #[must_use]
     pub fn is_movable(&self, drive: &Drive) -> bool {
@@ -95,6 +137,12 @@ impl ClusterState {
         match command {
             DriveCommand::Claim { drive, from, by } => self.claim_drive(drive, from, by),
             DriveCommand::Release { drive, failed, by } => self.release_drive(drive, failed, by),
+            DriveCommand::BeginDeallocation { drive, by, max_mib } => {
+                self.begin_deallocation(drive, by, max_mib)
+            }
+            DriveCommand::FinishDeallocation { by, chunks } => self.finish_deallocation(by, &chunks),
+            DriveCommand::SetArray { drive, array } => self.set_array(drive, array),
+            DriveCommand::SetMedia { drive, media } => self.set_media(drive, media),
             DriveCommand::Grow { drive, end_mib } => self.grow_drive(drive, end_mib),
             DriveCommand::RecordWriteMark { drive, mark } => self.record_write_mark(drive, mark),
             DriveCommand::SetOutdated { drive, at } => self.set_outdated(drive, at),
@@ -105,6 +153,23 @@ impl ClusterState {
                 Ok(Reply::AwaitedBand(self.awaited_rebuild(volume, band, &unread)))
             }
         }
+    }
+
+    fn set_array(&mut self, id: DriveId, array: Option<Array>) -> Result<Reply, Refusal> {
+        let is_invalid = |name: &str| name.len() > Array::NAME_BYTES_MAX || name.contains(char::is_control);
+        if array
+            .as_ref()
+            .is_some_and(|array| is_invalid(&array.target) || is_invalid(&array.portal))
+        {
+            return Err(invalid(
+                "array",
+                "names of up to 255 bytes, without control characters",
+            ));
+        }
+        if self.present_drive(id)?.array.as_deref() == array.as_ref() {
+            return Ok(Reply::Unchanged);
+        }
+        self.update_drive(id, |drive| drive.array = array.map(Box::new))
     }
 
     fn claim_drive(&mut self, id: DriveId, from: NodeId, by: IncarnationId) -> Result<Reply, Refusal> {
@@ -227,7 +292,7 @@ impl ClusterState {
             .ok_or(Refusal::IncarnationIsDead(incarnation))
     }
 
-    fn present_drive(&self, id: DriveId) -> Result<&Drive, Refusal> {
+    pub(crate) fn present_drive(&self, id: DriveId) -> Result<&Drive, Refusal> {
         match self.map.drives.get(&id) {
             None => Err(Refusal::NoSuchDrive(id)),
             Some(drive) if drive.state == DriveState::Removed => Err(Refusal::DriveIsRemoved(id)),

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use weft_proto::id::NodeId;
+use weft_proto::id::{NodeId, PoolId};
 
 use super::{Actor, Draft, Head, MoveCause, Stamp};
+use crate::classes::format_classes;
 use crate::journal::Journal;
 use crate::leader::Cause;
 use crate::map::{
@@ -159,7 +160,8 @@ impl Changes<'_> {
             drive_error_budget,
             rebalance_data,
             rebalance_owners,
-            node_timeout_seconds
+            node_timeout_seconds,
+            deallocate_mib_per_second
         );
         if let Some(id) = after
             .cluster_key
@@ -331,9 +333,17 @@ impl Changes<'_> {
 
     fn pool(&mut self, old: Option<&Pool>, new: Option<&Pool>) {
         let Some(named) = new.or(old) else { return };
+        let map = self.after;
         let mut pool = self.subject("pool", &named.name);
         match (old, new) {
             (Some(old), Some(new)) => {
+                let [from, to] = [old, new].map(|pool| format_classes(&pool.drive_classes()));
+                pool.compare("pool_changed", "its classes", from, to);
+                let [from, to] = [old, new].map(|pool| match pool.fast_pool {
+                    Some(fast) => pool_name(map, fast.pool),
+                    None => "none".to_owned(),
+                });
+                pool.compare("pool_changed", "its fast pool", from, to);
                 pool.compare("pool_changed", "its geometry", old.geometry, new.geometry);
                 pool.compare("pool_changed", "its failure domain", old.domain, new.domain);
                 pool.compare(
@@ -436,6 +446,8 @@ impl Subject<'_> {
         }
         let [from, to] = [old, new].map(|volume| volume.next_geometry.unwrap_or(volume.geometry));
         self.compare("volume_changed", "its geometry", from, to);
+        let [from, to] = [old, new].map(|volume| pool_name(map, volume.next_placement().pool));
+        self.compare("volume_changed", "its pool", from, to);
         match new.pinned {
             pinned if pinned == old.pinned => {}
             Some(node) => self.add("volume_pinned", format!("was pinned to {}", node_name(map, node))),
@@ -537,4 +549,10 @@ fn size(bytes: u64) -> String {
         .find(|(shift, _)| bytes.trailing_zeros() >= *shift)
         .unwrap_or((0, "bytes"));
     format!("{} {unit}", bytes >> shift)
+}
+
+fn pool_name(map: &ClusterMap, id: PoolId) -> String {
+    map.pools
+        .get(&id)
+        .map_or_else(|| id.to_string(), |pool| pool.name.clone())
 }

@@ -1,4 +1,4 @@
-//! Whether the data still fits after a drain, or a change of geometry or placement rule.
+//! Whether the data still fits after a drain, a move, or a change of geometry, classes or placement rule.
 //!
 //! Where the volumes' usage is unknown, bands count whole, with their garbage, so a refusal errs on the safe side.
 
@@ -7,8 +7,10 @@ use std::collections::BTreeSet;
 use weft_placement::depth_mib;
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::DriveId;
+use weft_proto::units::{MIB, format_bytes};
 
-use crate::admission::{Reserve, UsageSums};
+use crate::admission::{FILL_BY_COPIES, Reserve, UsageSums, VolumeUsage};
+use crate::classes::format_classes;
 use crate::map::{Pool, Volume};
 use crate::volumes::too_few_domains;
 use crate::{ClusterState, Feature, Refusal, invalid};
@@ -21,7 +23,7 @@ impl ClusterState {
     pub fn check_drain(&self, drives: &BTreeSet<DriveId>) -> Result<(), Refusal> {
         let drained = || drives.iter().filter_map(|drive| self.map.drives.get(drive));
         let pools = self.map.pools.values();
-        for pool in pools.filter(|pool| drained().any(|drive| pool.takes(drive.class))) {
+        for pool in pools.filter(|pool| drained().any(|drive| pool.uses(drive))) {
             let staying = self
                 .map
                 .staying_drives(pool)
@@ -79,9 +81,11 @@ impl ClusterState {
     /// Returns the present and coming geometries that decide whether the volumes of `pool` fit, the widest first, each
     /// with one of its volumes. Where all have the same limit, the widest decides alone.
     fn deciding_geometries<'a>(&'a self, pool: &'a Pool) -> Vec<(&'a Volume, Geometry)> {
-        let mut all = Vec::from_iter(self.volumes_of(pool).flat_map(|volume| {
-            let wanted = [volume.geometry].into_iter().chain(volume.next_geometry);
-            wanted.map(move |geometry| (volume, geometry))
+        let mut all = Vec::from_iter(self.map.volumes.values().flat_map(|volume| {
+            let tiers = self.map.present_and_next_tiers(volume).into_iter();
+            tiers
+                .filter(|(other, _)| other.id == pool.id)
+                .map(move |(_, geometry)| (volume, geometry))
         }));
         all.sort_by_key(|(_, geometry)| geometry.n());
         all.reverse();
@@ -100,15 +104,7 @@ impl ClusterState {
             .pools
             .get(&volume.pool)
             .ok_or(Refusal::NoSuchPool(volume.pool))?;
-        let rule = self.map.rule(pool);
-        let staying = self.map.staying_drives(pool);
-        let capacities = self.map.column_capacities(rule.limit(geometry), staying.clone());
-        let widest = rule
-            .widest(geometry.m, self.map.spread(pool, staying))
-            .min(capacities.len());
-        if widest < usize::from(geometry.n()) {
-            return Err(too_few_domains(widest, geometry));
-        }
+        let capacities = self.full_width_capacities(pool, geometry)?;
         let records = self
             .layouts
             .get(&volume.id)
@@ -133,18 +129,117 @@ impl ClusterState {
         self.check_room(pool, &capacities, geometry, self.data_mib(pool) + growth_mib)
     }
 
+    /// Returns the capacity for each column that the drives in service of `pool` offer, if they take `geometry`.
+    fn full_width_capacities(&self, pool: &Pool, geometry: Geometry) -> Result<Vec<u64>, Refusal> {
+        let rule = self.map.rule(pool);
+        let staying = self.map.staying_drives(pool);
+        let capacities = self.map.column_capacities(rule.limit(geometry), staying.clone());
+        let widest = rule
+            .widest(geometry.m, self.map.spread(pool, staying))
+            .min(capacities.len());
+        if widest < usize::from(geometry.n()) {
+            return Err(too_few_domains(widest, geometry));
+        }
+        Ok(capacities)
+    }
+
+    /// Checks that `pool` has the failure domains, the room and the quota for `volume` in `geometry`, beside the other
+    /// volumes that are on their way to it.
+    pub(crate) fn check_move_fits(
+        &self,
+        volume: &Volume,
+        pool: &Pool,
+        geometry: Geometry,
+    ) -> Result<(), Refusal> {
+        let capacities = self.full_width_capacities(pool, geometry)?;
+        let others = self.map.volumes.values().filter(|other| other.id != volume.id);
+        let others = others.filter(|other| other.tiers.next_pool == Some(pool.id));
+        let coming = others
+            .map(|other| (other, other.next_placement().geometry))
+            .chain([(volume, geometry)]);
+        let mut stored_bytes = self.volume_sums(pool).usage.stored_bytes;
+        let mut needed_mib = self.data_mib(pool);
+        for (volume, geometry) in coming.filter(|(volume, _)| volume.pool != pool.id) {
+            let (bytes, present_mib) = self.data_to_move(volume, pool);
+            stored_bytes += bytes;
+            needed_mib +=
+                (geometry.raw_bytes(bytes) / MIB * 100 / FILL_BY_COPIES).saturating_sub(present_mib);
+        }
+        if (1..stored_bytes).contains(&pool.quota_bytes) {
+            return Err(Refusal::Conflict(format!(
+                "pool {0} would store {1} with volume {2}, and has a quota of {3}; raise that with `weft pool set {0} --quota`",
+                pool.name,
+                format_bytes(stored_bytes),
+                volume.name,
+                format_bytes(pool.quota_bytes)
+            )));
+        }
+        self.check_room(pool, &capacities, geometry, needed_mib)
+    }
+
+    /// Returns the data of `volume`, and the space for it that [`Self::data_mib`] of `pool` includes already.
+    fn data_to_move(&self, volume: &Volume, pool: &Pool) -> (u64, u64) {
+        let Some(layout) = self.layouts.get(&volume.id) else {
+            return (0, 0);
+        };
+        let (mut payload_mib, mut present_mib) = (0, 0);
+        for band in layout.bands.values().map(|record| &record.band) {
+            let drives = band
+                .columns
+                .iter()
+                .filter_map(|chunk| self.map.drives.get(&chunk.drive));
+            let mib = u64::from(band.chunk_size.mib());
+            payload_mib += mib * u64::from(band.geometry.k);
+            present_mib += mib * drives.filter(|drive| pool.uses(drive)).count() as u64;
+        }
+        let claimed = |usage: VolumeUsage| {
+            usage.published.stored_bytes + volume.geometry.data_bytes(usage.published.open_bytes)
+        };
+        let bytes = layout.usage.map_or(u64::MAX, claimed).min(payload_mib * MIB);
+        (
+            bytes,
+            self.shared_volume_sums(pool).usage.needed_by_copies(present_mib),
+        )
+    }
+
+    /// Checks that the volumes of the pool `old` keep their width, and have room, on the drives of `new`.
+    pub(crate) fn check_classes_fit(&self, old: &Pool, new: &Pool) -> Result<(), Refusal> {
+        let mut needed_mib = self.data_mib(new);
+        for volume in self.volumes_of(old) {
+            let (bytes, present_mib) = self.data_to_move(volume, new);
+            needed_mib +=
+                (volume.geometry.raw_bytes(bytes) / MIB * 100 / FILL_BY_COPIES).saturating_sub(present_mib);
+        }
+        if self.map.served_by(old.id).next().is_some() {
+            self.map.check_fast_width(new)?;
+        }
+        for (volume, geometry) in self.deciding_geometries(old) {
+            let capacities = self.full_width_capacities(new, geometry).map_err(|_| {
+                Refusal::Conflict(format!(
+                    "volume {} is {geometry}, and too few drives of class {} are in service for that; add some, or move or \
+                     re-encode the volume first",
+                    volume.name,
+                    format_classes(&new.drive_classes())
+                ))
+            })?;
+            self.check_room(new, &capacities, geometry, needed_mib)?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn volumes_of<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Volume> {
         self.map.volumes.values().filter(|volume| volume.pool == pool.id)
     }
 
     /// Returns the space that the data needs on all drives of the pool's classes, in service or not.
     fn data_mib(&self, pool: &Pool) -> u64 {
-        let drives = self.map.drives.values().filter(|drive| pool.takes(drive.class));
+        let drives = self.map.drives.values().filter(|drive| pool.uses(drive));
         let chunks = drives.filter_map(|drive| self.chunks.get(&drive.id));
         let held_mib = chunks
             .map(|chunks| chunks.space.allocated_mib() - chunks.quarantined_mib())
             .sum();
-        self.shared_volume_sums(pool).usage.needed_by_copies(held_mib)
+        let usage = self.shared_volume_sums(pool).usage;
+        usage.needed_by_copies(held_mib) + usage.inbound_mib(FILL_BY_COPIES)
     }
 
     fn check_room(

@@ -1,4 +1,4 @@
-//! The settings of self-healing. They steer decisions only; `apply` computes with none of them.
+//! The settings of self-healing. They steer decisions only; `apply` just looks whether deallocation is off.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -34,6 +34,8 @@ pub struct Policy {
     pub rebalance_owners: bool,
     /// An agent that has been silent for longer counts as dead, and its volumes fail over. Level 7.
     pub node_timeout_seconds: u64,
+    /// Freed space is deallocated at most this fast on each drive, in MiB per second. 0 turns that off. Level 7.
+    pub deallocate_mib_per_second: u64,
 }
 
 impl Default for Policy {
@@ -48,6 +50,7 @@ impl Default for Policy {
             rebalance_data: true,
             rebalance_owners: true,
             node_timeout_seconds: SILENCE.as_secs(),
+            deallocate_mib_per_second: 256,
         }
     }
 }
@@ -66,6 +69,7 @@ pub enum PolicySetting {
     RebalanceData,
     RebalanceOwners,
     NodeTimeoutSeconds,
+    DeallocateMibPerSecond,
 }
 
 impl PolicySetting {
@@ -75,7 +79,7 @@ impl PolicySetting {
         match self {
             Self::RebuildDelaySeconds | Self::CriticalRebuildDelaySeconds => 1..=30 * DAY_SECONDS,
             Self::RebuildMinMibPerSecond => 1..=1 << 20,
-            Self::RebuildMaxMibPerSecond => 0..=1 << 20,
+            Self::RebuildMaxMibPerSecond | Self::DeallocateMibPerSecond => 0..=1 << 20,
             Self::ScrubPeriodSeconds => 0..=366 * DAY_SECONDS,
             Self::DriveErrorBudget => 0..=1_000_000,
             Self::RebalanceData | Self::RebalanceOwners => 0..=1,
@@ -114,6 +118,7 @@ impl Policy {
             PolicySetting::RebalanceData => self.rebalance_data = value == 1,
             PolicySetting::RebalanceOwners => self.rebalance_owners = value == 1,
             PolicySetting::NodeTimeoutSeconds => self.node_timeout_seconds = value,
+            PolicySetting::DeallocateMibPerSecond => self.deallocate_mib_per_second = value,
         }
         Ok(*self != before)
     }

@@ -38,7 +38,7 @@ impl ClusterState {
         of_drives.collect()
     }
 
-    pub(super) fn release_quarantined(
+    pub(crate) fn release_quarantined(
         &mut self,
         writer: IncarnationId,
         chunks: &[QuarantinedChunk],

@@ -62,7 +62,8 @@ pub fn emptiest_target(
     let geometry = map
         .volumes
         .get(&band.volume)
-        .map_or(band.geometry, |volume| volume.geometry);
+        .and_then(|volume| map.home_of(volume, band).ok())
+        .map_or(band.geometry, |(_, geometry)| geometry);
     let limit = map.rule(pool).band_limit(geometry, band.geometry);
     let placed = Neighbours::of(map, limit, band, column);
     let mib = i64::from(band.chunk_size.mib());

@@ -64,6 +64,7 @@ fn placed(cluster: &Checked, volume: VolumeId) -> (BTreeSet<DriveId>, u8) {
         chunk_size: ChunkSize::Mib1,
         count: 20,
         patient: false,
+        tier: Default::default(),
     };
     let Ok(Command::GrantBands { proposals, .. }) = propose_bands(&cluster.state, &request) else {
         panic!("no bands");

@@ -173,6 +173,9 @@ codes! {
     BackupDamaged = "backup_damaged", "volumes whose backups fail their verification";
     AdapterWithoutSecret = "adapter_without_secret", "attachments of adapters without a secret, whose name any machine can claim";
     HostWithoutSecret = "host_without_secret", "attached hosts without a secret, whose name any machine can claim";
+    DriveUnused = "drive_unused", "drives that no pool takes";
+    DriveArrayShared = "drive_array_shared", "iSCSI LUNs whose array also has drives of another server";
+    FastPoolSmall = "fast_pool_small", "fast pools that are too small for the pools behind them";
 }
 
 /// Collects findings, and groups them by code and severity.

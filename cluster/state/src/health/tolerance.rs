@@ -71,13 +71,12 @@ impl<'a> Margins<'a> {
     /// Returns the tolerance of `volume`, whose stored bands survive `stored`.
     pub(super) fn tolerance(&mut self, volume: &Volume, stored: Failures) -> Option<Tolerance> {
         let map = self.map;
-        let pool = map.pools.get(&volume.pool)?;
+        map.pools.get(&volume.pool)?;
         let mut tolerance = Tolerance {
             intact: stored,
             served: stored,
         };
-        // A failover starts the next epoch, which has the next geometry.
-        for geometry in [volume.geometry].into_iter().chain(volume.next_geometry) {
+        for (pool, geometry) in map.present_and_next_tiers(volume) {
             let known = self.new_bands.entry((pool.id, geometry));
             tolerance = tolerance.least(*known.or_insert_with(|| of_new_bands(map, pool, geometry)));
         }
@@ -99,13 +98,21 @@ impl<'a> Margins<'a> {
     pub(super) fn check(&self, volume: &Volume, tolerance: Tolerance, found: &mut Findings) {
         let map = self.map;
         let name = &volume.name;
-        let geometry = volume.geometry;
-        let Some(pool) = map.pools.get(&volume.pool) else {
-            return;
-        };
         if tolerance.intact.drives == 0 || tolerance.served.servers > 0 {
             return;
         }
+        let margin = |(pool, geometry): &(&Pool, Geometry)| {
+            let known = self.new_bands.get(&(pool.id, *geometry));
+            known.map(|tolerance| (tolerance.intact.servers, tolerance.served.servers))
+        };
+        let Some((pool, geometry)) = map.tiers(volume).min_by_key(margin) else {
+            return;
+        };
+        let object = if pool.id == volume.pool {
+            format!("volume set {name}")
+        } else {
+            format!("pool set {}", pool.name)
+        };
         let servers = map.servers_up_to_three(pool);
         if tolerance.intact.servers == 0 {
             let (severity, action) = if servers == 1 {
@@ -116,7 +123,7 @@ impl<'a> Margins<'a> {
             } else if map.supports(Feature::PlacementRules) {
                 let action = format!(
                     "bring back or join servers until {} have drives, or choose a narrower erasure code with \
-                     `weft volume set {name} --ec`",
+                     `weft {object} --ec`",
                     geometry.n().div_ceil(geometry.m.max(1))
                 );
                 (Severity::Warning, action)

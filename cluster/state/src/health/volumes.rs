@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_proto::band::Tier;
 use weft_proto::id::{DriveId, VolumeId};
 use weft_proto::units::format_bytes;
 
 use super::check::{Code, Findings, Severity, format_seconds, list};
 use super::{Margins, Recovery, Tolerance, VolumeStatus};
-use crate::map::{DomainLevel, Drive, DriveHome, NodeState, Phase, Volume};
+use crate::map::{DomainLevel, Drive, DriveHome, NodeState, Phase, Pool, Volume};
 use crate::redundancy::{Domains, Failures, MissingDrives, Redundancy, VolumeHealth};
 use crate::report::{AgentReport, Blocked, Reports, VolumeReport};
 use crate::{ClusterMap, ClusterState, Feature};
@@ -68,13 +69,19 @@ pub(super) fn assess_all(
             .into_iter()
             .flat_map(|layout| layout.bands.values())
             .map(|record| &record.band);
-        let Some(pool) = map.pools.get(&volume.pool) else {
-            return missing.assess(volume.geometry, bands);
-        };
-        let domains = domains
-            .entry(pool.id)
-            .or_insert_with(|| Domains::of(map, pool, &missing));
-        domains.assess_volume(&missing, volume.geometry, bands)
+        let tiers = [Tier::Capacity, Tier::Fast].into_iter().filter_map(|tier| {
+            let (pool, geometry) = map.tier(volume, tier)?;
+            let domains = domains
+                .entry(pool.id)
+                .or_insert_with(|| Domains::of(map, pool, &missing));
+            let bands = bands
+                .clone()
+                .filter(|band| map.tier_of(volume, band).unwrap_or_default() == tier);
+            Some(domains.assess_volume(&missing, geometry, bands))
+        });
+        tiers
+            .reduce(Redundancy::with)
+            .unwrap_or_else(|| missing.assess(volume.geometry, bands))
     };
     let unserved: BTreeSet<_> = reports.values().flat_map(|report| &report.unserved).collect();
     let mut all = Volumes::default();
@@ -197,6 +204,7 @@ impl Assessed<'_> {
             // An older owner reports none, and compresses nothing.
             status.logical_bytes = Some(report.logical_bytes.max(report.stored_bytes));
             status.io = report.io;
+            status.written = report.written;
             status.recovery = Recovery {
                 progress: report.healing,
                 bytes_per_second: report.healing_bytes_per_second,
@@ -346,8 +354,19 @@ impl Assessed<'_> {
 
     /// Returns the cause of a blocked move and its remedy, unless another check covers it.
     fn remedy(&self, blocked: Blocked) -> Option<(String, String)> {
-        let pool = self.map.pools.get(&self.volume.pool)?;
-        let geometry = self.volume.geometry;
+        let has_missing_drive = |pool: &Pool| {
+            let mut drives = self
+                .redundancy
+                .missing_drives
+                .iter()
+                .filter_map(|drive| self.map.drives.get(drive));
+            drives.any(|drive| pool.uses(drive))
+        };
+        let mut tiers = self.map.tiers(self.volume);
+        let (pool, geometry) = tiers
+            .clone()
+            .find(|(pool, _)| has_missing_drive(pool))
+            .or(tiers.next())?;
         match blocked {
             Blocked::NoSpareDomain => {
                 let limit = self.map.rule(pool).limit(geometry);

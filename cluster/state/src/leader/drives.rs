@@ -314,7 +314,10 @@ fn finish_separations(state: &ClusterState, reports: &Reports) -> impl Iterator<
     };
     let pools = state.map.pools.values().filter(|pool| pool.may_exceed_limit);
     pools
-        .filter(move |pool| !state.volumes_of(pool).any(is_separating) && state.has_finished_separation(pool))
+        .filter(move |pool| {
+            !state.map.users_of(pool).any(|(volume, _)| is_separating(volume))
+                && state.has_finished_separation(pool)
+        })
         .map(|pool| PlacementCommand::FinishSeparation { pool: pool.id }.into())
 }
 

@@ -264,13 +264,13 @@ impl<'a> Agent<'a> {
         let map = &state.map;
         let key = volume.services.key.as_ref();
         let has_key = key.is_none_or(|key| !self.report.missing_keys.contains(&key.cluster_key));
-        let can_write = map.pools.get(&volume.pool).is_some_and(|pool| {
+        let can_write = map.tiers(volume).all(|(pool, geometry)| {
             let drives = map
                 .installed_drives(pool)
                 .filter(|drive| map.in_service(drive) && self.usable.contains(&drive.id));
             map.spread(pool, drives)
-                .columns(map.rule(pool).grant_limit(volume.geometry))
-                > volume.geometry.m.into()
+                .columns(map.rule(pool).grant_limit(geometry))
+                > geometry.m.into()
         });
         let mut records = state
             .layouts

@@ -86,6 +86,7 @@ fn volume(map: &mut ClusterMap, id: u64, owner: Option<u32>) -> VolumeId {
             scrub: Default::default(),
             salvage: Default::default(),
             services: Default::default(),
+            tiers: Default::default(),
         },
     );
     volume
@@ -354,6 +355,7 @@ fn only_owners_that_reach_others(servers: u32, restarted: &[u32]) {
             start_mib: 1,
             end_mib: 257,
             registrants_max: 16,
+            indirection_unit: Default::default(),
         }));
     }
     let starts_with = |cluster: &mut Checked, node: u32, reaches: fn(NodeId) -> bool| {

@@ -22,7 +22,7 @@ const QUARANTINE_DIVISOR: u64 = 16;
 /// # Errors
 /// [`Refusal`] where none can be granted.
 pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -> Result<Command, Refusal> {
-    let (volume, owner, pool) = asking(state, request.volume, request.epoch)?;
+    let (volume, owner) = asking(state, request.volume, request.epoch)?;
     let layout = state
         .layouts
         .get(&request.volume)
@@ -37,6 +37,7 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
         .get(&request.band)
         .ok_or(Refusal::NoSuchBand(request.band))?
         .band;
+    let (pool, geometry) = state.map.home_of(volume, band)?;
     let lost = band
         .columns
         .get(usize::from(request.column))
@@ -92,7 +93,7 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
             return Ok(grant(request, drive));
         }
     }
-    let mut limit = state.map.rule(pool).band_limit(volume.geometry, band.geometry);
+    let mut limit = state.map.rule(pool).band_limit(geometry, band.geometry);
     let wanted = placement::Request {
         geometry: band.geometry,
         k_min: 1,

@@ -17,6 +17,7 @@ fn request(volume: VolumeId, count: u32, purpose: BandPurpose) -> BandRequest {
         chunk_size: ChunkSize::Mib8,
         count,
         patient: false,
+        tier: Tier::Capacity,
     }
 }
 
@@ -222,7 +223,8 @@ fn a_working_set_keeps_the_only_empty_drive() {
             }
         }
         state.update_sums();
-        let (_, owner, pool) = asking(state, volume, Epoch(1)).unwrap();
+        let (found, owner) = asking(state, volume, Epoch(1)).unwrap();
+        let pool = &state.map.pools[&found.pool];
         let limit = state.map.rule(pool).grant_limit(pool.geometry);
         let set = state.working_set(owner, pool, limit, 2, ChunkSize::Mib1);
         assert!(

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, DriveUuid, MapVersion, NodeId, PoolId, VolumeId};
+use weft_proto::media::IndirectionUnit;
 use weft_proto::nqn::Nqn;
 
 use crate::Feature;
@@ -41,6 +42,9 @@ pub struct Catalog {
     /// The parity of each of them, or of its next code if that has less. Missing drives may hide the roots that tell it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parity: BTreeMap<VolumeId, u8>,
+    /// The pool of each of them that has been in another. Missing drives may hide the roots that tell it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub moved: BTreeMap<VolumeId, PoolId>,
     /// The highest volume that is known to have existed. Those up to it that are not in `volumes` were deleted.
     pub last_volume: VolumeId,
     /// `volumes` has only those that its agent knew of.
@@ -83,6 +87,10 @@ pub struct CatalogDrive {
     pub name: String,
     pub home: DriveHome,
     pub class: DriveClass,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rotational: bool,
+    #[serde(default, skip_serializing_if = "IndirectionUnit::is_block")]
+    pub indirection_unit: IndirectionUnit,
     pub start_mib: u32,
     pub end_mib: u32,
     pub registrants_max: u32,
@@ -111,6 +119,8 @@ impl Catalog {
             name: drive.name.clone(),
             home: drive.home.clone(),
             class: drive.class,
+            is_rotational: drive.is_rotational,
+            indirection_unit: drive.indirection_unit,
             start_mib: drive.start_mib,
             end_mib: drive.end_mib,
             registrants_max: drive.registrants_max,
@@ -128,11 +138,22 @@ impl Catalog {
             .clone()
             .filter(|_| map.supports(Feature::ScanSets))
             .map(|volume| {
-                let next = volume.next_geometry.unwrap_or(volume.geometry);
-                (volume.id, next.m.min(volume.geometry.m))
+                let tiers = map.present_and_next_tiers(volume).into_iter();
+                (
+                    volume.id,
+                    tiers
+                        .map(|(_, geometry)| geometry.m)
+                        .fold(volume.geometry.m, u8::min),
+                )
             });
+        let moved = existing
+            .clone()
+            .filter(|volume| volume.tiers.was_moved || volume.tiers.next_pool.is_some());
         Some(Self {
             parity: parity.collect(),
+            moved: moved
+                .map(|volume| (volume.id, volume.next_placement().pool))
+                .collect(),
             version: map.version,
             cluster: map.cluster.clone()?,
             nodes: nodes.collect(),
@@ -194,6 +215,8 @@ pub struct VolumeRecord {
     pub authentication: BTreeMap<Holder, Requirement>,
     #[serde(default, skip_serializing_if = "Services::is_unused")]
     pub services: Services,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_moved: bool,
 }
 
 impl VolumeRecord {
@@ -218,6 +241,7 @@ impl VolumeRecord {
             allowed_hosts: volume.allowed_hosts.clone(),
             authentication: BTreeMap::new(),
             services: volume.services.for_root(),
+            was_moved: volume.tiers.was_moved,
         }
     }
 }

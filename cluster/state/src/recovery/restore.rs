@@ -13,6 +13,7 @@ use crate::map::{
 };
 use crate::scrub::ScrubState;
 use crate::space::DriveSpace;
+use crate::tiers::VolumeTiers;
 use crate::{ClusterState, NextIds, Refusal, Reply, invalid, invariants};
 
 /// Stands for every incarnation of earlier generations. It is in no map, and so counts as fenced everywhere.
@@ -121,6 +122,8 @@ impl ClusterState {
                 name: drive.name,
                 home: drive.home,
                 class: drive.class,
+                is_rotational: drive.is_rotational,
+                indirection_unit: drive.indirection_unit,
                 start_mib: drive.start_mib,
                 end_mib: drive.end_mib,
                 state: if missing.contains(&drive.id) {
@@ -136,6 +139,7 @@ impl ClusterState {
                 errors: 0,
                 unverified_volumes: BTreeSet::new(),
                 is_evacuated: false,
+                array: None,
             };
             state.will_change_drive(drive.id);
             state.map.drives.insert(drive.id, drive);
@@ -220,6 +224,11 @@ impl ClusterState {
             },
             salvage: Default::default(),
             services: self.map.with_selected_schedules(record.services.recovered()),
+            // The first epoch brings the fast tier.
+            tiers: VolumeTiers {
+                was_moved: record.was_moved,
+                ..VolumeTiers::default()
+            },
         };
         if let Some(key) = &volume.services.key {
             self.map
@@ -297,6 +306,7 @@ impl ClusterState {
     }
 
     fn insert_band(&mut self, band: Band) {
+        self.note_restored_band(&band);
         let record = BandRecord {
             band: Band { version: 0, ..band },
             writer: FORMER_WRITER,

@@ -7,6 +7,7 @@ use weft_proto::id::{NodeId, PoolId};
 use super::EXPOSED_SERVERS_MAX;
 use crate::command::NewPool;
 use crate::map::{DomainLevel, Pool};
+use crate::tiers::TierCommand;
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply, invalid};
 
 /// A change to the placement of data.
@@ -43,6 +44,8 @@ pub enum PlacementCommand {
         /// The pool.
         pool: PoolId,
     },
+    /// Changes the drives that a pool or a volume uses.
+    Tier(TierCommand),
 }
 
 impl From<PlacementCommand> for Command {
@@ -74,6 +77,7 @@ impl ClusterState {
                 domain,
                 shards_per_domain,
             } => self.set_rule(pool, domain, shards_per_domain),
+            PlacementCommand::Tier(command) => self.change_tiers(command),
             PlacementCommand::SetWitness { node, witness } => self.set_witness(node, witness),
             PlacementCommand::FinishSeparation { pool: id } => {
                 let pool = self.map.pools.get(&id).ok_or(Refusal::NoSuchPool(id))?;
@@ -106,6 +110,7 @@ impl ClusterState {
         if new == *old {
             return Ok(Reply::Unchanged);
         }
+        self.map.check_tiers_with(&new)?;
         // A looser rule is how an operator gets out of a shortage, so it is never refused for one.
         if new.domain > old.domain
             || new.domain != DomainLevel::Drive && new.shards_per_domain < old.shards_per_domain
@@ -140,12 +145,19 @@ impl ClusterState {
     }
 
     fn bands_of<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Band> {
-        let layouts = self
-            .volumes_of(pool)
-            .filter_map(|volume| self.layouts.get(&volume.id));
-        layouts
-            .flat_map(|layout| layout.bands.values())
-            .map(|record| &record.band)
+        self.map.users_of(pool).flat_map(move |(volume, _)| {
+            let records = self
+                .layouts
+                .get(&volume.id)
+                .into_iter()
+                .flat_map(|layout| layout.bands.values());
+            let is_here = move |band: &&Band| {
+                self.map
+                    .home_of(volume, band)
+                    .is_ok_and(|(home, _)| home.id == pool.id)
+            };
+            records.map(|record| &record.band).filter(is_here)
+        })
     }
 }
 
@@ -154,7 +166,7 @@ fn exceeds_limit(map: &ClusterMap, pool: &Pool, band: &Band) -> bool {
     pool.configured_limit(band.geometry.m).is_exceeded(map, drives)
 }
 
-fn check_shards(pool: &Pool) -> Result<(), Refusal> {
+pub(crate) fn check_shards(pool: &Pool) -> Result<(), Refusal> {
     let shards = pool.shards_per_domain;
     let reason = if !(1..=PARITY_SHARDS_MAX).contains(&shards) {
         format!("1 to {PARITY_SHARDS_MAX}, not {shards}")

@@ -30,14 +30,15 @@ pub(crate) fn grants_survive_a_server(before: &ClusterState, after: &ClusterStat
         let (Some(old), Some(new)) = (before.layouts.get(&volume.id), after.layouts.get(&volume.id)) else {
             continue;
         };
-        let pool = &map.pools[&volume.pool];
+        let home_of = |band: &Band| map.home_of(volume, band).expect("a volume's pools exist");
         for record in new
             .bands
             .values()
             .filter(|record| !old.bands.contains_key(&record.band.id))
         {
+            let (pool, geometry) = home_of(&record.band);
             if is_exposed(map, &record.band)
-                && has_enough_servers(map, pool, volume.geometry)
+                && has_enough_servers(map, pool, geometry)
                 && !is_lone_survivor(map, pool)
             {
                 found.push(format!(
@@ -53,10 +54,11 @@ pub(crate) fn grants_survive_a_server(before: &ClusterState, after: &ClusterStat
         {
             let replacement = granted.replacement;
             let mut band = new.bands[&replacement.band].band.clone();
+            let (pool, geometry) = home_of(&band);
             let was_exposed = is_exposed(map, &band);
             band.columns[usize::from(replacement.column)] = replacement.chunk;
             let widest = Geometry {
-                k: band.geometry.k.max(volume.geometry.k),
+                k: band.geometry.k.max(geometry.k),
                 m: band.geometry.m,
             };
             if !was_exposed && is_exposed(map, &band) && has_enough_servers(map, pool, widest) {

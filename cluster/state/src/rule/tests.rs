@@ -67,6 +67,7 @@ impl Checked {
             start_mib: 1,
             end_mib: 65,
             registrants_max: 16,
+            indirection_unit: Default::default(),
         })
     }
 
@@ -112,6 +113,7 @@ impl Checked {
             chunk_size: ChunkSize::Mib1,
             count: 1,
             patient: false,
+            tier: Default::default(),
         };
         match self.accept(propose_bands(&self.state, &request)?) {
             Reply::Bands(mut bands) => Ok(bands.remove(0)),
@@ -133,6 +135,7 @@ impl Checked {
             purpose: BandPurpose::Internal,
             chunk_size: ChunkSize::Mib1,
             proposals: vec![proposal],
+            tier: Default::default(),
         };
         self.apply(grant).accepted().is_ok()
     }

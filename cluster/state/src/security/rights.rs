@@ -46,8 +46,13 @@ impl ClusterMap {
             | Command::SetFabricEndpoints { by: incarnation, .. }
             | Command::Heal(HealCommand::ReleaseQuarantine { incarnation, .. })
             | Command::Drive(
-                DriveCommand::Claim { by: incarnation, .. } | DriveCommand::Release { by: incarnation, .. },
+                DriveCommand::Claim { by: incarnation, .. }
+                | DriveCommand::Release { by: incarnation, .. }
+                | DriveCommand::FinishDeallocation { by: incarnation, .. },
             ) => is_own(incarnation),
+            Command::Drive(DriveCommand::BeginDeallocation { drive, by, .. }) => {
+                is_own(by) && serves_drive(drive)
+            }
             Command::AddDrive(drive) => serves(&drive.home),
             Command::SetDriveState { drive, .. }
             | Command::ScanSet(
@@ -55,6 +60,8 @@ impl ClusterMap {
             )
             | Command::Drive(
                 DriveCommand::Grow { drive, .. }
+                | DriveCommand::SetMedia { drive, .. }
+                | DriveCommand::SetArray { drive, .. }
                 | DriveCommand::RecordWriteMark { drive, .. }
                 | DriveCommand::SetOutdated { drive, .. },
             ) => serves_drive(drive),

@@ -252,6 +252,7 @@ fn each_feature_keeps_its_released_level() {
                 ProgramsAuthority,
                 StopReservations,
                 Labels,
+                Tiers,
             ],
         ),
     ];

@@ -43,6 +43,7 @@ fn a_takeover_finishes_only_when_enough_drives_have_fenced_the_former_owner() {
             geometry: geometry(2, 1),
             drives: [2, 3, 4].map(weft_proto::id::DriveId).to_vec(),
         }],
+        tier: Default::default(),
     }) {
         Reply::Bands(mut bands) => bands.remove(0),
         reply => panic!("{reply:?}"),
@@ -164,6 +165,7 @@ fn every_command_of_a_replaced_owner_is_stale() {
             purpose: BandPurpose::User,
             chunk_size: ChunkSize::Mib1,
             proposals: vec![],
+            tier: Default::default(),
         },
         Command::FinishTakeover {
             update,

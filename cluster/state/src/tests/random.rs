@@ -214,6 +214,7 @@ fn draw(random: &mut Seeded, state: &ClusterState, step: u64) -> Command {
                     }
                 })
                 .collect(),
+            tier: Default::default(),
         },
         16 => Command::ReturnBands {
             volume,

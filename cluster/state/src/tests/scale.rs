@@ -61,6 +61,7 @@ impl Checked {
             chunk_size: ChunkSize::Mib8,
             count: 1,
             patient: true,
+            tier: Default::default(),
         };
         let mut proposed = propose_bands(&self.state, &request);
         if let Err(Refusal::RegisterFirst { drives, .. }) = proposed {
@@ -226,6 +227,7 @@ fn an_external_drive_without_room_is_left_to_those_that_have_a_place() {
         start_mib: 1,
         end_mib: 257,
         registrants_max: 2,
+        indirection_unit: Default::default(),
     }));
     let external = DriveId(13);
     assert!((1..=12).all(|node| !cluster.state.map.initial_drives(NodeId(node)).contains(&external)));

@@ -21,6 +21,7 @@ fn a_repeated_request_is_answered_with_the_same_bands() {
             geometry: geometry(1, 1),
             drives: vec![DriveId(1), DriveId(3)],
         }],
+        tier: Default::default(),
     };
     let first = cluster.accept(command.clone());
     let before = cluster.state.clone();
@@ -52,6 +53,7 @@ fn a_narrow_volume_of_a_wide_pool_is_granted_bands_on_what_is_left() {
         chunk_size: ChunkSize::Mib1,
         count: 1,
         patient: false,
+        tier: Default::default(),
     };
     let granted = propose_bands(&cluster.state, &request).unwrap();
     assert!(matches!(cluster.accept(granted), Reply::Bands(bands) if bands.len() == 1));
@@ -71,6 +73,7 @@ fn a_narrow_volume_does_not_make_others_lose_their_reserve() {
                 start_mib: 1,
                 end_mib: 1 + 512,
                 registrants_max: 16,
+                indirection_unit: Default::default(),
             }));
         }
         for (index, geometry) in volumes.iter().enumerate() {
@@ -120,6 +123,7 @@ fn a_band_is_granted_only_where_the_owner_is_registered_and_domains_differ() {
             geometry: geometry(k, 1),
             drives: drives.into_iter().map(DriveId).collect(),
         }],
+        tier: Default::default(),
     };
     assert_eq!(
         cluster.refuse(propose(vec![1, 2], 1)),
@@ -206,6 +210,7 @@ fn hosts_leave_a_reserve_that_bands_can_reach() {
             geometry,
             drives: drives.into_iter().map(DriveId).collect(),
         }],
+        tier: Default::default(),
     };
     let fill = |cluster: &mut Checked, geometry, drives: &[u32]| loop {
         let request = cluster.state.next.band + 1000;
@@ -251,6 +256,7 @@ fn a_full_server_leaves_what_is_free_on_the_others_to_hosts() {
             start_mib: 1,
             end_mib: 97,
             registrants_max: 16,
+            indirection_unit: Default::default(),
         }));
     }
     cluster.register(IncarnationId(1));
@@ -265,6 +271,7 @@ fn a_full_server_leaves_what_is_free_on_the_others_to_hosts() {
             chunk_size: ChunkSize::Mib1,
             count: 1,
             patient: false,
+            tier: Default::default(),
         };
         let proposed = propose_bands(&cluster.state, &request);
         proposed.map(|command| drop(cluster.accept(command))).err()
@@ -295,6 +302,7 @@ fn fullest(cluster: &mut Checked, volume: weft_proto::id::VolumeId, purpose: Ban
             geometry: geometry(1, 1),
             drives: drives[..2].iter().map(|(_, id)| *id).collect(),
         }],
+        tier: Default::default(),
     })
 }
 
@@ -486,6 +494,7 @@ fn a_pool_is_tight_before_hosts_are_refused_and_roomy_again_when_bands_are_freed
                 geometry: geometry(1, 1),
                 drives: drives.into_iter().map(DriveId).collect(),
             }],
+            tier: Default::default(),
         });
         match reply {
             Reply::Bands(bands) => granted.extend(bands.into_iter().map(|band| band.id)),

@@ -1,0 +1,208 @@
+//! Fast pools, and moves of volumes between pools (`docs/design/tiers.md`). Level 7.
+//!
+//! A band does not name its pool. It is in the pool of its volume, or in the fast pool, if that takes all its drives. Any
+//! other band is *displaced*, and the volume's owner relocates it.
+
+mod checks;
+mod commands;
+mod spread;
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::band::{Band, Geometry, Tier};
+use weft_proto::id::PoolId;
+
+use crate::map::{Pool, Volume, is_default};
+use crate::{ClusterMap, Refusal, invalid};
+
+pub use commands::TierCommand;
+pub use spread::BandSpread;
+pub(crate) use spread::spreads_are_current;
+
+/// The fast pool of a pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FastPool {
+    /// That pool. Its default geometry is that of the fast tier.
+    pub pool: PoolId,
+    /// The operator has accepted that it survives fewer failures than the volumes would without it.
+    pub may_be_weaker: bool,
+}
+
+/// A pool, and the geometry of one volume's bands in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// The pool.
+    pub pool: PoolId,
+    /// The geometry.
+    pub geometry: Geometry,
+}
+
+/// Where the bands of a volume lie, besides its own pool.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeTiers {
+    /// The fast tier of the present epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fast: Option<Placement>,
+    /// The pool that it gets with its next epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_pool: Option<PoolId>,
+    /// Where it was before the move that is in progress.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Placement>,
+    /// Some of its bands are displaced.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_displaced: bool,
+    /// It has been in another pool, whose drives may still have old roots.
+    #[serde(skip_serializing_if = "is_default")]
+    pub was_moved: bool,
+}
+
+impl VolumeTiers {
+    /// Whether it may have bands outside its own pool.
+    #[must_use]
+    pub fn is_spread(&self) -> bool {
+        self.fast.is_some() || self.is_displaced
+    }
+}
+
+impl Volume {
+    /// Returns where its new bands of `tier` go, if it has that tier.
+    #[must_use]
+    pub fn placement(&self, tier: Tier) -> Option<Placement> {
+        match tier {
+            Tier::Capacity => Some(Placement {
+                pool: self.pool,
+                geometry: self.geometry,
+            }),
+            Tier::Fast => self.tiers.fast,
+        }
+    }
+
+    /// Returns the geometry that it gets in `pool` by default: the pool's, or its own if it is there or comes from there.
+    #[must_use]
+    pub fn geometry_in(&self, pool: &Pool) -> Geometry {
+        let mut known = [Some(self.next_placement()), self.tiers.origin]
+            .into_iter()
+            .flatten();
+        known
+            .find(|known| known.pool == pool.id)
+            .map_or(pool.geometry, |known| known.geometry)
+    }
+
+    /// Returns its own pool and geometry from its next epoch on.
+    #[must_use]
+    pub fn next_placement(&self) -> Placement {
+        Placement {
+            pool: self.tiers.next_pool.unwrap_or(self.pool),
+            geometry: self.next_geometry.unwrap_or(self.geometry),
+        }
+    }
+}
+
+impl ClusterMap {
+    /// Returns the pool and the geometry of one tier of `volume`.
+    #[must_use]
+    pub fn tier(&self, volume: &Volume, tier: Tier) -> Option<(&Pool, Geometry)> {
+        self.resolve(volume.placement(tier)?)
+    }
+
+    /// Does [`Self::tier`] for a request for bands.
+    pub(crate) fn granting_pool(&self, volume: &Volume, tier: Tier) -> Result<(&Pool, Geometry), Refusal> {
+        let placement = volume
+            .placement(tier)
+            .ok_or_else(|| invalid("tier", "one that the volume has"))?;
+        self.resolve(placement).ok_or(Refusal::NoSuchPool(placement.pool))
+    }
+
+    /// Returns the pool and the geometry of each tier of `volume`, its own pool first.
+    pub fn tiers<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = (&'a Pool, Geometry)> + Clone {
+        [Tier::Capacity, Tier::Fast]
+            .into_iter()
+            .filter_map(|tier| self.tier(volume, tier))
+    }
+
+    /// Does [`Self::tiers`], and adds the tiers of the next epoch that differ. A failover starts that epoch.
+    #[must_use]
+    pub fn present_and_next_tiers(&self, volume: &Volume) -> Vec<(&Pool, Geometry)> {
+        let all = [
+            volume.placement(Tier::Capacity),
+            Some(volume.next_placement()),
+            volume.tiers.fast,
+            self.next_fast_tier(volume),
+        ];
+        let mut all = Vec::from_iter(all.into_iter().flatten());
+        all.dedup();
+        all.into_iter()
+            .filter_map(|placement| self.resolve(placement))
+            .collect()
+    }
+
+    fn resolve(&self, placement: Placement) -> Option<(&Pool, Geometry)> {
+        Some((self.pools.get(&placement.pool)?, placement.geometry))
+    }
+
+    /// Returns the tier that `band` of `volume` is in, or `None` if it is displaced.
+    #[must_use]
+    pub fn tier_of(&self, volume: &Volume, band: &Band) -> Option<Tier> {
+        if !volume.tiers.is_spread() {
+            return Some(Tier::Capacity);
+        }
+        self.find_tier(volume, band)
+    }
+
+    fn find_tier(&self, volume: &Volume, band: &Band) -> Option<Tier> {
+        let holds_band = |pool: &Pool| {
+            let mut drives = band
+                .columns
+                .iter()
+                .filter_map(|chunk| self.drives.get(&chunk.drive));
+            drives.all(|drive| pool.uses(drive))
+        };
+        [Tier::Capacity, Tier::Fast]
+            .into_iter()
+            .find(|tier| self.tier(volume, *tier).is_some_and(|(pool, _)| holds_band(pool)))
+    }
+
+    /// Returns the pool and the geometry by which `band` is judged and rebuilt. For a displaced band they are the volume's.
+    ///
+    /// # Errors
+    /// The map lacks the pool.
+    pub fn home_of(&self, volume: &Volume, band: &Band) -> Result<(&Pool, Geometry), Refusal> {
+        self.granting_pool(volume, self.tier_of(volume, band).unwrap_or_default())
+    }
+
+    /// Returns the volumes that get bands from `pool`, each with its geometry there.
+    pub fn users_of<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = (&'a Volume, Geometry)> {
+        self.volumes.values().filter_map(|volume| {
+            let mut placements = [volume.placement(Tier::Capacity), volume.tiers.fast]
+                .into_iter()
+                .flatten();
+            let placement = placements.find(|placement| placement.pool == pool.id)?;
+            Some((volume, placement.geometry))
+        })
+    }
+
+    /// Returns the pools whose fast pool is `fast`.
+    pub fn served_by(&self, fast: PoolId) -> impl Iterator<Item = &Pool> {
+        let pools = self.pools.values();
+        pools.filter(move |pool| pool.fast_pool.is_some_and(|own| own.pool == fast))
+    }
+
+    /// Returns the fast tier that `volume` gets with its next epoch.
+    #[must_use]
+    pub fn next_fast_tier(&self, volume: &Volume) -> Option<Placement> {
+        let pool = self.pools.get(&volume.next_placement().pool)?.fast_pool?.pool;
+        let geometry = self.pools.get(&pool)?.geometry;
+        Some(Placement { pool, geometry })
+    }
+
+    /// Whether the pool, the geometry or the fast tier of `volume` changes with its next epoch.
+    #[must_use]
+    pub fn awaits_epoch(&self, volume: &Volume) -> bool {
+        volume.next_geometry.is_some()
+            || volume.tiers.next_pool.is_some()
+            || volume.tiers.fast != self.next_fast_tier(volume)
+    }
+}
