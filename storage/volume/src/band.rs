@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use weft_block::BlockError;
-use weft_proto::band::{Band, ChunkAddress, DATA_SHARDS_MAX, Geometry, PARITY_SHARDS_MAX};
+use weft_proto::band::{Band, ChunkAddress, DATA_SHARDS_MAX, Geometry, PARITY_SHARDS_MAX, Tier};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, StripeNumber};
 
@@ -59,6 +59,11 @@ pub(crate) struct BandState {
     pub(crate) appended: Cell<u64>,
     /// Columns that a salvage has given up, and that read as medium errors: none, or more than m.
     pub(crate) given_up: Cell<ColumnSet>,
+    pub(crate) tier: Cell<Tier>,
+    /// It lies in neither of the volume's pools.
+    pub(crate) is_displaced: Cell<bool>,
+    /// One of its drives rotates.
+    pub(crate) has_hdd: Cell<bool>,
 }
 
 /// The append side of a band.
@@ -179,7 +184,15 @@ impl BandState {
             order: Cell::new(order),
             appended: Cell::new(0),
             given_up: Cell::new(ColumnSet::NONE),
+            tier: Cell::new(Tier::Capacity),
+            is_displaced: Cell::new(false),
+            has_hdd: Cell::new(false),
         })
+    }
+
+    /// Whether its live data is new to the volume's own pool when it is relocated.
+    pub(crate) fn is_inbound(&self) -> bool {
+        self.tier.get() == Tier::Fast || self.is_displaced.get()
     }
 
     /// Whether a salvage has given the band up. It is not rebuilt, but emptied and freed.
@@ -215,6 +228,13 @@ impl BandState {
     /// Whether the band is sealed and all its stripes are closed.
     pub(crate) fn is_closed(&self) -> bool {
         self.phase.get() == Phase::Sealed && !self.writer.borrow().has_open_stripes()
+    }
+
+    /// Whether no stripe is or will be written to the rows of `column` below `end`.
+    pub(crate) fn is_written_below(&self, column: u8, end: u32) -> bool {
+        let writer = self.writer.borrow();
+        let is_assigned = self.phase.get() == Phase::Sealed || end <= writer.frontier[usize::from(column)];
+        is_assigned && writer.open.values().all(|row| *row >= end)
     }
 
     /// Payload blocks of a band that is filled with full, deep stripes: the reference for its share of live blocks.
@@ -259,6 +279,11 @@ impl Writer {
     pub(crate) fn rows_left(&self, shards: u8, skipped: ColumnSet) -> u32 {
         self.lowest(shards, skipped)
             .map_or(0, |(row, _)| self.rows.saturating_sub(row))
+    }
+
+    /// Returns the row at which the next stripe on `shards` columns starts.
+    pub(crate) fn next_row(&self, shards: u8, skipped: ColumnSet) -> Option<u32> {
+        self.lowest(shards, skipped).map(|(row, _)| row)
     }
 
     /// Gives `rows` rows of w + m columns to stripe `number`.

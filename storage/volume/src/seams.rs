@@ -12,6 +12,7 @@ use weft_block::{Device, Io};
 use weft_buffer::{Bytes, PooledFuture};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate};
 use weft_proto::id::{BandId, DriveId, Epoch, Sequence, StripeNumber, VolumeId};
+use weft_proto::media::Media;
 use weft_proto::units::{Lba, LbaRange};
 
 use crate::map::Changes;
@@ -66,6 +67,16 @@ pub trait Env {
 pub trait Drives {
     /// `None` while the drive is unreachable or unknown. Offsets are the drive namespace's own.
     fn device(&self, drive: DriveId) -> Option<Device>;
+
+    /// Returns the class and the indirection unit of `drive`, reachable or not.
+    fn media(&self, _drive: DriveId) -> Media {
+        Media::default()
+    }
+
+    /// Returns the cache for the hosts' reads of rotating drives, if this node has one.
+    fn read_cache(&self) -> Option<Rc<crate::read_cache::ReadCache>> {
+        None
+    }
 }
 
 /// How long the word of the drives is good for, from when they were asked: an owner that has heard nothing since then
@@ -96,6 +107,18 @@ pub trait Directory {
         count: u32,
         purpose: BandPurpose,
     ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>>;
+
+    /// Does [`Self::grant_bands`] in the volume's fast pool.
+    fn grant_fast_bands(
+        &self,
+        _volume: VolumeId,
+        _epoch: Epoch,
+        _chunk_size: ChunkSize,
+        _count: u32,
+        _purpose: BandPurpose,
+    ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
+        Box::pin(std::future::ready(Err(DirectoryError::Unavailable)))
+    }
 
     /// Records a checkpoint, by compare-and-swap; answers the new root version.
     fn publish_root(&self, update: RootUpdate) -> LocalBoxFuture<'static, Result<u64, DirectoryError>>;

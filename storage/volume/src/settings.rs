@@ -1,8 +1,9 @@
 //! What can be set of an engine, with the defaults it has otherwise.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use weft_proto::band::ChunkSize;
+use weft_proto::band::{ChunkSize, DriveClass, Geometry};
 use weft_proto::compression::Compression;
 use weft_proto::id::ClusterId;
 use weft_proto::units::MIB;
@@ -68,6 +69,19 @@ pub struct Settings {
     pub rewrites_scanned: bool,
     /// Page map: cache and merges.
     pub map: MapSettings,
+    /// The tier that takes small writes and the page map, if the volume has one in this epoch.
+    pub fast_tier: Option<FastTier>,
+    /// A volume destages unasked above so many bands in the fast tier, since each is a line in every root.
+    pub fast_bands_max: usize,
+}
+
+/// The fast tier of a volume (`docs/design/tiers.md`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FastTier {
+    /// The geometry of its bands.
+    pub geometry: Geometry,
+    /// The classes of its drives, by which the bands of earlier epochs are recognised.
+    pub classes: BTreeSet<DriveClass>,
 }
 
 impl Default for Settings {
@@ -89,6 +103,8 @@ impl Default for Settings {
             compaction_blocks: 512,
             rewrites_scanned: false,
             map: MapSettings::default(),
+            fast_tier: None,
+            fast_bands_max: 8192,
         }
     }
 }

@@ -3,10 +3,14 @@
 //! [`host`] queues host commands, and [`root`] writes a checkpoint's root. [`append`] forms stripes from the queues of
 //! two [`stream`]s, at a time that [`group_commit`] chooses. Each goes to a [`head`], whose bands [`band_prefetch`]
 //! provides. [`encoding`] computes their shards, and [`in_flight`] writes them and enters their blocks into the map.
+//!
+//! With a fast tier, those stripes go there. The capacity tier gets only [`segment`]s: the copies of two more streams, and
+//! the host writes that [`bypass`] sends.
 
 mod admission;
 mod append;
 mod band_prefetch;
+mod bypass;
 mod cut;
 mod encoding;
 mod group_commit;
@@ -18,6 +22,8 @@ mod narrow;
 mod packing;
 mod reservation;
 mod root;
+mod segment;
+mod shard_writes;
 mod strays;
 mod stream;
 mod vacate;
@@ -28,7 +34,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use weft_proto::band::{BandPurpose, Geometry};
+use weft_proto::band::{BandPurpose, Geometry, Tier};
 use weft_proto::id::{BandId, Sequence, StripeNumber};
 use weft_proto::units::BLOCK_BYTES;
 
@@ -43,6 +49,7 @@ use crate::sync::Notify;
 use band_prefetch::{next_band, request_band};
 use group_commit::GroupCommit;
 use head::{Head, HeadId};
+use segment::Segments;
 use stream::Stream;
 
 pub(super) use admission::admit;
@@ -50,9 +57,10 @@ pub(super) use append::{append_loop, enqueue};
 pub(super) use band_prefetch::return_unused_bands;
 pub(super) use cut::{hold, release, wait_for_writes_below};
 pub(super) use host::{Part, submit};
-pub(super) use in_flight::write_rows;
 pub(super) use reservation::{reserve_for_copies, return_idle_bands};
 pub(super) use root::{wait_closed, write_root};
+pub(super) use segment::{Route, enqueue_for_segment};
+pub(super) use shard_writes::{split_into_writes, write_rows};
 pub(super) use strays::return_stray_bands;
 pub(super) use vacate::vacate;
 pub(super) use work::{BlockWork, Op, PageAppend, Target, Work, ZeroWork};
@@ -61,6 +69,7 @@ pub(super) use work::{BlockWork, Op, PageAppend, Target, Work, ZeroWork};
 pub(crate) struct WriteState {
     host: Stream,
     internal: Stream,
+    segments: Segments,
     /// In the order of [`HeadId::ALL`].
     heads: [Head; HeadId::ALL.len()],
     group_commit: GroupCommit,
@@ -70,9 +79,7 @@ pub(crate) struct WriteState {
     unadmitted: RefCell<VecDeque<Work>>,
     /// By how many bytes the overwrites in a closed pool have been longer than the blocks that they replace.
     overwrite_growth: Cell<i64>,
-    /// Blocks of the internal stream's bands that running relocations count on.
-    promised_blocks: Cell<u64>,
-    /// The geometry of the last band that was granted.
+    /// The geometry of the last band that was granted in the volume's own pool.
     granted_geometry: Cell<Option<Geometry>>,
     /// Full bands that stay unsealed to carry the lease, while no head has another band that takes stripes.
     retired: RefCell<Vec<Rc<BandState>>>,
@@ -105,12 +112,15 @@ impl WriteState {
         Self {
             host: Stream::new(BandPurpose::User, settings.stripes_in_flight_max),
             internal: Stream::new(BandPurpose::Internal, settings.internal_stripes_in_flight_max),
-            heads: HeadId::ALL.map(|id| Head::new(id, geometry)),
+            segments: Segments::new(settings, geometry),
+            heads: HeadId::ALL.map(|id| match &settings.fast_tier {
+                Some(fast) if !id.takes_segments() => Head::new(id, Tier::Fast, fast.geometry),
+                _ => Head::new(id, Tier::Capacity, geometry),
+            }),
             group_commit: GroupCommit::default(),
             held: RefCell::default(),
             unadmitted: RefCell::default(),
             overwrite_growth: Cell::new(0),
-            promised_blocks: Cell::new(0),
             granted_geometry: Cell::new(None),
             retired: RefCell::default(),
             vacating: RefCell::default(),
@@ -136,14 +146,28 @@ impl WriteState {
         &self.heads[id as usize]
     }
 
-    /// Returns the heads of the host stream.
+    /// Returns the heads that take new data.
     fn host_heads(&self) -> impl Iterator<Item = &Head> {
-        [HeadId::Host, HeadId::Narrow].into_iter().map(|id| self.head(id))
+        self.heads.iter().filter(|head| head.id.purpose().is_for_hosts())
+    }
+
+    fn streams(&self) -> [&Stream; 4] {
+        [
+            &self.host,
+            &self.internal,
+            &self.segments.inbound,
+            &self.segments.compacted,
+        ]
     }
 
     /// Returns the stream whose stripes `head` takes.
     fn stream_of(&self, head: &Head) -> &Stream {
-        self.stream(head.id.purpose())
+        match head.id {
+            HeadId::Host | HeadId::Narrow => &self.host,
+            HeadId::Internal => &self.internal,
+            HeadId::Inbound => &self.segments.inbound,
+            HeadId::Compacted => &self.segments.compacted,
+        }
     }
 
     /// Makes the append loop check whether it can form a stripe.
@@ -153,8 +177,7 @@ impl WriteState {
 
     /// Fails all queued work, for an engine that stops.
     pub(crate) fn fail_queued(&self) {
-        self.host.fail_all();
-        self.internal.fail_all();
+        self.streams().into_iter().for_each(Stream::fail_all);
         for work in self
             .held
             .take()
@@ -173,15 +196,14 @@ impl WriteState {
 
     /// Whether no work is queued or in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.host.is_idle()
-            && self.internal.is_idle()
+        self.streams().into_iter().all(Stream::is_idle)
             && self.held.borrow().is_none()
             && self.unadmitted.borrow().is_empty()
     }
 
     /// Whether stripes are waiting for offline drives.
     pub(crate) fn lacks_columns(&self) -> bool {
-        self.host.recheck_scheduled.get() || self.internal.recheck_scheduled.get()
+        self.streams().iter().any(|stream| stream.recheck_scheduled.get())
     }
 
     /// Returns the last stripe number assigned.
@@ -210,7 +232,24 @@ impl WriteState {
         times.fold(Timestamp(0), Timestamp::max)
     }
 
-    /// Whether host writes are waiting for space.
+    /// Does [`Self::host_band_opened_at`] for the fast tier alone.
+    pub(crate) fn fast_band_opened_at(&self) -> Timestamp {
+        self.head(HeadId::Host).opened_at.get()
+    }
+
+    /// Whether the fast pool has refused the last request of a head.
+    pub(crate) fn lacks_fast_space(&self) -> bool {
+        self.heads
+            .iter()
+            .any(|head| head.tier == Tier::Fast && head.no_space.get())
+    }
+
+    /// Returns how much data to queue at once, so that no segment has to wait for more.
+    pub(crate) fn segment_bytes(&self) -> usize {
+        self.segments.full_bytes()
+    }
+
+    /// Whether host writes are waiting for space in the volume's own pool.
     pub(crate) fn is_host_waiting_for_space(&self) -> bool {
         self.host.starved_since.get().is_some()
     }
@@ -247,7 +286,7 @@ impl WriteState {
     }
 
     pub(crate) fn stripes_in_flight(&self) -> usize {
-        self.host.in_flight.get() + self.internal.in_flight.get()
+        self.streams().iter().map(|stream| stream.in_flight.get()).sum()
     }
 
     /// Returns the bands that are not sealed, without visiting the band table: it may hold tens of thousands.

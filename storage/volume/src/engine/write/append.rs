@@ -16,13 +16,15 @@ use futures_util::future::join_all;
 use weft_block::BlockError;
 use weft_buffer::{List, PooledFuture};
 use weft_proto::band::BandPurpose;
+use weft_proto::units::BLOCK_BYTES;
 
 use super::band_prefetch::{NextBand, next_band};
+use super::bypass::{self, Bypass};
 use super::head::HeadId;
 use super::in_flight::{discard_copy, send_stripe};
 use super::stream::Stream;
 use super::work::{BlockWork, Work, ZeroWork};
-use super::{narrow, packing};
+use super::{narrow, packing, segment};
 use crate::band::BandState;
 use crate::engine::compaction;
 use crate::engine::shared::Core;
@@ -58,6 +60,9 @@ pub(crate) async fn append_loop(core: Rc<Core>) {
     while !core.is_stopped() {
         let mut wakeup = core.write.wakeup.changed();
         form_stripes(&core, BandPurpose::Internal, &mut in_flight);
+        if core.has_fast_tier() {
+            segment::form_segments(&core, &mut in_flight);
+        }
         let mut more_writes = poll_for_more_writes(&core);
         if more_writes.is_none() {
             form_stripes(&core, BandPurpose::User, &mut in_flight);
@@ -103,17 +108,28 @@ fn form_stripes(core: &Rc<Core>, purpose: BandPurpose, in_flight: &mut Vec<Poole
         if stream.queue.borrow().is_empty() {
             return;
         }
+        let may_bypass = purpose == BandPurpose::User && core.has_fast_tier();
+        if may_bypass {
+            match bypass::send_large_writes(core, in_flight) {
+                Bypass::Progress => continue,
+                Bypass::Wait => return,
+                Bypass::Declined => {}
+            }
+        }
         if purpose == BandPurpose::User
-            && let Some(due) = compaction::delays_hosts_until(core)
+            && let Some(due) = compaction::delays_hosts_until(core, head.tier)
         {
             return wake_at(core, due);
         }
         let (blocks, zeroes, is_packed) = count_queued(stream, BLOCKS_MAX);
         let reappends = stream.queue.borrow().front().is_some_and(Work::is_reappend);
-        let is_narrow = HeadId::choose(purpose, head.geometry, blocks, reappends) == HeadId::Narrow;
+        // The bands of a fast tier are emptied in their order, whatever they hold.
+        let is_narrow =
+            !may_bypass && HeadId::choose(purpose, head.geometry, blocks, reappends) == HeadId::Narrow;
         let next = is_narrow.then(|| narrow::next_band(core)).flatten();
         let (band, skipped, transfer) = match next.unwrap_or_else(|| next_band(core, head)) {
             NextBand::Ready(band, skipped, transfer) => (band, skipped, transfer),
+            NextBand::Wait if may_bypass && bypass::spill(core, in_flight) == Bypass::Progress => continue,
             NextBand::Wait => return,
             NextBand::Full => {
                 fail_or_divert(core, stream);
@@ -136,7 +152,7 @@ fn form_stripes(core: &Rc<Core>, purpose: BandPurpose, in_flight: &mut Vec<Poole
         in_flight.extend(send_stripe(core, stream, &band, skipped, plan, work));
         if purpose == BandPurpose::User {
             let taken = u64::from(plan.w + band.geometry.m) * u64::from(plan.d + 1);
-            compaction::charge(core, taken);
+            compaction::charge(core, head.tier, taken);
             if is_narrow {
                 narrow::note_stripe(core, &band, taken);
             }
@@ -160,8 +176,16 @@ fn wake_at(core: &Rc<Core>, due: Timestamp) {
 /// Dequeues `blocks` blocks, and the zero records that precede the next block.
 fn dequeue(core: &Rc<Core>, stream: &Stream, blocks: usize) -> (List<BlockWork>, List<ZeroWork>) {
     let (blocks, zeroes, _) = count_queued(stream, blocks);
-    let parts = blocks + zeroes;
-    let (mut blocks, mut zeroes, mut dead) = (List::with_capacity(blocks), List::new(), List::new());
+    dequeue_parts(core, stream, blocks + zeroes)
+}
+
+/// Dequeues so many blocks and zero records.
+pub(super) fn dequeue_parts(
+    core: &Rc<Core>,
+    stream: &Stream,
+    parts: usize,
+) -> (List<BlockWork>, List<ZeroWork>) {
+    let (mut blocks, mut zeroes, mut dead) = (List::with_capacity(parts), List::new(), List::new());
     stream
         .queue
         .borrow_mut()
@@ -201,7 +225,7 @@ fn drop_superseded(core: &Rc<Core>, stream: &Stream) {
 
 /// Handles the front of the queue when the pool is full: a write fails, and a zero record goes to the internal stream,
 /// which may use the reserve.
-fn fail_or_divert(core: &Rc<Core>, stream: &Stream) {
+pub(super) fn fail_or_divert(core: &Rc<Core>, stream: &Stream) {
     let Some(work) = stream.queue.borrow_mut().pop_front() else {
         return;
     };
@@ -244,11 +268,20 @@ pub(super) fn divert_reappends(core: &Core, stream: &Stream) {
 /// Counts the blocks and zero records at the front of the queue that fit one header, up to `blocks_max` blocks. Also
 /// returns whether one of these blocks is compressed.
 fn count_queued(stream: &Stream, blocks_max: usize) -> (usize, usize, bool) {
+    count_parts(stream.queue.borrow().iter().map(Work::length), blocks_max)
+}
+
+/// Does [`count_queued`] for parts that are given by their [`Work::length`].
+#[inline]
+pub(super) fn count_parts(
+    parts: impl Iterator<Item = Option<usize>>,
+    blocks_max: usize,
+) -> (usize, usize, bool) {
     let (mut blocks, mut zeroes, mut is_packed) = (0, 0, false);
-    for work in stream.queue.borrow().iter() {
-        let next = match work {
-            Work::Block(block) => (blocks + 1, zeroes, is_packed || block.is_compressed()),
-            Work::Zeroes(_) => (blocks, zeroes + 1, is_packed),
+    for part in parts {
+        let next = match part {
+            Some(length) => (blocks + 1, zeroes, is_packed || length < BLOCK_BYTES),
+            None => (blocks, zeroes + 1, is_packed),
         };
         if next.0 > blocks_max || !StripeHeader::has_room_if(next.2, next.0, next.1) {
             break;
@@ -261,11 +294,7 @@ fn count_queued(stream: &Stream, blocks_max: usize) -> (usize, usize, bool) {
 /// Returns the stored lengths of the first `blocks` blocks of the queue.
 fn queued_lengths(stream: &Stream, blocks: usize) -> List<usize> {
     let queue = stream.queue.borrow();
-    let lengths = queue.iter().filter_map(|work| match work {
-        Work::Block(block) => Some(block.data.len()),
-        Work::Zeroes(_) => None,
-    });
-    lengths.take(blocks).collect()
+    queue.iter().filter_map(Work::length).take(blocks).collect()
 }
 
 /// Plans a stripe of uncompressed blocks and zero records. Returns `None` if no row is free.

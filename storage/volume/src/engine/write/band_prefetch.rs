@@ -8,7 +8,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use weft_proto::band::{BandPurpose, ChunkSize};
+use weft_proto::band::{BandPurpose, ChunkSize, Tier};
 use weft_proto::id::BandId;
 use weft_proto::space::Stall;
 
@@ -16,6 +16,7 @@ use super::append::divert_reappends;
 use super::head::{Head, HeadId};
 use super::lookahead;
 use super::reservation::is_slow;
+use super::stream::Stream;
 use super::work::Work;
 use crate::band::{BandState, Phase};
 use crate::engine::health;
@@ -119,8 +120,11 @@ pub(super) fn next_band(core: &Rc<Core>, head: &Head) -> NextBand {
         }
         drop(writer);
         // If no band was requested when this one was opened, request one now, in time for a search for space.
-        let ahead = head.id == HeadId::Host && rows_left <= band.rows / 2;
-        if ahead && head.ready.borrow().is_empty() && !(core.space.is_short() && is_slow(core, head)) {
+        let ahead = head.id.purpose().is_for_hosts() && rows_left <= band.rows / 2;
+        if ahead
+            && head.ready.borrow().is_empty()
+            && !(core.space_of(head.tier).is_short() && is_slow(core, head))
+        {
             request_band(core, head);
         }
         core.write.stream_of(head).starved_since.set(None);
@@ -142,20 +146,24 @@ fn wait_without_band(core: &Rc<Core>, head: &Head) -> NextBand {
 /// band has too many drives offline, which may return before the pool has space, or its stripes are being re-appended
 /// in another band. A failed search for space is not final then.
 fn wait_for_band(core: &Core, head: &Head, is_held_up: bool) -> NextBand {
-    if head.id != HeadId::Host || !head.no_space.get() {
+    // A full fast tier fails no write.
+    if head.id != HeadId::Host || head.tier == Tier::Fast || !head.no_space.get() {
         return NextBand::Wait;
     }
+    wait_for_space(core, is_held_up)
+}
+
+/// Does [`wait_for_band`] for host writes, after the volume's own pool has refused them a band.
+pub(super) fn wait_for_space(core: &Core, is_held_up: bool) -> NextBand {
+    let stream = &core.write.host;
     let now = core.deps.env.now();
-    let since = core.write.stream_of(head).starved_since.get().unwrap_or(now);
-    core.write.stream_of(head).starved_since.set(Some(since));
+    let since = stream.starved_since.get().unwrap_or(now);
+    stream.starved_since.set(Some(since));
     let waited = now.since(since);
     let is_hopeless = match core.space.pressure() {
         Some(pressure) => {
             // A TRIM is the way out of a full pool, and may use the reserve.
-            let is_trim = matches!(
-                core.write.stream_of(head).queue.borrow().front(),
-                Some(Work::Zeroes(_))
-            );
+            let is_trim = matches!(stream.queue.borrow().front(), Some(Work::Zeroes(_)));
             let is_exhausted =
                 pressure.stall == Stall::Exhausted && !core.space.may_open(now, Duration::ZERO);
             let limit = if !is_trim && !is_exhausted {
@@ -179,7 +187,7 @@ fn wait_for_band(core: &Core, head: &Head, is_held_up: bool) -> NextBand {
     if is_hopeless || core.is_quiescing() {
         return NextBand::Full;
     }
-    divert_reappends(core, core.write.stream_of(head));
+    divert_reappends(core, stream);
     NextBand::Wait
 }
 
@@ -223,10 +231,13 @@ fn schedule_drive_recheck(core: &Rc<Core>, head: &Head) {
     if core.write.stream_of(head).recheck_scheduled.replace(true) {
         return;
     }
-    let purpose = head.id.purpose();
+    let id = head.id;
     core.spawn_with(move |core| async move {
         core.sleep(core.settings.retry * 5).await;
-        core.write.stream(purpose).recheck_scheduled.set(false);
+        core.write
+            .stream_of(core.write.head(id))
+            .recheck_scheduled
+            .set(false);
         core.write.wake();
     });
 }
@@ -329,23 +340,27 @@ pub(super) async fn obtain_bands(
 ) -> Result<usize, DirectoryError> {
     head.grant_calls.update(|calls| calls + 1);
     head.pending_grant.set(Some(head.grant_calls.get()));
-    let result = core
-        .deps
-        .directory
-        .grant_bands(core.volume, core.epoch, size, count, purpose)
-        .await;
+    let directory = &core.deps.directory;
+    let grant = match head.tier {
+        Tier::Capacity => directory.grant_bands(core.volume, core.epoch, size, count, purpose),
+        Tier::Fast => directory.grant_fast_bands(core.volume, core.epoch, size, count, purpose),
+    };
+    let result = grant.await;
     head.pending_grant.set(None);
     let bands = result?;
     let count = bands.len();
     for band in bands {
         core.counters.bands_granted.add(1);
-        core.write.granted_geometry.set(Some(band.geometry));
+        if head.tier == Tier::Capacity {
+            core.write.granted_geometry.set(Some(band.geometry));
+        }
         head.granted.set(head.granted.get() + 1);
         head.ready
             .borrow_mut()
-            .push_back(core.add_band(band, Phase::Granted));
+            .push_back(core.add_band_in(Some(head.tier), band, Phase::Granted));
     }
     head.no_space.set(false);
+    head.refused_since.set(None);
     core.write.stream_of(head).starved_since.set(None);
     core.space.allow_search();
     if core.space.admission().is_closed() {
@@ -357,15 +372,20 @@ pub(super) async fn obtain_bands(
 
 async fn run_band_request(core: &Rc<Core>, head: &Head) {
     let purpose = head.id.purpose();
+    let space = core.space_of(head.tier);
     let mut size = next_chunk_size(core, head);
     loop {
         if core.is_stopped() {
             return;
         }
-        let freed = core.space.freed();
+        let freed = space.freed();
+        let has_waited = |stream: &Stream| {
+            let since = stream.starved_since.get();
+            since.is_some_and(|since| core.deps.env.now().since(since) >= OVERDUE_AFTER)
+        };
         let is_overdue = purpose == BandPurpose::User
             && core.space.pressure().is_some()
-            && core.write.host_wait(core.deps.env.now()) >= OVERDUE_AFTER;
+            && (has_waited(&core.write.host) || has_waited(core.write.stream_of(head)));
         let urgency = if is_overdue { BandPurpose::Overdue } else { purpose };
         match obtain_bands(core, head, urgency, size, lookahead::bands_wanted(core, head)).await {
             Ok(count) => {
@@ -389,9 +409,11 @@ async fn run_band_request(core: &Rc<Core>, head: &Head) {
             Err(error) => {
                 if error == DirectoryError::NoSpace {
                     head.no_space.set(true);
+                    head.refused_since
+                        .update(|since| since.or(Some(core.deps.env.now())));
                     // Skip the search if the last one failed and nothing was trimmed, granted or freed since.
                     if !core.space.is_exhausted() || core.space.pressure().is_some() {
-                        core.space.request();
+                        space.request();
                         core.compaction.wake();
                     }
                 }
@@ -422,7 +444,7 @@ pub(super) fn next_chunk_size(core: &Core, head: &Head) -> ChunkSize {
         .write
         .heads
         .iter()
-        .filter(|other| other.id.purpose() == head.id.purpose());
+        .filter(|other| other.id.purpose() == head.id.purpose() && other.tier == head.tier);
     let used: u32 = of_stream
         .map(|head| head.granted.get() - head.returned.get())
         .sum();

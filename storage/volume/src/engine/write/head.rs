@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use weft_proto::band::{BandPurpose, Geometry};
+use weft_proto::band::{BandPurpose, Geometry, Tier};
 
 use crate::band::BandState;
 use crate::seams::Timestamp;
@@ -18,10 +18,25 @@ pub(super) enum HeadId {
     Narrow,
     /// Takes the stripes of the internal stream.
     Internal,
+    /// Takes segments of data that is new to the capacity tier.
+    Inbound,
+    /// Takes segments of data that compaction moves within the capacity tier.
+    Compacted,
 }
 
 impl HeadId {
-    pub(super) const ALL: [Self; 3] = [Self::Host, Self::Narrow, Self::Internal];
+    pub(super) const ALL: [Self; 5] = [
+        Self::Host,
+        Self::Narrow,
+        Self::Internal,
+        Self::Inbound,
+        Self::Compacted,
+    ];
+
+    /// Whether it is one of the two heads that only a volume with a fast tier uses.
+    pub(super) fn takes_segments(self) -> bool {
+        matches!(self, Self::Inbound | Self::Compacted)
+    }
 
     /// Returns the head that takes any stripe of the stream for `purpose`.
     pub(super) fn of(purpose: BandPurpose) -> Self {
@@ -44,8 +59,8 @@ impl HeadId {
     /// Returns the purpose that its band requests state, which selects the part of the pool's reserve that they leave.
     pub(super) fn purpose(self) -> BandPurpose {
         match self {
-            Self::Host | Self::Narrow => BandPurpose::User,
-            Self::Internal => BandPurpose::Internal,
+            Self::Host | Self::Narrow | Self::Inbound => BandPurpose::User,
+            Self::Internal | Self::Compacted => BandPurpose::Internal,
         }
     }
 }
@@ -53,6 +68,8 @@ impl HeadId {
 /// The bands of one head, and its requests for more.
 pub(super) struct Head {
     pub(super) id: HeadId,
+    /// The pool that it asks.
+    pub(super) tier: Tier,
     /// The geometry that it asks for. During an outage its bands are narrower, with the same parity.
     pub(super) geometry: Geometry,
     pub(super) current: RefCell<Option<Rc<BandState>>>,
@@ -76,12 +93,17 @@ pub(super) struct Head {
     pub(super) opened_at: Cell<Timestamp>,
     /// Unopened bands to hold.
     pub(super) ahead: Cell<u32>,
+    /// Blocks of its bands that running relocations count on.
+    pub(super) promised_blocks: Cell<u64>,
+    /// Since when the pool has refused all its requests.
+    pub(super) refused_since: Cell<Option<Timestamp>>,
 }
 
 impl Head {
-    pub(super) fn new(id: HeadId, geometry: Geometry) -> Self {
+    pub(super) fn new(id: HeadId, tier: Tier, geometry: Geometry) -> Self {
         Self {
             id,
+            tier,
             geometry,
             current: RefCell::default(),
             ready: RefCell::default(),
@@ -94,6 +116,8 @@ impl Head {
             unusable_since: Cell::new(None),
             opened_at: Cell::new(Timestamp(0)),
             ahead: Cell::new(1),
+            promised_blocks: Cell::new(0),
+            refused_since: Cell::new(None),
         }
     }
 

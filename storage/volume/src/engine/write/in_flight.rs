@@ -6,20 +6,21 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use weft_block::{BlockError, Device, Durability, Io};
-use weft_buffer::{Bytes, List, PooledFuture};
-use weft_proto::band::{BandPurpose, ChunkAddress, Geometry, RootPointer};
+use weft_block::BlockError;
+use weft_buffer::{List, PooledFuture};
+use weft_proto::band::{BandPurpose, RootPointer};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{DriveId, StripeNumber};
-use weft_proto::units::{BLOCK_BYTES, Lba};
+use weft_proto::units::BLOCK_BYTES;
 
 use super::append::Plan;
 use super::encoding::{Encoding, Shard};
 use super::packing;
+use super::shard_writes::{ShardCompletion, ShardWrites};
 use super::stream::Stream;
 use super::work::{Abandoned, BlockWork, Target, Work, ZeroWork};
 use crate::band::{BandState, Reservation};
@@ -30,6 +31,7 @@ use crate::entry::{ColumnSet, MapEntry};
 use crate::format::header::{BlockRecord, StripeHeader, ZeroRecord, position};
 use crate::format::packing::Position;
 use crate::metrics::SentBytes;
+use crate::seams::Timestamp;
 use crate::sync::{StallTimer, yield_now};
 
 /// From this many blocks on, a stripe's data shards are submitted before its parity is computed. Computing it then
@@ -37,9 +39,10 @@ use crate::sync::{StallTimer, yield_now};
 const DATA_FIRST_BLOCKS: usize = 32;
 
 /// A stripe that has been submitted to its drives.
-struct InFlightStripe {
+pub(super) struct InFlightStripe {
     number: StripeNumber,
     band: Rc<BandState>,
+    /// The stream that takes its parts if it is abandoned.
     purpose: BandPurpose,
     reservation: Reservation,
     d: u32,
@@ -47,9 +50,6 @@ struct InFlightStripe {
     zeroes: List<ZeroWork>,
     positions: List<Position>,
 }
-
-/// The column, chunk and result of one shard write.
-type ShardCompletion = (u8, ChunkAddress, Result<(), BlockError>);
 
 /// Submits one stripe with the shape of `plan`, unless there is no block and no zero record. The caller must poll the
 /// returned future to completion.
@@ -60,7 +60,7 @@ pub(super) fn send_stripe(
     band: &Rc<BandState>,
     skipped: ColumnSet,
     plan: Plan,
-    (mut blocks, zeroes): (List<BlockWork>, List<ZeroWork>),
+    (blocks, zeroes): (List<BlockWork>, List<ZeroWork>),
 ) -> Option<PooledFuture<()>> {
     if blocks.is_empty() && zeroes.is_empty() {
         return None;
@@ -71,6 +71,36 @@ pub(super) fn send_stripe(
     } else {
         (plan.w, plan.d)
     };
+    let (stripe, encoding) = form_stripe(core, stream.purpose, band, skipped, (w, d), (blocks, zeroes));
+    stream.in_flight.set(stream.in_flight.get() + 1);
+    let mut writes = ShardWrites::with_capacity(usize::from(w + band.geometry.m));
+    send_shards(core, &stripe, encoding.data(), &mut writes);
+
+    // With several stripes, all shards are submitted together: drives work on one stripe while this thread encodes the
+    // next.
+    let is_alone = stream.in_flight.get() == 1 && stream.queue.borrow().is_empty();
+    if stripe.blocks.len() >= DATA_FIRST_BLOCKS && is_alone {
+        return Some(PooledFuture::new(await_stripe_data_first(
+            Rc::clone(core),
+            stripe,
+            encoding,
+            writes,
+        )));
+    }
+    send_shards(core, &stripe, &encoding.parity(), &mut writes);
+    Some(PooledFuture::new(await_stripe(Rc::clone(core), stripe, writes)))
+}
+
+/// Numbers a stripe of `w` data shards of `d` blocks, gives it its rows, and encodes its data shards.
+#[inline]
+pub(super) fn form_stripe(
+    core: &Core,
+    purpose: BandPurpose,
+    band: &Rc<BandState>,
+    skipped: ColumnSet,
+    (w, d): (u8, u32),
+    (mut blocks, zeroes): (List<BlockWork>, List<ZeroWork>),
+) -> (InFlightStripe, Encoding) {
     let positions = packing::arrange(&mut blocks, w, d);
     let reappends = blocks.iter().any(|block| !block.abandoned_in.is_empty())
         || zeroes.iter().any(|record| !record.abandoned_in.is_empty());
@@ -104,40 +134,25 @@ pub(super) fn send_stripe(
         positions,
     };
     let encoding = Encoding::new(&header, &core.identity.key, &blocks);
-    let bytes = count_stripe(core, band.geometry, w, d, &blocks);
+    let bytes = count_stripe(core, band, w, d, &blocks);
     checkpoint::count_log_bytes(core, bytes);
-    stream.in_flight.set(stream.in_flight.get() + 1);
     let stripe = InFlightStripe {
         number,
         band: Rc::clone(band),
-        purpose: stream.purpose,
+        purpose,
         reservation,
         d,
         blocks,
         zeroes,
         positions: header.positions,
     };
-    let mut writes = ShardWrites(List::with_capacity(usize::from(w + band.geometry.m)));
-    send_shards(core, &stripe, encoding.data(), &mut writes);
-
-    // With several stripes, all shards are submitted together: drives work on one stripe while this thread encodes the
-    // next.
-    let is_alone = stream.in_flight.get() == 1 && stream.queue.borrow().is_empty();
-    if stripe.blocks.len() >= DATA_FIRST_BLOCKS && is_alone {
-        return Some(PooledFuture::new(await_stripe_data_first(
-            Rc::clone(core),
-            stripe,
-            encoding,
-            writes,
-        )));
-    }
-    send_shards(core, &stripe, &encoding.parity(), &mut writes);
-    Some(PooledFuture::new(await_stripe(Rc::clone(core), stripe, writes)))
+    (stripe, encoding)
 }
 
 /// Updates the metrics for one stripe, and returns the bytes that it adds to the log. Blocks count as uncompressed
 /// there, since the log budget also bounds the records in memory and in a replay.
-fn count_stripe(core: &Core, geometry: Geometry, w: u8, d: u32, blocks: &[BlockWork]) -> u64 {
+fn count_stripe(core: &Core, band: &BandState, w: u8, d: u32, blocks: &[BlockWork]) -> u64 {
+    let geometry = band.geometry;
     let counters = &core.counters;
     counters.stripe_sent(w, d);
     let block = BLOCK_BYTES as u64;
@@ -155,6 +170,14 @@ fn count_stripe(core: &Core, geometry: Geometry, w: u8, d: u32, blocks: &[BlockW
     if let Some(first) = blocks.first() {
         counters.sent(traffic_kind(core, first), padding);
     }
+    if core.has_fast_tier() {
+        let tier = band.tier.get() as usize;
+        let of_hosts = blocks
+            .iter()
+            .filter(|work| traffic_kind(core, work) == SentBytes::User);
+        counters.tier_host_bytes[tier].add(of_hosts.count() as u64 * block);
+        counters.tier_bytes[tier].add(header * u64::from(d + 1));
+    }
     header + parity + padding + blocks.len() as u64 * block
 }
 
@@ -170,19 +193,7 @@ fn traffic_kind(core: &Core, work: &BlockWork) -> SentBytes {
 /// Submits the writes of `shards`.
 fn send_shards(core: &Core, stripe: &InFlightStripe, shards: &[Shard], writes: &mut ShardWrites) {
     for Shard { column, buffers, .. } in shards {
-        let Some(chunk) = stripe.band.chunk(*column) else {
-            continue;
-        };
-        let io: Io<()> = match core.deps.drives.device(chunk.drive) {
-            Some(device) => write_rows(&device, chunk, stripe.reservation.row, buffers),
-            None => Io::ready(Err(BlockError::NotReady)),
-        };
-        stripe.band.sent.submit(*column);
-        writes.0.push(ShardWrite {
-            column: *column,
-            chunk,
-            io,
-        });
+        writes.submit(core, &stripe.band, *column, stripe.reservation.row, buffers);
     }
 }
 
@@ -208,19 +219,76 @@ async fn await_stripe_data_first(
 }
 
 async fn await_stripe(core: Rc<Core>, stripe: InFlightStripe, mut writes: ShardWrites) {
+    let outcome = await_writes(&core, &stripe, &mut writes).await;
+    core.write
+        .stream(stripe.purpose)
+        .in_flight
+        .update(|count| count - 1);
+    finish_stripes(&core, [stripe], writes, &outcome);
+}
+
+/// How the writes of a stripe, or of a segment, have ended.
+pub(super) struct Outcome {
+    is_complete: bool,
+    started: Timestamp,
+    /// Of each write, if they were timed.
+    latencies: Option<List<(DriveId, Duration)>>,
+}
+
+/// Completes or abandons `stripes`, which were written together. `writes` are those that are still outstanding.
+#[inline]
+pub(super) fn finish_stripes(
+    core: &Rc<Core>,
+    stripes: impl IntoIterator<Item = InFlightStripe, IntoIter: DoubleEndedIterator>,
+    writes: ShardWrites,
+    outcome: &Outcome,
+) {
+    let mut stripes = stripes.into_iter().peekable();
+    if let Some(first) = stripes.peek().filter(|_| !writes.is_empty()) {
+        drain_writes(core, Rc::clone(&first.band), writes);
+    }
+    if core.is_stopped() {
+        stripes.for_each(|stripe| stripe.fail());
+    } else if outcome.is_complete {
+        stripes.for_each(|stripe| complete_stripe(core, stripe));
+        let latency = core.write.completed_at.get().since(outcome.started);
+        health::sample_stripe(
+            core,
+            latency,
+            outcome.latencies.as_ref().map_or(&[], |list| &list[..]),
+        );
+    } else {
+        // Each puts its parts at the front of the queue.
+        stripes.rev().for_each(|stripe| abandon_stripe(core, stripe));
+    }
+    core.changed.notify();
+    core.write.wake();
+}
+
+/// Waits until all `writes` are durable, or one has failed or stalled. `first` is their first stripe.
+#[inline]
+pub(super) async fn await_writes(
+    core: &Rc<Core>,
+    first: &InFlightStripe,
+    writes: &mut ShardWrites,
+) -> Outcome {
+    let band = &first.band;
     let started = core.deps.env.now();
-    let mut stall = StallTimer::new(&*core.deps.env, started, core.settings.stall);
+    let mut stall = StallTimer::new(
+        &*core.deps.env,
+        started,
+        health::stall_limit(core.settings.stall, band.has_hdd.get()),
+    );
     let mut latencies: Option<List<(DriveId, Duration)>> = core.health.slow.times_shards().then(List::new);
-    let complete = loop {
-        if writes.0.is_empty() || planted(Bug::AcknowledgeBeforeDurable) && writes.0.len() == 1 {
+    let is_complete = loop {
+        if writes.is_empty() || planted(Bug::AcknowledgeBeforeDurable) && writes.len() == 1 {
             break true;
         }
         if core.is_stopped() {
             break false;
         }
-        match next_event(&core, &mut writes, &mut stall).await {
+        match next_event(core, writes, &mut stall).await {
             Event::Completion((column, chunk, result)) => {
-                let band = &stripe.band;
                 band.sent.complete(column, chunk, &result);
                 match result {
                     Ok(()) => {
@@ -231,11 +299,11 @@ async fn await_stripe(core: Rc<Core>, stripe: InFlightStripe, mut writes: ShardW
                     Err(_) if planted(Bug::AcknowledgeDespiteError) => {}
                     Err(error) => {
                         let drive = chunk.drive;
-                        tracing::warn!(volume = %core.volume, %drive, stripe = %stripe.number, %error, "shard write failed; its stripe is written again without this drive");
-                        health::handle_drive_error(&core, drive, &error);
+                        tracing::warn!(volume = %core.volume, %drive, stripe = %first.number, %error, "shard write failed; its stripe is written again without this drive");
+                        health::handle_drive_error(core, drive, &error);
                         // Whatever the error means for the drive, this column did not take the shard.
                         if core.health.takes_writes(drive) {
-                            health::mark_suspect(&core, drive);
+                            health::mark_suspect(core, drive);
                         }
                         break false;
                     }
@@ -249,28 +317,17 @@ async fn await_stripe(core: Rc<Core>, stripe: InFlightStripe, mut writes: ShardW
             }
             Event::Stalled => {
                 for drive in writes.drives() {
-                    health::mark_suspect(&core, drive);
+                    health::mark_suspect(core, drive);
                 }
                 break false;
             }
         }
     };
-    let stream = core.write.stream(stripe.purpose);
-    stream.in_flight.set(stream.in_flight.get() - 1);
-    if !writes.0.is_empty() {
-        drain_writes(&core, Rc::clone(&stripe.band), writes);
+    Outcome {
+        is_complete,
+        started,
+        latencies,
     }
-    if core.is_stopped() {
-        stripe.fail();
-    } else if complete {
-        complete_stripe(&core, stripe);
-        let latency = core.write.completed_at.get().since(started);
-        health::sample_stripe(&core, latency, latencies.as_ref().map_or(&[], |list| &list[..]));
-    } else {
-        abandon_stripe(&core, stripe);
-    }
-    core.changed.notify();
-    core.write.wake();
 }
 
 async fn next_event(core: &Core, writes: &mut ShardWrites, stall: &mut StallTimer) -> Event {
@@ -291,7 +348,7 @@ async fn next_event(core: &Core, writes: &mut ShardWrites, stall: &mut StallTime
 fn drain_writes(core: &Core, band: Rc<BandState>, mut writes: ShardWrites) {
     let changed = Rc::clone(&core.changed);
     core.spawn(async move {
-        while !writes.0.is_empty() {
+        while !writes.is_empty() {
             let (column, chunk, result) = poll_fn(|context| writes.poll_next(context)).await;
             band.sent.complete(column, chunk, &result);
         }
@@ -447,33 +504,6 @@ fn close_stripe(core: &Core, number: StripeNumber, band: &BandState) {
     band.writer.borrow_mut().close(number);
 }
 
-/// The write of one shard.
-struct ShardWrite {
-    column: u8,
-    chunk: ChunkAddress,
-    io: Io<()>,
-}
-
-/// The outstanding writes of a stripe. They are few, so polling each is cheaper than tracking which one woke the task.
-struct ShardWrites(List<ShardWrite>);
-
-impl ShardWrites {
-    fn drives(&self) -> impl Iterator<Item = DriveId> {
-        self.0.iter().map(|write| write.chunk.drive)
-    }
-
-    /// Polls for the next completion. Stays pending forever if there are no writes.
-    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<ShardCompletion> {
-        for (index, write) in self.0.iter_mut().enumerate() {
-            if let Poll::Ready(result) = write.io.poll_unpin(context) {
-                let write = self.0.remove(index);
-                return Poll::Ready((write.column, write.chunk, result));
-            }
-        }
-        Poll::Pending
-    }
-}
-
 /// An event that a stripe in flight reacts to.
 enum Event {
     /// A shard write has completed.
@@ -484,19 +514,15 @@ enum Event {
     Stalled,
 }
 
-/// Writes whole rows of a chunk, durably.
-pub(crate) fn write_rows(device: &Device, chunk: ChunkAddress, row: u32, data: &[Bytes]) -> Io<()> {
-    let info = device.info();
-    let durability = if info.volatile_write_cache {
-        Durability::Durable
-    } else {
-        Durability::Cached
-    };
-    let start = Lba(chunk.row_byte_offset(row) / u64::from(info.block_bytes));
-    device.write(start, data, durability)
-}
-
 impl InFlightStripe {
+    pub(super) fn row(&self) -> u32 {
+        self.reservation.row
+    }
+
+    pub(super) fn number(&self) -> StripeNumber {
+        self.number
+    }
+
     fn fail(&self) {
         for block in &self.blocks {
             block.target.fail(BlockError::NotReady);

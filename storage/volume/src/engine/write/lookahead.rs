@@ -32,16 +32,18 @@ pub(super) fn note_opening(core: &Core, head: &Head, lasted: Duration) {
 /// full one, so heads request later there, unless half a band would not outlast the request.
 pub(super) fn refill(core: &Rc<Core>, head: &Head) {
     let is_due = head.ready.borrow().len() as u32 <= head.ahead.get() / 2;
-    let is_fast = head.ahead.get() > 1 && core.space.pressure().is_some() && !core.space.is_short();
-    let is_early = is_fast || !core.space.is_low();
-    if is_due && is_early && head.id != HeadId::Narrow && !core.write.is_dormant.get() {
+    let space = core.space_of(head.tier);
+    let is_fast = head.ahead.get() > 1 && space.pressure().is_some() && !space.is_short();
+    let is_early = is_fast || !space.is_low();
+    let is_dormant = core.write.is_dormant.get() && !head.id.takes_segments();
+    if is_due && is_early && head.id != HeadId::Narrow && !is_dormant {
         request_band(core, head);
     }
 }
 
 /// Returns how many bands the next request asks for.
 pub(super) fn bands_wanted(core: &Core, head: &Head) -> u32 {
-    let ahead = if core.space.is_low() || core.space.admission() != Admission::Open {
+    let ahead = if core.space_of(head.tier).is_low() || core.space.admission() != Admission::Open {
         1
     } else {
         head.ahead.get()
@@ -66,7 +68,7 @@ pub(super) fn watch_surplus(core: &Rc<Core>) {
     core.spawn_with(|core| async move {
         let head = core.write.head(HeadId::Host);
         while core.is_serving() && head.ready.borrow().len() > 1 {
-            if core.space.is_low() || core.deps.env.now() >= head.opened_at.get().after(KEPT) {
+            if core.space_of(head.tier).is_low() || core.deps.env.now() >= head.opened_at.get().after(KEPT) {
                 return_surplus(&core, head);
             }
             core.sleep(AHEAD / 4).await;
@@ -81,7 +83,10 @@ pub(super) fn wake_up(core: &Rc<Core>) -> bool {
     let host = core.write.head(HeadId::Host);
     let internal = core.write.head(HeadId::Internal);
     // That band may have come from the pool's reserve, which hosts do not get.
-    if !core.write.is_dormant.replace(false) || core.space.is_low() || !core.write.internal.is_idle() {
+    if !core.write.is_dormant.replace(false)
+        || core.space_of(host.tier).is_low()
+        || !core.write.internal.is_idle()
+    {
         return false;
     }
     let band = internal

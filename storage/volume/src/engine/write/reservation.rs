@@ -6,10 +6,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use weft_proto::band::{BandPurpose, ChunkSize};
+use weft_proto::band::{BandPurpose, ChunkSize, Tier};
 
 use super::band_prefetch::{next_chunk_size, obtain_bands, retire_band, return_bands};
 use super::head::{Head, HeadId};
+use super::segment::Route;
 use crate::band::BandState;
 use crate::engine::health;
 use crate::engine::shared::Core;
@@ -22,27 +23,37 @@ const ROOT_BLOCKS: u64 = 24;
 /// A head that has opened no band for this long needs none ahead.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
 
-/// Room in the internal head's bands, until it is dropped.
+/// Room in a head's bands, until it is dropped.
 pub(crate) struct Reservation<'a> {
-    core: &'a Core,
+    head: &'a Head,
     blocks: u64,
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.core
-            .write
-            .promised_blocks
-            .update(|blocks| blocks - self.blocks);
+        self.head.promised_blocks.update(|blocks| blocks - self.blocks);
     }
 }
 
-/// Gets the internal head the bands for `live` copies, if the pool is low on space.
-pub(crate) async fn reserve_for_copies(core: &Rc<Core>, live: u64) -> Result<Reservation<'_>, VolumeError> {
-    let head = core.write.head(HeadId::Internal);
-    let promised = &core.write.promised_blocks;
-    if live == 0 || !core.space.is_low() || core.space.pressure().is_none() {
-        return Ok(Reservation { core, blocks: 0 });
+/// Gets the bands for `live` copies, if they could otherwise take too much of the pool's reserve: because the pool is low
+/// on space, or because their source frees nothing in it.
+pub(crate) async fn reserve_for_copies(
+    core: &Rc<Core>,
+    live: u64,
+    route: Route,
+) -> Result<Reservation<'_>, VolumeError> {
+    let head = core.write.head(if core.has_fast_tier() {
+        route.head()
+    } else {
+        HeadId::Internal
+    });
+    let promised = &head.promised_blocks;
+    let (purpose, is_needed) = match route {
+        Route::Compacted => (BandPurpose::Relocation, core.space.is_low()),
+        Route::Inbound => (BandPurpose::User, head.id.purpose() != BandPurpose::User),
+    };
+    if live == 0 || !is_needed || core.space.pressure().is_none() {
+        return Ok(Reservation { head, blocks: 0 });
     }
     let blocks = live + live / 32 + ROOT_BLOCKS;
     loop {
@@ -52,7 +63,7 @@ pub(crate) async fn reserve_for_copies(core: &Rc<Core>, live: u64) -> Result<Res
         let lacking = (promised.get() + blocks).saturating_sub(room);
         if lacking == 0 {
             promised.update(|promised| promised + blocks);
-            return Ok(Reservation { core, blocks });
+            return Ok(Reservation { head, blocks });
         }
         // Further bands would be on the same offline drives.
         if head.no_space.get() || head.ready.borrow().iter().any(|band| room_in(core, band) == 0) {
@@ -67,7 +78,7 @@ pub(crate) async fn reserve_for_copies(core: &Rc<Core>, live: u64) -> Result<Res
         let request = async |size: ChunkSize| {
             let (stripe_blocks, stripe_rows) = geometry.full_stripe();
             let count = lacking.div_ceil(u64::from(size.rows()) * stripe_blocks / stripe_rows);
-            obtain_bands(core, head, BandPurpose::Relocation, size, count as u32).await
+            obtain_bands(core, head, purpose, size, count as u32).await
         };
         let size = next_chunk_size(core, head);
         let mut result = request(size).await;
@@ -79,6 +90,10 @@ pub(crate) async fn reserve_for_copies(core: &Rc<Core>, live: u64) -> Result<Res
         core.write.wake();
         if let Err(error) = result {
             return_ready(core, head);
+            if route == Route::Inbound {
+                core.space.request();
+                core.compaction.wake();
+            }
             return Err(core.check_epoch_ended(&error).unwrap_or(error.into()));
         }
     }
@@ -100,13 +115,14 @@ pub(super) fn is_slow(core: &Core, head: &Head) -> bool {
     core.deps.env.now() >= head.opened_at.get().after(SLOW_AFTER)
 }
 
-/// Gives the pool the unopened bands that nothing is about to use. If hosts are `stalled`, it also seals a large host band
+/// Gives the pool of `tier` the unopened bands that nothing is about to use. If hosts are `stalled`, it also seals a large host band
 /// that is hardly written, so that compaction can reclaim the rest of it. The pool keeps no room for the
 /// narrow head, so a slow one gives its band up in any case.
-pub(crate) fn return_idle_bands(core: &Rc<Core>, stalled: bool) {
-    return_ready(core, core.write.head(HeadId::Internal));
-    for head in core.write.host_heads() {
-        if is_slow(core, head) && core.write.host.is_idle() {
+pub(crate) fn return_idle_bands(core: &Rc<Core>, tier: Tier, stalled: bool) {
+    for head in core.write.heads.iter().rev().filter(|head| head.tier == tier) {
+        if !head.id.purpose().is_for_hosts() {
+            return_ready(core, head);
+        } else if is_slow(core, head) && core.write.stream_of(head).is_idle() {
             return_ready(core, head);
             let is_large = head.bands().any(|band| band.rows > ChunkSize::Mib1.rows());
             if stalled && is_large || head.id == HeadId::Narrow {
@@ -122,7 +138,11 @@ fn return_ready(core: &Rc<Core>, head: &Head) {
         || head.id != HeadId::Internal && core.write.head(HeadId::Internal).current.borrow().is_some();
     if has_open_band
         && core.write.stream_of(head).is_idle()
-        && core.write.promised_blocks.get() == 0
+        && core
+            .write
+            .heads
+            .iter()
+            .all(|other| other.promised_blocks.get() == 0)
         && !head.ready.borrow().is_empty()
     {
         let unused = Vec::from_iter(head.ready.take().iter().map(|band| band.id));

@@ -46,7 +46,7 @@ fn try_to_vacate(core: &Rc<Core>) -> bool {
         let needs_successor = head.id == HeadId::Internal
             && core.write.retired.borrow().iter().any(is_listed)
             && !seal_retired_bands(core);
-        if is_open && head.id == HeadId::Narrow {
+        if is_open && (head.id == HeadId::Narrow || head.id.takes_segments()) {
             retire_band(core, head);
         } else if (is_open || needs_successor) && !open_ready_band(core, head, 0) {
             request_healthier_band(core, head);

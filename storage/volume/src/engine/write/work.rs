@@ -15,11 +15,18 @@ use crate::band::BandState;
 use crate::engine::compaction::LiveBlock;
 use crate::entry::MapEntry;
 
+/// Blocks from which a host write may bypass the fast tier: 128 KiB, the largest command of many hosts.
+const LARGE_PARTS: usize = 32;
+
 /// An operation of a host, recovery or compaction. It completes once all its parts are durable and in the map.
 pub(crate) struct Op {
     remaining: Cell<usize>,
     /// A part was refused for lack of space.
     refused: Cell<bool>,
+    /// It has at least [`LARGE_PARTS`] parts.
+    is_large: bool,
+    /// Its copies must not wait for others to fill their segment.
+    is_flushed: Cell<bool>,
     reply: Oneshot<Result<(), BlockError>>,
 }
 
@@ -29,6 +36,8 @@ impl Op {
         let op = Shared::new(Self {
             remaining: Cell::new(parts),
             refused: Cell::new(false),
+            is_large: parts >= LARGE_PARTS,
+            is_flushed: Cell::new(false),
             reply: Oneshot::default(),
         });
         if parts == 0 {
@@ -40,6 +49,15 @@ impl Op {
     /// Waits for the result. Supports one waiter.
     pub(crate) async fn wait(&self) -> Result<(), BlockError> {
         self.reply.wait().await
+    }
+
+    /// Has its queued copies written now, with padding if necessary. The caller wakes the append loop.
+    pub(crate) fn flush(&self) {
+        self.is_flushed.set(true);
+    }
+
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.is_flushed.get()
     }
 
     pub(crate) fn poll_result(&self, context: &mut Context<'_>) -> Poll<Result<(), BlockError>> {
@@ -183,6 +201,22 @@ impl Work {
         match self {
             Self::Block(block) => !block.abandoned_in.is_empty(),
             Self::Zeroes(zeroes) => !zeroes.abandoned_in.is_empty(),
+        }
+    }
+
+    /// Whether the work is part of a large host command.
+    pub(super) fn is_large(&self) -> bool {
+        match self {
+            Self::Block(block) => matches!(&block.target, Target::Host(op) if op.is_large),
+            Self::Zeroes(zeroes) => zeroes.op.is_large,
+        }
+    }
+
+    /// Returns the stored length of a block, or `None` for a zero record.
+    pub(super) fn length(&self) -> Option<usize> {
+        match self {
+            Self::Block(block) => Some(block.data.len()),
+            Self::Zeroes(_) => None,
         }
     }
 
