@@ -3,10 +3,11 @@
 //! [`policy`] decides when to empty bands, and [`shortage`] and [`search`] do while the pool is short of them. [`victims`]
 //! chooses the bands, and [`pacing`] keeps the work in step with hosts. [`relocation`] lists their blocks, [`liveness`] looks
 //! them up, and [`copier`] moves the live ones, which [`copies`] guards against concurrent overwrites. [`on_request`]
-//! relocates for healing and scrub, and [`scans`] for hosts that read sequentially.
+//! relocates for healing and scrub, and [`scans`] for hosts that read sequentially. [`destage`] empties a fast tier.
 
 mod copier;
 mod copies;
+mod destage;
 mod liveness;
 mod on_request;
 mod pacing;
@@ -29,6 +30,7 @@ use crate::sync::{Changed, Notify};
 use copies::Copies;
 
 pub(super) use copies::LiveBlock;
+pub(super) use destage::destage_loop;
 pub(super) use on_request::{empty_band, relocate_readable, salvage};
 #[cfg(test)]
 pub(super) use pacing::Pace;
@@ -53,6 +55,7 @@ pub(crate) struct CompactionState {
     bands: RefCell<BTreeMap<BandId, Progress>>,
     copies: Copies,
     pacing: pacing::Pacing,
+    fast_pacing: pacing::Pacing,
     scans: scans::Scans,
 }
 
@@ -82,6 +85,7 @@ impl CompactionState {
             bands: RefCell::default(),
             copies: Copies::default(),
             pacing: pacing::Pacing::new(),
+            fast_pacing: pacing::Pacing::new(),
             scans: scans::Scans::default(),
         }
     }

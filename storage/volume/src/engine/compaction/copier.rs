@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::rc::Rc;
 
 use futures_util::future::join_all;
+use weft_block::BlockError;
 use weft_buffer::{Bytes, Shared};
 use weft_proto::band::BandPurpose;
 
@@ -14,14 +15,18 @@ use super::copies::LiveBlock;
 use super::liveness::Registered;
 use super::pacing::{self, Pace};
 use crate::engine::shared::Core;
-use crate::engine::write::{BlockWork, Op, Target, Work};
+use crate::engine::write::{BlockWork, Op, Route, Target, Work};
 use crate::engine::{read, write};
 use crate::error::VolumeError;
 use crate::format::header::BLOCKS_MAX;
+use crate::map::is_map_lba;
+use crate::seams::DirectoryError;
 
 /// The copies of one relocation. It has to be [finished](Self::finish).
 pub(super) struct Copier<'a> {
     core: &'a Rc<Core>,
+    /// Where host blocks go if the volume has a fast tier. All other copies take the internal stream.
+    route: Option<Route>,
     /// Blocks that were read, and wait for more to fill their stripe.
     waiting: Registered<'a>,
     contents: Vec<Bytes>,
@@ -30,9 +35,10 @@ pub(super) struct Copier<'a> {
 }
 
 impl<'a> Copier<'a> {
-    pub(super) fn new(core: &'a Rc<Core>) -> Self {
+    pub(super) fn new(core: &'a Rc<Core>, route: Route) -> Self {
         Self {
             core,
+            route: core.has_fast_tier().then_some(route),
             waiting: Registered::new(core),
             contents: Vec::new(),
             writing: None,
@@ -61,7 +67,12 @@ impl<'a> Copier<'a> {
                     core.compaction.copies.unregister(&found.copy);
                 }
             }
-            self.write(self.contents.len() / BLOCKS_MAX * BLOCKS_MAX).await?;
+            if self.route.is_none() {
+                self.write(self.contents.len() / BLOCKS_MAX * BLOCKS_MAX).await?;
+            } else if self.contents.iter().map(Bytes::len).sum::<usize>() >= core.write.segment_bytes() {
+                // These fill the segment that holds the last of the blocks before them.
+                self.write(self.contents.len()).await?;
+            }
             let share = if total == 0 {
                 1.0
             } else {
@@ -76,10 +87,13 @@ impl<'a> Copier<'a> {
 
     /// Writes the rest, and waits until all copies are in the map.
     pub(super) async fn finish(mut self) -> Result<(), VolumeError> {
-        if self.core.is_serving() {
-            self.write(self.contents.len()).await?;
-        }
-        self.write(0).await?;
+        let rest = if self.core.is_serving() {
+            self.contents.len()
+        } else {
+            0
+        };
+        let earlier = self.write(rest).await;
+        earlier.and(self.write(0).await)?;
         if self.contents.is_empty() {
             Ok(())
         } else {
@@ -97,12 +111,21 @@ impl<'a> Copier<'a> {
             .drain(..count)
             .zip(self.contents.drain(..count))
         {
-            enqueue_copy(core, found, data, &group);
+            enqueue_copy(core, found, data, &group, self.route);
         }
         if let Some((earlier, moved)) = self.writing.replace((group, count)) {
-            let written = earlier.wait().await;
-            written.map_err(|_| core.check_running().err().unwrap_or(VolumeError::Closed))?;
+            if self.route.is_some() {
+                earlier.flush();
+                core.write.wake();
+            }
+            earlier.wait().await.map_err(|error| match error {
+                BlockError::CapacityExceeded => DirectoryError::NoSpace.into(),
+                _ => core.check_running().err().unwrap_or(VolumeError::Closed),
+            })?;
             core.counters.compacted.add(moved as u64);
+            if self.route == Some(Route::Inbound) {
+                core.counters.destaged.add(moved as u64);
+            }
         }
         Ok(())
     }
@@ -139,8 +162,15 @@ async fn read_unless_dead(core: &Rc<Core>, found: &LiveBlock) -> Result<Option<B
     }
 }
 
-/// Queues a copy as one part of `group`.
-pub(super) fn enqueue_copy(core: &Core, found: LiveBlock, data: Bytes, group: &Shared<Op>) {
+/// Queues a copy as one part of `group`. With a `route`, a host block goes into a segment.
+pub(super) fn enqueue_copy(
+    core: &Core,
+    found: LiveBlock,
+    data: Bytes,
+    group: &Shared<Op>,
+    route: Option<Route>,
+) {
+    let route = route.filter(|_| !is_map_lba(found.copy.lba));
     *found.copy.group.borrow_mut() = Shared::clone(group);
     let work = BlockWork {
         lba: found.copy.lba,
@@ -150,5 +180,8 @@ pub(super) fn enqueue_copy(core: &Core, found: LiveBlock, data: Bytes, group: &S
         target: Target::Copy(Rc::new(found)),
         abandoned_in: Vec::new(),
     };
-    write::enqueue(core, BandPurpose::Internal, Work::Block(work));
+    match route {
+        Some(route) => write::enqueue_for_segment(core, route, Work::Block(work)),
+        None => write::enqueue(core, BandPurpose::Internal, Work::Block(work)),
+    }
 }

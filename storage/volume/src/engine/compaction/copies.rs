@@ -48,6 +48,11 @@ impl BlockCopy {
         self.group.borrow().fail(error);
     }
 
+    /// Whether its relocation waits for it.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.group.borrow().is_flushed()
+    }
+
     /// Whether a newer version is visible.
     pub(crate) fn is_superseded(&self) -> bool {
         self.is_superseded.get() && !planted(Bug::CopyWinsOverNewer)
@@ -92,6 +97,12 @@ impl Copies {
     pub(crate) fn complete(&self, copy: &Rc<BlockCopy>) {
         self.unregister(copy);
         copy.group.borrow().part_done();
+    }
+
+    /// Removes a queued copy for which there is no room, and fails its operation.
+    pub(crate) fn refuse(&self, copy: &Rc<BlockCopy>) {
+        self.unregister(copy);
+        copy.fail(BlockError::CapacityExceeded);
     }
 
     /// Removes a copy from the registry.

@@ -4,11 +4,16 @@
 //! pool that is low on space, the debt spreads the hosts' stripes out, so that they slow down to the rate of compaction and
 //! do not stop at a refused band. Without a debt, compaction pauses between its batches while hosts are busy.
 //!
+//! A fast tier has a debt of its own, which destaging pays off. Destaging then takes the place of the hosts in the capacity
+//! tier, so each tier slows the one before it.
+//!
 //! Space is counted in blocks on the drives, parity and headers included.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
+
+use weft_proto::band::Tier;
 
 use super::victims::gain;
 use crate::band::BandState;
@@ -55,6 +60,8 @@ pub(crate) enum Pace {
     Yielding {
         /// The space that the relocation gains.
         gain: f64,
+        /// Where it gains it.
+        tier: Tier,
     },
 }
 
@@ -63,7 +70,10 @@ impl Pace {
     pub(super) fn part(self, share: f64) -> Self {
         match self {
             Self::Full => self,
-            Self::Yielding { gain } => Self::Yielding { gain: gain * share },
+            Self::Yielding { gain, tier } => Self::Yielding {
+                gain: gain * share,
+                tier,
+            },
         }
     }
 }
@@ -129,52 +139,88 @@ impl Pacing {
     }
 }
 
+#[inline]
+fn pacing_of(core: &Core, tier: Tier) -> &Pacing {
+    match tier {
+        Tier::Capacity => &core.compaction.pacing,
+        Tier::Fast => &core.compaction.fast_pacing,
+    }
+}
+
+fn drive_blocks(band: &Rc<BandState>) -> f64 {
+    f64::from(band.rows) * f64::from(band.geometry.n())
+}
+
 /// Records that compaction starts to empty `victims`, and returns the pace for that.
 pub(super) fn start(core: &Core, victims: &[Rc<BandState>]) -> Pace {
-    let pacing = &core.compaction.pacing;
-    let size = |band: &Rc<BandState>| f64::from(band.rows) * f64::from(band.geometry.n());
+    let gains = victims
+        .iter()
+        .map(|band| gain(band, core.live_footprint(band)) * drive_blocks(band));
+    let largest = victims.iter().map(drive_blocks).fold(0.0, f64::max);
+    start_in(core, Tier::Capacity, gains.sum(), largest)
+}
+
+/// Does [`start`] for bands of the fast tier, to which only their map blocks return.
+pub(super) fn start_destaging(core: &Core, victims: &[Rc<BandState>]) -> Pace {
+    let gains = victims
+        .iter()
+        .map(|band| gain(band, core.map().page_references(band.id)) * drive_blocks(band));
+    start_in(
+        core,
+        Tier::Fast,
+        gains.sum(),
+        victims.iter().map(drive_blocks).sum(),
+    )
+}
+
+fn start_in(core: &Core, tier: Tier, gain: f64, limit: f64) -> Pace {
+    let pacing = pacing_of(core, tier);
     let mut ledger = pacing.ledger.get();
-    ledger.limit = victims.iter().map(size).fold(DEBT_LIMIT_MIN, f64::max);
+    ledger.limit = limit.max(DEBT_LIMIT_MIN);
     if !pacing.is_active.get() {
         ledger.debt = 0.0;
-        start_without_gain(core);
+        restart(core, pacing);
         pacing.is_active.set(true);
     }
     pacing.ledger.set(ledger);
-    let gains = victims
-        .iter()
-        .map(|band| gain(band, core.live_footprint(band)) * size(band));
-    Pace::Yielding { gain: gains.sum() }
+    Pace::Yielding { gain, tier }
 }
 
 /// Records that a relocation starts which gains no space, and returns its pace.
 pub(super) fn start_without_gain(core: &Core) -> Pace {
-    let pacing = &core.compaction.pacing;
+    restart(core, &core.compaction.pacing);
+    Pace::Yielding {
+        gain: 0.0,
+        tier: Tier::Capacity,
+    }
+}
+
+fn restart(core: &Core, pacing: &Pacing) {
     let now = core.deps.env.now();
     pacing.stop();
     pacing.resumed_at.set(now);
     pacing.host_sample.set((now, host_time(core)));
-    Pace::Yielding { gain: 0.0 }
 }
 
-/// Books a stripe of the hosts, which takes `blocks` of its band.
+/// Books a stripe of new data, which takes `blocks` of a band in `tier`.
 #[inline]
-pub(crate) fn charge(core: &Core, blocks: u64) {
-    if core.compaction.pacing.is_active.get() {
-        add_debt(core, blocks as f64);
+pub(crate) fn charge(core: &Core, tier: Tier, blocks: u64) {
+    if pacing_of(core, tier).is_active.get() {
+        add_debt(core, tier, blocks as f64);
     }
 }
 
-fn add_debt(core: &Core, blocks: f64) {
-    let pacing = &core.compaction.pacing;
+fn add_debt(core: &Core, tier: Tier, blocks: f64) {
+    let space = core.space_of(tier);
+    let pacing = pacing_of(core, tier);
     let mut ledger = pacing.ledger.get();
-    let charge = if core.space.is_short() {
+    let charge = if space.is_short() {
         CHARGE_WHEN_SHORT
     } else {
         CHARGE
     };
     // A debt from the time when the pool had room must not slow hosts abruptly.
-    let most = if core.space.is_low() {
+    let most = if space.is_low() {
         ledger.limit
     } else {
         ledger.limit / 4.0
@@ -188,26 +234,26 @@ fn add_debt(core: &Core, blocks: f64) {
     let now = core.deps.env.now();
     let gap = ledger.stripe_gap(blocks);
     let is_stuck = now >= pacing.resumed_at.get().after(STUCK_AFTER);
-    let slows = core.space.is_low() && !is_stuck && !gap.is_zero();
+    let slows = space.is_low() && !is_stuck && !gap.is_zero();
     let due = pacing.next_stripe_at.get().unwrap_or(now);
     let late = now.since(due).min(TIMER_SLACK);
     let next = Timestamp(now.after(gap).0.saturating_sub(late.as_nanos() as u64));
     pacing.next_stripe_at.set(slows.then_some(next));
 }
 
-/// Returns until when the hosts' next stripe has to wait, if it has to.
+/// Returns until when the next stripe of new data for `tier` has to wait, if it has to.
 #[inline]
-pub(crate) fn delays_hosts_until(core: &Core) -> Option<Timestamp> {
-    let due = core.compaction.pacing.next_stripe_at.get()?;
+pub(crate) fn delays_hosts_until(core: &Core, tier: Tier) -> Option<Timestamp> {
+    let due = pacing_of(core, tier).next_stripe_at.get()?;
     (core.is_serving() && core.deps.env.now() < due).then_some(due)
 }
 
 /// Books the gain of a batch, and pauses for as long as hosts need the drives more than compaction does.
 pub(super) async fn after_batch(core: &Core, pace: Pace) {
-    let Pace::Yielding { gain } = pace else {
+    let Pace::Yielding { gain, tier } = pace else {
         return;
     };
-    let pacing = &core.compaction.pacing;
+    let pacing = pacing_of(core, tier);
     let ended = core.deps.env.now();
     let worked = ended.since(pacing.resumed_at.get());
     if pacing.is_active.get() {
@@ -221,7 +267,9 @@ pub(super) async fn after_batch(core: &Core, pace: Pace) {
     pacing.resumed_at.set(ended);
     while core.is_serving() {
         let woken = core.compaction.woken();
-        let pause = worked.mul_f64(host_load * pause_factor(core)).min(PAUSE_MAX);
+        let pause = worked
+            .mul_f64(host_load * pause_factor(core, tier))
+            .min(PAUSE_MAX);
         if core.deps.env.now().since(ended) + PAUSE_MIN > pause {
             break;
         }
@@ -230,13 +278,14 @@ pub(super) async fn after_batch(core: &Core, pace: Pace) {
     pacing.resumed_at.set(core.deps.env.now());
 }
 
-fn pause_factor(core: &Core) -> f64 {
-    let pacing = &core.compaction.pacing;
+fn pause_factor(core: &Core, tier: Tier) -> f64 {
+    let space = core.space_of(tier);
+    let pacing = pacing_of(core, tier);
     let is_behind = pacing.is_active.get() && pacing.ledger.get().debt > 0.0;
-    let is_urgent = core.space.is_short() || core.space.is_wanted() || core.space.is_stalled();
+    let is_urgent = space.is_short() || space.is_wanted() || space.is_stalled();
     if is_behind || is_urgent || core.write.is_host_waiting_for_space() {
         0.0
-    } else if core.space.is_low() || core.compaction.scans.has_due() {
+    } else if space.is_low() || core.compaction.scans.has_due() {
         PAUSE_FACTOR_WHEN_NEEDED
     } else {
         PAUSE_FACTOR

@@ -21,6 +21,7 @@ use super::victims::{choose_batch, gain, list_victims};
 use crate::band::BandState;
 use crate::engine::checkpoint::Purpose;
 use crate::engine::shared::{Core, State};
+use crate::engine::write::Route;
 use crate::engine::{checkpoint, write};
 use crate::error::VolumeError;
 use crate::seams::{DirectoryError, Timestamp};
@@ -288,8 +289,8 @@ async fn compact_in_background(core: &Rc<Core>, bands: &[Rc<BandState>]) -> Resu
             .update_progress(band.id, |progress| progress.retry_at = retry_at);
     };
     if map_pass_is_cheaper(core, bands) {
-        let _room =
-            write::reserve_for_copies(core, bands.iter().map(|band| core.live_footprint(band)).sum()).await?;
+        let live = bands.iter().map(|band| core.live_footprint(band)).sum();
+        let _room = write::reserve_for_copies(core, live, Route::Compacted).await?;
         match relocate_bands(core, bands, pacing::start(core, bands)).await {
             Ok(true) => return Ok(()),
             // Fall back to the band's headers.
@@ -328,7 +329,7 @@ pub(super) async fn compact(
 ) -> Result<Option<f64>, VolumeError> {
     let live = core.live_footprint(band);
     let share = gain(band, live);
-    let _room = write::reserve_for_copies(core, live).await?;
+    let _room = write::reserve_for_copies(core, live, Route::of(band)).await?;
     if relocate_band(core, band, pace).await? {
         return Ok(mark_emptied(core, band).then_some(share));
     }

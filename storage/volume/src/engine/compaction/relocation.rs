@@ -22,7 +22,7 @@ use super::pacing::Pace;
 use crate::band::BandState;
 use crate::engine::read;
 use crate::engine::shared::{Core, State};
-use crate::engine::write::Op;
+use crate::engine::write::{Op, Route};
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
 use crate::map::{HOST_LBA_END, is_map_lba};
@@ -41,6 +41,18 @@ pub(crate) async fn relocate_band(
     band: &Rc<BandState>,
     pace: Pace,
 ) -> Result<bool, VolumeError> {
+    match list_candidates(core, band).await? {
+        Some(windows) => relocate_windows(core, windows, pace).await,
+        None => Ok(false),
+    }
+}
+
+/// Returns the blocks that may be live in `band`, for [`relocate_windows`]. Returns `None` if the pass over the map gave no
+/// result.
+pub(super) async fn list_candidates(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+) -> Result<Option<Vec<Vec<Candidate>>>, VolumeError> {
     let headers = while_serving(core, read::read_headers(core, band)).await??;
     let mut candidates: Vec<Candidate> = Vec::new();
     for header in headers.stripes.into_values() {
@@ -55,7 +67,7 @@ pub(crate) async fn relocate_band(
     }
     if headers.coverage.has_gap_on(headers.doubtful) {
         let Some(hidden) = blocks_outside(core, band, &headers.coverage).await? else {
-            return Ok(false);
+            return Ok(None);
         };
         candidates.extend(hidden);
     }
@@ -70,8 +82,7 @@ pub(crate) async fn relocate_band(
         }
         windows.push(perhaps_live);
     }
-    drop(candidates);
-    relocate_windows(core, windows, pace).await
+    Ok(Some(windows))
 }
 
 /// Returns the host blocks that the map has in `band` outside the stripes of `coverage`: all that are live, and few
@@ -157,13 +168,22 @@ pub(super) async fn relocate_candidates(
 }
 
 /// Does [`relocate_candidates`]. The LBAs of each window ascend.
-async fn relocate_windows(
+pub(super) async fn relocate_windows(
     core: &Rc<Core>,
     windows: Vec<Vec<Candidate>>,
     pace: Pace,
 ) -> Result<bool, VolumeError> {
     let candidates: usize = windows.iter().map(Vec::len).sum();
-    let mut copier = Copier::new(core);
+    let is_inbound = |(_, entry): &Candidate| core.band(entry.band).is_some_and(|band| band.is_inbound());
+    let has_inbound = core.has_fast_tier() && windows.iter().flatten().any(is_inbound);
+    let mut copier = Copier::new(
+        core,
+        if has_inbound {
+            Route::Inbound
+        } else {
+            Route::Compacted
+        },
+    );
     let copy_all = async {
         let mut none_pending = true;
         for window in windows {
@@ -193,7 +213,7 @@ pub(crate) fn repair(core: &Rc<Core>, lba: Lba, entry: MapEntry, data: Bytes) {
             tracing::warn!(volume = %core.volume, %lba, %error, "damaged block not rewritten; the next read retries the repair");
         } else if let Some(found) = live.blocks.pop() {
             let group = Op::new(1);
-            enqueue_copy(&core, found, data, &group);
+            enqueue_copy(&core, found, data, &group, None);
             if group.wait().await.is_ok() {
                 core.counters.repaired.add(1);
             }

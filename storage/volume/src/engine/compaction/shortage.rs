@@ -6,6 +6,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use weft_proto::band::Tier;
 use weft_proto::space::Stall;
 
 use super::pacing;
@@ -86,7 +87,7 @@ impl Collector {
                 ..*self
             };
         }
-        let counts = |band: &BandState| band.order.get() <= self.last;
+        let counts = |band: &BandState| band.order.get() <= self.last && !band.is_inbound();
         let is_emptied = |band: &BandState| core.compaction.progress(band.id).is_emptied;
         let is_unneeded = |band: &&Rc<BandState>| {
             counts(band) && band.is_closed() && band.is_idle() && core.map().references(band.id) == 0
@@ -111,7 +112,7 @@ impl Collector {
         if changes != self.published && is_outdated {
             return Some(Step::Publish);
         }
-        write::return_idle_bands(core, is_stalled);
+        write::return_idle_bands(core, Tier::Capacity, is_stalled);
         None
     }
 

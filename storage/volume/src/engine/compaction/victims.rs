@@ -21,6 +21,8 @@ pub(super) fn list_victims(core: &Core) -> Vec<Victim> {
     core.bands
         .borrow()
         .values()
+        // Emptying any other band gains the pool nothing.
+        .filter(|band| !band.is_inbound())
         .filter(|band| band.is_closed() && !core.compaction.progress(band.id).is_emptied)
         .map(|band| Victim {
             band: Rc::clone(band),
