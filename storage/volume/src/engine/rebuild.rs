@@ -19,6 +19,7 @@
 mod control;
 mod copy;
 mod fill;
+mod gathered;
 mod late_writes;
 mod shard;
 
@@ -264,6 +265,7 @@ async fn install(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt) -> Re
                 }
                 if band.band.borrow().version < now.version {
                     *band.band.borrow_mut() = Rc::new(now);
+                    core.classify(band, Some(band.tier.get()));
                 }
                 crate::engine::checkpoint::column_replaced(core, band);
                 core.changed.notify();

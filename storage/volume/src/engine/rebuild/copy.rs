@@ -9,7 +9,7 @@ use std::rc::Rc;
 use weft_block::BlockError;
 use weft_buffer::Bytes;
 
-use super::fill::{PacedStep, write_shard};
+use super::fill::{PacedStep, write_run};
 use super::{Attempt, check_band_unchanged};
 use crate::band::BandState;
 use crate::engine::read;
@@ -30,7 +30,8 @@ pub(super) async fn copy_column(
         let rows = read_batch(core, band, attempt.replacement.column, row).await?;
         check_band_unchanged(core, band, Some(&attempt.replacement))?;
         step.bytes = rows.iter().map(|part| part.len() as u64).sum();
-        write_shard(core, attempt, row, rows, true).await?;
+        write_run(core, attempt, row, rows, true).await?;
+        attempt.count_shard();
         core.deps.env.give_way().await;
     }
     Ok(())

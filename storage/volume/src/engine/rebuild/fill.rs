@@ -12,6 +12,7 @@ use weft_proto::band::Replacement;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
+use super::gathered::Gathered;
 use super::shard::{is_readable, reconstruct_shard};
 use super::{Attempt, Rebuilt, check_band_unchanged};
 use crate::band::BandState;
@@ -41,6 +42,15 @@ impl<'a> PacedStep<'a> {
     }
 }
 
+impl Attempt {
+    pub(super) fn count_shard(&self) {
+        self.done.update(|done| Rebuilt {
+            shards: done.shards + 1,
+            ..done
+        });
+    }
+}
+
 impl Drop for PacedStep<'_> {
     fn drop(&mut self) {
         if let Some((pace, started)) = self.admitted {
@@ -59,6 +69,7 @@ pub(super) async fn fill_chunk(
         return super::copy::copy_column(core, band, attempt).await;
     }
     let column = attempt.replacement.column;
+    let gathered = Gathered::for_drive(core.deps.drives.media(attempt.replacement.chunk.drive));
     let mut unread = BTreeSet::new();
     for from in (0..band.rows).step_by(WINDOW_ROWS as usize) {
         let stripes = {
@@ -74,7 +85,7 @@ pub(super) async fn fill_chunk(
                 let shape = found.header.shape;
                 std::future::ready(shape.shard_index(band.geometry, column).is_some())
             })
-            .map(|found| rebuild_shard(core, band, attempt, found))
+            .map(|found| rebuild_shard(core, band, attempt, found, gathered.as_ref()))
             .buffer_unordered(core.settings.internal_stripes_in_flight_max.max(1));
         // Drain the stream even after an error: a dropped write has no known outcome.
         while shards.next().await.is_some() {}
@@ -83,6 +94,14 @@ pub(super) async fn fill_chunk(
             && !planted(Bug::InstallDespiteError)
         {
             return Err(error);
+        }
+        // A shard whose header lies in this window may reach into the next.
+        for (row, rows) in gathered
+            .iter()
+            .flat_map(|gathered| gathered.take_below(from + WINDOW_ROWS))
+        {
+            check_band_unchanged(core, band, Some(&attempt.replacement))?;
+            write_run(core, attempt, row, rows, is_readable(core, band, column)).await?;
         }
         // Yield to host I/O.
         core.deps.env.give_way().await;
@@ -100,8 +119,15 @@ pub(super) async fn fill_chunk(
     Ok(())
 }
 
-/// Rebuilds one stripe's shard, unless the attempt has failed. An error fails the attempt.
-async fn rebuild_shard(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt, found: ScannedStripe) {
+/// Rebuilds one stripe's shard, unless the attempt has failed, and writes it or adds it to those that are `gathered`. An
+/// error fails the attempt.
+async fn rebuild_shard(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    attempt: &Attempt,
+    found: ScannedStripe,
+    gathered: Option<&Gathered>,
+) {
     let has_failed = || attempt.failed.borrow().is_some();
     if has_failed() {
         return;
@@ -124,19 +150,26 @@ async fn rebuild_shard(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt,
         step.bytes = shard.iter().map(|part| part.len() as u64).sum();
         // The installation frees the old chunk. If that is still readable, a silently lost write would cost redundancy.
         let read_back = is_readable(core, band, column);
-        write_shard(core, attempt, found.header.row, shard, read_back).await
+        attempt.count_shard();
+        match gathered {
+            Some(gathered) => {
+                gathered.add(found.header.row, shard);
+                Ok(())
+            }
+            None => write_run(core, attempt, found.header.row, shard, read_back).await,
+        }
     };
     if let Err(error) = result.await {
         attempt.failed.borrow_mut().get_or_insert(error);
     }
 }
 
-/// Writes a shard to the attempt's chunk, and waits until it is durable.
-pub(super) async fn write_shard(
+/// Writes whole rows to the attempt's chunk, and waits until they are durable.
+pub(super) async fn write_run(
     core: &Rc<Core>,
     attempt: &Attempt,
     row: u32,
-    shard: Vec<Bytes>,
+    rows: Vec<Bytes>,
     read_back: bool,
 ) -> Result<(), VolumeError> {
     let Replacement {
@@ -150,9 +183,10 @@ pub(super) async fn write_shard(
     };
     let device = core.deps.drives.device(chunk.drive);
     let device = device.ok_or_else(|| failed(BlockError::NotReady))?;
-    let rows_max = (device.info().transfer_bytes_max as usize / BLOCK_BYTES).max(1);
+    let rows_max = device.info().transfer_bytes_max / BLOCK_BYTES as u32;
+    let unit_rows = core.deps.drives.media(chunk.drive).unit.rows();
     let mut at = row;
-    for buffers in split_into_writes(shard, rows_max) {
+    for buffers in write::split_into_writes(rows, rows_max, unit_rows) {
         let bytes: usize = buffers.iter().map(Bytes::len).sum();
         write_tracked(core, attempt, &device, at, &buffers)
             .await
@@ -168,10 +202,6 @@ pub(super) async fn write_shard(
             ..done
         });
     }
-    attempt.done.update(|done| Rebuilt {
-        shards: done.shards + 1,
-        ..done
-    });
     Ok(())
 }
 
@@ -187,8 +217,9 @@ async fn write_tracked(
     let chunk = attempt.replacement.chunk;
     let writes = Rc::clone(&attempt.writes);
     writes.outstanding.update(|count| count + 1);
+    let limit = health::stall_limit(core.settings.stall, health::is_hdd(core, chunk.drive));
     let written = write::write_rows(device, chunk, row, buffers);
-    match select(written, pin!(stall_timeout(&*core.deps.env, core.settings.stall))).await {
+    match select(written, pin!(stall_timeout(&*core.deps.env, limit))).await {
         Either::Left((result, _)) => {
             writes.outstanding.update(|count| count - 1);
             if let Err(error) = &result {
@@ -226,8 +257,8 @@ async fn compare(
         start: Lba(chunk.row_byte_offset(row) / block_bytes),
         count: bytes as u64 / block_bytes,
     };
-    let Some(read) = with_stall_timeout(&*core.deps.env, core.settings.read_stall, device.read(range)).await
-    else {
+    let limit = health::stall_limit(core.settings.read_stall, health::is_hdd(core, chunk.drive));
+    let Some(read) = with_stall_timeout(&*core.deps.env, limit, device.read(range)).await else {
         health::mark_suspect(core, chunk.drive);
         return Err(BlockError::NotReady);
     };
@@ -236,21 +267,4 @@ async fn compare(
         return Ok(());
     }
     Err(BlockError::Unrecovered { start: range.start })
-}
-
-/// Splits a shard into writes of at most `rows_max` blocks.
-fn split_into_writes(shard: Vec<Bytes>, rows_max: usize) -> Vec<Vec<Bytes>> {
-    let bytes: usize = shard.iter().map(Bytes::len).sum();
-    if bytes <= rows_max * BLOCK_BYTES {
-        return vec![shard];
-    }
-    shard
-        .into_iter()
-        .flat_map(|part| {
-            let starts = (0..part.len()).step_by(rows_max * BLOCK_BYTES);
-            starts
-                .map(|start| vec![part.slice(start..part.len().min(start + rows_max * BLOCK_BYTES))])
-                .collect::<Vec<_>>()
-        })
-        .collect()
 }
