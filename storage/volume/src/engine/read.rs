@@ -1,9 +1,10 @@
 //! The read path.
 //!
 //! [`single_block`], [`range`] and [`packed`] read blocks through the page map, and [`scan`] and [`headers`] find stripes by their headers. Background
-//! work reads through [`scattered`]. All of them address drives through [`mod@column`], and [`mod@reconstruct`] computes blocks from other columns. This module
-//! completes host reads, and keeps the chunk addresses of the bands current.
+//! work reads through [`scattered`]. All of them address drives through [`mod@column`], and [`mod@reconstruct`] computes blocks from other columns. [`cached`] puts
+//! the read cache before rotating drives. This module completes host reads, and keeps the chunk addresses of the bands current.
 
+mod cached;
 mod column;
 mod coverage;
 mod headers;
@@ -43,6 +44,7 @@ pub(crate) struct ReadState {
     refreshed_at: Cell<Timestamp>,
     /// A background request for them is in flight.
     refreshing: Cell<bool>,
+    runs: cached::Runs,
 }
 
 impl ReadState {
@@ -50,6 +52,7 @@ impl ReadState {
         Self {
             refreshed_at: Cell::new(Timestamp(0)),
             refreshing: Cell::new(false),
+            runs: cached::Runs::default(),
         }
     }
 }
@@ -99,6 +102,7 @@ pub(crate) async fn refresh_bands(core: &Core) {
                     && state.band.borrow().version < band.version
                 {
                     *state.band.borrow_mut() = Rc::new(band);
+                    core.classify(&state, Some(state.tier.get()));
                 }
             }
         }

@@ -91,7 +91,8 @@ pub(crate) async fn read_rows(
     core.counters.drive_reads.add(1);
     let is_sampled = core.counters.drive_reads.get().is_multiple_of(READS_PER_SAMPLE);
     let started = is_sampled.then(|| core.deps.env.recent());
-    let completion = with_stall_timeout(&*core.deps.env, core.settings.read_stall, device.read(range)).await;
+    let limit = health::stall_limit(core.settings.read_stall, band.has_hdd.get());
+    let completion = with_stall_timeout(&*core.deps.env, limit, device.read(range)).await;
     if let (Some(started), Some(Ok(_))) = (started, &completion) {
         health::sample_read(core, chunk.drive, started, core.deps.env.recent());
     }

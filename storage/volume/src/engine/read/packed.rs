@@ -7,6 +7,7 @@ use std::rc::Rc;
 use weft_buffer::{AlignedBuf, Bytes, List, PooledFuture};
 use weft_proto::units::{BLOCK_BYTES, Lba};
 
+use super::cached;
 use super::column::{Column, read_column};
 use super::range::{Stored, matches_checksum, recover_block, reread_block};
 use super::reconstruct::compute_rows;
@@ -61,7 +62,7 @@ async fn read_neighbours(
     blocks: &[(Lba, MapEntry)],
 ) -> Result<List<(Lba, Stored)>, VolumeError> {
     let (first, last) = (blocks[0].1, blocks[blocks.len() - 1].1);
-    let (rows, is_computed) = read_span(core, &first, last.row + last.packing.rows() - first.row).await;
+    let (rows, is_computed) = read_span(core, blocks, last.row + last.packing.rows() - first.row).await;
     let mut found = List::with_capacity(blocks.len());
     for &(lba, entry) in blocks {
         let intact = match &rows {
@@ -83,11 +84,21 @@ async fn read_neighbours(
     Ok(found)
 }
 
-/// Returns `count` rows from that of `first` on, and whether they were computed because their drive is slow or away.
-async fn read_span(core: &Rc<Core>, first: &MapEntry, count: u32) -> (Column, bool) {
+/// Returns the `count` rows that hold `blocks`, and whether they were computed because their drive is slow or away.
+async fn read_span(core: &Rc<Core>, blocks: &[(Lba, MapEntry)], count: u32) -> (Column, bool) {
+    let (lba, first) = &blocks[0];
     let Some(band) = core.band(first.band) else {
         return (Column::Unreachable, false);
     };
+    let are_intact = |rows: &Bytes| {
+        let mut blocks = blocks.iter();
+        blocks.all(|(lba, entry)| matches_checksum(core, *lba, *entry, &entry.stored_in(rows, first.row)))
+    };
+    if let Some(cache) = cached::cache_for(core, &band, *lba)
+        && let Some(rows) = Box::pin(cached::read(core, &cache, &band, blocks[0], count, are_intact)).await
+    {
+        return (Column::Read(rows), false);
+    }
     let compute = || Box::pin(compute_rows(core, &band, first, count));
     let chunk = band.chunk(first.column);
     if chunk.is_some_and(|chunk| core.health.slow.reads_slowly(chunk.drive))

@@ -16,6 +16,7 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{Sequence, SnapshotId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
+use super::cached;
 use super::column::{Column, read_column, read_stored};
 use super::packed::read_packed;
 use super::reconstruct::{reconstruct, reconstruct_rows};
@@ -156,6 +157,9 @@ pub(crate) async fn lookup_view(
     snapshot: Option<SnapshotId>,
     range: LbaRange,
 ) -> Result<List<Mapping>, VolumeError> {
+    if core.read_cache.is_some() {
+        core.read.runs.note(range);
+    }
     let found = wait_for_map(core, || core.map().lookup_view(snapshot, range)).await?;
     found.ok_or(
         snapshot.map_or(VolumeError::Closed, |snapshot| VolumeError::NoSuchSnapshot {
@@ -189,8 +193,25 @@ where
 async fn read_extent(core: &Rc<Core>, extent: &Extent) -> Result<Bytes, VolumeError> {
     let first = extent.entries[0];
     let count = extent.entries.len() as u32;
+    let is_whole = |bytes: &Bytes| {
+        let mut blocks = extent.blocks().zip(bytes.chunks_exact(BLOCK_BYTES));
+        blocks.all(|((lba, entry), block)| matches_checksum(core, lba, entry, block))
+    };
     let read = match core.band(first.band) {
         Some(band) => {
+            if let Some(cache) = cached::cache_for(core, &band, extent.lba)
+                && let Some(bytes) = Box::pin(cached::read(
+                    core,
+                    &cache,
+                    &band,
+                    (extent.lba, first),
+                    count,
+                    &is_whole,
+                ))
+                .await
+            {
+                return Ok(extent.reveal(core, bytes));
+            }
             let chunk = band.chunk(first.column);
             if chunk.is_some_and(|chunk| core.health.slow.reads_slowly(chunk.drive))
                 && let Some(bytes) =
@@ -201,10 +222,6 @@ async fn read_extent(core: &Rc<Core>, extent: &Extent) -> Result<Bytes, VolumeEr
             read_column(core, &band, first.column, first.row, count).await
         }
         None => Column::Unreachable,
-    };
-    let is_whole = |bytes: &Bytes| {
-        let mut blocks = extent.blocks().zip(bytes.chunks_exact(BLOCK_BYTES));
-        blocks.all(|((lba, entry), block)| matches_checksum(core, lba, entry, block))
     };
     match read {
         Column::Read(bytes) if is_whole(&bytes) => Ok(extent.reveal(core, bytes)),

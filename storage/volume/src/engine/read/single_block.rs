@@ -34,18 +34,19 @@ pub(crate) struct BlockRead {
     packing: Packing,
     drive: DriveId,
     arrived: Timestamp,
+    has_hdd: bool,
     /// Keeps the band from being freed during the read.
     pin: Rc<()>,
 }
 
 impl BlockRead {
-    /// Submits the read. Returns `None` if the map entry is not cached or the drive is slow or out of service; the
-    /// caller then uses [`read_range`].
+    /// Submits the read. Returns `None` if the map entry is not cached, the drive is slow or out of service, or the read
+    /// cache is before it; the caller then uses [`read_range`].
     pub(crate) fn start(core: &Rc<Core>, lba: Lba, arrived: Timestamp) -> Option<Io<Bytes>> {
         let entry = core.map().lookup_cached(lba)?.entry()?;
         let band = core.band(entry.band)?;
         let drive = band.chunk(entry.column)?.drive;
-        if core.health.slow.reads_slowly(drive) {
+        if core.health.slow.reads_slowly(drive) || super::cached::cache_for(core, &band, lba).is_some() {
             return None;
         }
         let (device, range) = locate_rows(core, &band, entry.column, entry.row, entry.packing.rows())?;
@@ -59,6 +60,7 @@ impl BlockRead {
             packing: entry.packing,
             drive,
             arrived,
+            has_hdd: band.has_hdd.get(),
             pin: Rc::clone(&band.pin),
         };
         Some(match io.take_ready() {
@@ -162,7 +164,8 @@ impl Future for ReadFuture {
         let completion = match Pin::new(io).poll(context) {
             Poll::Ready(completion) => Some(completion),
             Poll::Pending => {
-                let (env, stall) = (&*read.core.deps.env, read.core.settings.read_stall);
+                let env = &*read.core.deps.env;
+                let stall = health::stall_limit(read.core.settings.read_stall, read.has_hdd);
                 let timer = timer.get_or_insert_with(|| StallTimer::new(env, read.arrived, stall));
                 ready!(timer.poll(env, context));
                 None
