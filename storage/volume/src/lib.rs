@@ -22,6 +22,7 @@ pub mod map;
 pub mod memory_directory;
 pub mod metrics;
 pub mod qos;
+pub mod read_cache;
 pub mod seams;
 pub mod settings;
 mod stripes;

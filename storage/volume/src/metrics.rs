@@ -47,8 +47,19 @@ weft_proto::metrics! {
         "Live blocks that compaction relocated.";
     REWRITTEN = "weft_volume_defragmented_blocks_total", Counter, "blocks", [],
         "Blocks that were rewritten in order, because hosts scanned them repeatedly. They count as compacted too.";
+    TIER_BYTES = "weft_volume_tier_bytes_total", Counter, "bytes", ["tier"],
+        "Bytes that volumes with a fast tier sent to drives, by tier: fast or capacity. Parity, headers, page maps and \
+         compaction count, and rebuilds do not.";
+    TIER_HOST_BYTES = "weft_volume_tier_host_bytes_total", Counter, "bytes", ["tier"],
+        "Bytes of host writes to volumes with a fast tier, by the tier that took them: fast, or capacity for large writes \
+         and while the fast tier has no room.";
+    DESTAGED = "weft_volume_destaged_blocks_total", Counter, "blocks", [],
+        "Blocks that were moved into the capacity tier from a fast tier, or from another pool. They count as compacted too.";
+    READ_CACHE = "weft_volume_read_cache_total", Counter, "reads", ["outcome"],
+        "Host reads of rotating drives on a node with a read cache, by outcome: hit, miss, or failed if the cache drive gave \
+         an error or wrong bytes. The misses of sequential reads do not count.";
     WRITE_DELAY = "weft_volume_write_delay_seconds", Histogram, "seconds", [],
-        "Times for which host writes were held back, so that compaction keeps up in a pool that is low on space.";
+        "Times for which host writes were held back, so that compaction or destaging keeps up in a pool that is low on space.";
     CAPACITY_EXCEEDED = "weft_volume_capacity_exceeded_blocks_total", Counter, "blocks", [],
         "Blocks of host writes that were rejected with Capacity Exceeded, because the pool was full and \
          compaction could not free space.";
@@ -143,6 +154,13 @@ pub(crate) struct Counters {
     pub(crate) scrub_unrepaired: Tally,
     pub(crate) compacted: Tally,
     pub(crate) rewritten: Tally,
+    pub(crate) destaged: Tally,
+    pub(crate) cache_hits: Tally,
+    pub(crate) cache_misses: Tally,
+    pub(crate) cache_failures: Tally,
+    /// By [`Tier`](weft_proto::band::Tier).
+    pub(crate) tier_bytes: [Tally; 2],
+    pub(crate) tier_host_bytes: [Tally; 2],
     pub(crate) write_delays: Latencies,
     pub(crate) full: Tally,
     pub(crate) checkpoints: Tally,
@@ -160,6 +178,8 @@ impl Default for Counters {
     fn default() -> Self {
         let tally = |name| Tally::new(counter!(name));
         let bytes = |kind| Tally::new(counter!(DRIVE_BYTES, "kind" => kind));
+        let by_tier = |name| ["capacity", "fast"].map(|tier| Tally::new(counter!(name, "tier" => tier)));
+        let cached = |outcome| Tally::new(counter!(READ_CACHE, "outcome" => outcome));
         let recovered = |outcome| Tally::new(counter!(RECOVERED, "outcome" => outcome));
         let latencies = |metric| Latencies {
             count: Cell::new(0),
@@ -192,6 +212,12 @@ impl Default for Counters {
             scrub_unrepaired: Tally::new(counter!(SCRUB_DAMAGE, "outcome" => "unrepaired")),
             compacted: tally(COMPACTED),
             rewritten: tally(REWRITTEN),
+            destaged: tally(DESTAGED),
+            cache_hits: cached("hit"),
+            cache_misses: cached("miss"),
+            cache_failures: cached("failed"),
+            tier_bytes: by_tier(TIER_BYTES),
+            tier_host_bytes: by_tier(TIER_HOST_BYTES),
             write_delays: latencies(histogram!(WRITE_DELAY)),
             full: tally(CAPACITY_EXCEEDED),
             checkpoints: tally(CHECKPOINTS),

@@ -18,6 +18,7 @@ pub mod metadata;
 pub mod monitor;
 pub mod recorder;
 pub mod rng;
+pub mod tiers;
 pub mod world;
 
 pub use world::World;

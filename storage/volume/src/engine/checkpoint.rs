@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use weft_block::BlockError;
-use weft_proto::band::{Band, ChunkAddress, EpochGrant, RootPointer, RootUpdate};
+use weft_proto::band::{Band, ChunkAddress, EpochGrant, RootPointer, RootUpdate, Tier};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, Sequence, StripeNumber};
 use weft_proto::space::Admission;
@@ -383,6 +383,7 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     if !freed.is_empty() {
         core.space.allow_search();
         core.space.notify_freed();
+        core.space_of(Tier::Fast).notify_freed();
     }
     tracing::debug!(volume = %core.volume, version, stripe = %pointer.stripe, freed = freed.len(), "checkpoint published");
     Ok(freed.len())

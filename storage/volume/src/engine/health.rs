@@ -23,6 +23,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use weft_block::{BlockError, Device};
+use weft_proto::band::DriveClass;
 use weft_proto::id::DriveId;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
@@ -48,6 +49,21 @@ const FIRST_PROBE_FACTOR_MAX: u32 = 4;
 /// Delay before a drive that refused writes is tried again, unless it is needed sooner. An operator may have lifted the
 /// write protection or added space. Guessed.
 const READ_ONLY_RETRY: Duration = Duration::from_secs(10);
+
+/// A rotating drive stalls after so many times the usual limit. A full queue of seeks takes a third of a second, and its
+/// own recovery of a sector takes seconds.
+const STALL_FACTOR_HDD: u32 = 10;
+
+/// Returns how long a command may take, where flash may take `usual`.
+#[inline]
+pub(crate) fn stall_limit(usual: Duration, is_hdd: bool) -> Duration {
+    if is_hdd { usual * STALL_FACTOR_HDD } else { usual }
+}
+
+/// Whether `drive` rotates.
+pub(crate) fn is_hdd(core: &Core, drive: DriveId) -> bool {
+    core.deps.drives.media(drive).class == DriveClass::Hdd
+}
 
 /// The drives that this engine excludes.
 #[derive(Default)]
@@ -160,7 +176,7 @@ pub(crate) fn mark_suspect(core: &Rc<Core>, drive: DriveId) {
                 return;
             }
             if let Some(device) = core.deps.drives.device(drive)
-                && probe(&core, &device).await
+                && probe(&core, drive, &device).await
             {
                 break;
             }
@@ -205,13 +221,14 @@ fn mark_read_only(core: &Rc<Core>, drive: DriveId) {
     });
 }
 
-async fn probe(core: &Core, device: &Device) -> bool {
+async fn probe(core: &Core, drive: DriveId, device: &Device) -> bool {
     let info = device.info();
     let range = LbaRange {
         start: Lba(0),
         count: BLOCK_BYTES as u64 / u64::from(info.block_bytes),
     };
-    let result = with_stall_timeout(&*core.deps.env, core.settings.stall, device.read(range)).await;
+    let limit = stall_limit(core.settings.stall, is_hdd(core, drive));
+    let result = with_stall_timeout(&*core.deps.env, limit, device.read(range)).await;
     matches!(result, Some(Ok(_)))
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use weft_proto::band::{Band, ChunkAddress, EpochGrant, Geometry};
+use weft_proto::band::{Band, ChunkAddress, EpochGrant, Geometry, Tier};
 use weft_proto::compression::Compression;
 use weft_proto::id::{BandId, Epoch, LayerId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
@@ -23,6 +23,7 @@ use super::salvage::SalvageState;
 use super::scrub::ScrubState;
 use super::snapshots::SnapshotState;
 use super::space::Space;
+use super::tiers::Tiers;
 use super::write::WriteState;
 use crate::band::{BandState, Phase};
 use crate::error::VolumeError;
@@ -85,7 +86,10 @@ pub(crate) struct Core {
     pub(crate) compression: Cell<Compression>,
     pub(crate) health: Health,
     pub(crate) lease: LeaseState,
+    /// Of the volume's own pool.
     pub(crate) space: Space,
+    pub(crate) tiers: Tiers,
+    pub(crate) read_cache: Option<Rc<crate::read_cache::ReadCache>>,
 }
 
 /// A block of zeroes, for padding and for reads of unwritten blocks.
@@ -114,6 +118,8 @@ impl Core {
             health: Health::default(),
             lease: LeaseState::default(),
             space: Space::default(),
+            tiers: Tiers::default(),
+            read_cache: deps.drives.read_cache(),
             deps,
             settings,
             identity,
@@ -225,9 +231,15 @@ impl Core {
 
     /// Adds a band of this or an earlier epoch to the band table.
     pub(crate) fn add_band(&self, band: Band, phase: Phase) -> Rc<BandState> {
+        self.add_band_in(None, band, phase)
+    }
+
+    /// Does [`Self::add_band`] for a band that may be known to be in `tier`.
+    pub(crate) fn add_band_in(&self, tier: Option<Tier>, band: Band, phase: Phase) -> Rc<BandState> {
         let order = self.bands_opened.get() + 1;
         self.bands_opened.set(order);
         let state = BandState::new(band, phase, order);
+        self.classify(&state, tier);
         self.bands.borrow_mut().insert(state.id, Rc::clone(&state));
         state
     }

@@ -132,7 +132,7 @@ impl Space {
     }
 
     /// Returns whether that is a change.
-    fn set_pressure(&self, pressure: Pressure, now: Timestamp) -> bool {
+    pub(super) fn set_pressure(&self, pressure: Pressure, now: Timestamp) -> bool {
         if pressure.admission != self.admission() {
             self.admission_since.set(Some(now));
         }

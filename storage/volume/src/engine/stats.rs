@@ -139,9 +139,12 @@ pub(super) fn estimate_data(core: &Core, map: &PageMap, with_recent: bool) -> Es
                 map.unfrozen_references(band.id)
             };
         stored_bytes += map.live_bytes_estimate(band.id);
-        raw_bytes += band
-            .geometry
-            .raw_bytes(core.live_footprint(band) * BLOCK_BYTES as u64);
+        let geometry = if band.is_inbound() {
+            core.geometry
+        } else {
+            band.geometry
+        };
+        raw_bytes += geometry.raw_bytes(core.live_footprint(band) * BLOCK_BYTES as u64);
     }
     let most = if map.is_layered() {
         u64::MAX

@@ -7,11 +7,13 @@ mod group_commit;
 mod lifecycle;
 mod lookahead;
 mod pacing;
+mod read_cache;
 mod rebuild;
 mod relocation;
 mod scrub;
 mod slow;
 mod space;
+mod tiers;
 mod versions;
 
 use std::collections::BTreeMap;
@@ -88,18 +90,17 @@ impl Fixture {
         Self::with(drives, size_mib, geometry, volume_bytes, small())
     }
 
-    fn with(
-        drives: u32,
-        size_mib: u32,
-        geometry: Geometry,
-        volume_bytes: u64,
-        mut settings: Settings,
-    ) -> Self {
-        // What happens to drives shall happen to the map on them too.
-        settings.map.caches_written = false;
+    fn with(drives: u32, size_mib: u32, geometry: Geometry, volume_bytes: u64, settings: Settings) -> Self {
         let world = World::new(1);
         add_drives(&world, drives, &DriveSpec::new(size_mib, 0));
         world.create_volume(VOLUME, volume_bytes, geometry);
+        Self::in_world(world, settings)
+    }
+
+    /// Opens the volume of `world` for the first time.
+    fn in_world(world: Rc<World>, mut settings: Settings) -> Self {
+        // What happens to drives shall happen to the map on them too.
+        settings.map.caches_written = false;
         let owner = take_over(&world, VOLUME).expect("not stopped");
         let engine = open(&world, &owner, &settings).expect("opens");
         Self {

@@ -7,7 +7,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate};
+use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate, Tier};
 use weft_proto::id::{BandId, Epoch, IncarnationId, StripeNumber, VolumeId};
 
 use super::answer::{Giver, answer};
@@ -127,7 +127,20 @@ impl Directory for SimDirectory {
         purpose: BandPurpose,
     ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
         self.call("grant bands", move |metadata, world| {
-            metadata.grant_bands(world, volume, epoch, chunk_size, count, purpose)
+            metadata.grant_bands(world, volume, epoch, (Tier::Capacity, chunk_size), count, purpose)
+        })
+    }
+
+    fn grant_fast_bands(
+        &self,
+        volume: VolumeId,
+        epoch: Epoch,
+        chunk_size: ChunkSize,
+        count: u32,
+        purpose: BandPurpose,
+    ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
+        self.call("grant fast bands", move |metadata, world| {
+            metadata.grant_bands(world, volume, epoch, (Tier::Fast, chunk_size), count, purpose)
         })
     }
 

@@ -16,6 +16,7 @@
 mod fencing;
 mod handle;
 mod medium;
+mod model;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,11 +26,14 @@ use std::time::Duration;
 use weft_block::{BlockError, Device, DeviceInfo, Durability, Io};
 use weft_buffer::Bytes;
 use weft_proto::id::{DriveId, IncarnationId};
+use weft_proto::media::Media;
 use weft_proto::units::{BLOCK_BYTES, LbaRange};
 
 use self::handle::Handle;
 pub use self::handle::SimDrives;
 use self::medium::{Medium, tear, zero_block};
+use self::model::Model;
+pub use self::model::{Speed, Wear};
 use super::answer::{Giver, answer};
 use super::rng::Rng;
 use super::world::{InFlight, Landed, World};
@@ -50,6 +54,10 @@ pub struct DriveSpec {
     pub latency_us: (u64, u64),
     /// Longest transfer.
     pub transfer_bytes_max: u32,
+    /// Its class and indirection unit. Drives of the class `scm` are the fast pool.
+    pub media: Media,
+    /// Takes the place of `latency_us`.
+    pub speed: Option<Speed>,
 }
 
 impl DriveSpec {
@@ -63,6 +71,8 @@ impl DriveSpec {
             tear_bytes: BLOCK_BYTES,
             latency_us: (20, 200),
             transfer_bytes_max: 1 << 20,
+            media: Media::default(),
+            speed: None,
         }
     }
 }
@@ -90,6 +100,7 @@ struct State {
     rng: Rng,
     health: Health,
     medium: Medium,
+    model: Model,
     in_flight: BTreeMap<u64, Command>,
     command_next: u64,
     fenced: BTreeMap<IncarnationId, Timestamp>,
@@ -166,6 +177,7 @@ impl SimDrive {
                 rng,
                 health: Health::Serving,
                 medium: Medium::default(),
+                model: Model::default(),
                 in_flight: BTreeMap::new(),
                 command_next: 1,
                 fenced: BTreeMap::new(),
@@ -213,6 +225,12 @@ impl SimDrive {
     #[must_use]
     pub fn bytes_written(&self) -> u64 {
         self.state.borrow().bytes_written
+    }
+
+    /// What was sent to its medium since it was made.
+    #[must_use]
+    pub fn wear(&self) -> Wear {
+        self.state.borrow().model.wear
     }
 
     /// Reads since it was made.
@@ -426,7 +444,21 @@ impl SimDrive {
 
     // Commands.
 
-    fn latency(&self, state: &mut State) -> Duration {
+    fn latency(&self, state: &mut State, kind: &Kind) -> Duration {
+        let (range, media_bytes) = match kind {
+            Kind::Read(range) => ((range.start.0, range.count), None),
+            Kind::Write { start, blocks, .. } => {
+                let count = blocks.len() as u64;
+                (
+                    (*start, count),
+                    Some(state.model.count_write(self.spec.media.unit, *start, count)),
+                )
+            }
+            Kind::Flush => ((0, 0), None),
+        };
+        if let Some((speed, world)) = self.spec.speed.zip(self.world.upgrade()) {
+            return state.model.queue(&speed, world.now(), range, media_bytes) * state.slowness as u32;
+        }
         let (low, high) = self.spec.latency_us;
         // One in 64 takes ten times as long: the tail that makes commands overtake each other.
         let tail = if state.rng.chance(1, 64) { 10 } else { 1 };
@@ -436,7 +468,7 @@ impl SimDrive {
     fn submit(self: &Rc<Self>, sender: IncarnationId, kind: Kind, reply: Reply) {
         let (id, latency) = {
             let mut state = self.state.borrow_mut();
-            let mut latency = self.latency(&mut state);
+            let mut latency = self.latency(&mut state, &kind);
             if matches!(kind, Kind::Write { .. }) {
                 latency *= state.write_slowness;
             }

@@ -21,7 +21,8 @@ use std::rc::Rc;
 
 use weft_buffer::Bytes;
 use weft_proto::band::{
-    Band, BandPurpose, ChunkAddress, ChunkSize, Geometry, RootPointer, RootUpdate, WINDOW_ROWS_DEFAULT,
+    Band, BandPurpose, ChunkAddress, ChunkSize, DriveClass, Geometry, RootPointer, RootUpdate, Tier,
+    WINDOW_FACTOR_HDD, WINDOW_ROWS_DEFAULT,
 };
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, LayerId, StripeNumber, VolumeId};
 
@@ -87,6 +88,8 @@ pub(super) struct Volume {
     superseded: BTreeSet<Epoch>,
     size_bytes: u64,
     geometry: Geometry,
+    /// Of its fast tier.
+    pub(super) fast: Option<Geometry>,
     root_version: u64,
     root: Option<RootPointer>,
     ended: Vec<(Epoch, StripeNumber)>,
@@ -189,13 +192,18 @@ impl Metadata {
         world: &World,
         id: VolumeId,
         epoch: Epoch,
-        chunk_size: ChunkSize,
+        (tier, chunk_size): (Tier, ChunkSize),
         purpose: BandPurpose,
     ) -> Result<Band, DirectoryError> {
         self.release_quarantine(world);
         let (geometry, layer, owner) = {
             let volume = self.volume(id, epoch)?;
-            (volume.geometry, volume.layer, volume.owners[&epoch])
+            let fast = volume.fast.filter(|_| tier == Tier::Fast);
+            (
+                fast.unwrap_or(volume.geometry),
+                volume.layer,
+                volume.owners[&epoch],
+            )
         };
         let size = chunk_size.mib();
         let reserve = match purpose {
@@ -206,7 +214,7 @@ impl Metadata {
         let mut domains: BTreeMap<u32, (u32, u64, Rc<SimDrive>)> = BTreeMap::new();
         let mut in_service = BTreeSet::new();
         for drive in world.all_drives() {
-            if drive.health() == Health::Dead || self.awaits_fence(&drive) {
+            if drive.health() == Health::Dead || self.awaits_fence(&drive) || drive.tier() != tier {
                 continue;
             }
             let domain = drive.spec().domain;
@@ -258,6 +266,9 @@ impl Metadata {
             });
         }
         self.rng.shuffle(&mut columns);
+        let has_hdd = chosen
+            .iter()
+            .any(|(.., drive)| drive.spec().media.class == DriveClass::Hdd);
         let band = Band {
             id: band_id,
             volume: id,
@@ -268,7 +279,7 @@ impl Metadata {
                 m: geometry.m,
             },
             chunk_size,
-            window_rows: self.spec.window_rows,
+            window_rows: self.spec.window_rows * if has_hdd { WINDOW_FACTOR_HDD } else { 1 },
             version: 1,
             columns,
         };
@@ -347,13 +358,13 @@ impl Metadata {
         world: &World,
         id: VolumeId,
         epoch: Epoch,
-        chunk_size: ChunkSize,
+        kind: (Tier, ChunkSize),
         count: u32,
         purpose: BandPurpose,
     ) -> Result<Vec<Band>, DirectoryError> {
         let mut bands = Vec::new();
         for _ in 0..count {
-            match self.grant_band(world, id, epoch, chunk_size, purpose) {
+            match self.grant_band(world, id, epoch, kind, purpose) {
                 Ok(band) => bands.push(band),
                 // As many as there are; none at all is an error.
                 Err(error) if bands.is_empty() => return Err(error),

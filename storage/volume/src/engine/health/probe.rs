@@ -10,6 +10,7 @@ use weft_proto::id::DriveId;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use super::slow::peer_latency;
+use super::{is_hdd, stall_limit};
 use crate::engine::shared::Core;
 use crate::sync::with_stall_timeout;
 
@@ -21,6 +22,9 @@ const PEERS_MIN: usize = 2;
 
 /// Rows between two probes of a chunk. A prime, so that all rows take their turn and no cache or read-ahead helps.
 const STRIDE_ROWS: u32 = 101;
+
+/// The latency that the peers of a rotating drive count with at least, since they may reply from their caches.
+pub(super) const SEEK: Duration = Duration::from_millis(10);
 
 /// The result of one comparison.
 pub(super) enum Round {
@@ -47,15 +51,17 @@ pub(super) struct Prober {
 }
 
 impl Prober {
-    /// Chooses the peers of `drive` among the drives of the volume's bands, first those that share a band with it.
+    /// Chooses the peers of `drive` among the drives of its class in the volume's bands, first those that share a band with it.
     pub(super) fn new(core: &Core, drive: DriveId) -> Self {
         let bands = core.bands.borrow();
         let all = || bands.values().map(|band| (band.band.borrow(), band.rows));
         let shared = all().filter(|(band, _)| band.columns.iter().any(|chunk| chunk.drive == drive));
+        let class_of = |drive| core.deps.drives.media(drive).class;
         let mut areas = BTreeMap::new();
         for (band, rows) in shared.take(PEERS_MAX).chain(all().take(PEERS_MAX)) {
             for chunk in band.columns.iter().copied() {
-                if chunk.drive == drive || areas.len() < PEERS_MAX {
+                if chunk.drive == drive || areas.len() < PEERS_MAX && class_of(chunk.drive) == class_of(drive)
+                {
                     areas.entry(chunk.drive).or_insert(Area { chunk, rows });
                 }
             }
@@ -83,11 +89,16 @@ impl Prober {
         let peers = join_all(peers.map(|area| time_read(core, *area, row)));
         let (own, peers) = join(time_read(core, self.own, row), peers).await;
         let mut peers: Vec<Duration> = peers.into_iter().flatten().collect();
+        let least = if is_hdd(core, self.own.chunk.drive) {
+            SEEK
+        } else {
+            Duration::ZERO
+        };
         match (own, peer_latency(&mut peers)) {
             (Some(Duration::MAX), _) => Round::Stalled,
             (Some(own), Some(latency)) if peers.len() >= PEERS_MIN => Round::Timed {
                 own,
-                peers: latency.min(core.settings.read_stall),
+                peers: latency.min(core.settings.read_stall).max(least),
             },
             _ => Round::Inconclusive,
         }
@@ -103,7 +114,13 @@ async fn time_read(core: &Core, area: Area, row: u32) -> Option<Duration> {
         count: BLOCK_BYTES as u64 / block_bytes,
     };
     let started = env.now();
-    match with_stall_timeout(env, core.settings.read_stall, device.read(range)).await {
+    match with_stall_timeout(
+        env,
+        stall_limit(core.settings.read_stall, is_hdd(core, area.chunk.drive)),
+        device.read(range),
+    )
+    .await
+    {
         Some(Ok(_) | Err(BlockError::Unrecovered { .. })) => Some(env.now().since(started)),
         Some(Err(_)) => None,
         None => Some(Duration::MAX),

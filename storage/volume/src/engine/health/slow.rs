@@ -16,7 +16,7 @@ use std::time::Duration;
 use weft_buffer::List;
 use weft_proto::id::DriveId;
 
-use super::probe::{Prober, Round};
+use super::probe::{Prober, Round, SEEK};
 use crate::engine::shared::Core;
 use crate::seams::Timestamp;
 
@@ -178,6 +178,10 @@ fn examine_late_read(core: &Rc<Core>, drive: DriveId, latency: Duration, now: Ti
         late.insert(drive, (now, latency));
         alike
     };
+    // For a rotating drive, a few seeks are not late.
+    if super::is_hdd(core, drive) && latency < SEEK * OUTLIER_FACTOR {
+        return;
+    }
     // If half a band's worth of other drives are as late, the cause is the load or the machine. Probes would add to it.
     if alike * 2 < usize::from(core.geometry.n()) {
         watch(core, drive);

@@ -96,6 +96,9 @@ impl Opening {
 fn start_background_tasks(core: &Rc<Core>) {
     core.spawn_with(|core| async move { checkpoint::checkpoint_loop(&core).await });
     core.spawn_with(|core| async move { compaction::compaction_loop(&core).await });
+    if core.has_fast_tier() {
+        core.spawn_with(compaction::destage_loop);
+    }
     core.spawn_with(crate::engine::space::accounting::accounting_loop);
     crate::engine::salvage::start_evacuation(core);
 }

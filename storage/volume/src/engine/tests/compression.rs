@@ -22,7 +22,7 @@ fn empty(compression: Compression, drives: u32, drive_mib: u32) -> Fixture {
 
 impl Fixture {
     /// Returns the fill of a new block with this many random words, at most a whole block of them.
-    fn fill(&mut self, words: std::ops::RangeInclusive<u64>) -> u64 {
+    pub(super) fn fill(&mut self, words: std::ops::RangeInclusive<u64>) -> u64 {
         let words = self.rng.between(*words.start(), *words.end()).min(WORDS);
         words << RANDOM_WORDS_SHIFT | self.rng.below(1 << 40)
     }

@@ -46,13 +46,13 @@ fn filled(drives: u32, geometry: Geometry) -> Fixture {
 }
 
 impl Fixture {
-    fn rebuild(&self, band: BandId, column: u8) -> Result<Rebuilt, VolumeError> {
+    pub(super) fn rebuild(&self, band: BandId, column: u8) -> Result<Rebuilt, VolumeError> {
         let engine = self.engine.clone();
         self.run(async move { engine.rebuild(band, column).await })
     }
 
     /// Sealed bands with a column on `drive`, and which column.
-    fn lost_on(&self, drive: u32) -> Vec<(Band, u8)> {
+    pub(super) fn lost_on(&self, drive: u32) -> Vec<(Band, u8)> {
         let on = |band: &Band| {
             band.columns
                 .iter()

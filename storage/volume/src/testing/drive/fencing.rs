@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weft_proto::id::IncarnationId;
 
-use super::{Health, SimDrive, State};
+use super::{Health, Kind, SimDrive, State};
 use crate::seams::Timestamp;
 use crate::testing::answer::{Answer, Giver, answer};
 
@@ -44,7 +44,7 @@ impl SimDrive {
                 .filter(|(_, command)| command.sender == victim)
                 .map(|(id, _)| *id)
                 .collect();
-            (ids, self.latency(&mut state))
+            (ids, self.latency(&mut state, &Kind::Flush))
         };
         // Some are aborted now, the rest run to their end; both before the fence completes.
         for id in ids {

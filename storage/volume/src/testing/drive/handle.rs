@@ -124,4 +124,9 @@ impl Drives for SimDrives {
         };
         reachable.then(|| drive.handle(self.incarnation))
     }
+
+    fn media(&self, drive: DriveId) -> weft_proto::media::Media {
+        let drive = self.world.upgrade().and_then(|world| world.find_drive(drive));
+        drive.map(|drive| drive.spec.media).unwrap_or_default()
+    }
 }

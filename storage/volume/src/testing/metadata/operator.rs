@@ -25,6 +25,7 @@ impl World {
             superseded: BTreeSet::new(),
             size_bytes,
             geometry,
+            fast: None,
             root_version: 0,
             root: None,
             ended: Vec::new(),

@@ -79,6 +79,7 @@ impl Metadata {
             .collect();
         let fits = |drive: &SimDrive| {
             drive.id() != lost
+                && drive.tier() == world.drive(lost).tier()
                 && !others.contains(&drive.spec().domain)
                 && drive.health() != Health::Dead
                 && !self.awaits_fence(drive)
