@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, join_all};
-use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate};
+use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate, Tier};
 use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber, VolumeId};
 use weft_state::Command;
 use weft_state::admission::SpaceCommand;
@@ -69,25 +69,9 @@ impl RaftDirectory {
         }
     }
 
-    fn propose(&self, command: Command) -> impl Future<Output = Result<Reply, DirectoryError>> + use<> {
-        let reply = self.ask(command);
-        async move { reply.await.map_err(directory_error) }
-    }
-
-    fn ask(&self, command: Command) -> impl Future<Output = Result<Reply, Refusal>> + use<> {
-        let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
-        let batcher = self.batcher.clone();
-        let propose = move || match &batcher {
-            Some(batcher) => batcher.propose(command.clone()),
-            None => metadata.propose(command.clone()),
-        };
-        async move { insist(&*env, propose).await }
-    }
-}
-
-impl Directory for RaftDirectory {
-    fn grant_bands(
+    fn grant_in(
         &self,
+        tier: Tier,
         volume: VolumeId,
         epoch: Epoch,
         chunk_size: ChunkSize,
@@ -102,6 +86,7 @@ impl Directory for RaftDirectory {
             epoch,
             request: self.env.random_u64(),
             purpose,
+            tier,
             chunk_size,
             count,
             patient: true,
@@ -164,6 +149,45 @@ impl Directory for RaftDirectory {
             }
         }
         .boxed_local()
+    }
+
+    fn propose(&self, command: Command) -> impl Future<Output = Result<Reply, DirectoryError>> + use<> {
+        let reply = self.ask(command);
+        async move { reply.await.map_err(directory_error) }
+    }
+
+    fn ask(&self, command: Command) -> impl Future<Output = Result<Reply, Refusal>> + use<> {
+        let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
+        let batcher = self.batcher.clone();
+        let propose = move || match &batcher {
+            Some(batcher) => batcher.propose(command.clone()),
+            None => metadata.propose(command.clone()),
+        };
+        async move { insist(&*env, propose).await }
+    }
+}
+
+impl Directory for RaftDirectory {
+    fn grant_bands(
+        &self,
+        volume: VolumeId,
+        epoch: Epoch,
+        chunk_size: ChunkSize,
+        count: u32,
+        purpose: BandPurpose,
+    ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
+        self.grant_in(Tier::Capacity, volume, epoch, chunk_size, count, purpose)
+    }
+
+    fn grant_fast_bands(
+        &self,
+        volume: VolumeId,
+        epoch: Epoch,
+        chunk_size: ChunkSize,
+        count: u32,
+        purpose: BandPurpose,
+    ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
+        self.grant_in(Tier::Fast, volume, epoch, chunk_size, count, purpose)
     }
 
     fn release_bands(

@@ -26,12 +26,14 @@ use std::time::Duration;
 
 use futures_util::future::select;
 use tokio::sync::Notify;
+use weft_proto::band::Tier;
 use weft_proto::id::{DriveId, PoolId, VolumeId};
 use weft_state::map::{DriveCondition, NodeState};
 use weft_state::{ClusterMap, Feature};
 use weft_volume::engine::{Engine, Opening};
 use weft_volume::seams::{Env, Timestamp};
 
+use crate::deallocation::Deallocating;
 use crate::metadata::ClusterLoad;
 use crate::ownership::{Ownership, Step};
 use crate::threads::Activity;
@@ -64,6 +66,7 @@ pub(crate) struct Healer {
     observed: RefCell<Observations>,
     /// Every engine of this incarnation that may still have a write outstanding.
     writers: RefCell<Vec<Opening>>,
+    deallocating: Deallocating,
     has_had_writers: Cell<bool>,
     triggers: RefCell<BTreeMap<PoolId, Trigger>>,
     /// When the cluster's load was last requested, and how many drives were registered with then.
@@ -82,6 +85,7 @@ impl Healer {
             volumes: RefCell::default(),
             observed: RefCell::default(),
             writers: RefCell::default(),
+            deallocating: Deallocating::default(),
             has_had_writers: Cell::new(false),
             triggers: RefCell::default(),
             load_requested: Cell::new(None),
@@ -103,6 +107,12 @@ impl Healer {
         writers.retain(|writer| !writer.has_stopped_writing());
         writers.push(engine);
         self.has_had_writers.set(true);
+    }
+
+    /// Returns where a deallocation notes its chunks, so that none of them leaves quarantine early.
+    pub(crate) fn start_deallocating(&self) -> &Deallocating {
+        self.has_had_writers.set(true);
+        &self.deallocating
     }
 
     /// Returns the node's budget for background I/O.
@@ -348,11 +358,15 @@ impl Ownership {
             avoided.iter().for_each(|drive| balance.exclude(*drive));
             let (mut planned, mut batch) = (0, usize::MAX);
             for (id, state) in volumes.iter_mut() {
-                let is_in_pool = map.volumes.get(id).is_some_and(|volume| volume.pool == pool.id);
-                if !is_in_pool || state.has_repairs() || !state.redundancy.missing_drives.is_empty() {
+                // The bands of a fast tier are not moved, since new ones soon take their place.
+                let Some(volume) = map.volumes.get(id).filter(|volume| volume.pool == pool.id) else {
+                    continue;
+                };
+                if state.has_repairs() || !state.redundancy.missing_drives.is_empty() {
                     continue;
                 }
-                let bands = state.engine.band_usage();
+                let mut bands = state.engine.band_usage();
+                bands.retain(|usage| map.tier_of(volume, &usage.band) == Some(Tier::Capacity));
                 let is_batch_full = planned >= batch;
                 for usage in bands.iter().filter(|usage| usage.sealed && usage.holds_data) {
                     if planned < batch

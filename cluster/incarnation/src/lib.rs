@@ -38,6 +38,7 @@
 pub mod base_cache;
 mod batching;
 pub mod bounds;
+pub mod deallocation;
 pub mod directory;
 pub mod fabric;
 pub mod forwarding;

@@ -17,7 +17,7 @@ use weft_block::Device;
 use weft_block::label::marks::{self, Slot};
 use weft_proto::band::GrantMark;
 use weft_proto::id::{ClusterId, DriveId, NodeId};
-use weft_state::map::{Drive, Volume};
+use weft_state::map::{Drive, DriveState, Pool, Volume};
 use weft_state::recovery::RecoveryCommand;
 use weft_state::{ClusterMap, Command, Feature, Reply};
 use weft_volume::seams::{Drives as _, Env, Timestamp};
@@ -140,13 +140,45 @@ impl Marks {
     /// the unchecked drives may hold m of its columns.
     pub(crate) fn allow_opening(&self, map: &ClusterMap, volume: &Volume) -> bool {
         self.trust(map, |unchecked| {
-            map.pools.get(&volume.pool).is_none_or(|pool| {
-                let unchecked = unchecked.into_iter().filter(|drive| pool.takes(drive.class));
-                let m = volume.geometry.m;
-                let limit = pool.certain_limit(m, map.servers_up_to_three(pool));
-                map.spread(pool, unchecked).columns(limit) <= m.into()
-            })
+            map.tiers(volume)
+                .all(|(pool, geometry)| cannot_hide_a_grant(map, pool, geometry.m, &unchecked))
         })
+    }
+
+    /// Whether what the metadata takes for free space on `drive` may be deallocated. Time does not stand in for a check here,
+    /// and drives that are marked out count: outdated metadata would give up those that could show what it lacks.
+    pub(crate) fn allow_deallocating(&self, map: &ClusterMap, drive: DriveId) -> bool {
+        let unchecked = map
+            .drives
+            .values()
+            .filter(|other| other.state != DriveState::Removed && !self.is_checked(map, other));
+        let unchecked = Vec::from_iter(unchecked);
+        let mut pools = map
+            .pools
+            .values()
+            .filter(|pool| map.drives.get(&drive).is_some_and(|drive| pool.uses(drive)));
+        self.checks.passed.contains(&drive)
+            && !self.checks.is_outdated.load(SeqCst)
+            && pools.all(|pool| {
+                let mut own = unchecked.iter().copied().filter(|other| pool.uses(other));
+                cannot_hide_a_grant(map, pool, pool.geometry.m, &unchecked) && own.all(Drive::is_leaving)
+            })
+    }
+
+    /// Whether this thread has made the mark `serial` durable on `drive`.
+    pub(crate) fn has_noted(&self, drive: DriveId, serial: u64) -> bool {
+        self.progress
+            .borrow()
+            .get(&drive)
+            .is_some_and(|progress| progress.durable >= serial)
+    }
+
+    /// Where agents register on demand, the checks of the others count. A registration is committed after its check.
+    fn is_checked(&self, map: &ClusterMap, drive: &Drive) -> bool {
+        self.checks.passed.contains(&drive.id)
+            || map.registers_on_demand()
+                && self.env.now() >= self.began.after(map.policy.node_timeout() + OTHERS_WAIT)
+                && drive.registrations.keys().any(|id| map.is_live(*id))
     }
 
     /// Whether the metadata may be taken for current: no drive has shown otherwise, and either the drives that are still
@@ -158,20 +190,20 @@ impl Marks {
         if !self.are_used() || self.env.now() >= self.began.after(CHECK_WAIT) {
             return true;
         }
-        // Where agents register on demand, the checks of the others count. A registration is committed after its check.
-        let counts_others = map.registers_on_demand()
-            && self.env.now() >= self.began.after(map.policy.node_timeout() + OTHERS_WAIT);
-        let is_checked = |drive: &Drive| {
-            self.checks.passed.contains(&drive.id)
-                || counts_others && drive.registrations.keys().any(|id| map.is_live(*id))
-        };
         let unchecked = map
             .drives
             .values()
-            .filter(|drive| !drive.is_leaving() && !is_checked(drive));
+            .filter(|drive| !drive.is_leaving() && !self.is_checked(map, drive));
         // Again, since the first thread may have finished a check meanwhile.
         few_enough(unchecked.collect()) && !self.checks.is_outdated.load(SeqCst)
     }
+}
+
+/// Whether the `unchecked` drives hold at most `m` columns of any band in `pool`.
+fn cannot_hide_a_grant(map: &ClusterMap, pool: &Pool, m: u8, unchecked: &[&Drive]) -> bool {
+    let own = unchecked.iter().copied().filter(|drive| pool.uses(drive));
+    let limit = pool.certain_limit(m, map.servers_up_to_three(pool));
+    map.spread(pool, own).columns(limit) <= m.into()
 }
 
 /// Notes the grant `serial` on `drives`. Returns when `needed` of them have it, or after [`WRITE_WAIT`]. The other writes

@@ -12,6 +12,7 @@ mod admission;
 mod salvage;
 mod services;
 mod takeover;
+mod tiers;
 mod watch;
 
 use std::any::Any;
@@ -341,7 +342,7 @@ impl Ownership {
         let Parts { node, .. } = &self.parts;
         let mut map = self.parts.map.subscribe_to(volume);
         loop {
-            let (found, tight) = {
+            let (found, awaits_epoch) = {
                 let map = map.borrow_and_update();
                 // Outdated metadata has no say over what the volume holds.
                 let found = map
@@ -352,14 +353,12 @@ impl Ownership {
                 if let Some(description) = found.as_ref().and_then(|found| describe(&map, found)) {
                     engine.describe(description);
                 }
-                let pool = found.as_ref().and_then(|found| map.pools.get(&found.pool));
-                if let Some(pressure) = pool.and_then(|pool| map.pressure(pool)) {
-                    engine.set_pressure(pressure);
-                }
-                let tight = pool.is_some_and(|pool| pool.tight);
-                (found, tight)
+                found
+                    .iter()
+                    .for_each(|found| tiers::follow_pools(&map, found, engine));
+                let awaits_epoch = found.as_ref().is_some_and(|found| map.awaits_epoch(found));
+                (found, awaits_epoch)
             };
-            engine.set_tight(tight);
             let mut moving = None;
             match found {
                 Some(found) if found.phase.owner() == Some(owner) => {
@@ -374,10 +373,8 @@ impl Ownership {
                             moving = Some(*node)
                         }
                         (Phase::Serving { .. }, Some(to)) if to != *node => moving = Some(to),
-                        // A new geometry and a revert need a new epoch, which the owner grants to itself.
-                        (Phase::Serving { .. }, _) if found.next_geometry.is_some() || is_reverted => {
-                            moving = Some(*node)
-                        }
+                        // Another pool, geometry or fast tier and a revert need a new epoch, which the owner grants to itself.
+                        (Phase::Serving { .. }, _) if awaits_epoch || is_reverted => moving = Some(*node),
                         _ => {}
                     }
                 }
@@ -535,7 +532,11 @@ impl Ownership {
         } = &self.parts;
         Seams {
             env: Rc::clone(env),
-            drives: fabric.clone(),
+            drives: Rc::new(tiers::DescribedDrives {
+                fabric: Rc::clone(fabric),
+                map: Rc::clone(&self.parts.map),
+                read_cache: self.parts.resources.read_cache(),
+            }),
             lease: fabric.clone(),
             directory: Rc::new(
                 RaftDirectory::new(Rc::clone(metadata), Rc::clone(env))

@@ -347,6 +347,7 @@ fn examine(
                 allowed_hosts: BTreeSet::new(),
                 authentication: BTreeMap::new(),
                 services: Default::default(),
+                was_moved: false,
             }
         }
     };
@@ -379,7 +380,11 @@ fn check_missing(topology: &Topology, volume: &Chosen, drafts: &[Draft], finding
         .map(|draft| draft.band.geometry.m)
         .chain(topology.catalog.parity.get(&finding.id).copied())
         .fold(volume.newest.root.geometry.m, u8::min);
-    let missing = topology.missing_columns(volume.record.pool, parity);
+    let pools = topology.pools_of(finding.id, volume.record.pool);
+    let missing = pools
+        .map(|pool| topology.missing_columns(pool, parity))
+        .max()
+        .unwrap_or(0);
     if missing > usize::from(parity) {
         let note = format!(
             "the missing drives may hold {missing} shards of a stripe and it tolerates {parity}, so blocks may be \

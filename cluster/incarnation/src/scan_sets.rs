@@ -107,7 +107,7 @@ impl Ownership {
     }
 
     /// Returns the drive while this agent may keep its set, and how many agents come first.
-    fn kept_drive(&self, id: DriveId) -> Option<(Drive, u32)> {
+    pub(crate) fn kept_drive(&self, id: DriveId) -> Option<(Drive, u32)> {
         let map = self.map();
         let drive = map.drives.get(&id).filter(|drive| self.may_keep(&map, drive))?;
         let older = drive

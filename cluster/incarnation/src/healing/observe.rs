@@ -137,6 +137,7 @@ impl Ownership {
                 healing: volume.reported_progress(),
                 waits_for_space: volume.engine.waits_for_space(),
                 space_progress: volume.engine.space_progress(),
+                written: volume.engine.tier_writes(),
                 ..VolumeReport::default()
             };
             report.volumes.insert(*id, volume);

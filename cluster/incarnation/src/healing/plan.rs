@@ -28,7 +28,7 @@ pub(super) enum Reason {
     Separate,
     /// A column is on a drive that is being drained.
     Drain,
-    /// The band has another geometry than the volume.
+    /// The band has another geometry than the volume, or lies outside its pools.
     Reencode,
     /// A column is on a drive that is fuller than the others.
     Rebalance,
@@ -79,6 +79,10 @@ pub(super) struct Situation<'a> {
     pub(super) pool: &'a Pool,
     pub(super) view: &'a PoolView,
     pub(super) volume: &'a Volume,
+    /// The volume's geometry in `pool`, which is its own pool or its fast pool.
+    pub(super) geometry: Geometry,
+    /// The bands that lie in neither.
+    pub(super) displaced: &'a BTreeSet<BandId>,
     /// The drives that this owner cannot read.
     pub(super) missing: &'a MissingDrives,
     pub(super) history: &'a BTreeMap<BandId, History>,
@@ -178,6 +182,8 @@ pub fn count_rebuilds(map: &ClusterMap, volumes: &[(&Volume, Vec<BandUsage>)]) -
             pool,
             view: pools.of(pool),
             volume,
+            geometry: volume.geometry,
+            displaced: &BTreeSet::new(),
             missing,
             history,
             widens: false,
@@ -189,15 +195,15 @@ pub fn count_rebuilds(map: &ClusterMap, volumes: &[(&Volume, Vec<BandUsage>)]) -
 
 /// Plans the work on `bands`.
 pub(super) fn plan(situation: &Situation<'_>, bands: &[BandUsage]) -> Plan {
-    let Situation { view, volume, .. } = *situation;
-    let has_band_within = |limit| view.staying.columns(limit) > volume.geometry.m.into();
+    let Situation { view, geometry, .. } = *situation;
+    let has_band_within = |limit| view.staying.columns(limit) > geometry.m.into();
     let planner = Planner {
         situation,
         leaving: &view.leaving,
         placed: &view.placed,
-        has_full_width: view.has_full_width(volume.geometry),
-        has_other_band: has_band_within(view.rule.grant_limit(volume.geometry)),
-        has_separated_band: has_band_within(view.rule.limit(volume.geometry)),
+        has_full_width: view.has_full_width(geometry),
+        has_other_band: has_band_within(view.rule.grant_limit(geometry)),
+        has_separated_band: has_band_within(view.rule.limit(geometry)),
     };
     let mut plan = Plan::default();
     for usage in bands {
@@ -206,6 +212,25 @@ pub(super) fn plan(situation: &Situation<'_>, bands: &[BandUsage]) -> Plan {
     plan.tasks.sort_unstable();
     plan.tasks.truncate(TASKS_MAX);
     plan
+}
+
+impl Plan {
+    /// Adds the plan for the bands of another tier.
+    pub(super) fn merge(&mut self, mut other: Self) {
+        self.tasks.append(&mut other.tasks);
+        self.tasks.sort_unstable();
+        self.to_seal.append(&mut other.to_seal);
+        self.to_free.append(&mut other.to_free);
+        for reason in [
+            Reason::Rebuild,
+            Reason::Drain,
+            Reason::Reencode,
+            Reason::Rebalance,
+        ] {
+            *reason.counter(&mut self.progress) += *reason.counter(&mut other.progress);
+        }
+        self.progress.blocked = self.progress.blocked.max(other.progress.blocked);
+    }
 }
 
 /// A drive that is drained while it does not work is rebuilt.
@@ -248,7 +273,7 @@ impl Planner<'_> {
             );
         }
         leaving.sort_unstable();
-        let is_stale = self.has_stale_geometry(band);
+        let is_stale = self.has_stale_geometry(band) || self.situation.displaced.contains(&band.id);
         if leaving.is_empty() && !is_stale {
             return;
         }
@@ -283,9 +308,14 @@ impl Planner<'_> {
     }
 
     fn has_stale_geometry(&self, band: &Band) -> bool {
-        let Situation { volume, widens, .. } = *self.situation;
+        let Situation {
+            volume,
+            geometry,
+            widens,
+            ..
+        } = *self.situation;
         let is_older = volume.geometry_since.is_some_and(|since| band.epoch < since);
-        band.geometry != volume.geometry && (is_older || widens)
+        band.geometry != geometry && (is_older || widens)
     }
 
     fn choose(
@@ -297,12 +327,14 @@ impl Planner<'_> {
     ) -> Result<Choice, Blocked> {
         let Situation {
             pool,
-            volume,
+            geometry,
             missing,
+            displaced,
             ..
         } = *self.situation;
         let band = &*usage.band;
-        let leaves_a_drive = leaving.iter().any(|(reason, _)| *reason != Reason::Separate);
+        let is_displaced = displaced.contains(&band.id);
+        let leaves_a_drive = is_displaced || leaving.iter().any(|(reason, _)| *reason != Reason::Separate);
         if !usage.sealed {
             // Leaving one exposed band for another would never end.
             return (self.has_separated_band || self.has_other_band && leaves_a_drive)
@@ -315,13 +347,19 @@ impl Planner<'_> {
         }
         let is_sparse = usage.live_bytes() * SPARSE_DIVISOR < usage.capacity_bytes();
         // Copies take the pool's internal reserve until a checkpoint has freed their source.
-        let grows = u32::from(volume.geometry.n()) * u32::from(band.geometry.k)
-            > u32::from(band.geometry.n()) * u32::from(volume.geometry.k);
+        let grows = u32::from(geometry.n()) * u32::from(band.geometry.k)
+            > u32::from(band.geometry.n()) * u32::from(geometry.k);
         let pressure = self.situation.map.pressure(pool);
         let lacks_room = pressure.map_or(pool.tight, |pressure| {
             pressure.is_short || pressure.admission.refuses_copies()
         });
-        let reencodes = is_stale && self.has_full_width && !(lacks_room && grows);
+        // The pool has admitted the data of a displaced band already, so that waits only for free bands.
+        let must_wait = if is_displaced {
+            pool.pressure.is_short
+        } else {
+            lacks_room && grows
+        };
+        let reencodes = is_stale && self.has_full_width && !must_wait;
         // A band with little live data may go into narrower bands, which gives its data full redundancy without a
         // spare failure domain.
         // So does a band that is too wide to be separated, while the pool has the space.
@@ -342,7 +380,7 @@ impl Planner<'_> {
             }
         };
         // Only a rebuild restores redundancy without waiting for space or for a checkpoint.
-        let prefers_replace = was_relocated || pool.tight;
+        let prefers_replace = was_relocated || pool.tight && !is_displaced;
         match replace {
             Ok(choice) if !relocates || prefers_replace => Ok(choice),
             Err(blocked) if !relocates || blocked == Blocked::TooManyMissing && was_relocated => Err(blocked),
@@ -369,8 +407,8 @@ impl Planner<'_> {
     }
 
     fn limit(&self, band: &Band) -> Limit {
-        let Situation { view, volume, .. } = *self.situation;
-        view.rule.band_limit(volume.geometry, band.geometry)
+        let Situation { view, geometry, .. } = *self.situation;
+        view.rule.band_limit(geometry, band.geometry)
     }
 
     /// Whether `band` breaks the pool's limit, and could not keep it even with all drives in service.

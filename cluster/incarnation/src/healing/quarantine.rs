@@ -1,7 +1,7 @@
 //! Releases this incarnation's chunks from quarantine (`docs/design/rebuild.md`, "Leaving quarantine").
 //!
-//! The order matters. The chunks are listed first, so each was granted before the checks. Then no engine may have a
-//! write outstanding or to come. Only after that is the drive asked about writes that completed with an unknown outcome.
+//! The order matters. The chunks are listed first, so each was granted before the checks. Then no engine and no
+//! deallocation may have a write outstanding or to come. Only after that is the drive asked about writes that completed with an unknown outcome.
 //! Every data thread makes both checks, since each has engines and associations of its own.
 
 use std::collections::BTreeMap;
@@ -30,11 +30,12 @@ async fn settled(
         return chunks;
     }
     chunks.retain(|listed| {
-        !healer
-            .writers
-            .borrow()
-            .iter()
-            .any(|writer| writer.may_write(listed.chunk))
+        !healer.deallocating.may_write(listed.chunk)
+            && !healer
+                .writers
+                .borrow()
+                .iter()
+                .any(|writer| writer.may_write(listed.chunk))
     });
     let proof = parts.fabric.unknown_writes_ended(drive);
     let is_proved = !chunks.is_empty() && within(&*parts.env, FENCE_TIMEOUT, proof).await == Some(true);

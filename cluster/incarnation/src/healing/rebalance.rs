@@ -38,7 +38,7 @@ impl Balance {
     /// Returns `None` while a drive of the pool is absent, slow or being emptied: the others' shares are about to change.
     pub(super) fn of(map: &ClusterMap, pool: &Pool, all: &Fills) -> Option<Self> {
         let mut fills = Fills::new();
-        for drive in map.drives.values().filter(|drive| pool.takes(drive.class)) {
+        for drive in map.drives.values().filter(|drive| pool.uses(drive)) {
             let fill = all.get(&drive.id);
             if drive.is_leaving() {
                 continue;

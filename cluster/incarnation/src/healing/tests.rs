@@ -64,6 +64,7 @@ fn map(nodes: u32) -> ClusterMap {
             start_mib: 1,
             end_mib: 4097,
             registrants_max: 16,
+            indirection_unit: Default::default(),
         }));
         apply(Command::RecordRegistrations {
             incarnation: OWNER,
@@ -133,6 +134,8 @@ fn planned(map: &ClusterMap, bands: &[BandUsage], widens: bool) -> Plan {
         map,
         pool: &map.pools[&PoolId(1)],
         volume: &map.volumes[&VolumeId(1)],
+        geometry: map.volumes[&VolumeId(1)].geometry,
+        displaced: &Default::default(),
         missing,
         history: &BTreeMap::new(),
         widens,

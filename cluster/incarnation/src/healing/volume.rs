@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use weft_proto::band::Tier;
 use weft_proto::id::{BandId, DriveId};
 use weft_state::map::Volume;
 use weft_state::redundancy::Redundancy;
@@ -10,8 +11,9 @@ use weft_state::report::{Blocked, HealingProgress};
 use weft_volume::engine::Engine;
 use weft_volume::error::VolumeError;
 use weft_volume::seams::{DirectoryError, Timestamp};
+use weft_volume::usage::BandUsage;
 
-use super::plan::{Action, History, PoolViews, Reason, Situation, Task, plan};
+use super::plan::{Action, History, Plan, PoolViews, Reason, Situation, Task, plan};
 
 /// Interval between surveys of a volume that has work left or misses a drive, and of any other.
 const SURVEY_BUSY: Duration = Duration::from_millis(500);
@@ -64,8 +66,10 @@ pub(super) struct VolumeHealer {
     unpublished_since: Option<Timestamp>,
     unfreed: u32,
     is_publishing: bool,
-    /// From this time on narrow bands are widened. `None` while the pool lacks the failure domains for it.
-    widen_at: Option<Timestamp>,
+    /// From this time on the narrow bands of each [`Tier`] are widened. `None` while its pool lacks the failure domains.
+    widen_at: [Option<Timestamp>; 2],
+    /// The bands outside the volume's pools at the last survey.
+    displaced: BTreeSet<BandId>,
 }
 
 /// The circumstances of the last survey.
@@ -97,7 +101,8 @@ impl VolumeHealer {
             unpublished_since: None,
             unfreed: 0,
             is_publishing: false,
-            widen_at: None,
+            widen_at: [None; 2],
+            displaced: BTreeSet::new(),
         }
     }
 
@@ -146,7 +151,7 @@ impl VolumeHealer {
         volume: &Volume,
         pools: &mut PoolViews<'_>,
     ) {
-        let (map, missing) = (pools.map, pools.missing);
+        let PoolViews { map, missing, .. } = *pools;
         if let Some(last) = &self.survey {
             let is_busy = self.has_repairs() || !self.redundancy.missing_drives.is_empty();
             let is_due = last.map != map_version
@@ -157,10 +162,10 @@ impl VolumeHealer {
                 return;
             }
         }
-        let Some(pool) = map.pools.get(&volume.pool) else {
+        if !map.pools.contains_key(&volume.pool) {
             return;
-        };
-        let bands = self.engine.band_usage();
+        }
+        let mut bands = self.engine.band_usage();
         self.survey = Some(Survey {
             at: now,
             map: map_version,
@@ -168,15 +173,6 @@ impl VolumeHealer {
             bands: bands.len() as u32,
             is_outdated: false,
         });
-        let with_data = bands.iter().filter(|usage| usage.holds_data);
-        let with_data = with_data.map(|usage| &*usage.band);
-        let view = pools.of(pool);
-        self.redundancy = view.placed.assess_volume(missing, volume.geometry, with_data);
-        let empty = bands
-            .iter()
-            .filter(|usage| !usage.holds_data && usage.band.epoch == volume.epoch);
-        let empty = empty.map(|usage| &*usage.band);
-        self.redundancy.fenceable = view.placed.assess_volume(missing, volume.geometry, empty).intact;
         self.used.clear();
         self.used.extend(
             bands
@@ -187,36 +183,23 @@ impl VolumeHealer {
         self.history
             .retain(|band, _| bands.binary_search_by_key(band, |usage| usage.band.id).is_ok());
 
-        let is_wide = (!pool.tight || map.pressure(pool).is_some()) && view.has_full_width(volume.geometry);
-        let mut delay = Duration::from_secs(map.policy.rebuild_delay_seconds);
-        if !pool.pressure.is_none() {
-            delay = delay.min(WIDEN_DELAY_IN_NEED);
+        let tier_of = |usage: &BandUsage| map.tier_of(volume, &usage.band);
+        let fast_bands = Vec::from_iter(bands.extract_if(.., |usage| tier_of(usage) == Some(Tier::Fast)));
+        let displaced = bands.iter().filter(|usage| tier_of(usage).is_none());
+        let displaced = BTreeSet::from_iter(displaced.map(|usage| usage.band.id));
+        if displaced != self.displaced {
+            self.engine.set_displaced_bands(&displaced);
+            self.displaced = displaced;
         }
-        let due = now.after(delay);
-        self.widen_at = is_wide.then(|| self.widen_at.map_or(due, |at| at.min(due)));
-        let mut widens = self.widen_at.is_some_and(|at| now >= at);
-        let narrow_and_open = bands
-            .iter()
-            .filter(|usage| !usage.sealed && usage.band.geometry != volume.geometry);
-        let narrow_and_open: BTreeSet<BandId> = narrow_and_open.map(|usage| usage.band.id).collect();
-        if widens && !narrow_and_open.is_empty() {
-            // Copies would go into a narrow band again.
-            self.engine.seal_bands(&narrow_and_open);
-            self.widen_at = Some(now.after(delay.min(WIDEN_RETRY)));
-            widens = false;
-        }
-
-        let situation = Situation {
-            now,
-            map,
-            pool,
-            view,
-            volume,
-            missing,
-            history: &self.history,
-            widens,
+        let Some((mut redundancy, mut plan)) = self.survey_tier(now, volume, Tier::Capacity, &bands, pools)
+        else {
+            return;
         };
-        let plan = plan(&situation, &bands);
+        if let Some((of_fast, for_fast)) = self.survey_tier(now, volume, Tier::Fast, &fast_bands, pools) {
+            redundancy = redundancy.with(of_fast);
+            plan.merge(for_fast);
+        }
+        self.redundancy = redundancy;
         self.engine.seal_bands(&plan.to_seal);
         for band in plan.to_free {
             self.note_relocated(now, band);
@@ -231,6 +214,62 @@ impl VolumeHealer {
         if self.has_repairs() || !self.redundancy.missing_drives.is_empty() {
             self.stop_rebalancing();
         }
+    }
+
+    /// Assesses and plans the `bands` of one tier, if the volume has it.
+    fn survey_tier(
+        &mut self,
+        now: Timestamp,
+        volume: &Volume,
+        tier: Tier,
+        bands: &[BandUsage],
+        pools: &mut PoolViews<'_>,
+    ) -> Option<(Redundancy, Plan)> {
+        let PoolViews { map, missing, .. } = *pools;
+        let (pool, geometry) = map.tier(volume, tier)?;
+        let with_data = bands.iter().filter(|usage| usage.holds_data);
+        let with_data = with_data.map(|usage| &*usage.band);
+        let view = pools.of(pool);
+        let mut redundancy = view.placed.assess_volume(missing, geometry, with_data);
+        let empty = bands
+            .iter()
+            .filter(|usage| !usage.holds_data && usage.band.epoch == volume.epoch);
+        let empty = empty.map(|usage| &*usage.band);
+        redundancy.fenceable = view.placed.assess_volume(missing, geometry, empty).intact;
+
+        let is_wide = (!pool.tight || map.pressure(pool).is_some()) && view.has_full_width(geometry);
+        let mut delay = Duration::from_secs(map.policy.rebuild_delay_seconds);
+        if !pool.pressure.is_none() {
+            delay = delay.min(WIDEN_DELAY_IN_NEED);
+        }
+        let due = now.after(delay);
+        let widen_at = &mut self.widen_at[tier as usize];
+        *widen_at = is_wide.then(|| widen_at.map_or(due, |at| at.min(due)));
+        let mut widens = widen_at.is_some_and(|at| now >= at);
+        let narrow_and_open = bands
+            .iter()
+            .filter(|usage| !usage.sealed && usage.band.geometry != geometry);
+        let narrow_and_open: BTreeSet<BandId> = narrow_and_open.map(|usage| usage.band.id).collect();
+        if widens && !narrow_and_open.is_empty() {
+            // Copies would go into a narrow band again.
+            self.engine.seal_bands(&narrow_and_open);
+            *widen_at = Some(now.after(delay.min(WIDEN_RETRY)));
+            widens = false;
+        }
+
+        let situation = Situation {
+            now,
+            map,
+            pool,
+            view,
+            volume,
+            geometry,
+            displaced: &self.displaced,
+            missing,
+            history: &self.history,
+            widens,
+        };
+        Some((redundancy, plan(&situation, bands)))
     }
 
     /// Drops the moves that have not started.

@@ -41,6 +41,10 @@ pub trait Resources {
     fn cipher(&self, volume: &Volume) -> Option<Rc<dyn Cipher>>;
     /// Wraps a volume's key with another cluster key, if both are at hand.
     fn rewrap(&self, volume: &Volume, cluster_key: &str) -> Option<WrappedKey>;
+    /// Returns this thread's part of the node's read cache, if it has one.
+    fn read_cache(&self) -> Option<Rc<weft_volume::read_cache::ReadCache>> {
+        None
+    }
 }
 
 /// One epoch of one volume.

@@ -15,10 +15,10 @@ use weft_volume::engine::{Engine, Opening, SalvageOrder};
 use weft_volume::error::VolumeError;
 use weft_volume::format::header::HeaderKey;
 use weft_volume::seams::Timestamp;
-use weft_volume::settings::VolumeIdentity;
+use weft_volume::settings::{Settings, VolumeIdentity};
 
 use super::admission::Urgency;
-use super::{LEASE_AND_DRIFT, Ownership, Parts, Step, describe};
+use super::{LEASE_AND_DRIFT, Ownership, Parts, Step, describe, tiers};
 use crate::metadata::RETRY;
 use crate::reach::ReservationKey;
 
@@ -135,7 +135,10 @@ impl Ownership {
             let found = self.volume(volume)?;
             let attempt = Opening::new(
                 self.seams(),
-                parts.settings.clone(),
+                Settings {
+                    fast_tier: tiers::fast_tier(&self.map(), &found),
+                    ..parts.settings.clone()
+                },
                 VolumeIdentity {
                     cluster: parts.cluster.id,
                     key: HeaderKey(parts.cluster.authentication_key),

@@ -144,7 +144,8 @@ impl Draft {
                 .cluster
                 .settings
                 .window_rows
-                .max(WINDOW_ROWS_DEFAULT),
+                .max(WINDOW_ROWS_DEFAULT)
+                .saturating_mul(topology.window_factor()),
             version: 0,
             columns: Vec::new(),
         };

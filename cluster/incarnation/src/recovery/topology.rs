@@ -178,7 +178,12 @@ impl Topology {
                 uuid: found.uuid,
                 name: self.unused_name(known.as_ref().map_or(&found.name, |drive| &drive.name)),
                 home,
-                class: found.class,
+                class: known.as_ref().map_or(found.class, |drive| drive.class),
+                is_rotational: known.as_ref().is_some_and(|drive| drive.is_rotational),
+                indirection_unit: known
+                    .as_ref()
+                    .map(|drive| drive.indirection_unit)
+                    .unwrap_or_default(),
                 start_mib: found.area_mib.start,
                 end_mib: found.area_mib.end,
                 registrants_max: known.map_or(REGISTRANTS_MAX, |drive| drive.registrants_max),
@@ -251,10 +256,33 @@ impl Topology {
         }
     }
 
+    /// Returns by how much the window of a band may exceed the cluster's. A scan with too large a window only takes longer.
+    pub(super) fn window_factor(&self) -> u32 {
+        let may_have_hdd =
+            !self.has_labelled_catalog || self.catalog.drives.iter().any(|drive| drive.is_rotational);
+        if may_have_hdd {
+            weft_proto::band::WINDOW_FACTOR_HDD
+        } else {
+            1
+        }
+    }
+
+    /// Returns the pools that may hold the newest stripes of `volume`, whose newest root names `pool`.
+    pub(super) fn pools_of(&self, volume: VolumeId, pool: PoolId) -> impl Iterator<Item = &Pool> {
+        let own = [pool].into_iter().chain(self.catalog.moved.get(&volume).copied());
+        own.filter_map(|pool| self.pool(pool)).flat_map(|pool| {
+            let fast = pool.fast_pool.and_then(|fast| self.pool(fast.pool));
+            [pool].into_iter().chain(fast)
+        })
+    }
+
     /// Returns the most columns that a band of `pool` with `m` parity shards can have on the missing drives.
-    pub(super) fn missing_columns(&self, pool: PoolId, m: u8) -> usize {
-        let pool = self.pool(pool).expect("a volume's pool was checked");
-        let drives = self.catalog.drives.iter().filter(|drive| pool.takes(drive.class));
+    pub(super) fn missing_columns(&self, pool: &Pool, m: u8) -> usize {
+        let drives = self
+            .catalog
+            .drives
+            .iter()
+            .filter(|drive| pool.takes(drive.class.with_rotation(drive.is_rotational)));
         let servers: BTreeSet<Domain> = drives
             .clone()
             .map(|drive| self.domain(drive, DomainLevel::Node))
@@ -317,6 +345,7 @@ fn blank_catalog(env: &dyn Env, survey: &Survey) -> Catalog {
         last_volume: VolumeId(0),
         is_partial: false,
         authentication: BTreeMap::new(),
+        moved: Default::default(),
     }
 }
 

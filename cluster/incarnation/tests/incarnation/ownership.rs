@@ -180,6 +180,7 @@ fn new_drive(number: u32) -> NewDrive {
         start_mib: 1,
         end_mib: DRIVE_MIB,
         registrants_max: 16,
+        indirection_unit: Default::default(),
     }
 }
 
@@ -668,6 +669,7 @@ fn a_band_that_the_owner_never_heard_of_does_not_keep_a_drive_in_use() {
         chunk_size: weft_proto::band::ChunkSize::Mib1,
         count: 1,
         patient: false,
+        tier: Default::default(),
     });
     let stray = late_copy
         .now_or_never()

@@ -142,6 +142,7 @@ impl Scene {
                 start_mib: 1,
                 end_mib: DRIVE_MIB,
                 registrants_max: 16,
+                indirection_unit: Default::default(),
             }));
         }
         commands.push(Command::CreatePool(NewPool {
