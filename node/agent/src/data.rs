@@ -4,6 +4,7 @@
 
 #[cfg(test)]
 mod allocations;
+mod cache_drive;
 pub(crate) mod env;
 pub(crate) mod guests;
 mod host_authentication;
@@ -112,6 +113,9 @@ pub(crate) struct DataPlaneOptions {
     pub(crate) cluster_keys: Arc<ClusterKeys>,
 }
 
+/// Freed space is deallocated once it has been free for one to two times this. What is reused sooner would gain nothing.
+const DEALLOCATION_DELAY: Duration = Duration::from_secs(30);
+
 /// The data plane of one incarnation. It starts the components, which own their state, and is the control plane's way to
 /// them.
 pub(crate) struct DataPlane {
@@ -160,7 +164,12 @@ impl DataPlane {
         );
         let mut threads = Thread::group(1 + others.len());
         let (shards, mut inboxes) = Shards::new(Arc::clone(threads[0].all()));
+        let cache_drive = futures_util::future::OptionFuture::from(
+            engine.read_cache.as_deref().map(cache_drive::CacheDrive::open),
+        )
+        .await;
         let options = ShardOptions {
+            cache_drive: cache_drive.as_ref().and_then(cache_drive::CacheDrive::share),
             cluster: cluster.clone(),
             node,
             client: client.clone(),
@@ -249,10 +258,18 @@ impl DataPlane {
             shard.ownership.clone().fence_on_third_parties(),
         );
         supervisor::spawn_local("scan-set-keeper", shard.ownership.clone().keep_scan_sets());
+        let local = drives.clone();
+        supervisor::spawn_local(
+            "deallocator",
+            shard
+                .ownership
+                .clone()
+                .deallocate_freed_space(DEALLOCATION_DELAY, move |drive| local.deallocates(drive)),
+        );
         drives.start_tasks();
         guests.restore();
         Ok(Rc::new(Self {
-            sampler: Sampler::new(node, threads.clone(), drives.clone(), cluster_keys),
+            sampler: Sampler::new(node, threads.clone(), drives.clone(), cluster_keys, cache_drive),
             records,
             threads,
             network,

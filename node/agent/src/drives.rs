@@ -5,7 +5,7 @@
 //! - [`records`]: their entries in the metadata; [`local_fence`]: fences dead incarnations on local drives;
 //! - [`claims`]: tells a drive that was moved here from a copy;
 //! - [`upkeep`], [`keeper`]: the periodic work on local and external drives; [`growth`]: takes new space into use;
-//! - [`smart`]: the health data of local NVMe drives;
+//! - [`smart`] and [`daily_writes`]: the health data and the wear of local drives;
 //! - [`left_out`]: why a device is not used;
 //! - [`local`]: an open drive of this server and its label;
 //! - [`persisted_drives`]: the local drives that were added with `weft drive add`;
@@ -17,6 +17,7 @@
 
 mod catalog;
 mod claims;
+pub(crate) mod daily_writes;
 pub(super) mod erasing;
 mod external;
 mod external_fence;
@@ -28,6 +29,8 @@ mod lifecycle;
 pub(super) mod local;
 mod local_fence;
 mod locations;
+mod luns;
+mod media;
 mod persisted_drives;
 mod provisioning;
 pub(super) mod records;

@@ -5,6 +5,7 @@
 
 pub mod addresses;
 mod api;
+mod drive;
 mod encryption;
 pub mod fabric;
 mod guests;
@@ -17,14 +18,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use serde::de::{Error as _, IntoDeserializer as _};
+use serde::de::IntoDeserializer as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use weft_block::polling::SPAN_DEFAULT;
 use weft_incarnation::bounds::Bounds;
-use weft_proto::band::DriveClass;
 use weft_volume::settings::Settings;
 
 pub use api::{ApiConfig, RepositoryConfig};
+pub use drive::DriveConfig;
 pub use encryption::EncryptionConfig;
 pub use guests::{Account, GuestsConfig};
 pub use limits::LimitsConfig;
@@ -129,17 +130,6 @@ pub enum MetricsSecurity {
     Credential,
 }
 
-/// One drive of this server.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DriveConfig {
-    /// A raw block device, or a file of fixed size (sparse is fine). It must exist.
-    pub path: PathBuf,
-    /// `scm`, `tlc` or `qlc`, in any letter case.
-    #[serde(default = "default_class", deserialize_with = "class_in_any_case")]
-    pub class: DriveClass,
-}
-
 /// Limits of the volume engines.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -161,6 +151,9 @@ pub struct EngineConfig {
     /// Cache of the blocks that this node's clones read from their bases, in MiB. 0 turns it off.
     #[serde(skip_serializing_if = "is_default_base_cache")]
     pub base_cache_mib: u32,
+    /// An empty flash drive, or a file, that caches what this node's volumes read from rotating drives.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_cache: Option<PathBuf>,
 }
 
 impl Default for EngineConfig {
@@ -173,6 +166,7 @@ impl Default for EngineConfig {
             stall_ms: 300,
             defragment: true,
             base_cache_mib: BASE_CACHE_MIB,
+            read_cache: None,
         }
     }
 }
@@ -285,10 +279,6 @@ fn default_rack() -> String {
     "rack1".to_owned()
 }
 
-const fn default_class() -> DriveClass {
-    DriveClass::Tlc
-}
-
 /// Reads a choice whose names are in lower case.
 fn in_any_case<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
     T::deserialize(
@@ -296,12 +286,6 @@ fn in_any_case<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) 
             .to_ascii_lowercase()
             .into_deserializer(),
     )
-}
-
-fn class_in_any_case<'de, D: Deserializer<'de>>(deserializer: D) -> Result<DriveClass, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    let class = text.to_ascii_lowercase().parse();
-    class.map_err(|_| D::Error::unknown_variant(&text, &["scm", "tlc", "qlc"]))
 }
 
 const fn loopback(port: u16) -> SocketAddr {
@@ -360,7 +344,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "api",
         ],
     ),
-    ("drive", &["path", "class"]),
+    ("drive", DriveConfig::KEYS),
     ("join", &["bootstrap_secret_file", "token_file", "cluster"]),
     (
         "engine",
@@ -372,6 +356,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "stall_ms",
             "defragment",
             "base_cache_mib",
+            "read_cache",
         ],
     ),
     (
@@ -494,6 +479,16 @@ impl Config {
                     drive.path.display()
                 );
             }
+        }
+        if let Some(drive) = self
+            .drives
+            .iter()
+            .find(|drive| self.engine.read_cache.as_ref() == Some(&drive.path))
+        {
+            bail!(
+                "{} is both a drive and engine.read_cache; give the cache a drive or a partition of its own",
+                drive.path.display()
+            );
         }
         ensure!(
             self.engine.node_cache_mib >= 1,
@@ -664,7 +659,7 @@ mod tests {
     fn a_class_may_have_any_letter_case() {
         let config =
             Config::parse(&format!("{SMALLEST}[[drive]]\npath = \"/d\"\nclass = \"QLC\"\n")).unwrap();
-        assert_eq!(config.drives[0].class, DriveClass::Qlc);
+        assert_eq!(config.drives[0].class, weft_proto::band::DriveClass::Qlc);
     }
 
     #[test]

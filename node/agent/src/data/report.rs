@@ -13,6 +13,7 @@ use weft_state::redundancy::MissingDrives;
 use weft_state::report::{AgentReport, FAILOVER_MAX, IoRates, VolumeReport};
 use weft_volume::engine::{Engine, HostIo};
 
+use super::cache_drive::CacheDrive;
 use super::shard::Shard;
 use super::shards::DataThreads;
 use crate::cluster_keys::ClusterKeys;
@@ -100,6 +101,7 @@ pub(super) struct Sampler {
     threads: DataThreads,
     drives: Rc<DriveSet>,
     cluster_keys: Arc<ClusterKeys>,
+    cache_drive: Option<CacheDrive>,
     previous: RefCell<PreviousSample>,
 }
 
@@ -109,12 +111,14 @@ impl Sampler {
         threads: DataThreads,
         drives: Rc<DriveSet>,
         cluster_keys: Arc<ClusterKeys>,
+        cache_drive: Option<CacheDrive>,
     ) -> Self {
         Self {
             node,
             threads,
             drives,
             cluster_keys,
+            cache_drive,
             previous: RefCell::default(),
         }
     }
@@ -138,6 +142,10 @@ impl Sampler {
             }
         }
         self.drives.report(&mut report);
+        report
+            .drives
+            .left_out
+            .extend(self.cache_drive.as_ref().and_then(CacheDrive::left_out));
         report.unserved = previous.unserved(Instant::now(), &map, &report);
         // The volumes may have been assessed just before the latest map arrived.
         let missing = MissingDrives::of(&map).missing;

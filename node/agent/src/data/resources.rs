@@ -20,6 +20,7 @@ use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::services::{self, WrappedKey};
 use weft_volume::map::Changes;
+use weft_volume::read_cache::ReadCache;
 use weft_volume::seams::{Base, Cipher, Env};
 
 use super::presenter::Presenter;
@@ -36,6 +37,7 @@ pub(super) struct NodeResources {
     pub(super) security: Identity,
     pub(super) keys: Arc<ClusterKeys>,
     pub(super) base_cache: Arc<BaseCache>,
+    pub(super) read_cache: Option<Rc<ReadCache>>,
     pub(super) env: Rc<dyn Env>,
 }
 
@@ -62,6 +64,10 @@ impl Resources for NodeResources {
 
     fn cipher(&self, volume: &Volume) -> Option<Rc<dyn Cipher>> {
         Some(Rc::new(VolumeCipher::new(volume.id, &self.unwrap(volume)?)))
+    }
+
+    fn read_cache(&self) -> Option<Rc<ReadCache>> {
+        self.read_cache.clone()
     }
 
     fn rewrap(&self, volume: &Volume, cluster_key: &str) -> Option<WrappedKey> {

@@ -48,6 +48,7 @@ pub(super) struct ShardOptions {
     pub(super) map: watch::Receiver<Arc<ClusterMap>>,
     pub(super) engine: EngineConfig,
     pub(super) base_cache: Arc<BaseCache>,
+    pub(super) cache_drive: Option<weft_block::drive::SharedDrive>,
     pub(super) limits: weft_target::Limits,
     pub(super) security: weft_security::Identity,
     pub(super) cluster_keys: Arc<ClusterKeys>,
@@ -130,6 +131,9 @@ impl Shard {
                 security,
                 keys: options.cluster_keys,
                 base_cache: options.base_cache,
+                read_cache: options
+                    .cache_drive
+                    .and_then(|drive| super::cache_drive::cache_of(drive, &thread, env.clone())),
                 env: env.clone(),
             }),
             map: followed.clone(),

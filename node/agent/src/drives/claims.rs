@@ -125,6 +125,13 @@ async fn prepare_move(
     overwrite: Overwrite,
 ) -> anyhow::Result<()> {
     expect_movable(map, drive)?;
+    // Its former server may only be cut off, and still reach it.
+    ensure!(
+        local.drive.array().is_none() || overwrite == Overwrite::Forced,
+        "this LUN is drive {} of {}; if that server is to give it up, `weft drive add --force` moves it here with its data",
+        drive.name,
+        describe_home(map, drive)
+    );
     let marks = records.write_marks(drive.id);
     if overwrite == Overwrite::Refused && marks.is_outdated(&local.device()).await? {
         bail!(

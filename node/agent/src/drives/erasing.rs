@@ -188,10 +188,7 @@ impl Erasure {
 
     /// Opens and locks the device. A drive in service is locked, by this agent or another one.
     async fn open(&self, state: &DataThreadState) -> anyhow::Result<Rc<LocalDrive>> {
-        let config = DriveConfig {
-            path: self.path.clone(),
-            class: self.drive.class,
-        };
+        let config = DriveConfig::new(self.path.clone());
         let deadline = Instant::now() + LOCK_TIMEOUT;
         loop {
             if let Ok(open) = state.drive(&self.path) {

@@ -19,6 +19,7 @@ use weft_metadata::client::MetadataClient;
 use weft_proto::band::DriveClass;
 use weft_proto::grpc::admin::ThirdParty;
 use weft_proto::id::{DriveId, DriveUuid, HostId};
+use weft_proto::media::IndirectionUnit;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::reservation::{
     AcquireAction, PersistChange, RegisterAction, ReleaseAction, ReservationStatus,
@@ -31,6 +32,7 @@ use weft_state::secrets::{Held, Holder};
 
 use super::claims::describe_home;
 use super::local::{ensure_label, foreign_data};
+use super::media::GivenMedia;
 use crate::data::random_reservation_key;
 
 /// Reservation registrants assumed for an external target. Targets do not report their limit, and some allow only 16.
@@ -43,7 +45,7 @@ const REGISTRANTS_MAX: u32 = 16;
 /// one block that the fencing test uses.
 pub(crate) async fn verify_and_label(
     source: ThirdParty,
-    class: DriveClass,
+    given: GivenMedia,
     map: &ClusterMap,
     cluster: &Cluster,
     host: HostIdentity,
@@ -66,10 +68,11 @@ pub(crate) async fn verify_and_label(
         hostnqn: host.hostnqn,
         keyring,
     };
-    let label = target
-        .verify_and_label(class, map, cluster, host.hostid, force)
+    let (label, unit) = target
+        .verify_and_label(given.label_class(), map, cluster, host.hostid, force)
         .await
         .context(name)?;
+    let media = given.for_new_drive(map, label.class, false, unit);
     Ok(NewDrive {
         uuid: label.drive_uuid,
         name: format!("{box_name}-{nsid}"),
@@ -79,7 +82,8 @@ pub(crate) async fn verify_and_label(
             nsid,
             box_name,
         },
-        class: label.class,
+        class: media.class,
+        indirection_unit: media.unit,
         start_mib: label.chunks_start_mib,
         end_mib: label.chunks_end_mib,
         registrants_max: REGISTRANTS_MAX,
@@ -180,7 +184,7 @@ pub(super) struct Connected {
 }
 
 impl Target {
-    /// Tests fencing on the namespace, and labels it.
+    /// Tests fencing on the namespace, and labels it. Returns the label, and the indirection unit that it states.
     async fn verify_and_label(
         &self,
         class: DriveClass,
@@ -188,9 +192,12 @@ impl Target {
         cluster: &Cluster,
         hostid: HostId,
         force: bool,
-    ) -> anyhow::Result<Label> {
+    ) -> anyhow::Result<(Label, IndirectionUnit)> {
         let own = self.connect(hostid).await?;
         own.expect_reservations().await?;
+        let identity = own.controller.identify_namespace(self.nsid).await?;
+        let blocks = identity.preferred_write_blocks().unwrap_or(1);
+        let unit = IndirectionUnit::stated(u64::from(blocks) * u64::from(own.device.info().block_bytes));
         let found = label::read(&own.device).await;
         if let Ok(found) = &found
             && let Some(known) = view::drives(map).find(|drive| drive.uuid == found.label.drive_uuid)
@@ -204,7 +211,7 @@ impl Target {
             );
             let reclaimed = ensure_label(&own.device, Some(found.clone()), cluster, class, force).await?;
             own.controller.disconnect().await;
-            return Ok(reclaimed.label);
+            return Ok((reclaimed.label, unit));
         }
         match &found {
             Ok(found) if !force => {
@@ -251,7 +258,7 @@ impl Target {
         }
         let found = ensure_label(&own.device, found.ok(), cluster, class, force).await?;
         own.controller.disconnect().await;
-        Ok(found.label)
+        Ok((found.label, unit))
     }
 
     /// Adds the way out to a refusal of the host.

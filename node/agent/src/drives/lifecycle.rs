@@ -24,11 +24,13 @@ use weft_target::reservation::ReservedNamespace;
 use weft_volume::seams::Lease as _;
 
 use super::claims::{ServedElsewhere, claim, describe_home, discard_table};
+use super::daily_writes::DailyWrites;
 use super::growth::{Growable, grow};
 use super::left_out::LeftOut;
 use super::local::{LocalDrive, OpenDrives, short_name};
 use super::local_fence::LocalFences;
 use super::locations::Locations;
+use super::luns::Holder;
 use super::records::DriveRecords;
 use super::remote::RemoteDrives;
 use super::smart::SmartWarnings;
@@ -63,6 +65,7 @@ pub(crate) struct LocalDrives {
     fences: Rc<LocalFences>,
     left_out: LeftOut,
     smart: Rc<SmartWarnings>,
+    daily_writes: Rc<DailyWrites>,
 }
 
 impl LocalDrives {
@@ -87,6 +90,7 @@ impl LocalDrives {
             missing: RefCell::default(),
             left_out: LeftOut::default(),
             smart: Rc::default(),
+            daily_writes: Rc::default(),
         });
         for drive in open {
             drives.add_local_or_skip(drive).await;
@@ -98,6 +102,14 @@ impl LocalDrives {
     /// Whether `drive` is in service on this server.
     pub(super) fn is_active(&self, drive: DriveId) -> bool {
         self.active.borrow().contains_key(&drive)
+    }
+
+    /// Whether `drive` is in service, and freed space is deallocated on it.
+    pub(super) fn deallocates(&self, drive: DriveId) -> bool {
+        self.active
+            .borrow()
+            .get(&drive)
+            .is_some_and(|local| local.deallocates)
     }
 
     /// Returns the open drives that are in service.
@@ -133,6 +145,7 @@ impl LocalDrives {
         let is_missing = |id| !self.is_active(id) && map.drives.get(&id).is_some_and(is_expected);
         report.drives.left_out = self.left_out.current(is_missing);
         report.drives.smart_warnings = self.smart.current();
+        report.drives.written_per_day = self.daily_writes.current();
     }
 
     /// Whether the drive at `path` is in service.
@@ -338,12 +351,36 @@ impl LocalDrives {
         local.is_chosen.set(true);
         let claimed = claim(&self.records, &local, known.id, &file, overwrite).await;
         let map = claimed.inspect_err(|_| local.is_chosen.set(false))?;
-        let served = self.serve_local(&local, &known, &map, file).await;
+        let serve = async {
+            self.reserve_lun(&local, &known, overwrite).await?;
+            self.serve_local(&local, &known, &map, file).await
+        };
+        let served = serve.await;
         if served.is_err() && map.supports(Feature::DriveClaims) && !self.is_active(known.id) {
             self.missing.borrow_mut().insert(known.id);
             self.records.set_state(known.id, DriveState::Offline).await;
         }
         served
+    }
+
+    /// Reserves `local` if it is a LUN. `known` is its record from before the claim.
+    async fn reserve_lun(
+        &self,
+        local: &LocalDrive,
+        known: &Drive,
+        overwrite: Overwrite,
+    ) -> anyhow::Result<()> {
+        let map = self.records.map();
+        let own = view::node_name(&map, self.records.node);
+        let former = match known.home {
+            DriveHome::Node(node) if overwrite == Overwrite::Forced => Some(view::node_name(&map, node)),
+            _ => None,
+        };
+        let holder = Holder {
+            cluster: self.records.cluster.id,
+            node: &own,
+        };
+        local.reserve_lun(holder, former.as_deref()).await
     }
 
     /// Establishes the reservation of a drive that has been claimed, fences dead incarnations, and presents it. `file`
@@ -427,6 +464,7 @@ impl LocalDrives {
             id,
             weak.clone(),
         ));
+        tokio::task::spawn_local(self.daily_writes.clone().watch(id, weak.clone()));
         tokio::task::spawn_local(self.smart.clone().watch(id, weak));
         supervisor::spawn_local(
             "drive-watcher",

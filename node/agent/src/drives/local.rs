@@ -16,6 +16,8 @@ use weft_proto::band::DriveClass;
 use weft_proto::id::{DriveId, DriveUuid, NodeId};
 use weft_state::map::Cluster;
 
+use super::media::GivenMedia;
+
 /// Maximum length of a drive name in the cluster.
 const DRIVE_NAME_BYTES_MAX: usize = 64;
 
@@ -24,7 +26,9 @@ pub(crate) struct LocalDrive {
     pub(crate) path: PathBuf,
     /// The drive's name in metrics.
     pub(crate) name: String,
-    pub(crate) class: DriveClass,
+    pub(super) given: GivenMedia,
+    /// Whether freed space is deallocated on it.
+    pub(super) deallocates: bool,
     pub(crate) drive: Drive,
     /// The drive's label, or the reason why it has none.
     pub(crate) label: RefCell<Result<Found, LabelError>>,
@@ -36,6 +40,8 @@ pub(crate) struct LocalDrive {
     write_mark: u64,
     /// The drive is in service, or on its way there.
     pub(super) is_chosen: Cell<bool>,
+    /// It is a LUN, and this server has taken it.
+    pub(super) is_reserved: Cell<bool>,
 }
 
 /// All open local drives, in service or not.
@@ -74,13 +80,15 @@ impl LocalDrive {
         Ok(Rc::new(Self {
             path: config.path.clone(),
             name,
-            class: config.class,
+            given: GivenMedia::of(config),
+            deallocates: config.deallocate.unwrap_or(drive.stated().discards),
             drive,
             label: RefCell::new(label),
             label_lock: tokio::sync::Mutex::default(),
             foreign: Cell::new(foreign),
             write_mark,
             is_chosen: Cell::new(false),
+            is_reserved: Cell::new(false),
         }))
     }
 
@@ -171,7 +179,7 @@ impl LocalDrive {
     /// As for [`LocalDrive::check`], or the write fails.
     pub(crate) async fn label(&self, cluster: &Cluster, force: bool) -> anyhow::Result<Label> {
         let known = self.label.borrow().clone().ok();
-        let found = ensure_label(&self.device(), known, cluster, self.class, force)
+        let found = ensure_label(&self.device(), known, cluster, self.given.label_class(), force)
             .await
             .with_context(|| format!("drive {}", self.path.display()))?;
         let label = found.label.clone();
@@ -273,7 +281,7 @@ impl LocalDrive {
     }
 
     fn fresh_label(&self, cluster: &Cluster) -> Result<Label, LabelError> {
-        new_label(cluster, self.class, self.bytes())
+        new_label(cluster, self.given.label_class(), self.bytes())
     }
 }
 

@@ -18,7 +18,12 @@ static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 /// # Errors
 /// The file exists but cannot be read or parsed.
 pub(crate) fn read(file: &Path) -> anyhow::Result<Vec<DriveConfig>> {
-    Ok(state_file::read(file)?.unwrap_or_default())
+    let drives: Vec<DriveConfig> = state_file::read(file)?.unwrap_or_default();
+    // The cluster map has what was given when each was added.
+    Ok(drives
+        .into_iter()
+        .map(|drive| DriveConfig::new(drive.path))
+        .collect())
 }
 
 /// Adds a drive, replacing any entry with the same path. Blocks on the disk.
@@ -29,7 +34,7 @@ pub(crate) fn add(file: &Path, added: DriveConfig) -> anyhow::Result<()> {
     let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let mut drives = read(file)?;
     drives.retain(|drive| drive.path != added.path);
-    drives.push(added);
+    drives.push(DriveConfig::new(added.path));
     state_file::write(file, &serde_json::to_vec_pretty(&drives)?)
 }
 

@@ -15,6 +15,7 @@ use weft_metadata::client::{ClientError, MetadataClient};
 use weft_proto::band::DriveClass;
 use weft_proto::grpc::admin::{AddDriveReply, AddDriveRequest, add_drive_request};
 use weft_proto::id::{DriveId, NodeId};
+use weft_proto::media::IndirectionUnit;
 use weft_state::Command;
 use weft_state::command::{NewDrive, Refusal, Reply};
 use weft_state::map::{Cluster, ClusterMap, DriveHome};
@@ -22,6 +23,8 @@ use weft_state::security::Phase;
 
 use super::claims::{ServedElsewhere, describe_home, expect_movable};
 use super::local::{LocalDrive, cluster_name, metric_name, overwrite, short_name};
+use super::luns::Holder;
+use super::media::GivenMedia;
 use super::{external, persisted_drives};
 use crate::control::{ControlPlane, LEADER_TIMEOUT};
 use crate::data::DataThreadState;
@@ -147,12 +150,26 @@ impl ControlPlane {
         force: bool,
     ) -> anyhow::Result<AddedDrive> {
         let cluster = cluster.clone();
-        let (label, name, bytes) = self
+        let map = client
+            .map_without_volumes()
+            .await
+            .context("read the cluster map")?;
+        let node_name = self.config.name.clone();
+        let (label, media, name, bytes) = self
             .data
             .call(async move |state| {
                 let drive = state.drive(&path)?;
+                let holder = Holder {
+                    cluster: cluster.id,
+                    node: &node_name,
+                };
+                drive.take_new_lun(&map, node, holder, force).await?;
                 let label = drive.label(&cluster, force).await?;
-                anyhow::Ok((label, short_name(&drive.path), drive.bytes()))
+                let stated = drive.drive.stated();
+                let media = drive
+                    .given
+                    .for_new_drive(&map, label.class, stated.is_rotational, stated.unit);
+                anyhow::Ok((label, media, short_name(&drive.path), drive.bytes()))
             })
             .await??;
         let name = cluster_name(&self.config.name, &name);
@@ -160,7 +177,8 @@ impl ControlPlane {
             uuid: label.drive_uuid,
             name,
             home: DriveHome::Node(node),
-            class: label.class,
+            class: media.class,
+            indirection_unit: media.unit,
             start_mib: label.chunks_start_mib,
             end_mib: label.chunks_end_mib,
             registrants_max: REGISTRANTS_MAX,
@@ -184,6 +202,17 @@ impl ControlPlane {
             .clone()
             .context("the cluster has not been initialised")?;
         let class: DriveClass = request.class.parse().map_err(Error::msg)?;
+        let unit = Some(request.indirection_unit_bytes).filter(|bytes| *bytes > 0);
+        let given = GivenMedia {
+            class: (!request.detect_class).then_some(class),
+            unit: unit
+                .map(IndirectionUnit::try_from)
+                .transpose()
+                .map_err(Error::msg)?,
+        };
+        if given.class == Some(DriveClass::Hdd) || given.unit.is_some() {
+            map.require(weft_state::Feature::Tiers)?;
+        }
         let source = request
             .source
             .context("no drive was given; pass --path or --nvme-tcp")?;
@@ -193,8 +222,10 @@ impl ControlPlane {
         let AddedDrive { drive, name, bytes } = match source {
             add_drive_request::Source::Path(path) => {
                 let config = DriveConfig {
-                    path: path.into(),
                     class,
+                    detects_class: request.detect_class,
+                    indirection_unit: given.unit,
+                    ..DriveConfig::new(path.into())
                 };
                 let (node, directories) =
                     (membership.identity.node, self.directories_for(&config.path, &map));
@@ -212,7 +243,7 @@ impl ControlPlane {
                 let new = self
                     .data
                     .call(async move |_| {
-                        external::verify_and_label(source, class, &map, &owned_cluster, host, keyring, force)
+                        external::verify_and_label(source, given, &map, &owned_cluster, host, keyring, force)
                             .await
                     })
                     .await??;

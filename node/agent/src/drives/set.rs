@@ -124,6 +124,11 @@ impl DriveSet {
         Ok(before.is_some_and(|before| before < end_mib))
     }
 
+    /// Whether `drive` is a local one on which freed space is deallocated.
+    pub(crate) fn deallocates(&self, drive: DriveId) -> bool {
+        self.local.deallocates(drive)
+    }
+
     /// Adds the devices that this agent refuses to use, and the SMART warnings, to `report`.
     pub(crate) fn report(&self, report: &mut AgentReport) {
         self.local.report(report);

@@ -61,6 +61,16 @@ impl DataThreadState {
                 let drive = drive?;
                 let found = label::read(&drive.device()).await?;
                 drive.expect_no_foreign_data()?;
+                // A recovery writes the label, and the session that had the LUN may be gone.
+                drive
+                    .reserve_lun(
+                        super::luns::Holder {
+                            cluster: found.label.cluster,
+                            node,
+                        },
+                        None,
+                    )
+                    .await?;
                 describe(&drive.device(), &found.label).await
             };
             let label = label.await;

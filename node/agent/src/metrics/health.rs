@@ -55,6 +55,9 @@ weft_proto::metrics! {
         "The part of a pool's capacity that a rebuild would need. Only the leader exports it.";
     POOL_PROVISIONED = "weft_pool_provisioned_bytes", Gauge, "bytes", ["pool"],
         "Sum of the sizes of a pool's volumes. Only the leader exports it.";
+    POOL_TIER_FILL = "weft_pool_tier_fill_ratio", Gauge, "", ["pool", "tier"],
+        "Share of the drives that is allocated, for a pool with a fast pool, by tier: fast or capacity. Only the leader \
+         exports it.";
     VOLUME_HEALTH = "weft_volume_health", Gauge, "", ["volume"],
         "Health of a volume: 0 healthy, 1 degraded, 2 critical, 3 unavailable, 4 lost. The leader exports it \
          for up to 1,000 volumes, the least healthy first.";
@@ -257,6 +260,13 @@ impl Snapshot {
                 u8::from(health.missing_drives.contains(&drive.id)),
             );
         }
+        for (id, tiers) in &health.tiers {
+            if let Some(pool) = self.map.pools.get(id) {
+                for (tier, percent) in [("fast", tiers.fast_percent), ("capacity", tiers.capacity_percent)] {
+                    series.add(POOL_TIER_FILL, &[&pool.name, tier], f64::from(percent) / 100.0);
+                }
+            }
+        }
         for (id, capacity) in &health.pools {
             if let Some(pool) = self.map.pools.get(id) {
                 series.add(POOL_TOTAL, &[&pool.name], capacity.total_bytes);
@@ -340,6 +350,7 @@ mod tests {
             scrub: weft_state::scrub::ScrubState::default(),
             salvage: Default::default(),
             services: Default::default(),
+            tiers: Default::default(),
         }
     }
 

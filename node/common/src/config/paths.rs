@@ -59,6 +59,7 @@ impl Bases {
             &mut join.bootstrap_secret_file,
             &mut join.token_file,
             &mut config.encryption.key_file,
+            &mut config.engine.read_cache,
             &mut config.api.certificate_file,
             &mut config.api.key_file,
         ];

@@ -1,0 +1,113 @@
+//! Keeps each iSCSI LUN, and each array, to one server (`docs/design/drives.md`, "iSCSI LUNs").
+
+use anyhow::{Context as _, bail};
+use weft_block::drive::Reserved;
+use weft_proto::id::{ClusterId, NodeId};
+use weft_state::ClusterMap;
+use weft_state::map::DriveHome;
+
+use super::claims::describe_home;
+use super::local::LocalDrive;
+
+/// A server, as the holder of reservations.
+#[derive(Clone, Copy)]
+pub(super) struct Holder<'a> {
+    pub(super) cluster: ClusterId,
+    pub(super) node: &'a str,
+}
+
+impl Holder<'_> {
+    /// It must never change: a server finds its reservations by it after a reboot. FNV-1a.
+    fn key(self) -> u64 {
+        let bytes = self.cluster.0.iter().chain(self.node.as_bytes());
+        bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+            (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+        }) | 1
+    }
+}
+
+impl LocalDrive {
+    /// Reserves a LUN for `holder`, once after it was opened. With `former`, which may be any other node, it takes the LUN from
+    /// its present holder.
+    ///
+    /// # Errors
+    /// Another server has it, or the target cannot be reached.
+    pub(super) async fn reserve_lun(&self, holder: Holder<'_>, former: Option<&str>) -> anyhow::Result<()> {
+        let Some(array) = self.drive.array().filter(|_| !self.is_reserved.get()) else {
+            return Ok(());
+        };
+        let path = self.path.display();
+        let former = former.map(|node| Holder { node, ..holder }.key());
+        match self
+            .drive
+            .reserve(holder.key(), former)
+            .await
+            .with_context(|| format!("reserve {path}"))?
+        {
+            Reserved::Held => {}
+            Reserved::ByAnother => bail!(
+                "{path} is a LUN of {} that another server has reserved; if that no longer uses it, take it with `weft drive \
+                 add --force`",
+                array.target
+            ),
+            Reserved::Unsupported => tracing::warn!(
+                drive = %path,
+                "the LUN cannot be reserved; let the array admit only this server to it"
+            ),
+        }
+        self.is_reserved.set(true);
+        Ok(())
+    }
+
+    /// Prepares a LUN for its label as a drive of `node`. One that is another node's drive is left to its claim.
+    ///
+    /// # Errors
+    /// As for [`Self::reserve_lun`], or another node has a LUN of the same array.
+    pub(super) async fn take_new_lun(
+        &self,
+        map: &ClusterMap,
+        node: NodeId,
+        holder: Holder<'_>,
+        force: bool,
+    ) -> anyhow::Result<()> {
+        let Some(array) = self.drive.array() else {
+            return Ok(());
+        };
+        let home = DriveHome::Node(node);
+        let known = weft_client::view::drives(map).find(|drive| Some(drive.uuid) == self.uuid());
+        if known.is_some_and(|known| known.home != home) {
+            return Ok(());
+        }
+        if let Some(other) = map.lun_elsewhere(array, &home).filter(|_| known.is_none()) {
+            bail!(
+                "{} is a LUN of {}, and drive {} of {} lies in the same array; they would fail together, so attach all \
+                 LUNs of an array to one server",
+                self.path.display(),
+                array.target,
+                other.name,
+                describe_home(map, other)
+            );
+        }
+        self.reserve_lun(holder, force.then_some(holder.node)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_of_a_server_stays_the_same() {
+        let key = |node| {
+            Holder {
+                cluster: ClusterId([7; 16]),
+                node,
+            }
+            .key()
+        };
+        assert_eq!(
+            [key("n1"), key("n2")],
+            [0x814c_66d8_697f_38f1, 0x814c_69d8_697f_3e09]
+        );
+    }
+}

@@ -1,0 +1,63 @@
+//! Decides the class and the indirection unit of a drive, from what the operator says and what the drive states.
+
+use weft_common::config::DriveConfig;
+use weft_proto::band::DriveClass;
+use weft_proto::media::{IndirectionUnit, Media};
+use weft_state::{ClusterMap, Feature};
+
+/// What an operator has said of a drive.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct GivenMedia {
+    pub(crate) class: Option<DriveClass>,
+    pub(crate) unit: Option<IndirectionUnit>,
+}
+
+impl GivenMedia {
+    pub(crate) fn of(config: &DriveConfig) -> Self {
+        Self {
+            class: config.given_class(),
+            unit: config.indirection_unit,
+        }
+    }
+
+    /// Returns the class for a new label.
+    pub(crate) fn label_class(self) -> DriveClass {
+        self.class.unwrap_or(DriveClass::Tlc).stored()
+    }
+
+    /// Returns the media of a drive that is added to the cluster of `map`. It has the class `labelled` in its label, and
+    /// states `unit` and whether it `is_rotational`. A cluster below the level of tiers learns of neither.
+    pub(crate) fn for_new_drive(
+        self,
+        map: &ClusterMap,
+        labelled: DriveClass,
+        is_rotational: bool,
+        unit: IndirectionUnit,
+    ) -> Media {
+        if !map.supports(Feature::Tiers) {
+            return Media {
+                class: self.class.unwrap_or(labelled),
+                unit: IndirectionUnit::BLOCK,
+            };
+        }
+        let found = if is_rotational { DriveClass::Hdd } else { labelled };
+        Media {
+            class: self.class.unwrap_or(found),
+            unit: self.unit.unwrap_or(unit),
+        }
+    }
+
+    /// Returns the media of a drive that the cluster has `recorded`, and that states `unit`. Only an operator changes its
+    /// class, since that decides which pools may use it.
+    pub(crate) fn for_known_drive(self, recorded: Media, unit: IndirectionUnit) -> Media {
+        let found = if recorded.unit.is_block() {
+            unit
+        } else {
+            recorded.unit
+        };
+        Media {
+            class: self.class.unwrap_or(recorded.class),
+            unit: self.unit.unwrap_or(found),
+        }
+    }
+}
