@@ -7,7 +7,9 @@
  * @typedef {{status: string, checks: Check[]}} Health
  * @typedef {{name: string | null, ec: string, usable_bytes: number, stored_bytes: number | null,
  *   outage_bytes: number | null, rebuild_room_bytes: number | null,
- *   free_for_hosts_bytes: number, too_few_domains: string | null}} Capacity
+ *   free_for_hosts_bytes: number, too_few_domains: string | null, tiers?: Tiers}} Capacity
+ * @typedef {{fast_pool: string, fast_percent: number, host_written_bytes: number, fast_written_bytes: number,
+ *   capacity_written_bytes: number}} Tiers
  * @typedef {{done: boolean, remaining_bytes: number, done_bytes: number, bytes_per_second: number,
  *   seconds_left: number | null, waiting: string | null, blocked: string | null}} Recovery
  * @typedef {Health & {name: string | null, leader: string, nodes: number, nodes_up: number, drives: number,
@@ -17,20 +19,22 @@
  *   unreachable: boolean, flapping: boolean,
  *   maintenance_until: number | null, volumes: number, control_address: string, nvme_address: string}} Server
  * @typedef {{name: string, state: string, flags: string[], node: string | null, external: {domain: string} | null,
- *   size_bytes: number, allocated_bytes: number, errors: number}} Drive
+ *   size_bytes: number, allocated_bytes: number, errors: number, class: string, indirection_unit_bytes: number,
+ *   written_bytes_per_day: number | null}} Drive
  * @typedef {{servers: number, drives: number}} Failures
  * @typedef {{max_iops: number, max_bytes_per_second: number, burst_ms: number, weight: number}} Limits
  * @typedef {{name: string, uuid: string, state: string, health: string | null, failures_to_spare: number | null, pool: string,
  *   ec: string, size_bytes: number, stored_bytes: number | null, owner: string | null, subnqn: string,
  *   allowed_hosts: string[], connected_hosts: {host: string, nodes: string[]}[], snapshots: number,
  *   clone_of: string | null, encrypted: boolean, compression: string, io: Io | null, qos: Limits, labels: Record<string, string>,
- *   may_fail: {intact: Failures, served: Failures} | null}} Volume
+ *   fast_pool: string | null, moving_from: string | null, may_fail: {intact: Failures, served: Failures} | null}} Volume
  * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[], holds: string[],
  *   allowed_hosts: string[], internal: boolean}} Snapshot
  * @typedef {{volume: string, every_seconds: number, keep: number, last_at: number | null, selector: string | null}} SnapshotSchedule
  * @typedef {{selector: string, every_seconds: number, keep: number, volumes: number}} SelectorSchedule
  * @typedef {{name: string, ec: string, automatic_ec: boolean, domain: string, shards_per_domain: number, volumes: number,
- *   compression: string, trash_seconds: number, quota_bytes: number, rebuild_room: string}} Pool
+ *   compression: string, trash_seconds: number, quota_bytes: number, rebuild_room: string, classes: string[],
+ *   fast_pool: string | null}} Pool
  * @typedef {{name: string, entry: string, pool: string, size_bytes: number, deleted_at: number, purge_at: number,
  *   clones: string[], held: boolean}} Trashed
  * @typedef {{keep: number, keep_within_seconds: number, keep_daily: number, keep_weekly: number, keep_monthly: number}} Retention

@@ -109,6 +109,8 @@ export async function drivePage({ caller, name }) {
       ["Node", drive.node && link("node", drive.node)],
       ["External target", drive.external?.domain],
       ["Allocated", `${bytes(drive.allocated_bytes)} of ${bytes(drive.size_bytes)}`],
+      ["Class", `${drive.class}, with an indirection unit of ${bytes(drive.indirection_unit_bytes)}`],
+      ["Drive writes per day", drive.written_bytes_per_day !== null && (drive.written_bytes_per_day / drive.size_bytes).toFixed(2)],
       ["Errors", String(drive.errors)],
     ])),
     events(),

@@ -27,7 +27,16 @@ export function capacity(pool) {
     h("div", { class: "figure" }, `${bytes(pool.free_for_hosts_bytes)} free`),
     fill(pool),
     muted(`${bytes(pool.stored_bytes)} stored of ${bytes(pool.usable_bytes)}`),
-    muted(`With a server down: ${bytes(pool.outage_bytes)}. Rebuild room: ${bytes(pool.rebuild_room_bytes)}`));
+    muted(`With a server down: ${bytes(pool.outage_bytes)}. Rebuild room: ${bytes(pool.rebuild_room_bytes)}`),
+    pool.tiers && muted(describeTiers(pool.tiers)));
+}
+
+/** @param {import("./api.js").Tiers} tiers */
+function describeTiers(tiers) {
+  /** @param {number} written */
+  const ratio = (written) => (written / tiers.host_written_bytes).toFixed(2);
+  const cost = `. Drive bytes for a host's byte: ${ratio(tiers.fast_written_bytes)} fast, ${ratio(tiers.capacity_written_bytes)} capacity`;
+  return `Fast pool ${tiers.fast_pool} is ${tiers.fast_percent} % full${tiers.host_written_bytes > 0 ? cost : ""}`;
 }
 
 /** @param {Pick<Pool, "ec" | "domain" | "shards_per_domain">} pool @returns {import("./dialogs.js").Setting[]} */
@@ -108,6 +117,8 @@ export async function poolPage({ caller, status, name }) {
         ["Volumes", volumesLink({ pool: pool.name }, plural(pool.volumes, "volume"))],
         ["Erasure code", `${pool.ec}${pool.automatic_ec ? ", following the number of servers" : ""}`],
         ["Placement", `at most ${plural(pool.shards_per_domain, "shard")} of a stripe in each ${pool.domain}`],
+        ["Drive classes", pool.classes.join(", ")],
+        ["Fast pool", pool.fast_pool && link("pool", pool.fast_pool)],
         ["Compression", pool.compression],
         ["Quota", pool.quota_bytes ? bytes(pool.quota_bytes) : "none"],
         ["Trash", pool.trash_seconds ? h("a", { href: href("trash", "", { q: pool.name }) }, interval(pool.trash_seconds)) : "none"],

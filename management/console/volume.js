@@ -106,6 +106,8 @@ function storageCard(volume) {
   return card("Storage", facts([
     ["Size", `${bytes(volume.size_bytes)}, of which ${bytes(volume.stored_bytes)} are stored`],
     ["Pool", span(link("pool", volume.pool), `, ${volume.ec}`)],
+    ["Fast pool", volume.fast_pool && link("pool", volume.fast_pool)],
+    ["Moving from pool", volume.moving_from && link("pool", volume.moving_from)],
     ["Failures to spare", String(volume.failures_to_spare ?? "–")],
     ["Servers that may fail", may_fail && `${may_fail.intact.servers} with the data intact, ${may_fail.served.servers} with it served`],
     ["Drives that may fail", may_fail && `${may_fail.intact.drives} with the data intact, ${may_fail.served.drives} with it served`],

@@ -37,7 +37,7 @@ pub(crate) enum TaskState {
 pub(crate) struct Task {
     /// Names it under `/tasks`.
     pub(crate) id: String,
-    /// `drain-node`, `drain-drive`, `flatten`, `reencode`, `scrub` or `rotate-key`, which any agent reports; or `erase`,
+    /// `drain-node`, `drain-drive`, `flatten`, `reencode`, `pool-move`, `scrub` or `rotate-key`, which any agent reports; or `erase`,
     /// `salvage`, `backup`, `restore`, `verify` or `prune`, which only the agent that runs it knows.
     kind: String,
     /// The name of what it works on.
@@ -60,16 +60,18 @@ pub(crate) enum Work {
     DrainDrive,
     Flatten,
     Reencode,
+    PoolMove,
     Scrub,
     RotateKey,
 }
 
 impl Work {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::DrainNode,
         Self::DrainDrive,
         Self::Flatten,
         Self::Reencode,
+        Self::PoolMove,
         Self::Scrub,
         Self::RotateKey,
     ];
@@ -80,6 +82,7 @@ impl Work {
             Self::DrainDrive => "drain-drive",
             Self::Flatten => "flatten",
             Self::Reencode => "reencode",
+            Self::PoolMove => "pool-move",
             Self::Scrub => "scrub",
             Self::RotateKey => "rotate-key",
         }
@@ -124,7 +127,7 @@ impl Work {
                 let progress = client.flatten_progress(subject).await?;
                 (progress.done, Some(progress.remaining_bytes), progress.blocked)
             }
-            Self::Reencode => {
+            Self::Reencode | Self::PoolMove => {
                 let progress = client.reencode_progress(subject).await?;
                 (progress.done, Some(progress.remaining_bytes), progress.blocked)
             }
@@ -164,6 +167,10 @@ impl Work {
                     volume.services.base.is_some_and(|base| base.is_flattening),
                 ),
                 (Self::Reencode, volume.next_geometry.is_some()),
+                (
+                    Self::PoolMove,
+                    volume.tiers.is_displaced || volume.tiers.next_pool.is_some(),
+                ),
                 (Self::Scrub, volume.scrub.running.is_some()),
             ];
             all.extend(

@@ -277,7 +277,8 @@ choice!(
     [
         ("scm", DriveClass::Scm),
         ("tlc", DriveClass::Tlc),
-        ("qlc", DriveClass::Qlc)
+        ("qlc", DriveClass::Qlc),
+        ("hdd", DriveClass::Hdd)
     ]
 );
 choice!(

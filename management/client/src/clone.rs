@@ -30,7 +30,7 @@ impl Client {
         let map = self.map().await?;
         let source = volume_named(&map, volume)?;
         let mut spec = VolumeSpec::new(name, snapshot_named(source, snapshot)?.1.size_bytes);
-        spec.pool = view::pool_name(&map, source.pool);
+        spec.pool = view::pool_name(&map, source.next_placement().pool);
         spec.geometry = Some(source.next_geometry.unwrap_or(source.geometry));
         spec.no_redundancy = spec.geometry.is_some_and(|geometry| geometry.m == 0);
         spec.block_bytes = source.block_bytes;

@@ -15,7 +15,7 @@ use weft_proto::id::{ClusterId, NodeId};
 use weft_security::{Credential, Identity, JoinToken, Key};
 use weft_state::ClusterMap;
 use weft_state::capacity::PoolCapacity;
-use weft_state::health::ClusterHealth;
+use weft_state::health::{ClusterHealth, TierStatus};
 use weft_state::map::{Cluster, Pool};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::IoRates;
@@ -129,6 +129,46 @@ pub struct PoolStatus {
     /// If the default erasure code does not fit the pool: an explanation, with a code that does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub too_few_domains: Option<String>,
+    /// Its two tiers, if it has a fast pool.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tiers: Option<PoolTiers>,
+}
+
+/// How full the two tiers of a pool are, and what its volumes have written to them, each since its owner opened it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct PoolTiers {
+    /// The name of the fast pool.
+    pub fast_pool: String,
+    /// The share of the fast pool's drives that is allocated, to any volume.
+    pub fast_percent: u8,
+    /// The share of this pool's drives that is allocated.
+    pub capacity_percent: u8,
+    /// The drive space that this pool's volumes hold in the fast pool.
+    pub fast_bytes: u64,
+    /// The writes of hosts.
+    pub host_written_bytes: u64,
+    /// Those of them that went straight to this pool.
+    pub bypassed_bytes: u64,
+    /// Writes to the fast pool's drives, with parity, headers and page maps.
+    pub fast_written_bytes: u64,
+    /// Writes to this pool's drives, with parity, headers and compaction.
+    pub capacity_written_bytes: u64,
+}
+
+impl PoolTiers {
+    fn new(map: &ClusterMap, pool: &Pool, status: &TierStatus) -> Option<Self> {
+        Some(Self {
+            fast_pool: view::pool_name(map, pool.fast_pool?.pool),
+            fast_percent: status.fast_percent,
+            capacity_percent: status.capacity_percent,
+            fast_bytes: status.fast_bytes,
+            host_written_bytes: status.written.host_bytes,
+            bypassed_bytes: status.written.bypassed_bytes,
+            fast_written_bytes: status.written.fast_bytes,
+            capacity_written_bytes: status.written.capacity_bytes,
+        })
+    }
 }
 
 /// The lifetime of the token with which an administrator joins a node.
@@ -353,7 +393,15 @@ impl ClusterStatus {
             volumes: map.volumes.len(),
             volumes_waiting: waiting.map(|volume| volume.name.clone()).collect(),
             pools: pools
-                .map(|(id, space)| PoolStatus::new(map, map.pools.get(id), space, health.pools.get(id)))
+                .map(|(id, space)| {
+                    PoolStatus::new(
+                        map,
+                        map.pools.get(id),
+                        space,
+                        health.pools.get(id),
+                        health.tiers.get(id),
+                    )
+                })
                 .collect(),
             volumes_by_health: count_by_health(health),
             health: HealthReport::of(health),
@@ -369,6 +417,7 @@ impl PoolStatus {
         pool: Option<&Pool>,
         space: &PoolSpace,
         capacity: Option<&PoolCapacity>,
+        tiers: Option<&TierStatus>,
     ) -> Self {
         // For a leader of an older release: an upper bound, without headers and garbage.
         let raw_for_hosts = space.available_mib(BandPurpose::User) << 20;
@@ -394,6 +443,9 @@ impl PoolStatus {
             too_few_domains: pool
                 .and_then(|pool| refusal::unusable_default(map, pool))
                 .map(|error| error.to_string()),
+            tiers: pool
+                .zip(tiers)
+                .and_then(|(pool, status)| PoolTiers::new(map, pool, status)),
         }
     }
 }

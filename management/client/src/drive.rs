@@ -12,6 +12,7 @@ use weft_proto::band::DriveClass;
 use weft_proto::grpc::admin::add_drive_request::Source;
 use weft_proto::grpc::admin::{AddDriveRequest, ThirdParty};
 use weft_proto::id::{DriveId, IncarnationId};
+use weft_proto::media::IndirectionUnit;
 use weft_proto::nqn::Nqn;
 use weft_state::map::{Drive, DriveCondition, DriveHome, DriveState, Registration};
 use weft_state::secrets::{Holder, SecretSet};
@@ -28,6 +29,10 @@ pub struct DriveSpec {
     pub source: DriveSource,
     /// Its media class.
     pub class: DriveClass,
+    /// Whether a drive that rotates gets `hdd` instead of `tlc`.
+    pub detects_class: bool,
+    /// Its indirection unit; `None` for the one that it states.
+    pub indirection_unit: Option<IndirectionUnit>,
     /// Whether to overwrite a drive that holds data or the label of another cluster.
     pub force: bool,
     /// The DH-HMAC-CHAP secrets of an external target. Not needed if another drive of its subsystem has them.
@@ -35,12 +40,14 @@ pub struct DriveSpec {
 }
 
 impl DriveSpec {
-    /// An empty TLC drive at `source`.
+    /// An empty drive at `source`: TLC, unless it rotates.
     #[must_use]
     pub fn new(source: DriveSource) -> Self {
         Self {
             source,
             class: DriveClass::Tlc,
+            detects_class: true,
+            indirection_unit: None,
             force: false,
             secrets: SecretSet::new(),
         }
@@ -332,8 +339,16 @@ impl Client {
             }
             DriveSource::ExternalByName { address, subnqn, .. } => Some(Holder::target(address, subnqn)),
         };
+        // An older agent would ignore the unit.
+        if spec.indirection_unit.is_some() || spec.class == DriveClass::Hdd {
+            let map = self.map().await?;
+            map.require(weft_state::Feature::Tiers)
+                .map_err(|refusal| crate::refusal::to_error(&refusal, &map))?;
+        }
         let request = AddDriveRequest {
             class: spec.class.to_string(),
+            detect_class: spec.detects_class && spec.class == DriveClass::Tlc,
+            indirection_unit_bytes: spec.indirection_unit.map_or(0, IndirectionUnit::bytes),
             force: spec.force,
             source: Some(source),
         };
@@ -372,7 +387,7 @@ impl DriveSummary {
             state: DriveStatus::of(map, drive),
             flags: DriveFlag::of(map, status, drive),
             errors: drive.errors,
-            class: drive.class,
+            class: drive.media().class,
             bytes: drive.capacity_mib() << 20,
             allocated_bytes: usage.map_or(0, |usage| usage.allocated_mib << 20),
             domain: domain(map, drive),

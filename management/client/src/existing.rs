@@ -4,7 +4,9 @@ use std::fmt::Display;
 
 use serde::Serialize;
 use weft_state::ClusterMap;
+use weft_state::classes::format_classes;
 use weft_state::command::NewPool;
+use weft_state::map::DriveClass;
 use weft_state::map::{Phase, Pool, Volume};
 
 use crate::{Client, Error, ErrorKind, Result, SnapshotInfo, VolumeSpec, format_bytes, view};
@@ -157,8 +159,11 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
 
 /// Checks that an existing pool has the settings of `new`.
 pub(crate) fn compare_pool(pool: &Pool, new: &NewPool, shards_per_domain: u8) -> Result<()> {
-    let classes = [&pool.classes, &new.classes]
-        .map(|classes| Vec::from_iter(classes.iter().map(ToString::to_string)).join("+"));
+    let mut classes = [&pool.drive_classes(), &new.classes].map(format_classes);
+    // A pool that was created for all classes may have left out slower ones since.
+    if new.classes == DriveClass::ALL.into() && !pool.has_named_classes {
+        classes = Default::default();
+    }
     let differences = vec![
         difference("erasure code", pool.configured_geometry(), new.geometry),
         difference("failure domain", pool.domain, new.domain),

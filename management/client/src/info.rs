@@ -101,6 +101,13 @@ pub struct DriveInfo {
     /// Its media class.
     #[schemars(with = "String")]
     pub class: DriveClass,
+    /// Its indirection unit.
+    pub indirection_unit_bytes: u64,
+    /// The bytes written to it in a day: the mean of the last 24 hours, or of the time since its agent started. `None` in
+    /// the first minute of that, and for an external drive.
+    pub written_bytes_per_day: Option<u64>,
+    /// The pools that take it.
+    pub pools: Vec<String>,
     /// The name of its node; `None` for an external drive.
     pub node: Option<String>,
     /// Its location, if it is an external drive.
@@ -153,7 +160,15 @@ impl DriveInfo {
             uuid: drive.uuid,
             state: DriveStatus::of(map, drive),
             flags: DriveFlag::of(map, status, drive),
-            class: drive.class,
+            class: drive.media().class,
+            indirection_unit_bytes: drive.indirection_unit.bytes(),
+            written_bytes_per_day: status.written_per_day.get(&drive.id).copied(),
+            pools: map
+                .pools
+                .values()
+                .filter(|pool| pool.uses(drive))
+                .map(|pool| pool.name.clone())
+                .collect(),
             node,
             external,
             size_bytes: drive.capacity_mib() << 20,
@@ -190,6 +205,8 @@ pub struct PoolInfo {
     /// The drive classes that it uses.
     #[schemars(with = "Vec<String>")]
     pub classes: Vec<DriveClass>,
+    /// The name of the pool that takes its volumes' small writes and page maps.
+    pub fast_pool: Option<String>,
     /// Whether little space is left for host writes.
     pub low_space: bool,
     /// Number of its volumes.
@@ -214,7 +231,8 @@ impl PoolInfo {
             automatic_ec: pool.automatic_geometry,
             domain: pool.domain,
             shards_per_domain: pool.shards_per_domain,
-            classes: pool.classes.iter().copied().collect(),
+            classes: pool.drive_classes().into_iter().collect(),
+            fast_pool: pool.fast_pool.map(|fast| view::pool_name(map, fast.pool)),
             low_space: pool.tight,
             compression: pool.compression,
             trash_seconds: pool.trash_seconds,
@@ -254,6 +272,10 @@ pub struct VolumeInfo {
     pub may_fail: Option<Tolerance>,
     /// The name of its pool.
     pub pool: String,
+    /// The name of the pool that takes its small writes and its page map.
+    pub fast_pool: Option<String>,
+    /// The name of the pool that it is being moved from.
+    pub moving_from: Option<String>,
     /// Its erasure code.
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
@@ -335,6 +357,11 @@ impl VolumeInfo {
             failures_to_spare: status.map(|status| status.failures_to_spare),
             may_fail: status.and_then(|status| status.may_fail),
             pool: view::pool_name(map, volume.pool),
+            fast_pool: volume.tiers.fast.map(|fast| view::pool_name(map, fast.pool)),
+            moving_from: volume
+                .tiers
+                .origin
+                .map(|origin| view::pool_name(map, origin.pool)),
             ec: volume.geometry,
             size_bytes: volume.size_bytes,
             block_bytes: volume.block_bytes,

@@ -234,15 +234,12 @@ impl<'a> Outage<'a> {
                 drives.join(", ")
             ));
         }
-        let pool = map.pools.get(&volume.pool)?;
-        let is_usable = |drive: &&Drive| pool.takes(drive.class) && !missing.missing.contains(&drive.id);
-        let usable = map.spread(pool, view::drives(map).filter(is_usable));
-        let rule = map.rule(pool);
-        [volume.geometry]
+        map.present_and_next_tiers(volume)
             .into_iter()
-            .chain(volume.next_geometry)
-            .find_map(|geometry| {
-                let limit = rule.outage_limit(geometry);
+            .find_map(|(pool, geometry)| {
+                let is_usable = |drive: &&Drive| pool.uses(drive) && !missing.missing.contains(&drive.id);
+                let usable = map.spread(pool, view::drives(map).filter(is_usable));
+                let limit = map.rule(pool).outage_limit(geometry);
                 let needed = usize::from(geometry.m) + 1;
                 let left = usable.columns(limit);
                 let unit = match limit.shards {

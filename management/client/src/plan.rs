@@ -6,7 +6,9 @@
 //! leader can then interrupt a plan, and the error lists what was applied.
 
 use weft_metadata::ClientError;
+use weft_state::rule::PlacementCommand;
 use weft_state::security::Role;
+use weft_state::tiers::TierCommand;
 use weft_state::{ClusterMap, ClusterState, Command, Refusal, Reply};
 
 use crate::{Client, Error, ErrorKind, Result, refusal};
@@ -89,7 +91,7 @@ impl<'a> Plan<'a> {
     ) -> Result<()> {
         let map = self.map;
         let sees_all_volumes = role.map_or(map.security.is_open(), |role| *role == Role::Administrator);
-        // At most one command is unpredictable: only a caller who sees all volumes may change an erasure code.
+        // Of those that change a volume, at most one is unpredictable: only a caller who sees all volumes may move data.
         let is_predictable = |step: &Step| match step.command {
             // The map lacks the space in use.
             Command::SetGeometry { .. } | Command::Placement(_) => false,
@@ -201,6 +203,17 @@ impl Step {
                 .and_then(|volume| map.pools.get(&volume.pool))
         {
             return refusal::too_few_domains_in_service(map, pool, *geometry, *available);
+        }
+        if let Command::Placement(PlacementCommand::Tier(TierCommand::MoveVolume {
+            volume,
+            pool,
+            geometry,
+        })) = &self.command
+            && let Refusal::TooFewDomains { available, .. } = refusal
+            && let Some((volume, pool)) = map.volumes.get(volume).zip(map.pools.get(pool))
+        {
+            let geometry = geometry.unwrap_or(volume.geometry_in(pool));
+            return refusal::too_few_domains_in_service(map, pool, geometry, *available);
         }
         refusal::to_error(refusal, map)
     }

@@ -1,5 +1,6 @@
-//! Pools: a default erasure code and a failure domain level.
+//! Pools: a default erasure code, a failure domain level, and classes of drives.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -11,6 +12,7 @@ use weft_state::command::NewPool;
 use weft_state::map::{DomainLevel, DriveClass, Pool};
 use weft_state::rule::PlacementCommand;
 use weft_state::services::ServiceCommand;
+use weft_state::tiers::{FastPool, TierCommand};
 use weft_state::{ClusterMap, Command};
 
 use crate::plan::{APPLIED, Plan};
@@ -29,6 +31,64 @@ pub struct PoolSummary {
     pub volumes: usize,
     /// The pool in its documented JSON shape.
     pub info: PoolInfo,
+}
+
+/// A pool to create.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PoolSpec {
+    /// Its name.
+    pub name: String,
+    /// The default erasure code of its volumes.
+    pub geometry: Geometry,
+    /// The level of its failure domains.
+    pub domain: DomainLevel,
+    /// Most shards of a stripe in one of them.
+    pub shards_per_domain: u8,
+    /// The classes of its drives. Without any it takes all, but no new drive that is slower than those that it has.
+    pub classes: BTreeSet<DriveClass>,
+    /// Its fast pool, which needs `classes`.
+    pub fast_pool: Option<FastPoolSpec>,
+}
+
+impl PoolSpec {
+    /// Returns a pool of all classes with one shard on each node.
+    #[must_use]
+    pub fn new(name: &str, geometry: Geometry) -> Self {
+        Self {
+            name: name.to_owned(),
+            geometry,
+            domain: DomainLevel::Node,
+            shards_per_domain: 1,
+            classes: BTreeSet::new(),
+            fast_pool: None,
+        }
+    }
+}
+
+/// The pool that is to take another's small writes and page maps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FastPoolSpec {
+    /// Its name.
+    pub name: String,
+    /// Whether it may survive fewer failures than the volumes behind it.
+    pub may_be_weaker: bool,
+}
+
+impl FastPoolSpec {
+    /// Returns the pool called `name`.
+    #[must_use]
+    pub fn new(name: String, may_be_weaker: bool) -> Self {
+        Self { name, may_be_weaker }
+    }
+
+    fn resolve(&self, map: &ClusterMap) -> Result<FastPool> {
+        Ok(FastPool {
+            pool: pool_named(map, &self.name)?.id,
+            may_be_weaker: self.may_be_weaker,
+        })
+    }
 }
 
 /// A pool that was created.
@@ -59,12 +119,33 @@ pub struct PoolChange {
     pub quota_bytes: Option<u64>,
     /// The loss after which the pool's data should still fit.
     pub rebuild_room: Option<RebuildRoom>,
+    /// The classes of its drives. Data on drives of other classes moves.
+    pub classes: Option<BTreeSet<DriveClass>>,
+    /// Its fast pool, or `Some(None)` to remove that. The data there moves into the pool.
+    pub fast_pool: Option<Option<FastPoolSpec>>,
 }
 
 impl PoolChange {
-    fn plan<'a>(&self, map: &'a ClusterMap, current: &Pool) -> Plan<'a> {
+    fn plan<'a>(&self, map: &'a ClusterMap, current: &Pool) -> Result<Plan<'a>> {
         let pool = current.id;
         let mut plan = Plan::new(map, format!("pool {}", current.name));
+        // Without a fast pool any class will do, and a new one is checked against the new classes.
+        if self.fast_pool == Some(None) {
+            plan.add(
+                "fast pool",
+                TierCommand::SetFastPool {
+                    pool,
+                    fast_pool: None,
+                },
+            );
+        }
+        if let Some(classes) = self.classes.clone() {
+            plan.add("classes", TierCommand::SetClasses { pool, classes });
+        }
+        if let Some(Some(fast)) = &self.fast_pool {
+            let fast_pool = Some(fast.resolve(map)?);
+            plan.add("fast pool", TierCommand::SetFastPool { pool, fast_pool });
+        }
         if let Some(geometry) = self.geometry {
             plan.add("erasure code", Command::SetPoolGeometry { pool, geometry });
         }
@@ -94,7 +175,7 @@ impl PoolChange {
                 },
             );
         }
-        plan
+        Ok(plan)
     }
 }
 
@@ -165,8 +246,34 @@ impl Client {
         domain: DomainLevel,
         shards_per_domain: u8,
     ) -> Result<CreatedPool> {
+        let spec = PoolSpec {
+            domain,
+            shards_per_domain,
+            ..PoolSpec::new(name, geometry)
+        };
+        self.create_pool_from(&spec).await
+    }
+
+    /// Creates a pool. Succeeds if it exists with the same settings.
+    ///
+    /// # Errors
+    /// As [`Client::create_pool_with_limit`]. Also `Refused` if the fast pool does not suit it.
+    pub async fn create_pool_from(&self, spec: &PoolSpec) -> Result<CreatedPool> {
+        let PoolSpec {
+            ref name,
+            geometry,
+            domain,
+            shards_per_domain,
+            ..
+        } = *spec;
         validate::name("pool name", name)?;
         validate::geometry(geometry)?;
+        if spec.fast_pool.is_some() && spec.classes.is_empty() {
+            return Err(
+                Error::invalid("a pool with a fast pool cannot take drives of all classes")
+                    .with_hint("name its own, such as qlc or hdd"),
+            );
+        }
         if shards_per_domain > geometry.m {
             let message = format!(
                 "{geometry} does not survive a {domain} that holds {shards_per_domain} of its shards"
@@ -180,7 +287,11 @@ impl Client {
             name: name.to_owned(),
             geometry,
             domain,
-            classes: DriveClass::ALL.into(),
+            classes: if spec.classes.is_empty() {
+                DriveClass::ALL.into()
+            } else {
+                spec.classes.clone()
+            },
         };
         let map = self.map().await?;
         let known = map.pool_named(name);
@@ -188,7 +299,24 @@ impl Client {
             existing::compare_pool(known, &new, shards_per_domain)
         })?;
         let existed = known.is_some();
+        let fast_pool = spec
+            .fast_pool
+            .as_ref()
+            .map(|fast| fast.resolve(&map))
+            .transpose()?;
+        if known.is_some_and(|known| fast_pool.is_some() && known.fast_pool != fast_pool) {
+            return Err(
+                Error::refused(format!("pool {name} exists, and does not have this fast pool"))
+                    .with_hint(format!("change that with `weft pool set {name} --fast-pool`")),
+            );
+        }
         let command = match shards_per_domain {
+            _ if !spec.classes.is_empty() => TierCommand::CreatePool {
+                new,
+                shards_per_domain,
+                fast_pool,
+            }
+            .into(),
             1 => Command::CreatePool(new),
             _ => PlacementCommand::CreatePool {
                 new,
@@ -223,7 +351,14 @@ impl Client {
         change.geometry.map_or(Ok(()), validate::geometry)?;
         let map = self.map().await?;
         let mut pool = pool_named(&map, name)?.clone();
-        self.execute(change.plan(&map, &pool)).await?;
+        self.execute(change.plan(&map, &pool)?).await?;
+        if change.classes.is_some() {
+            pool = pool_named(
+                &self.map().await.map_err(|error| error.with_detail(APPLIED))?,
+                name,
+            )?
+            .clone();
+        }
         pool.domain = change.domain.unwrap_or(pool.domain);
         pool.shards_per_domain = change.shards_per_domain.unwrap_or(pool.shards_per_domain);
         let geometry = change.geometry.unwrap_or(pool.geometry);

@@ -137,7 +137,7 @@ fn delay(map: &ClusterMap, awaited: &[&Drive]) -> Option<String> {
 fn missing_reports(map: &ClusterMap, health: &ClusterHealth, has_work: bool) -> Option<String> {
     let is_unknown = |volume: &&Volume| {
         let status = health.volumes.get(&volume.id);
-        status.is_some_and(|status| status.stored_bytes.is_none() || volume.next_geometry.is_some())
+        status.is_some_and(|status| status.stored_bytes.is_none() || map.awaits_epoch(volume))
     };
     let names: Vec<&str> = map
         .volumes

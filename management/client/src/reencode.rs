@@ -1,7 +1,7 @@
-//! Changing the erasure code of a volume that is in use.
+//! Changing the erasure code of a volume that is in use, and the progress of that or of a move to another pool.
 
 use serde::Serialize;
-use weft_proto::band::{Band, Geometry};
+use weft_proto::band::{Band, Geometry, Tier};
 
 use crate::text::as_display;
 use crate::volume::volume_named;
@@ -25,7 +25,7 @@ pub struct ChangedGeometry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct ReencodeProgress {
-    /// Whether no data is left in an earlier erasure code.
+    /// Whether no data is left in an earlier erasure code or pool.
     pub done: bool,
     /// The erasure code that the data is re-encoded to.
     #[serde(serialize_with = "as_display")]
@@ -61,7 +61,7 @@ impl Client {
         })
     }
 
-    /// Returns how far the re-encoding of a volume is.
+    /// Returns how far the re-encoding of a volume is, or its move to another pool.
     pub async fn reencode_progress(&self, name: &str) -> Result<ReencodeProgress> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
@@ -74,9 +74,16 @@ impl Client {
         let is_earlier = |band: &Band| {
             volume.next_geometry.is_some() || volume.geometry_since.is_some_and(|since| band.epoch < since)
         };
-        let left = bands
-            .iter()
-            .filter(|band| band.geometry != ec && is_earlier(band));
+        // As it is from its next epoch on.
+        let mut next = volume.clone();
+        next.pool = volume.next_placement().pool;
+        next.tiers.fast = map.next_fast_tier(volume);
+        next.tiers.is_displaced |= map.awaits_epoch(volume);
+        let left = bands.iter().filter(|band| match map.tier_of(&next, band) {
+            Some(Tier::Capacity) => band.geometry != ec && is_earlier(band),
+            Some(Tier::Fast) => false,
+            None => true,
+        });
         let remaining_bytes = left
             .map(|band| band.chunk_size.bytes() * u64::from(band.geometry.n()))
             .sum();
@@ -85,7 +92,7 @@ impl Client {
             other.id == volume.id && remaining_bytes > 0
         });
         Ok(ReencodeProgress {
-            done: remaining_bytes == 0 && volume.next_geometry.is_none(),
+            done: remaining_bytes == 0 && !map.awaits_epoch(volume) && !volume.tiers.is_displaced,
             ec,
             remaining_bytes,
             blocked,

@@ -167,11 +167,11 @@ fn existing(map: &ClusterMap, id: VolumeId) -> Result<&Volume> {
 
 /// A salvage writes a new page map, which needs 1 + m failure domains like any other write.
 fn lack_of_domains(map: &ClusterMap, volume: &Volume) -> Option<String> {
-    let pool = map.pools.get(&volume.pool)?;
+    let (pool, geometry) = map.tiers(volume).last()?;
     let usable = map
         .spread(pool, map.staying_drives(pool))
-        .columns(map.rule(pool).grant_limit(volume.geometry));
-    let needed = usize::from(volume.geometry.m) + 1;
+        .columns(map.rule(pool).grant_limit(geometry));
+    let needed = usize::from(geometry.m) + 1;
     (usable < needed).then(|| {
         format!(
             "a salvage writes to {}, and pool {} has {usable} in service; add a drive (`weft drive add`) or a node first",

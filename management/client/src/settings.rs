@@ -27,6 +27,8 @@ pub struct ClusterSettings {
     /// When and how fast the cluster heals.
     #[serde(flatten)]
     pub policy: Policy,
+    /// Whether freed space is not deallocated since a recovery, until its rate is set again.
+    pub deallocation_paused: bool,
 }
 
 /// The settings to change; `None` keeps a value. The fields after `voters` are described at [`Policy`].
@@ -53,6 +55,8 @@ pub struct SettingsChange {
     pub rebalance_owners: Option<bool>,
     /// [`Policy::node_timeout_seconds`].
     pub node_timeout: Option<Duration>,
+    /// [`Policy::deallocate_mib_per_second`].
+    pub deallocate_mib_per_second: Option<u64>,
 }
 
 impl Client {
@@ -72,6 +76,7 @@ impl Client {
                 .collect(),
             nodes: map.nodes.len(),
             policy: map.policy,
+            deallocation_paused: map.is_deallocation_paused(),
         })
     }
 
@@ -144,6 +149,12 @@ impl SettingsChange {
             "node timeout",
             seconds(self.node_timeout),
             time,
+        )?;
+        set(
+            Setting::DeallocateMibPerSecond,
+            "deallocation rate",
+            self.deallocate_mib_per_second,
+            rate,
         )?;
         Ok(commands)
     }

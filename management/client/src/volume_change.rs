@@ -7,9 +7,11 @@ use weft_proto::nqn::Nqn;
 use weft_state::labels::{self, LabelChanges, Labels};
 use weft_state::map::Volume;
 use weft_state::services::{LabelCommand, Qos, ServiceCommand};
+use weft_state::tiers::{Placement, TierCommand};
 use weft_state::{ClusterMap, Command, Feature};
 
 use crate::plan::{APPLIED, Plan};
+use crate::pool::pool_named;
 use crate::volume::volume_named;
 use crate::{Client, Error, QosChange, Result, VolumeDetails, validate, view};
 
@@ -23,6 +25,10 @@ pub struct VolumeChange {
     pub size_bytes: Option<u64>,
     /// The erasure code to which the owner re-encodes the data in the background.
     pub geometry: Option<Geometry>,
+    /// The pool to which the owner moves the data in the background. Without `geometry`, the volume gets that of the pool.
+    pub pool: Option<String>,
+    /// Whether to send the volume back to the pool that it is being moved from.
+    pub cancel_move: bool,
     /// Whether `geometry` may be `K+0`.
     pub no_redundancy: bool,
     /// The codec of later writes.
@@ -48,6 +54,10 @@ pub struct ChangedVolume {
     pub qos: Qos,
     /// Its erasure code before the change.
     pub previous_ec: Geometry,
+    /// Its pool before the change.
+    pub previous_pool: String,
+    /// The pool and the erasure code that it moves to, if the change has started or reversed a move.
+    pub destination: Option<(String, Geometry)>,
     /// The name of the node that the change has unpinned it from.
     pub unpinned_from: Option<String>,
     /// Its labels after the change.
@@ -75,6 +85,10 @@ impl Client {
             subnqn: volume.subnqn.clone(),
             qos: change.qos.applied_to(volume.services.qos),
             previous_ec: volume.geometry,
+            previous_pool: view::pool_name(&map, volume.next_placement().pool),
+            destination: change
+                .destination(&map, volume)?
+                .map(|to| (view::pool_name(&map, to.pool), to.geometry)),
             labels: labels::changed(&volume.services.labels, &change.labels),
             unpinned_from: unpinned_from.map(|node| view::node_name(&map, node)),
         })
@@ -101,6 +115,12 @@ impl VolumeChange {
         if let Some(name) = &self.name {
             validate::name("volume name", name)?;
         }
+        if self.cancel_move && (self.pool.is_some() || self.geometry.is_some()) {
+            return Err(
+                Error::invalid("a move that is cancelled restores the former pool and erasure code")
+                    .with_hint("give neither"),
+            );
+        }
         if let Some(size_bytes) = self.size_bytes {
             validate::volume_size(size_bytes)?;
         }
@@ -114,10 +134,35 @@ impl VolumeChange {
         Ok(())
     }
 
+    /// Returns where the change sends `volume`, if that is another pool.
+    fn destination(&self, map: &ClusterMap, volume: &Volume) -> Result<Option<Placement>> {
+        let Some(pool) = &self.pool else {
+            return Ok(volume.tiers.origin.filter(|_| self.cancel_move));
+        };
+        let pool = pool_named(map, pool)?;
+        let geometry = self.geometry.unwrap_or(volume.geometry_in(pool));
+        Ok((pool.id != volume.next_placement().pool).then_some(Placement {
+            pool: pool.id,
+            geometry,
+        }))
+    }
+
     pub(crate) fn plan<'a>(&self, map: &'a ClusterMap, current: &Volume) -> Result<Plan<'a>> {
         let volume = current.id;
         let mut plan = Plan::new(map, format!("volume {}", current.name));
-        if let Some(geometry) = self.geometry {
+        if let Some(pool) = &self.pool {
+            let pool = pool_named(map, pool)?.id;
+            plan.add(
+                "pool",
+                TierCommand::MoveVolume {
+                    volume,
+                    pool,
+                    geometry: self.geometry,
+                },
+            );
+        } else if self.cancel_move {
+            plan.add("pool", TierCommand::CancelMove { volume });
+        } else if let Some(geometry) = self.geometry {
             plan.add("erasure code", Command::SetGeometry { volume, geometry });
         }
         if self.qos != QosChange::default() {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_client::{DriveInfo, DriveSource, DriveSpec, Target};
+use weft_proto::media::IndirectionUnit;
 use weft_transfer::Observer as _;
 
 use super::POLL_INTERVAL;
@@ -105,8 +106,11 @@ struct NewDrive {
     dhchap_secret: Option<String>,
     /// The controller secret, for mutual authentication.
     dhchap_ctrl_secret: Option<String>,
-    /// The media class. Default: `tlc`.
+    /// The media class. Default: `hdd` if it rotates, and otherwise `tlc`.
     class: Option<Class>,
+    /// Its indirection unit: a power of two. Default: the one that it states.
+    indirection_unit_bytes:
+        Option<Bounded<{ IndirectionUnit::BLOCK.bytes() }, { IndirectionUnit::MAX.bytes() }>>,
     /// Overwrite a drive that is not empty. Destroys its data.
     #[serde(default)]
     force: bool,
@@ -130,6 +134,11 @@ async fn add(call: Call, new: NewDrive) -> Result<Created<DriveInfo>> {
             ));
         }
     });
+    let unit = new
+        .indirection_unit_bytes
+        .map(|bytes| IndirectionUnit::try_from(bytes.0));
+    spec.indirection_unit = unit.transpose().map_err(Failure::conflict)?;
+    spec.detects_class = new.class.is_none();
     spec.class = new.class.map_or(spec.class, |class| class.0);
     (spec.force, spec.secrets) = (
         new.force,

@@ -2,14 +2,13 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_client::{PoolChange, PoolInfo};
+use weft_client::{FastPoolSpec, PoolChange, PoolInfo, PoolSpec};
 use weft_proto::band::{Geometry, PARITY_SHARDS_MAX};
-use weft_state::map::DomainLevel;
 
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::operation::{Call, Created, Json, Nothing, Operation};
 use crate::paging::Paging;
-use crate::values::{Bounded, Codec, Domain, ErasureCode, INTEGER_MAX, Name, Room};
+use crate::values::{Bounded, Class, Codec, Domain, ErasureCode, INTEGER_MAX, Name, Room};
 
 type Shards = Bounded<1, { PARITY_SHARDS_MAX as u64 }>;
 
@@ -43,7 +42,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "PATCH /pools/{pool}",
             "changePool",
             &["pool set"],
-            "Change a pool's defaults, its placement rule, its quota, or its trash",
+            "Change a pool's defaults, its drives, its fast pool, its placement rule, its quota, or its trash",
             change,
         ),
         Operation::new(
@@ -66,17 +65,25 @@ struct NewPool {
     domain: Option<Domain>,
     /// Most shards of a stripe in one failure domain. Default: 1.
     shards_per_domain: Option<Shards>,
+    /// The classes of its drives. Default: all, but once it is in use no drive that is slower than those that it has.
+    #[serde(default)]
+    classes: Vec<Class>,
+    /// A pool of faster drives that takes the small writes and the page maps of its volumes.
+    fast_pool: Option<Name>,
+    /// Accept a fast pool that survives fewer failures than the volumes.
+    #[serde(default)]
+    allow_weaker_fast_pool: bool,
 }
 
 async fn create(call: Call, new: NewPool) -> Result<Created<PoolInfo>> {
-    let geometry = new.ec.map_or(Geometry { k: 4, m: 2 }, |ec| ec.0);
-    let domain = new.domain.map_or(DomainLevel::Node, |domain| domain.0);
-    let shards = new.shards_per_domain.map_or(1, |shards| shards.0 as u8);
-    let existed = call
-        .client()
-        .create_pool_with_limit(&new.name.0, geometry, domain, shards)
-        .await?
-        .existed;
+    let mut spec = PoolSpec::new(&new.name.0, new.ec.map_or(Geometry { k: 4, m: 2 }, |ec| ec.0));
+    spec.domain = new.domain.map_or(spec.domain, |domain| domain.0);
+    spec.shards_per_domain = new.shards_per_domain.map_or(1, |shards| shards.0 as u8);
+    spec.classes.extend(new.classes.iter().map(|class| class.0));
+    spec.fast_pool = new
+        .fast_pool
+        .map(|name| FastPoolSpec::new(name.0, new.allow_weaker_fast_pool));
+    let existed = call.client().create_pool_from(&spec).await?.existed;
     Ok(Created {
         existed,
         object: call.client().pool(&new.name.0).await?.info,
@@ -101,10 +108,30 @@ struct Change {
     quota_bytes: Option<Bounded<0, INTEGER_MAX>>,
     /// The loss after which its data should still fit.
     rebuild_room: Option<Room>,
+    /// The classes of its drives. Data on drives of other classes moves.
+    classes: Option<Vec<Class>>,
+    /// A pool of faster drives that takes the small writes and the page maps of its volumes.
+    fast_pool: Option<Name>,
+    /// Accept a `fast_pool` that survives fewer failures than the volumes.
+    #[serde(default)]
+    allow_weaker_fast_pool: bool,
+    /// Remove its fast pool. The data there moves into this pool.
+    #[serde(default)]
+    no_fast_pool: bool,
 }
 
 async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
+    if given.no_fast_pool && given.fast_pool.is_some() {
+        return Err(Failure::conflict("give either `fast_pool` or `no_fast_pool`"));
+    }
     let mut change = PoolChange::default();
+    let fast_pool = given
+        .fast_pool
+        .map(|name| FastPoolSpec::new(name.0, given.allow_weaker_fast_pool));
+    change.fast_pool = fast_pool.map(Some).or(given.no_fast_pool.then_some(None));
+    change.classes = given
+        .classes
+        .map(|classes| classes.iter().map(|class| class.0).collect());
     change.geometry = given.ec.map(|ec| ec.0);
     change.trash_period = given.trash_seconds.map(Bounded::seconds);
     change.compression = given.compression.map(|codec| codec.0);

@@ -121,6 +121,32 @@ pub(super) fn operations() -> Vec<Operation> {
             },
         ),
         Operation::new(
+            "POST /volumes/{volume}/pool-move",
+            "moveVolumeToPool",
+            &["volume set"],
+            "Move a volume and its snapshots to another pool",
+            async |call, given: PoolMove| {
+                let mut change = VolumeChange::default();
+                change.pool = Some(given.pool.0);
+                change.geometry = given.ec.map(|ec| ec.0);
+                change.no_redundancy = given.no_redundancy;
+                call.client().change_volume(&call["volume"], &change).await?;
+                Work::PoolMove.task(call.client(), &call["volume"]).await
+            },
+        ),
+        Operation::new(
+            "DELETE /volumes/{volume}/pool-move",
+            "cancelPoolMove",
+            &["volume set"],
+            "Send a volume back to the pool that it is being moved from",
+            async |call, _: Nothing| {
+                let mut change = VolumeChange::default();
+                change.cancel_move = true;
+                call.client().change_volume(&call["volume"], &change).await?;
+                Work::PoolMove.task(call.client(), &call["volume"]).await
+            },
+        ),
+        Operation::new(
             "POST /volumes/{volume}/scrub",
             "scrubVolume",
             &["scrub start"],
@@ -327,6 +353,18 @@ async fn change(call: Call, given: Change) -> Result<Json<VolumeInfo>> {
 struct Move {
     /// The new owner.
     node: Name,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct PoolMove {
+    /// The new pool.
+    pool: Name,
+    /// The volume's erasure code there. Default: the pool's.
+    ec: Option<ErasureCode>,
+    /// Allow an erasure code without parity.
+    #[serde(default)]
+    no_redundancy: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
