@@ -91,6 +91,8 @@ pub enum BenchStage {
     Adapter,
     /// Six whole agents with aged volumes, at 75 % of the stated capacity: the figures that count. It takes eight minutes, and runs only by name.
     Steady,
+    /// A volume with a fast tier before QLC or HDDs, on model drives in simulated time. It runs only by name.
+    Tiers,
 }
 
 impl Session {

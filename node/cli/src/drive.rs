@@ -15,10 +15,11 @@ use super::wait::{Progress, Wait};
 use super::{Result, Session};
 
 /// The values of `--class`.
-const CLASSES: [(&str, DriveClass); 3] = [
+pub(super) const CLASSES: [(&str, DriveClass); 4] = [
     ("scm", DriveClass::Scm),
     ("tlc", DriveClass::Tlc),
     ("qlc", DriveClass::Qlc),
+    ("hdd", DriveClass::Hdd),
 ];
 
 /// `weft drive …`
@@ -93,9 +94,12 @@ pub(crate) struct DriveAddArgs {
     pub(crate) box_name: Option<String>,
     #[command(flatten)]
     pub(crate) secrets: ChapFiles,
-    /// Media class of the drive.
-    #[arg(long, default_value = "tlc", value_parser = one_of(CLASSES))]
-    pub(crate) class: DriveClass,
+    /// Media class of the drive, by which pools choose it. Default: hdd if it rotates, and otherwise tlc.
+    #[arg(long, value_parser = one_of(CLASSES))]
+    pub(crate) class: Option<DriveClass>,
+    /// The unit in which the drive maps its blocks, from 4KiB to 256KiB. Default: the one that it states.
+    #[arg(long, value_name = "SIZE")]
+    pub(crate) indirection_unit: Option<weft_proto::media::IndirectionUnit>,
     /// Overwrite a drive that is not empty. Destroys file systems, data of other clusters and any other data.
     #[arg(long)]
     pub(crate) force: bool,
@@ -107,7 +111,17 @@ impl Session {
     pub(super) async fn drive(&self, command: DriveCommand) -> Result<()> {
         match command {
             DriveCommand::List => self.output.rows(
-                &["DRIVE", "ID", "STATE", "CLASS", "SIZE", "ALLOCATED", "DOMAIN"],
+                &[
+                    "DRIVE",
+                    "ID",
+                    "STATE",
+                    "CLASS",
+                    "SIZE",
+                    "ALLOCATED",
+                    "DOMAIN",
+                    "IU",
+                    "DWPD",
+                ],
                 &self.client.drives().await?,
                 |drive| {
                     vec![
@@ -118,6 +132,8 @@ impl Session {
                         format_bytes(drive.bytes),
                         format_bytes(drive.allocated_bytes),
                         drive.domain.clone(),
+                        format_bytes(drive.info.indirection_unit_bytes),
+                        writes_per_day(&drive.info),
                     ]
                 },
             ),
@@ -189,7 +205,9 @@ fn spec(args: DriveAddArgs) -> Result<DriveSpec> {
         _ => unreachable!("clap requires --path and --agent, or all of --nvme-tcp, --subnqn and --nsid"),
     };
     let mut spec = DriveSpec::new(source);
-    spec.class = args.class;
+    spec.class = args.class.unwrap_or(spec.class);
+    spec.detects_class = args.class.is_none();
+    spec.indirection_unit = args.indirection_unit;
     spec.force = args.force;
     spec.secrets = read_secrets(args.secrets, None)?;
     Ok(spec)
@@ -199,6 +217,13 @@ fn state_text(status: DriveStatus, flags: &[DriveFlag]) -> String {
     flags
         .iter()
         .fold(status.to_string(), |text, flag| format!("{text}, {flag}"))
+}
+
+fn writes_per_day(drive: &weft_client::DriveInfo) -> String {
+    let ratio = drive
+        .written_bytes_per_day
+        .map(|bytes| bytes as f64 / drive.size_bytes.max(1) as f64);
+    super::output::or_dash(ratio.map(|ratio| format!("{ratio:.2}")))
 }
 
 fn details_text(details: &DriveDetails) -> String {
@@ -212,7 +237,14 @@ fn details_text(details: &DriveDetails) -> String {
             vec!["state".into(), state_text(details.status, &details.flags)],
             vec!["errors".into(), drive.errors.to_string()],
             vec!["domain".into(), details.domain.clone()],
+            vec!["class".into(), drive.media().class.to_string()],
+            vec!["indirection unit".into(), drive.indirection_unit.to_string()],
             vec!["size".into(), format_bytes(drive.capacity_mib() << 20)],
+            vec![
+                "iSCSI target".into(),
+                super::output::or_dash(drive.array.as_ref().map(|array| &array.target)),
+            ],
+            vec!["drive writes per day".into(), writes_per_day(&details.info)],
             vec!["registered".into(), details.registered_nodes.join(", ")],
         ],
     )

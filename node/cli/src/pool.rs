@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde_json::json;
-use weft_client::{PoolChange, PoolSummary, format_bytes, format_count};
+use weft_client::{FastPoolSpec, PoolChange, PoolSpec, PoolSummary, format_bytes, format_count};
 use weft_proto::band::{Geometry, PARITY_SHARDS_MAX};
 use weft_proto::compression::Compression;
 use weft_state::admission::RebuildRoom;
-use weft_state::map::DomainLevel;
+use weft_state::classes::format_classes;
+use weft_state::map::{DomainLevel, DriveClass};
 use weft_state::services::format_interval;
 
+use super::drive::CLASSES;
 use super::values::{one_of, parse_geometry, parse_period, parse_size_limit};
 use super::volume::CODECS;
 use super::{Result, Session};
@@ -24,6 +26,29 @@ const DOMAINS: [(&str, DomainLevel); 3] = [
 
 fn shards() -> clap::builder::RangedI64ValueParser<u8> {
     clap::value_parser!(u8).range(1..=i64::from(PARITY_SHARDS_MAX))
+}
+
+/// The drives of a pool.
+#[derive(Debug, Args)]
+pub(crate) struct TierArgs {
+    /// Class of its drives. Repeat the option, or separate several with commas. Without it, a new pool takes all classes, but
+    /// once it is in use no drive that is slower than those that it has.
+    #[arg(long, value_delimiter = ',', value_parser = one_of(CLASSES))]
+    class: Vec<DriveClass>,
+    /// A pool of faster drives that takes the small writes and the page maps of its volumes.
+    #[arg(long, value_name = "POOL")]
+    fast_pool: Option<String>,
+    /// Accept a fast pool that survives fewer failures than the volumes. A volume is lost with either pool.
+    #[arg(long, requires = "fast_pool")]
+    allow_weaker_fast_pool: bool,
+}
+
+impl TierArgs {
+    fn fast_pool(&self) -> Option<FastPoolSpec> {
+        self.fast_pool
+            .clone()
+            .map(|name| FastPoolSpec::new(name, self.allow_weaker_fast_pool))
+    }
 }
 
 /// `weft pool …`
@@ -44,6 +69,8 @@ pub(crate) enum PoolCommand {
         /// Most shards of a stripe in one node or rack, up to M. With 2, 4+2 fits three servers and survives one.
         #[arg(long, value_name = "N", default_value = "1", value_parser = shards())]
         shards_per_domain: u8,
+        #[command(flatten)]
+        tiers: TierArgs,
         /// Succeed if the pool exists with these settings. This is also the default.
         #[arg(long)]
         if_not_exists: bool,
@@ -53,8 +80,8 @@ pub(crate) enum PoolCommand {
         /// Pool name.
         pool: String,
     },
-    /// Change a pool's defaults for new volumes, its placement rule, its quota, or its trash. Its volumes keep their settings.
-    #[command(group(clap::ArgGroup::new("change").args(["ec", "trash", "compression", "domain", "shards_per_domain", "quota", "rebuild_room"]).required(true).multiple(true)))]
+    /// Change a pool's defaults for new volumes, its drives, its fast pool, its placement rule, its quota, or its trash. Its volumes keep their settings.
+    #[command(group(clap::ArgGroup::new("change").args(["ec", "trash", "compression", "domain", "shards_per_domain", "quota", "rebuild_room", "class", "fast_pool", "no_fast_pool"]).required(true).multiple(true)))]
     Set {
         /// Pool name.
         pool: String,
@@ -79,6 +106,11 @@ pub(crate) enum PoolCommand {
         /// The loss after which the data should still fit. Health warns when data has taken that room.
         #[arg(long, value_name = "LOSS", value_parser = one_of(RebuildRoom::ALL))]
         rebuild_room: Option<RebuildRoom>,
+        #[command(flatten)]
+        tiers: TierArgs,
+        /// Remove its fast pool. The data there moves into this pool.
+        #[arg(long, conflicts_with = "fast_pool")]
+        no_fast_pool: bool,
     },
     /// Delete a pool that has no volumes.
     Delete {
@@ -91,15 +123,19 @@ impl Session {
     pub(super) async fn pool(&self, command: PoolCommand) -> Result<()> {
         match command {
             PoolCommand::List => self.output.rows(
-                &["POOL", "ID", "EC", "DOMAIN", "VOLUMES"],
+                &["POOL", "ID", "EC", "DOMAIN", "VOLUMES", "CLASSES", "FAST POOL"],
                 &self.client.pools().await?,
-                |PoolSummary { pool, volumes, .. }| {
+                |PoolSummary {
+                     pool, volumes, info, ..
+                 }| {
                     vec![
                         pool.name.clone(),
                         pool.id.to_string(),
                         pool.geometry.to_string(),
                         pool.domain.to_string(),
                         volumes.to_string(),
+                        format_classes(&pool.drive_classes()),
+                        super::output::or_dash(info.fast_pool.as_ref()),
                     ]
                 },
             ),
@@ -108,12 +144,15 @@ impl Session {
                 ec,
                 domain,
                 shards_per_domain,
+                tiers,
                 if_not_exists: _,
             } => {
-                let created = self
-                    .client
-                    .create_pool_with_limit(&name, ec, domain, shards_per_domain)
-                    .await?;
+                let mut spec = PoolSpec::new(&name, ec);
+                spec.domain = domain;
+                spec.shards_per_domain = shards_per_domain;
+                spec.fast_pool = tiers.fast_pool();
+                spec.classes.extend(tiers.class);
+                let created = self.client.create_pool_from(&spec).await?;
                 self.output.one(&created, |created| match created.existed {
                     true => format!("pool {name} already exists with these settings\n"),
                     false => format!("pool {name} created\n"),
@@ -128,8 +167,12 @@ impl Session {
                 shards_per_domain,
                 quota,
                 rebuild_room,
+                tiers,
+                no_fast_pool,
             } => {
                 let mut change = PoolChange::default();
+                change.fast_pool = tiers.fast_pool().map(Some).or(no_fast_pool.then_some(None));
+                change.classes = (!tiers.class.is_empty()).then(|| tiers.class.into_iter().collect());
                 change.quota_bytes = quota;
                 change.rebuild_room = rebuild_room;
                 change.geometry = ec;
@@ -149,8 +192,9 @@ impl Session {
                     });
             }
             PoolCommand::Show { pool } => {
-                self.output
-                    .one(&self.client.pool(&pool).await?, |PoolSummary { pool, .. }| {
+                self.output.one(
+                    &self.client.pool(&pool).await?,
+                    |PoolSummary { pool, info, .. }| {
                         let trash = match pool.trash_seconds {
                             0 => String::new(),
                             seconds => format!(" trash {}", format_interval(seconds)),
@@ -171,11 +215,21 @@ impl Session {
                             RebuildRoom::Domain => String::new(),
                             room => format!(" rebuild-room {room}"),
                         };
+                        let classes = match pool.drive_classes() {
+                            all if all.len() == CLASSES.len() => String::new(),
+                            classes => format!(" class {}", format_classes(&classes)),
+                        };
+                        let fast = info
+                            .fast_pool
+                            .as_ref()
+                            .map(|fast| format!(" fast-pool {fast}"))
+                            .unwrap_or_default();
                         format!(
-                            "{} {} domain {}{shards}{trash}{compression}{quota}{room}\n",
+                            "{} {} domain {}{shards}{trash}{compression}{quota}{room}{classes}{fast}\n",
                             pool.name, pool.geometry, pool.domain
                         )
-                    });
+                    },
+                );
             }
         }
         Ok(())
@@ -239,6 +293,25 @@ impl Session {
                 _ => format!("pool {pool} plans room to rebuild its largest {room}\n"),
             };
             result["rebuild_room"] = json!(room);
+        }
+        if let Some(classes) = &change.classes {
+            text += &format!(
+                "pool {pool} takes drives of class {}; its data on other drives moves in the background\n",
+                format_classes(classes)
+            );
+            result["classes"] = json!(classes);
+        }
+        if let Some(fast) = &change.fast_pool {
+            text += &match fast {
+                Some(fast) => format!(
+                    "the volumes of pool {pool} write through fast pool {}\n",
+                    fast.name
+                ),
+                None => format!(
+                    "pool {pool} has no fast pool; `weft rebuild status` shows the data that is left to move\n"
+                ),
+            };
+            result["fast_pool"] = json!(fast.as_ref().map(|fast| &fast.name));
         }
         self.output.one(&result, |_| text.clone());
         Ok(())

@@ -58,6 +58,10 @@ pub(crate) struct SettingsArgs {
     /// starve the agents of CPU. Initially 1s.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) node_timeout: Option<Duration>,
+    /// Limit on the rate at which freed space is deallocated (trimmed) on each drive: up to 1TiB/s, or off. Initially
+    /// 256MiB/s. After `weft recover` nothing is deallocated until it is set again.
+    #[arg(long, value_name = "RATE", value_parser = parse_rate_limit)]
+    pub(crate) deallocate_rate: Option<u64>,
 }
 
 impl Session {
@@ -83,6 +87,7 @@ fn change(args: &SettingsArgs) -> SettingsChange {
     change.rebalance_data = args.rebalance_data;
     change.rebalance_owners = args.rebalance_owners;
     change.node_timeout = args.node_timeout;
+    change.deallocate_mib_per_second = args.deallocate_rate;
     change
 }
 
@@ -98,6 +103,7 @@ fn settings_text(settings: &ClusterSettings) -> String {
         policy.scrub_period_seconds,
         policy.drive_error_budget,
     );
+    let deallocate = policy.deallocate_mib_per_second;
     let rows = [
         (
             "voters",
@@ -115,12 +121,17 @@ fn settings_text(settings: &ClusterSettings) -> String {
         ("rebalance-data", switch(policy.rebalance_data)),
         ("rebalance-owners", switch(policy.rebalance_owners)),
         ("node-timeout", time(policy.node_timeout_seconds)),
+        ("deallocate-rate", or_off(deallocate, rate(deallocate))),
     ];
     let mut text = format!("cluster {}, level {}\n\n", settings.name, settings.level);
     text += &table(
         &["SETTING", "VALUE"],
         &rows.map(|(name, value)| vec![name.to_owned(), value]),
     );
+    if settings.deallocation_paused {
+        text += "\nNothing is deallocated since `weft recover`, because volumes that it did not restore count as free space. \
+                 If all are back, set --deallocate-rate again.\n";
+    }
     if usize::from(settings.voters) > settings.nodes {
         let nodes = format_count(settings.nodes, "node");
         text += &format!("\nThe cluster has only {nodes}; it adds voters as nodes join.\n");

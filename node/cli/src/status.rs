@@ -143,11 +143,30 @@ fn pool_lines(pool: &PoolStatus) -> String {
     if !limits.is_empty() {
         text += &format!("         {}\n", limits.join(", "));
     }
+    text.extend(pool.tiers.as_ref().map(tier_lines));
     text.extend(
         pool.too_few_domains
             .iter()
             .map(|advice| format!("         {advice}\n")),
     );
+    text
+}
+
+fn tier_lines(tiers: &weft_client::PoolTiers) -> String {
+    let mut text = format!(
+        "         fast pool {} is {} % full, and this pool {} %\n",
+        tiers.fast_pool, tiers.fast_percent, tiers.capacity_percent
+    );
+    if tiers.host_written_bytes > 0 {
+        let ratio = |bytes: u64| bytes as f64 / tiers.host_written_bytes as f64;
+        text += &format!(
+            "         hosts wrote {}, {:.0} % of it past the fast pool; drive bytes per host byte: {:.2} fast, {:.2} capacity\n",
+            format_bytes(tiers.host_written_bytes),
+            ratio(tiers.bypassed_bytes) * 100.0,
+            ratio(tiers.fast_written_bytes),
+            ratio(tiers.capacity_written_bytes)
+        );
+    }
     text
 }
 

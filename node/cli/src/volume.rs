@@ -137,7 +137,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// Change a volume's erasure code, compression, limits, weight or labels, or unpin it. Hosts keep using it.
+    /// Change a volume's pool, erasure code, compression, limits, weight or labels, or unpin it. Hosts keep using it.
     Set(VolumeSetArgs),
     /// Grow a volume.
     Resize {
@@ -169,8 +169,9 @@ pub(crate) enum VolumeCommand {
 
 /// `weft volume set …`
 #[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("change").args(["ec", "unpin", "compression", "max_iops", "max_bandwidth", "burst", "weight", "label", "unlabel"]).required(true).multiple(true)))]
-#[command(mut_arg("wait", |wait| wait.requires("ec")))]
+#[command(group(clap::ArgGroup::new("change").args(["ec", "pool", "cancel_move", "unpin", "compression", "max_iops", "max_bandwidth", "burst", "weight", "label", "unlabel"]).required(true).multiple(true)))]
+#[command(group(clap::ArgGroup::new("moves_data").args(["ec", "pool", "cancel_move"]).multiple(true)))]
+#[command(mut_arg("wait", |wait| wait.requires("moves_data")))]
 pub(crate) struct VolumeSetArgs {
     /// Volume name.
     pub(crate) name: String,
@@ -180,6 +181,12 @@ pub(crate) struct VolumeSetArgs {
     /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of its drives destroys the volume.
     #[arg(long, requires = "ec")]
     pub(crate) no_redundancy: bool,
+    /// Move the volume and its snapshots to this pool, in the background. Without --ec it gets the pool's erasure code.
+    #[arg(long)]
+    pub(crate) pool: Option<String>,
+    /// Cancel a move to another pool: the volume returns to its former pool and erasure code.
+    #[arg(long, conflicts_with_all = ["pool", "ec"])]
+    pub(crate) cancel_move: bool,
     /// Let the cluster choose the volume's owner again after `weft volume move`.
     #[arg(long)]
     pub(crate) unpin: bool,
@@ -312,7 +319,7 @@ impl Session {
         let name = &args.name;
         let change = volume_change(&args);
         // Asked first, since the change itself reopens the volume.
-        let is_unavailable = change.geometry.is_some()
+        let is_unavailable = (change.geometry.is_some() || change.pool.is_some())
             && client
                 .volume(name)
                 .await
@@ -325,14 +332,23 @@ impl Session {
             );
         }
         if args.wait.wait {
-            let work = format!("the re-encoding of volume {name}");
+            let is_move = change.pool.is_some() || change.cancel_move;
+            let work = format!(
+                "the {} of volume {name}",
+                if is_move { "move" } else { "re-encoding" }
+            );
             let mut wait = Wait::start(self.output, &work, args.wait.timeout)?;
             loop {
                 let progress = wait.poll(async || client.reencode_progress(name).await).await?;
                 if progress.done {
                     drop(wait);
+                    let place = if is_move {
+                        format!("in pool {}, ", client.volume_after(&changed).await?.info.pool)
+                    } else {
+                        String::new()
+                    };
                     self.output.note(&format!(
-                        "all data of volume {name} is encoded as {}\n",
+                        "all data of volume {name} is {place}encoded as {}\n",
                         progress.ec
                     ));
                     break;
@@ -349,6 +365,8 @@ impl Session {
 fn volume_change(args: &VolumeSetArgs) -> VolumeChange {
     let mut change = VolumeChange::default();
     change.geometry = args.ec;
+    change.pool.clone_from(&args.pool);
+    change.cancel_move = args.cancel_move;
     change.no_redundancy = args.no_redundancy;
     change.compression = args.compression;
     change.unpin = args.unpin;
@@ -373,6 +391,19 @@ fn volume_change(args: &VolumeSetArgs) -> VolumeChange {
 fn change_json(change: &VolumeChange, changed: &ChangedVolume) -> Value {
     let mut result = json!({ "volume": changed.volume });
     if let Some(ec) = change.geometry {
+        result["ec"] = json!(ec.to_string());
+        result["previous_ec"] = json!(changed.previous_ec.to_string());
+    }
+    if change.pool.is_some() || change.cancel_move {
+        result["pool"] = json!(
+            changed
+                .destination
+                .as_ref()
+                .map_or(&changed.previous_pool, |(pool, _)| pool)
+        );
+        result["previous_pool"] = json!(changed.previous_pool);
+    }
+    if let Some((_, ec)) = changed.destination {
         result["ec"] = json!(ec.to_string());
         result["previous_ec"] = json!(changed.previous_ec.to_string());
     }
@@ -404,7 +435,21 @@ fn change_text(change: &VolumeChange, changed: &ChangedVolume) -> String {
     if let Some(compression) = change.compression {
         text += &format!("later writes to volume {name} get compression {compression}\n");
     }
-    if let Some(ec) = change.geometry {
+    let former = &changed.previous_pool;
+    text += &match &changed.destination {
+        Some((pool, _)) => format!("volume {name} moves from pool {former} to {pool} in the background\n"),
+        None if change.cancel_move => {
+            format!("volume {name} has no move to cancel, and stays in pool {former}\n")
+        }
+        None if change.pool.is_some() => format!("volume {name} has pool {former} already\n"),
+        None => String::new(),
+    };
+    if let Some(ec) = changed
+        .destination
+        .as_ref()
+        .map(|(_, ec)| *ec)
+        .or(change.geometry)
+    {
         text += &geometry_text(name, changed.previous_ec, ec);
     }
     if !change.labels.is_empty() {
@@ -485,6 +530,9 @@ fn geometry_state(details: &VolumeDetails) -> String {
     match (details.volume.next_geometry, details.reencode_bytes) {
         (Some(next), _) => format!("{geometry} (changing to {next})"),
         (None, 0) => geometry.to_string(),
+        (None, bytes) if details.volume.tiers.is_displaced => {
+            format!("{geometry} ({} to move)", format_bytes(bytes))
+        }
         (None, bytes) => format!("{geometry} ({} to re-encode)", format_bytes(bytes)),
     }
 }
@@ -525,6 +573,7 @@ fn details_text(details: &VolumeDetails) -> String {
             "allocated".into(),
             or_dash(details.allocated_bytes.map(format_bytes)),
         ],
+        vec!["pool".into(), details.info.pool.clone()],
         vec!["erasure code".into(), geometry_state(details)],
         vec!["block size".into(), volume.block_bytes.to_string()],
         vec!["subsystem".into(), volume.subnqn.to_string()],
@@ -543,6 +592,11 @@ fn details_text(details: &VolumeDetails) -> String {
         ""
     };
     let used = [
+        ("fast pool", info.fast_pool.clone()),
+        (
+            "moving",
+            info.moving_from.as_ref().map(|from| format!("from pool {from}")),
+        ),
         (
             "snapshots",
             (info.snapshots > 0).then(|| info.snapshots.to_string()),
