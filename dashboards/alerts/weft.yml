@@ -391,6 +391,30 @@ groups:
         annotations:
           summary: "pool {{ $labels.subject }} has much space in quarantine"
           runbook: "docs/operating/alerts.md#weftquarantinelarge"
+      - alert: WeftFastPoolSmall
+        expr: "max by (subject) (weft_health_check{code=\"fast_pool_small\"})"
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "fast pool {{ $labels.subject }} is too small for the pools behind it"
+          runbook: "docs/operating/alerts.md#weftfastpoolsmall"
+      - alert: WeftArrayShared
+        expr: "max by (subject) (weft_health_check{code=\"drive_array_shared\"})"
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "drive {{ $labels.subject }} shares its array with another server"
+          runbook: "docs/operating/alerts.md#weftarrayshared"
+      - alert: WeftDriveUnused
+        expr: "max by (subject) (weft_health_check{code=\"drive_unused\"})"
+        for: 30m
+        labels:
+          severity: info
+        annotations:
+          summary: "no pool takes drive {{ $labels.subject }}"
+          runbook: "docs/operating/alerts.md#weftdriveunused"
       - alert: WeftClusterOpen
         expr: "max by (subject) (weft_health_check{code=~\"cluster_open|security_unfinished\", severity=\"warning\"})"
         for: 1h

@@ -568,3 +568,36 @@ tests:
         exp_alerts:
           - exp_labels: { subject: n1, severity: critical }
             exp_annotations: { summary: "the agent on n1 runs without a vital task", runbook: "docs/operating/alerts.md#wefttaskkeepsfailing" }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="fast_pool_small", severity="warning", subject="p1"}', values: '_ 1x31' }
+    alert_rule_test:
+      - { alertname: WeftFastPoolSmall, eval_time: 30m, exp_alerts: [] }
+      - alertname: WeftFastPoolSmall
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: { subject: p1, severity: warning }
+            exp_annotations: { summary: "fast pool p1 is too small for the pools behind it", runbook: "docs/operating/alerts.md#weftfastpoolsmall" }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="drive_unused", severity="warning", subject="d1"}', values: '_ 1x31' }
+    alert_rule_test:
+      - { alertname: WeftDriveUnused, eval_time: 30m, exp_alerts: [] }
+      - alertname: WeftDriveUnused
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: { subject: d1, severity: info }
+            exp_annotations: { summary: "no pool takes drive d1", runbook: "docs/operating/alerts.md#weftdriveunused" }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="drive_array_shared", severity="warning", subject="d1"}', values: '_ 1x31' }
+    alert_rule_test:
+      - { alertname: WeftArrayShared, eval_time: 30m, exp_alerts: [] }
+      - alertname: WeftArrayShared
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: { subject: d1, severity: warning }
+            exp_annotations: { summary: "drive d1 shares its array with another server", runbook: "docs/operating/alerts.md#weftarrayshared" }
