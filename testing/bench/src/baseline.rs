@@ -5,5 +5,6 @@ pub(crate) mod echo_common;
 pub(crate) mod echo_uring;
 pub(crate) mod greedy;
 pub(crate) mod guest_queue;
+pub(crate) mod raid6;
 pub(crate) mod stripe;
 pub(crate) mod uring_file;

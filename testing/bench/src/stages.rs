@@ -17,6 +17,7 @@ pub(crate) mod steady;
 mod stored_bytes;
 mod target;
 mod threads;
+mod tiers;
 mod vfio_user;
 
 use crate::Node;
@@ -57,6 +58,8 @@ pub enum Stage {
     Scale,
     /// Six whole agents with aged volumes, at 75 % of the stated capacity. It runs only by name.
     Steady,
+    /// A volume with a fast tier, on model drives. It runs only by name.
+    Tiers,
 }
 
 impl Stage {
@@ -95,6 +98,7 @@ impl Stage {
             Self::Threads => threads::run(node, plan, output),
             Self::Scale => scale::run(plan, output),
             Self::Steady => steady::run(node, None, plan, output),
+            Self::Tiers => tiers::run(plan, output),
             Self::Idle => idle::run(node, plan, output),
         }
     }
