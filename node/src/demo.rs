@@ -2,7 +2,7 @@
 //!
 //! A cluster of agents on loopback addresses, a 4+2 volume, and a plain NVMe/TCP host with multipath that reaches
 //! data only through sockets. While its reads and writes are outstanding a storage node and then the owner get
-//! SIGKILL; the volume moves; a node is added; a snapshot is cloned; all agents are killed at once and restarted. Then a node is lost
+//! SIGKILL; the volume moves; a node is added; a snapshot is cloned; a tiered volume is written; all agents are killed at once and restarted. Then a node is lost
 //! for good and rebuilt, and m more are lost. Every byte is compared.
 
 mod clone;
@@ -12,6 +12,7 @@ mod load;
 mod loss;
 mod report;
 mod scrape;
+mod tiers;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -144,6 +145,7 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
         namespaces: Vec::new(),
     };
     let mut agents = Agents::new(directory.path(), options)?;
+    agents.add_drive_directory(&std::path::absolute(directory.path())?);
     say(
         json,
         &format!(
@@ -245,6 +247,12 @@ impl Demo<'_> {
 
         say(json, "take a snapshot, and read everything from a clone of it");
         self.snapshot_and_clone().await?;
+
+        say(
+            json,
+            "add QLC drives and a fast tier before them, and write a volume there",
+        );
+        self.write_through_tiers().await?;
 
         say(json, "kill all agents and restart them");
         for index in 0..self.agents.list.len() {

@@ -19,7 +19,7 @@ use anyhow::{Context as _, bail, ensure};
 use weft_client::CredentialStore;
 use weft_metadata::client::MetadataClient;
 use weft_metadata::service::voters_among;
-use weft_proto::band::DriveClass;
+use weft_proto::media::Media;
 use weft_security::Identity;
 use weft_state::constants::Constants;
 
@@ -60,6 +60,8 @@ pub struct Agents {
     api: Option<ApiConfig>,
     /// The numbers of data threads that new agents get in turn.
     thread_counts: Vec<usize>,
+    /// The media of the first drives of new nodes. The others are TLC.
+    media: Vec<Media>,
     /// Variables for all processes that are started.
     environment: BTreeMap<String, OsString>,
 }
@@ -127,6 +129,7 @@ impl Agents {
             encryption: EncryptionConfig::default(),
             api: None,
             thread_counts: Vec::new(),
+            media: Vec::new(),
             environment: BTreeMap::new(),
         }
     }
@@ -185,10 +188,12 @@ impl Agents {
                 file.set_len(self.options.drive_bytes)
                     .with_context(|| format!("size {}", path.display()))?;
             }
-            drives.push(DriveConfig {
-                path,
-                class: DriveClass::Tlc,
-            });
+            let mut config = DriveConfig::new(path);
+            if let Some(media) = self.media.get(drive as usize - 1) {
+                config.class = media.class;
+                config.indirection_unit = Some(media.unit).filter(|unit| !unit.is_block());
+            }
+            drives.push(config);
         }
         let config = Config {
             name,
@@ -364,6 +369,11 @@ impl Agents {
     /// Sets the number of drives of the nodes that are added from now on.
     pub fn set_drives(&mut self, drives: u32) {
         self.options.drives = drives;
+    }
+
+    /// Sets the class and the indirection unit of the first drives of the nodes that are added from now on.
+    pub fn set_media(&mut self, media: &[Media]) {
+        self.media = media.to_vec();
     }
 
     /// Lets the agents that are added from now on accept drive files under `directory` in a secure cluster.

@@ -14,7 +14,7 @@ use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::watch;
 use weft_metadata::{ClientError, MetadataClient};
 use weft_node::local_cluster::{Agents, Options};
-use weft_proto::band::{Band, BandPurpose, ChunkSize, DriveClass, Geometry, RootPointer, RootUpdate};
+use weft_proto::band::{Band, BandPurpose, ChunkSize, DriveClass, Geometry, RootPointer, RootUpdate, Tier};
 use weft_proto::id::{DriveUuid, HostId, NodeId, PoolId, StripeNumber, VolumeId};
 use weft_proto::scan_set::Coverage;
 use weft_proto::space::SpaceUsage;
@@ -29,6 +29,7 @@ use weft_state::recovery::RecoveryCommand;
 use weft_state::rule::PlacementCommand;
 use weft_state::scan_sets::ScanSetCommand;
 use weft_state::security::SecurityCommand;
+use weft_state::tiers::{FastPool, TierCommand};
 use weft_state::{ClusterMap, Command, Feature, Level, Reply};
 
 const NODES: u8 = 7;
@@ -149,6 +150,7 @@ impl Driver {
                     start_mib: 1,
                     end_mib: 1 + plan.drive_mib + u32::from(index),
                     registrants_max: 64,
+                    indirection_unit: Default::default(),
                 };
                 self.propose(Command::AddDrive(new)).await?.accepted()?;
             }
@@ -299,6 +301,7 @@ impl Driver {
                 .into()
             }
             (_, 112..118, _) if map.supports(Feature::ScanSets) => self.change_space(&map, pool).await?,
+            (_, 118..126, _) if map.supports(Feature::Tiers) => self.change_tiers(&map, volume, node).await?,
             _ => self.grant(&map, volume, BandPurpose::User),
         };
         self.propose(command).await.map(drop)
@@ -331,6 +334,75 @@ impl Driver {
                 bytes: self.random.random_range(0..4) << 28,
             }
             .into(),
+        })
+    }
+
+    /// Draws a command of level 7: a deallocation, a fast pool and a band there, or a move.
+    async fn change_tiers(
+        &mut self,
+        map: &ClusterMap,
+        volume: &Volume,
+        node: NodeId,
+    ) -> anyhow::Result<Command> {
+        let pool_of = |class: DriveClass| {
+            map.pool_named(&class.to_string())
+                .map(|pool| pool.id)
+                .context("no pool")
+        };
+        let tlc = pool_of(DriveClass::Tlc)?;
+        let qlc = pool_of(DriveClass::Qlc)?;
+        let by = map.nodes[&node].incarnation.context("no incarnation")?;
+        let drive = *map
+            .drives
+            .keys()
+            .take(2)
+            .choose(&mut self.random)
+            .context("no drive")?;
+        Ok(match self.random.random_range(0..8) {
+            0 => {
+                let fast_pool = self.random.random_bool(0.7).then_some(FastPool {
+                    pool: tlc,
+                    may_be_weaker: false,
+                });
+                TierCommand::SetFastPool { pool: qlc, fast_pool }.into()
+            }
+            1 if volume.size_bytes >= 8 << 30 => {
+                let pool = if volume.pool == tlc { qlc } else { tlc };
+                TierCommand::MoveVolume {
+                    volume: volume.id,
+                    pool,
+                    geometry: None,
+                }
+                .into()
+            }
+            2..5 if volume.tiers.fast.is_some() => {
+                let fast = Volume {
+                    pool: tlc,
+                    geometry: map.pools[&tlc].geometry,
+                    ..volume.clone()
+                };
+                let mut grant = self.grant(map, &fast, BandPurpose::Internal);
+                if let Command::GrantBands { tier, .. } = &mut grant {
+                    *tier = Tier::Fast;
+                }
+                grant
+            }
+            _ => {
+                let begun = self
+                    .propose(Command::Drive(DriveCommand::BeginDeallocation {
+                        drive,
+                        by,
+                        max_mib: 64,
+                    }))
+                    .await?;
+                let chunks = match begun {
+                    Reply::Deallocation(batch) => {
+                        batch.chunks.into_iter().map(|(listed, _)| listed).collect()
+                    }
+                    _ => Vec::new(),
+                };
+                Command::Drive(DriveCommand::FinishDeallocation { by, chunks })
+            }
         })
     }
 
@@ -456,6 +528,7 @@ impl Driver {
             request: self.random.random(),
             purpose,
             chunk_size: chunk_size.unwrap_or(ChunkSize::Mib1),
+            tier: Tier::Capacity,
         }
     }
 

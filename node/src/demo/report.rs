@@ -50,6 +50,8 @@ pub(crate) struct Report {
     pub(crate) metrics_series: usize,
     pub(crate) seconds: f64,
     pub(crate) loss: Loss,
+    /// The counts of the tiered volume.
+    pub(crate) tiers: Option<weft_client::PoolTiers>,
 }
 
 /// The steps in which nodes are lost for good.
@@ -152,6 +154,20 @@ impl Report {
                 mib(self.capacity_after_bytes)
             ),
         );
+        if let Some(tiers) = &self.tiers {
+            let host = mib(tiers.host_written_bytes);
+            let bypassed = mib(tiers.bypassed_bytes);
+            line(
+                "tiered volume: host",
+                format!("{host}, of which {bypassed} went past the fast tier"),
+            );
+            let fast = mib(tiers.fast_written_bytes);
+            let capacity = mib(tiers.capacity_written_bytes);
+            line(
+                "tiered volume: drives",
+                format!("{fast} to SCM at 1+2, {capacity} to QLC at 4+2"),
+            );
+        }
         line("lost for good", self.loss.lost.join(", "));
         line(
             "rebuild",

@@ -9,6 +9,7 @@ mod large_drives;
 mod small_cluster;
 mod stops;
 mod support;
+mod tiers;
 mod transfers;
 
 use std::io::{BufRead as _, BufReader, Lines};

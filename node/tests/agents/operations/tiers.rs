@@ -1,0 +1,136 @@
+//! Drive classes, a fast pool, a move between pools and the read cache.
+
+use std::os::unix::fs::MetadataExt as _;
+
+use serde_json::json;
+use weft_node::local_cluster::Agents;
+use weft_proto::media::Media;
+
+use super::{eventually, expect, json, verify_data, write_data};
+use crate::common::{CHUNK_BLOCKS, agents, attach, connect, expect_chunk, folder, metric, on_host};
+
+/// Returns three servers with a drive of each of `media`. `configure` may change the configuration of each.
+fn servers(
+    directory: &std::path::Path,
+    media: &[Media],
+    configure: impl Fn(&mut weft_node::config::Config),
+) -> Agents {
+    let mut agents = agents(directory, 0, 192);
+    agents.set_drives(media.len() as u32);
+    agents.set_media(media);
+    for _ in 0..3 {
+        let index = agents.add().unwrap();
+        agents.kill(index).unwrap();
+        let config = &mut agents.list[index].config;
+        configure(config);
+        std::fs::write(
+            config.data_dir.with_file_name("agent.toml"),
+            toml::to_string(config).unwrap(),
+        )
+        .unwrap();
+        agents.start(index).unwrap();
+    }
+    agents.form(3).unwrap();
+    agents
+}
+
+#[test]
+fn a_volume_writes_through_a_fast_pool_and_moves_to_rotating_drives_behind_a_read_cache() {
+    let directory = folder();
+    let agents = servers(
+        directory.path(),
+        &[Media::SCM, Media::LARGE_QLC, Media::HDD],
+        |config| {
+            let cache = config.data_dir.with_file_name("cache.img");
+            weft_block::drive::create_file(&cache, 128 << 20).unwrap();
+            config.engine.read_cache = Some(cache);
+        },
+    );
+    expect(&agents, "drive list", 0, "64");
+    expect(&agents, "pool create fast --class scm --ec 1+1", 0, "created");
+    expect(&agents, "pool set default --fast-pool fast", 4, "must be faster");
+    expect(&agents, "pool set default --class qlc", 0, "class qlc");
+    eventually(&agents, "health", 1, "weft pool create NAME --class hdd");
+    expect(
+        &agents,
+        "pool create disks --class hdd --ec 1+2 --fast-pool fast",
+        4,
+        "--allow-weaker-fast-pool",
+    );
+    expect(
+        &agents,
+        "pool create disks --class hdd --ec 2+1 --fast-pool fast",
+        0,
+        "created",
+    );
+    expect(
+        &agents,
+        "pool set default --fast-pool fast",
+        0,
+        "write through fast pool fast",
+    );
+    expect(&agents, "pool delete fast", 4, "--no-fast-pool");
+
+    expect(&agents, "volume create v --size 64MiB", 0, "");
+    let subnqn = attach(&agents, "v");
+    write_data(&agents, &subnqn);
+    expect(&agents, "snapshot create v before", 0, "");
+    eventually(&agents, "status", 0, "hosts wrote 16");
+    let shown = json(&agents, "volume show v");
+    assert_eq!(
+        [&shown["info"]["pool"], &shown["info"]["fast_pool"]],
+        [&json!("default"), &json!("fast")]
+    );
+
+    expect(&agents, "pool set disks --no-fast-pool", 0, "no fast pool");
+    expect(&agents, "volume set v --pool disks --wait", 0, "in pool disks");
+    expect(&agents, "pool delete default", 0, "");
+    verify_data(&agents, &attach(&agents, "v@before"));
+    on_host(async {
+        let device = connect(&agents, &subnqn).await;
+        for chunk in [5, 50, 5, 50] {
+            expect_chunk(&device, chunk, 1).await;
+        }
+    });
+    let hits = |agents: &Agents| {
+        (0..3)
+            .filter_map(|index| agents.metric(index, "weft_volume_read_cache_total", "hit"))
+            .sum::<f64>()
+    };
+    agents
+        .wait_until("the cache has served a read", |agents| hits(agents) > 0.0)
+        .unwrap();
+    verify_data(&agents, &subnqn);
+}
+
+#[test]
+#[ignore = "freed space waits for up to a minute"]
+fn the_space_of_a_deleted_volume_is_deallocated() {
+    let directory = folder();
+    let agents = servers(directory.path(), &[Media::default()], |config| {
+        config.drives[0].deallocate = Some(true)
+    });
+    let mapped_mib = |agents: &Agents| {
+        let files = agents
+            .list
+            .iter()
+            .map(|agent| std::fs::metadata(&agent.config.drives[0].path).unwrap());
+        files.map(|file| file.blocks() / 2048).sum::<u64>()
+    };
+    let [kept, _] = ["kept", "deleted"].map(|name| {
+        expect(&agents, &format!("volume create {name} --size 64MiB"), 0, "");
+        let subnqn = attach(&agents, name);
+        write_data(&agents, &subnqn);
+        subnqn
+    });
+    let before = mapped_mib(&agents);
+    expect(&agents, "volume delete deleted --force", 0, "");
+    let data_mib = super::CHUNKS * CHUNK_BLOCKS / 256;
+    agents
+        .wait_until("the files have holes", |agents| {
+            mapped_mib(agents) + data_mib * 3 / 2 <= before
+        })
+        .unwrap();
+    assert!(metric(&agents, "weft_drive_deallocated_bytes_total") > 0.0);
+    verify_data(&agents, &kept);
+}
