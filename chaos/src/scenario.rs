@@ -19,6 +19,7 @@ mod recover;
 mod report;
 mod restart;
 mod shape;
+mod tiers;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -52,6 +53,8 @@ pub enum Scenario {
     Promises,
     /// Several operators import, export, back up, restore and prune at once, under signals and while agents are killed.
     Operator,
+    /// The volumes have a fast tier before QLC. It is removed and added, and they move between pools, while owners are killed.
+    Tiers,
 }
 
 impl Scenario {
@@ -62,6 +65,7 @@ impl Scenario {
             Self::NodeLoss | Self::Drain => 4,
             Self::DriveLoss | Self::Expand | Self::RebuildRate => 3,
             Self::Recover | Self::Promises | Self::Operator => 2,
+            Self::Tiers => 5,
             Self::RollingRestart => cluster::NODES,
         }
     }
@@ -120,6 +124,7 @@ pub fn run(settings: &Settings, directory: &Path) -> anyhow::Result<Report> {
             Scenario::RollingRestart => restart::run(&mut cluster, rounds),
             Scenario::Recover => recover::run(&mut cluster, rounds),
             Scenario::RebuildRate => loss::measure_rate(&mut cluster, rounds, write_rate),
+            Scenario::Tiers => tiers::run(&mut cluster, rounds),
             Scenario::Operator => operator::run(&mut cluster, directory, rounds),
             Scenario::Promises => {
                 return promises::run(&mut cluster, shape.as_ref().expect("it was drawn above"), rounds);

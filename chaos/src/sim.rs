@@ -31,7 +31,7 @@
 //! `snapshots`, `clones` and `sharing` have checks of their own.
 //! `recovery` takes all metadata away before that. `losses` then takes drives away for good, and checks that every band becomes whole.
 //! On a small cluster `outages` takes its place, and destroys as much as health says may fail. `filling` first writes
-//! as much as status says is free.
+//! as much as status says is free. `tiers` gives some runs a fast pool.
 
 mod agent;
 mod association;
@@ -63,6 +63,7 @@ mod shape;
 mod sharing;
 mod snapshots;
 mod steps;
+mod tiers;
 mod watch;
 mod write_marks;
 
@@ -116,6 +117,12 @@ pub fn is_small_cluster(seed: u64) -> bool {
 #[must_use]
 pub fn fills_pool(seed: u64) -> bool {
     plan::Plan::draw(seed).fills
+}
+
+/// Whether `seed` has a fast pool.
+#[must_use]
+pub fn has_tiers(seed: u64) -> bool {
+    plan::Plan::draw(seed).tiers.is_some()
 }
 
 /// Runs one seed to its end.

@@ -108,6 +108,10 @@ impl Cluster {
         if settings.scenario == Scenario::Operator {
             super::operator::configure(&mut agents, directory)?;
         }
+        let has_tiers = settings.scenario == Scenario::Tiers;
+        if has_tiers {
+            agents.set_media(&super::tiers::MEDIA);
+        }
         match shape {
             Some(shape) => shape.start(&mut agents)?,
             None => (0..NODES).try_for_each(|_| agents.add().map(drop))?,
@@ -115,6 +119,9 @@ impl Cluster {
         if let Err(error) = agents.form(VOTERS as u32) {
             interrupts.check()?;
             return Err(agents.explain(error));
+        }
+        if has_tiers {
+            super::tiers::create_pools(&agents)?;
         }
         let observer = Observer::new(&agents.control_addresses(), agents.identity(), WAIT_LIMIT)?;
         let mut load = settings.load.clone();

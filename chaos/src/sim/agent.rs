@@ -268,6 +268,7 @@ impl Agent {
             resources: Rc::new(AgentResources {
                 agent: Rc::downgrade(self),
                 has_keys_from: self.process.now().after(key_delay),
+                read_cache: self.cluster.start_read_cache(&self.process),
             }),
             map: Rc::clone(&self.map),
             settings: self.cluster.settings(),
@@ -279,6 +280,11 @@ impl Agent {
         self.process.spawn(Rc::clone(&ownership).heal());
         if thread.index() == 0 {
             self.process.spawn(Rc::clone(&ownership).keep_scan_sets());
+            let is_wanted = self.cluster.plan.deallocates;
+            self.process.spawn(
+                Rc::clone(&ownership)
+                    .deallocate_freed_space(super::tiers::DEALLOCATION_DELAY, move |_| is_wanted),
+            );
         }
         Shard {
             thread,

@@ -9,12 +9,13 @@ use weft_block::DeviceInfo;
 use weft_incarnation::bounds::Bounds;
 use weft_proto::band::ChunkSize;
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, HostId, IncarnationId, NodeId, PoolId, VolumeId};
+use weft_proto::media::Media;
 use weft_proto::units::BLOCK_BYTES;
 use weft_state::command::{NewDrive, NewNode, NewPool, NewVolume};
 use weft_state::constants::Constant;
 use weft_state::healing::{HealCommand, PolicySetting};
 use weft_state::map::{
-    Cluster as ClusterIdentity, DriveClass, DriveHome, Phase, Presentation, Settings as ClusterSettings,
+    Cluster as ClusterIdentity, DriveHome, Phase, Presentation, Settings as ClusterSettings,
 };
 use weft_state::rule::PlacementCommand;
 use weft_state::services::ServiceCommand;
@@ -164,7 +165,7 @@ impl Cluster {
             name: "default".into(),
             geometry: plan.geometry,
             domain: plan.shape.domain,
-            classes: BTreeSet::from([DriveClass::Tlc]),
+            classes: BTreeSet::from([plan.media().class]),
         };
         self.must(
             PlacementCommand::CreatePool {
@@ -173,6 +174,9 @@ impl Cluster {
             }
             .into(),
         );
+        if let Some(tiers) = &plan.tiers {
+            self.set_up_tiers(tiers);
+        }
         for volume in 1..=plan.volumes {
             self.must(self.new_volume(volume));
         }
@@ -212,12 +216,13 @@ impl Cluster {
         })
     }
 
-    pub(super) fn new_drive(&self, node: NodeId, drive: DriveId, size_mib: u32) -> Command {
+    pub(super) fn new_drive(&self, node: NodeId, drive: DriveId, size_mib: u32, media: Media) -> Command {
         Command::AddDrive(NewDrive {
             uuid: DriveUuid([drive.0 as u8; 16]),
             name: format!("drive-{}", drive.0),
             home: DriveHome::Node(node),
-            class: DriveClass::Tlc,
+            class: media.class,
+            indirection_unit: media.unit,
             start_mib: 1,
             end_mib: size_mib,
             registrants_max: 1000,
@@ -256,8 +261,12 @@ impl Cluster {
 
     /// Adds a drive to the metadata and to a server. Where each server has one, their numbers are the same.
     pub(super) fn add_drive(&self, node: NodeId, size_mib: u32) {
+        self.add_drive_of(node, size_mib, self.plan.media());
+    }
+
+    pub(super) fn add_drive_of(&self, node: NodeId, size_mib: u32, media: Media) {
         let drive = DriveId(self.raft.inspect(|state| state.next.drive));
-        self.must(self.new_drive(node, drive, size_mib));
+        self.must(self.new_drive(node, drive, size_mib, media));
         self.install_drive(node, drive, size_mib);
     }
 
@@ -284,6 +293,7 @@ impl Cluster {
             bands_ahead_max: 2,
             starts_with_one_band: true,
             rewrites_scanned: true,
+            fast_bands_max: self.plan.tiers.as_ref().map_or(0, |tiers| tiers.fast_bands_max),
             log_budget_bytes: self.plan.log_budget_bytes,
             garbage_max: GarbageMax {
                 // As far apart as an agent's.

@@ -199,6 +199,7 @@ impl Filling {
                 chunk_size: ChunkSize::Mib1,
                 count: 256,
                 patient: false,
+                tier: Default::default(),
             };
             propose_bands(state, &request)
         };

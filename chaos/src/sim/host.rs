@@ -86,6 +86,8 @@ impl Host {
             0..=3 => 1,
             4 | 5 => rng.between(1, 4),
             6 => rng.between(4, 12),
+            // Large enough to bypass a fast tier.
+            _ if plan.tiers.is_some() && rng.chance(1, 2) => rng.between(32, 128),
             _ => rng.between(8, 32),
         };
         let count = count.min(u64::from(plan.blocks));

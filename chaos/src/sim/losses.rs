@@ -74,7 +74,10 @@ pub(super) fn can_become_whole(cluster: &Cluster) -> bool {
 fn defect(cluster: &Cluster, state: &ClusterState, without: Option<DriveId>) -> Option<String> {
     let is_usable = |drive: DriveId| is_alive(cluster, drive) && Some(drive) != without;
     for volume in state.map.volumes.values() {
-        if volume.next_geometry.is_some() || !matches!(volume.phase, Phase::Serving { .. }) {
+        if state.map.awaits_epoch(volume)
+            || volume.tiers.is_displaced
+            || !matches!(volume.phase, Phase::Serving { .. })
+        {
             return Some(format!("{volume:?} is not served in its geometry"));
         }
         if volume.scrub.is_unverified {
@@ -82,7 +85,10 @@ fn defect(cluster: &Cluster, state: &ClusterState, without: Option<DriveId>) -> 
         }
         for record in state.layouts[&volume.id].bands.values() {
             let band = &record.band;
-            let is_stale = band.geometry != volume.geometry
+            let is_stale = state
+                .map
+                .home_of(volume, band)
+                .is_ok_and(|(_, geometry)| band.geometry != geometry)
                 && volume.geometry_since.is_some_and(|since| band.epoch < since);
             if is_stale || !band.columns.iter().all(|chunk| is_usable(chunk.drive)) {
                 return Some(format!("{band:?} is still there"));

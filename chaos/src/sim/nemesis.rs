@@ -116,7 +116,12 @@ impl Nemesis {
                 process.sleep(at).await;
                 let added = client.propose(cluster.new_node(node)).await;
                 let drive = client
-                    .propose(cluster.new_drive(node, DriveId(node.0), cluster.plan.drive_mib))
+                    .propose(cluster.new_drive(
+                        node,
+                        DriveId(node.0),
+                        cluster.plan.drive_mib,
+                        cluster.plan.media(),
+                    ))
                     .await;
                 if added.is_ok() && drive.is_ok() {
                     cluster.install_drive(node, DriveId(node.0), cluster.plan.drive_mib);

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
+use weft_proto::media::Media;
 use weft_volume::testing::rng::Rng;
 
 use super::shape::Shape;
 use super::steps::Fault;
+use super::tiers::Tiers;
 
 /// Everything drawn before a run begins.
 #[derive(Clone, Debug)]
@@ -86,6 +88,9 @@ pub(super) struct Plan {
     pub(super) fences_late_writer: bool,
     /// Whether hosts fill the pool after the faults.
     pub(super) fills: bool,
+    /// Whether agents deallocate freed space.
+    pub(super) deallocates: bool,
+    pub(super) tiers: Option<Tiers>,
 }
 
 /// Blocks that one task of a host with several paths has for itself in each volume.
@@ -175,6 +180,8 @@ impl Plan {
             drains_hung_drive: rng.chance(1, 6) && is_intact && nodes > u32::from(k + m),
             fences_late_writer: false,
             fills: false,
+            deallocates: false,
+            tiers: None,
         };
         if plan.drains_hung_drive {
             (plan.volumes, plan.threads, plan.length) = (2, 2, Duration::from_secs(17));
@@ -186,7 +193,17 @@ impl Plan {
         if is_intact && !plan.drains_hung_drive && !plan.loses_metadata && rng.chance(3, 4) {
             plan.make_small(&mut rng);
         }
+        plan.deallocates = rng.chance(1, 2);
+        plan.tiers = Tiers::draw(&plan, &mut rng);
         plan
+    }
+
+    /// Returns the media of the drives in [`Self::shape`].
+    pub(super) fn media(&self) -> Media {
+        self.tiers
+            .as_ref()
+            .map(|tiers| tiers.capacity)
+            .unwrap_or_default()
     }
 
     fn make_small(&mut self, rng: &mut Rng) {

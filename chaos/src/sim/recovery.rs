@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use weft_block::label::scan_set;
 use weft_incarnation::recovery::{self, Choices, DeviceScanner, FoundDrive, Place, Plan, Survey, Verdict};
-use weft_proto::band::{DriveClass, WINDOW_ROWS_DEFAULT};
+use weft_proto::band::WINDOW_ROWS_DEFAULT;
 use weft_proto::id::{DriveId, NodeId};
 use weft_state::map::{ClusterMap, DriveHome, Phase};
 use weft_state::recovery::{Catalog, CatalogNode};
@@ -64,7 +64,10 @@ pub(super) fn lose_metadata(cluster: &Rc<Cluster>, backup: &Backup) -> Result<()
             .nth(number)
             .is_some_and(|layout| layout.root.is_some())
     };
-    let has_all_servers = |state: &ClusterState| state.map.drives.len() == cluster.nodes().len();
+    let has_all_servers = |state: &ClusterState| {
+        state.map.drives.len() == cluster.world().all_drives().len()
+            && state.map.nodes.len() == cluster.nodes().len()
+    };
     // The end of the run needs every volume and every server.
     let result = if !(0..usize::from(cluster.plan.volumes)).all(has_root) || !has_all_servers(&lost) {
         Ok(())
@@ -272,7 +275,7 @@ fn plan(
             name: drive.name.clone(),
             uuid,
             id: Some(drive.id),
-            class: DriveClass::Tlc,
+            class: drive.class,
             area_mib,
             generation: 0,
             catalog: catalog.clone(),

@@ -13,6 +13,7 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use weft_state::map::Volume;
 use weft_state::services::{self, WrappedKey};
 use weft_volume::map::Changes;
+use weft_volume::read_cache::ReadCache;
 use weft_volume::seams::{Base, Cipher, Timestamp};
 
 use super::agent::Agent;
@@ -56,6 +57,7 @@ pub(super) struct AgentResources {
     pub(super) agent: Weak<Agent>,
     /// When its key service first answers. Until then its encrypted volumes are locked.
     pub(super) has_keys_from: Timestamp,
+    pub(super) read_cache: Option<Rc<ReadCache>>,
 }
 
 impl AgentResources {
@@ -75,6 +77,10 @@ impl Resources for AgentResources {
             base: *base,
         });
         Some(agent.base_cache.open(base, source, agent.process.env()))
+    }
+
+    fn read_cache(&self) -> Option<Rc<ReadCache>> {
+        self.read_cache.clone()
     }
 
     fn cipher(&self, _: &Volume) -> Option<Rc<dyn Cipher>> {

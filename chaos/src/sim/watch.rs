@@ -10,6 +10,7 @@
 //!   quarantine, and nobody asks for those bytes again;
 //! - an epoch is granted once, to one incarnation, and one process answers for it;
 //! - a root is never followed by an older one;
+//! - an epoch with a fast tier, and any rebuild, writes only whole indirection units;
 //! - no block of an encrypted volume lands as plaintext.
 //!
 //! It keeps the history of the hosts as well, for [`crate::checker`].
@@ -22,6 +23,7 @@ use foldhash::fast::FixedState;
 use weft_buffer::Bytes;
 use weft_proto::band::Band;
 use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, IncarnationId, StripeNumber, VolumeId};
+use weft_proto::media::Media;
 use weft_proto::units::{BLOCK_BYTES, LbaRange, MIB};
 use weft_state::ClusterState;
 use weft_state::map::Owner;
@@ -49,8 +51,8 @@ pub(super) struct Watch {
     fenced: RefCell<BTreeSet<(IncarnationId, DriveId)>>,
     answering: RefCell<BTreeMap<(VolumeId, Epoch), IncarnationId>>,
     granted: RefCell<BTreeMap<(VolumeId, Epoch), IncarnationId>>,
-    /// The parity shards that each epoch has to write.
-    parities: RefCell<BTreeMap<(VolumeId, Epoch), u8>>,
+    /// The parity shards that each epoch has to write: in its own pool, and in its fast pool if it has one.
+    parities: RefCell<BTreeMap<(VolumeId, Epoch), Parities>>,
     /// Volumes whose deletion is over. What lands of them is in chunks of no band.
     deleted: RefCell<BTreeSet<VolumeId>>,
     stale: Cell<bool>,
@@ -65,6 +67,7 @@ pub(super) struct Watch {
 
 /// By block, client and version.
 type Places = HashMap<(Block, u16, u32), Vec<StripeKey>, FixedState>;
+type Parities = (u8, Option<u8>);
 type StripeKey = (VolumeId, Epoch, StripeNumber, BandId);
 
 /// Who may write to a chunk.
@@ -180,7 +183,7 @@ impl Watch {
             self.parities
                 .borrow_mut()
                 .entry((volume.id, owner.epoch))
-                .or_insert(volume.geometry.m);
+                .or_insert((volume.geometry.m, volume.tiers.fast.map(|fast| fast.geometry.m)));
             let mut granted = self.granted.borrow_mut();
             let first = *granted
                 .entry((volume.id, owner.epoch))
@@ -387,6 +390,9 @@ impl Watch {
         if first + blocks.len() as u32 > band.chunk_size.rows() {
             return Err(format!("it ends past the chunk of {}", band.id));
         }
+        let media = state.map.drives[&drive].media();
+        // A rebuild pads a unit with zeroes where it has no shard. An earlier attempt may have had one there.
+        let pads = holder.state == Held::Rebuilding && (media.unit.rows() > 1 || media == Media::HDD);
         for (row, bytes) in (first..).zip(blocks) {
             let Some(bytes) = bytes else {
                 return Err(format!(
@@ -394,6 +400,9 @@ impl Watch {
                     band.id
                 ));
             };
+            if pads && bytes.iter().all(|&byte| byte == 0) {
+                continue;
+            }
             let hash = hash(bytes);
             let before = self.rows.borrow_mut().insert((band.id, *column, row), hash);
             if before.is_some_and(|before| before != hash) {
@@ -403,33 +412,46 @@ impl Watch {
                 ));
             }
         }
-        // A rebuilt shard adds nothing to what was acknowledged for its stripe.
-        if landed.whole && holder.state == Held::Written {
-            self.shard_landed(state, band, *column, first, blocks);
+        let parities = self.parities.borrow().get(&(band.volume, band.epoch)).copied();
+        let is_shaped = holder.state == Held::Rebuilding || parities.is_some_and(|(_, fast)| fast.is_some());
+        if is_shaped && !(first | blocks.len() as u32).is_multiple_of(media.unit.rows()) {
+            return Err(format!("it is not whole units of {}", media.unit));
+        }
+        let parity = parities.map(|(own, fast)| fast.filter(|_| media == Media::SCM).unwrap_or(own));
+        // A rebuilt shard adds nothing to what was acknowledged for its stripe. A segment has several.
+        let mut done = 0;
+        while landed.whole && holder.state == Held::Written && done < blocks.len() {
+            let rows = self.shard_landed(
+                state,
+                (band, parity),
+                *column,
+                first + done as u32,
+                &blocks[done..],
+            );
+            done += rows.unwrap_or(blocks.len());
         }
         Ok(())
     }
 
+    /// Notes the shard with which `blocks` start, and returns its rows.
     fn shard_landed(
         &self,
         state: &ClusterState,
-        band: &Band,
+        (band, parity): (&Band, Option<u8>),
         column: u8,
         row: u32,
         blocks: &[Option<Bytes>],
-    ) {
-        let Some(cluster) = &state.map.cluster else { return };
-        let Some(Some(header)) = blocks.first() else {
-            return;
-        };
+    ) -> Option<usize> {
+        let cluster = state.map.cluster.as_ref()?;
+        let header = blocks.first()?.as_ref()?;
         let key = HeaderKey(cluster.authentication_key);
         let id: ClusterId = cluster.id;
         let Ok((header, part)) = StripeHeader::parse(header, &key, id, band, row, column) else {
             self.violation(format!("{} gets a shard whose header cannot be read", band.id));
-            return;
+            return None;
         };
-        let wanted = self.parities.borrow().get(&(band.volume, band.epoch)).copied();
-        if Some(header.geometry.m) != wanted {
+        let shard_rows = usize::from(header.d) + 1;
+        if Some(header.geometry.m) != parity {
             self.violation(format!(
                 "a stripe of {} has {} parities",
                 band.id, header.geometry.m
@@ -441,7 +463,7 @@ impl Watch {
         shards.needed = u32::from(header.shape.w) + u32::from(header.geometry.m);
         shards.landed |= 1 << part.index;
         if part.index >= header.shape.w {
-            return;
+            return Some(shard_rows);
         }
         for (index, record) in header.blocks.iter().enumerate() {
             let position = header.position(index);
@@ -477,6 +499,7 @@ impl Watch {
                 places.entry((block, client, version)).or_default().push(key);
             }
         }
+        Some(shard_rows)
     }
 }
 

@@ -20,6 +20,7 @@
 //! - `adapter`, `migration`: guests of `weft adapter` under fio with verify, through faults, an upgrade and a live migration.
 //! - `ocfs2`: two guests share a file system, and fence each other with reservations.
 //! - `csi`: the node service of the CSI driver connects a volume with the kernel's NVMe/TCP host.
+//! - `iscsi`: agents in a guest use LUNs of LIO: reservations, an outage in mid-write, a new session and a forced move.
 //! - `smart`: an agent in a guest reports the SMART data of an NVMe drive.
 //!
 //! `guest PATH-OF-WEFT NAME…` runs those that are named.
@@ -30,6 +31,7 @@ mod beside;
 mod boot;
 mod csi;
 mod follow;
+mod iscsi;
 mod network;
 mod ocfs2;
 mod power;
@@ -59,13 +61,14 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// What takes longest comes first, so that nothing long is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 18] = [
+const TESTS: [(&str, &str, Test); 19] = [
     ("power", "mounts through a shutdown and a power cut", power::test),
     (
         "tls-keys",
         "TLS through restarts, a rotation and used-up keys",
         tls::keys,
     ),
+    ("iscsi", "iSCSI LUNs as drives", iscsi::test),
     ("paths", "paths that follow the cluster", network::paths),
     (
         "multipath",

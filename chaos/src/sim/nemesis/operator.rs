@@ -1,4 +1,4 @@
-//! An operator who drains drives, marks them out and changes geometries while the faults go on.
+//! An operator who drains drives, marks them out, and changes geometries and pools while the faults go on.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -13,17 +13,23 @@ use super::Nemesis;
 use crate::sim::client::Client;
 use crate::sim::plan::GEOMETRIES;
 use crate::sim::process::Process;
+use crate::sim::tiers::Tiers;
 
 impl Nemesis {
     /// Lays out the interventions of the run. Some are refused, and some are undone halfway.
     pub(super) fn schedule_interventions(&self, operator: &Process, client: &Rc<Client>) {
         let plan = &self.cluster.plan;
-        for _ in 0..plan.interventions {
+        let changes = plan.tiers.as_ref().map_or(0, |tiers| tiers.changes);
+        for number in 0..plan.interventions + changes {
             let (at, lasts) = (
                 self.some_time(1_000, plan.length.as_millis() as u64),
                 self.some_time(50, 4_000),
             );
-            let (start, undo) = self.draw_intervention();
+            let (start, undo) = if number < plan.interventions {
+                self.draw_intervention()
+            } else {
+                Tiers::draw_change(plan.volumes, &mut self.rng.borrow_mut())
+            };
             let (client, process, cluster) = (Rc::clone(client), operator.clone(), Rc::clone(&self.cluster));
             operator.spawn(async move {
                 process.sleep(at).await;

@@ -1,0 +1,167 @@
+//! Runs with a fast pool, moves between pools, a read cache and deallocation.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use weft_block::Durability;
+use weft_block::memory::MemoryDrive;
+use weft_buffer::Bytes;
+use weft_proto::band::{DriveClass, Geometry};
+use weft_proto::id::{NodeId, PoolId, VolumeId};
+use weft_proto::media::{IndirectionUnit, Media};
+use weft_proto::units::{BLOCK_BYTES, Lba};
+use weft_state::Command;
+use weft_state::command::NewPool;
+use weft_state::tiers::{FastPool, TierCommand};
+use weft_volume::read_cache::ReadCache;
+use weft_volume::testing::rng::Rng;
+
+use super::cluster::Cluster;
+use super::plan::Plan;
+use super::process::Process;
+
+const CAPACITY_POOL: PoolId = PoolId(1);
+const FAST_POOL: PoolId = PoolId(2);
+/// It has the drives of the fast pool, and the volumes' geometry.
+const OTHER_POOL: PoolId = PoolId(3);
+
+/// How long freed space waits for its deallocation.
+pub(super) const DEALLOCATION_DELAY: Duration = Duration::from_secs(1);
+
+/// The second pool of a run. Each server has one drive for it, or two in a small cluster.
+#[derive(Clone, Debug)]
+pub(super) struct Tiers {
+    /// Of the other drives.
+    pub(super) capacity: Media,
+    pub(super) fast_geometry: Geometry,
+    pub(super) fast_mib: u32,
+    /// A volume destages above so many fast bands.
+    pub(super) fast_bands_max: usize,
+    /// Times that the operator removes the fast pool or moves a volume.
+    pub(super) changes: u64,
+}
+
+impl Tiers {
+    /// Draws the tiers of `plan`, if it gets any.
+    pub(super) fn draw(plan: &Plan, rng: &mut Rng) -> Option<Self> {
+        let Geometry { m, .. } = plan.geometry;
+        let servers = plan.shape.servers();
+        // A server that joins has one drive.
+        if !rng.chance(1, 3) || servers < 3 || plan.joins {
+            return None;
+        }
+        let unit = IndirectionUnit::stated([16 << 10, 64 << 10][rng.index(2)]);
+        let is_small = plan.shape.is_small();
+        Some(Self {
+            capacity: if rng.chance(1, 3) {
+                Media::HDD
+            } else {
+                Media {
+                    unit,
+                    ..Media::LARGE_QLC
+                }
+            },
+            fast_geometry: Geometry {
+                k: if !is_small && plan.geometry.k > 1 && rng.chance(1, 3) {
+                    2
+                } else {
+                    1
+                },
+                m,
+            },
+            fast_mib: if is_small { 64 } else { [48, 56, 72][rng.index(3)] },
+            fast_bands_max: [3, 5, 8192][rng.index(3)],
+            changes: if is_small || plan.drains_hung_drive {
+                0
+            } else {
+                [0, 1, 3][rng.index(3)]
+            },
+        })
+    }
+
+    /// Returns a change, and the command that undoes it.
+    pub(super) fn draw_change(volumes: u16, rng: &mut Rng) -> (Command, Option<Command>) {
+        let volume = VolumeId(rng.between(1, volumes.into()));
+        let move_to = |pool| {
+            Command::from(TierCommand::MoveVolume {
+                volume,
+                pool,
+                geometry: None,
+            })
+        };
+        match rng.below(4) {
+            0 => (set_fast_pool(None), Some(set_fast_pool(Some(FAST_POOL)))),
+            1 => (
+                move_to(OTHER_POOL),
+                Some(TierCommand::CancelMove { volume }.into()),
+            ),
+            2 => (move_to(OTHER_POOL), Some(move_to(CAPACITY_POOL))),
+            _ if rng.chance(1, 2) => (move_to(OTHER_POOL), None),
+            _ => (set_fast_pool(None), None),
+        }
+    }
+}
+
+fn set_fast_pool(fast: Option<PoolId>) -> Command {
+    let fast_pool = fast.map(|pool| FastPool {
+        pool,
+        may_be_weaker: false,
+    });
+    TierCommand::SetFastPool {
+        pool: CAPACITY_POOL,
+        fast_pool,
+    }
+    .into()
+}
+
+impl Cluster {
+    /// Adds the fast drives and their pools. Call it when the other drives and their pool exist.
+    pub(super) fn set_up_tiers(&self, tiers: &Tiers) {
+        let shape = &self.plan.shape;
+        for node in (1..=shape.servers() as u32).map(NodeId) {
+            for _ in 0..=u8::from(shape.is_small()) {
+                self.add_drive_of(node, tiers.fast_mib, Media::SCM);
+            }
+        }
+        let others = (!shape.is_small()).then_some(("other", self.plan.geometry));
+        for (name, geometry) in [("fast", tiers.fast_geometry)].into_iter().chain(others) {
+            let new = NewPool {
+                name: name.into(),
+                geometry,
+                domain: shape.domain,
+                classes: BTreeSet::from([DriveClass::Scm]),
+            };
+            self.must(
+                TierCommand::CreatePool {
+                    new,
+                    shards_per_domain: shape.shards_per_domain,
+                    fast_pool: None,
+                }
+                .into(),
+            );
+        }
+        self.must(set_fast_pool(Some(FAST_POOL)));
+    }
+
+    /// Returns a read cache for `process`, if the run has rotating drives. Its blocks are overwritten again and again.
+    pub(super) fn start_read_cache(&self, process: &Process) -> Option<Rc<ReadCache>> {
+        self.plan
+            .tiers
+            .as_ref()
+            .filter(|tiers| tiers.capacity == Media::HDD)?;
+        let device = MemoryDrive::device(ReadCache::BYTES_MIN);
+        let damaged = device.clone();
+        let host = process.clone();
+        process.spawn(async move {
+            loop {
+                host.sleep(Duration::from_millis(300)).await;
+                let lba = Lba(host.random() % (damaged.info().blocks / 4));
+                let _ = damaged
+                    .write(lba, &[Bytes::from(vec![0x5a; BLOCK_BYTES])], Durability::Cached)
+                    .await;
+            }
+        });
+        ReadCache::new(device, 0..ReadCache::BYTES_MIN, process.env())
+    }
+}
