@@ -274,8 +274,8 @@ impl Ownership {
     fn is_load_due(&self, now: Timestamp, map: &ClusterMap, has_work: bool, is_moving: bool) -> bool {
         let healer = self.healer();
         let last = healer.load_requested.get();
-        // An incarnation that has never owned a volume has nothing to move or to release.
-        if healer.is_loading.get() || last.is_none() && healer.writers.borrow().is_empty() {
+        // An incarnation that has never owned a volume or deallocated has nothing to move or to release.
+        if healer.is_loading.get() || !healer.has_had_writers.get() {
             return false;
         }
         let incarnation = self.parts().fabric.identity().incarnation;
