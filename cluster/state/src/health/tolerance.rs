@@ -103,7 +103,7 @@ impl<'a> Margins<'a> {
         }
         let margin = |(pool, geometry): &(&Pool, Geometry)| {
             let known = self.new_bands.get(&(pool.id, *geometry));
-            known.map(|tolerance| (tolerance.intact.servers, tolerance.served.servers))
+            known.map(|tolerance| (tolerance.intact.servers.min(1), tolerance.served.servers))
         };
         let Some((pool, geometry)) = map.tiers(volume).min_by_key(margin) else {
             return;
@@ -150,15 +150,24 @@ impl<'a> Margins<'a> {
                 ),
             )
         } else {
-            (
-                "too few servers would be left",
-                format!(
-                    "bring back or join a server, or run `weft pool set {} --shards-per-domain 2`",
-                    pool.name
-                ),
-            )
+            ("too few servers would be left", way_to_failover(pool, geometry))
         };
         found.add(Code::NoFailover, Severity::Note, name, detail, &action);
+    }
+}
+
+/// Says how `pool` can take writes while one of its three or more servers is down.
+fn way_to_failover(pool: &Pool, geometry: Geometry) -> String {
+    let name = &pool.name;
+    let join = format!("bring back or join a server with drives of pool {name}");
+    if geometry.m < 2 {
+        join
+    } else if pool.shards_per_domain < 2 {
+        format!(
+            "{join}, or give each server 2 such drives and run `weft pool set {name} --shards-per-domain 2`"
+        )
+    } else {
+        format!("{join}, or give each server 2 such drives")
     }
 }
 
