@@ -491,6 +491,13 @@ impl Subject<'_> {
             ("revert", "it is being reverted".to_owned())
         } else if old.geometry != new.geometry {
             ("reencode", format!("it is re-encoded to {}", new.geometry))
+        } else if old.pool != new.pool {
+            (
+                "reopened",
+                format!("it moves to pool {}", pool_name(map, new.pool)),
+            )
+        } else if old.tiers.fast != new.tiers.fast {
+            ("reopened", "its fast tier changes".to_owned())
         } else {
             ("reopened", "a move was cancelled".to_owned())
         };
