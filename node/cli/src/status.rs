@@ -154,8 +154,11 @@ fn pool_lines(pool: &PoolStatus) -> String {
 
 fn tier_lines(tiers: &weft_client::PoolTiers) -> String {
     let mut text = format!(
-        "         fast pool {} is {} % full, and this pool {} %\n",
-        tiers.fast_pool, tiers.fast_percent, tiers.capacity_percent
+        "         fast pool {} holds {} for it until that is moved here; drives in use: {} % fast, {} % capacity\n",
+        tiers.fast_pool,
+        format_bytes(tiers.fast_bytes),
+        tiers.fast_percent,
+        tiers.capacity_percent
     );
     if tiers.host_written_bytes > 0 {
         let ratio = |bytes: u64| bytes as f64 / tiers.host_written_bytes as f64;
