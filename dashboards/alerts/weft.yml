@@ -391,6 +391,14 @@ groups:
         annotations:
           summary: "pool {{ $labels.subject }} has much space in quarantine"
           runbook: "docs/operating/alerts.md#weftquarantinelarge"
+      - alert: WeftFastPoolDown
+        expr: "max by (subject) (weft_health_check{code=\"fast_pool_down\"})"
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "fast pool {{ $labels.subject }} takes no writes"
+          runbook: "docs/operating/alerts.md#weftfastpooldown"
       - alert: WeftFastPoolSmall
         expr: "max by (subject) (weft_health_check{code=\"fast_pool_small\"})"
         for: 30m

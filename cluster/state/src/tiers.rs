@@ -9,6 +9,8 @@ mod spread;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{Band, Geometry, Tier};
 use weft_proto::id::PoolId;
@@ -190,12 +192,48 @@ impl ClusterMap {
         pools.filter(move |pool| pool.fast_pool.is_some_and(|own| own.pool == fast))
     }
 
-    /// Returns the fast tier that `volume` gets with its next epoch.
+    /// Returns the fast tier that `volume` gets with its next epoch. It gets none while the fast pool takes no writes.
     #[must_use]
     pub fn next_fast_tier(&self, volume: &Volume) -> Option<Placement> {
         let pool = self.pools.get(&volume.next_placement().pool)?.fast_pool?.pool;
-        let geometry = self.pools.get(&pool)?.geometry;
-        Some(Placement { pool, geometry })
+        let fast = self.pools.get(&pool)?;
+        self.takes_writes(fast, fast.geometry).then_some(Placement {
+            pool,
+            geometry: fast.geometry,
+        })
+    }
+
+    /// Returns what [`Self::tiers`] will return in the next epoch.
+    pub(crate) fn next_tiers(&self, volume: &Volume) -> impl Iterator<Item = (&Pool, Geometry)> {
+        let placements = [Some(volume.next_placement()), self.next_fast_tier(volume)];
+        placements
+            .into_iter()
+            .filter_map(|placement| self.resolve(placement?))
+    }
+
+    /// Whether `pool` has enough drives in service for the narrowest band with the parity of `geometry`.
+    pub(crate) fn takes_writes(&self, pool: &Pool, geometry: Geometry) -> bool {
+        let m = usize::from(geometry.m);
+        let drives = self.installed_drives(pool).filter(|drive| self.in_service(drive));
+        // This ends early in a large cluster.
+        let mut domains = BTreeSet::new();
+        let mut distinct = drives
+            .clone()
+            .filter(|drive| domains.insert(self.domain(drive, pool.limited_level())));
+        distinct.nth(m).is_some()
+            || self
+                .spread(pool, drives)
+                .columns(self.rule(pool).outage_limit(geometry))
+                > m
+    }
+
+    /// Whether the present epoch of `volume` cannot write, and its next one could. A handover may need a write, and then only
+    /// a takeover starts that epoch.
+    pub(crate) fn only_next_epoch_can_write(&self, volume: &Volume) -> bool {
+        let takes_writes = |(pool, geometry)| self.takes_writes(pool, geometry);
+        self.awaits_epoch(volume)
+            && !self.tiers(volume).all(takes_writes)
+            && self.next_tiers(volume).all(takes_writes)
     }
 
     /// Whether the pool, the geometry or the fast tier of `volume` changes with its next epoch.

@@ -571,6 +571,17 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'weft_health_check{instance="a", code="fast_pool_down", severity="warning", subject="p1"}', values: '_ 1x11' }
+    alert_rule_test:
+      - { alertname: WeftFastPoolDown, eval_time: 10m, exp_alerts: [] }
+      - alertname: WeftFastPoolDown
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { subject: p1, severity: warning }
+            exp_annotations: { summary: "fast pool p1 takes no writes", runbook: "docs/operating/alerts.md#weftfastpooldown" }
+
+  - interval: 1m
+    input_series:
       - { series: 'weft_health_check{instance="a", code="fast_pool_small", severity="warning", subject="p1"}', values: '_ 1x31' }
     alert_rule_test:
       - { alertname: WeftFastPoolSmall, eval_time: 30m, exp_alerts: [] }

@@ -175,6 +175,7 @@ codes! {
     HostWithoutSecret = "host_without_secret", "attached hosts without a secret, whose name any machine can claim";
     DriveUnused = "drive_unused", "drives that no pool takes";
     DriveArrayShared = "drive_array_shared", "iSCSI LUNs whose array also has drives of another server";
+    FastPoolDown = "fast_pool_down", "fast pools that take no writes";
     FastPoolSmall = "fast_pool_small", "fast pools that are too small for the pools behind them";
 }
 

@@ -37,6 +37,12 @@ pub(super) fn assess_all(
     check_arrays(&state.map, found);
     let map = &state.map;
     for fast in map.pools.values() {
+        if map.served_by(fast.id).next().is_some() && !map.takes_writes(fast, fast.geometry) {
+            let detail = format!("too few drives for {}", fast.geometry);
+            let action = "bring back or replace their drives; until then small writes go to the pools behind them, which is \
+                          slower and wears those drives";
+            found.add(Code::FastPoolDown, Severity::Warning, &fast.name, &detail, action);
+        }
         if let Some(shortage) = state.fast_pool_shortage(fast, map.served_by(fast.id)) {
             let action = format!("add drives of class {}", format_classes(&fast.drive_classes()));
             found.add(

@@ -1,5 +1,7 @@
 //! Takes volumes from a live owner that cannot serve them, if another node can.
 //!
+//! That includes an epoch which cannot write to its pools, while the next one could. Its own node may take that.
+//!
 //! An owner that still holds its lease hands over. Any other is declared dead, so that it can be fenced, and its agent
 //! starts a new incarnation. A wrong decision costs a failover and never data.
 
@@ -62,6 +64,7 @@ impl Evictions {
                 .owner()
                 .filter(|owner| map.is_live(owner.incarnation))
                 && (is_cut_off(&owner.node)
+                    || map.only_next_epoch_can_write(volume)
                     || reports.get(&owner.node).is_some_and(has_handicap) && !is_served(volume, reports))
             {
                 troubled
@@ -80,8 +83,15 @@ impl Evictions {
                 .get(&node)
                 .map(|report| Agent::new(map, &map.nodes[&node], report, false));
             let mut must_end = false;
+            let mut is_restart = false;
             for volume in volumes {
                 let able = owner.as_ref().filter(|owner| owner.can_serve(state, volume));
+                if able.is_some() && map.only_next_epoch_can_write(volume) {
+                    let since = before.get(&(volume.id, volume.epoch)).copied().unwrap_or(now);
+                    self.since.insert((volume.id, volume.epoch), since);
+                    is_restart |= now.saturating_sub(since) >= CONFIRMATION.max(map.policy.node_timeout());
+                    continue;
+                }
                 let is_better = |other: &Agent| match able {
                     None => true,
                     Some(_) if is_cut_off(&node) => !other.is_unreachable,
@@ -120,9 +130,11 @@ impl Evictions {
                         CONFIRMATION.saturating_sub(patience)
                     };
             }
-            if must_end
+            let returning = owner.as_ref().filter(|_| is_restart);
+            if (must_end || is_restart)
                 && !self.evicted_at.contains_key(&node)
-                && let Some(takeovers) = plan_takeovers(&mut successors, state, reports, incarnation)
+                && let Some(takeovers) =
+                    plan_takeovers(&mut successors, state, reports, incarnation, returning)
             {
                 self.evicted_at.insert(node, now);
                 // One node at a time: its drives are away until its agent is back.
@@ -204,11 +216,13 @@ fn choose(
 }
 
 /// Returns the commands that end `incarnation` and give its volumes away, unless only it can serve one of them.
+/// The `returning` agent will open those again that it can serve.
 fn plan_takeovers(
     agents: &mut [Agent],
     state: &ClusterState,
     reports: &Reports,
     incarnation: IncarnationId,
+    returning: Option<&Agent>,
 ) -> Option<Vec<Command>> {
     let mut takeovers: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for volume in state.map.owned_by(incarnation) {
@@ -217,6 +231,7 @@ fn plan_takeovers(
                 .entry(successor)
                 .or_default()
                 .push((volume.id, volume.epoch)),
+            None if returning.is_some_and(|agent| agent.can_serve(state, volume)) => {}
             None if is_served(volume, reports) => return None,
             None => {}
         }
@@ -259,12 +274,12 @@ impl<'a> Agent<'a> {
         }
     }
 
-    /// Whether it has the volume's key, could be granted a band, and can read every band.
+    /// Whether it has the volume's key, could be granted a band in the next epoch, and can read every band.
     fn can_serve(&self, state: &ClusterState, volume: &Volume) -> bool {
         let map = &state.map;
         let key = volume.services.key.as_ref();
         let has_key = key.is_none_or(|key| !self.report.missing_keys.contains(&key.cluster_key));
-        let can_write = map.tiers(volume).all(|(pool, geometry)| {
+        let can_write = map.next_tiers(volume).all(|(pool, geometry)| {
             let drives = map
                 .installed_drives(pool)
                 .filter(|drive| map.in_service(drive) && self.usable.contains(&drive.id));

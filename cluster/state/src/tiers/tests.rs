@@ -244,3 +244,23 @@ fn a_move_needs_the_width_and_the_room() {
     let refusal = cluster.refuse(to_fast(None));
     assert!(matches!(refusal, Refusal::WouldNotFit { .. }), "{refusal:?}");
 }
+
+#[test]
+fn an_epoch_gets_no_fast_tier_while_the_fast_pool_takes_no_writes() {
+    let (mut cluster, volume, _) = two_pools();
+    cluster.accept(set_fast(SLOW, Some(FAST), false));
+    cluster.reopen(volume);
+    let mut map = cluster.state.map.clone();
+    let mut lose = |drive| {
+        map.drives.get_mut(&DriveId(drive)).unwrap().state = crate::map::DriveState::Failed;
+        let volume = &map.volumes[&volume];
+        (
+            map.next_fast_tier(volume).is_some(),
+            map.only_next_epoch_can_write(volume),
+        )
+    };
+    assert_eq!(lose(4), (true, false));
+    assert_eq!(lose(5), (false, true));
+    assert_eq!(lose(1), (false, true));
+    assert_eq!(lose(2), (false, false), "a takeover would not help");
+}

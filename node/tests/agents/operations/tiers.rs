@@ -134,3 +134,27 @@ fn the_space_of_a_deleted_volume_is_deallocated() {
     assert!(metric(&agents, "weft_drive_deallocated_bytes_total") > 0.0);
     verify_data(&agents, &kept);
 }
+
+#[test]
+fn a_fast_pool_that_has_lost_too_many_drives_is_bypassed() {
+    let directory = folder();
+    let agents = servers(directory.path(), &[Media::SCM, Media::LARGE_QLC], |_| ());
+    expect(&agents, "pool create fast --class scm --ec 1+2", 0, "created");
+    expect(&agents, "pool set default --class qlc", 0, "class qlc");
+    expect(&agents, "pool set default --fast-pool fast", 0, "fast");
+    expect(&agents, "volume create v --size 64MiB", 0, "");
+    let subnqn = attach(&agents, "v");
+    write_data(&agents, &subnqn);
+    eventually(&agents, "health", 0, "`weft pool set fast --shards-per-domain 2`");
+
+    std::fs::write(&agents.list[1].config.drives[0].path, []).unwrap();
+    eventually(&agents, "health", 1, "fast_pool_down");
+    agents
+        .wait_until("the volume has no fast tier", |agents| {
+            json(agents, "volume show v")["info"]["fast_pool"].is_null()
+        })
+        .unwrap();
+    eventually(&agents, "volume show v", 0, "healthy");
+    verify_data(&agents, &subnqn);
+    write_data(&agents, &subnqn);
+}
