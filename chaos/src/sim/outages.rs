@@ -68,9 +68,21 @@ impl Outages<'_> {
             ..RaftView::default()
         };
         let reports = self.cluster.reports();
-        self.cluster
-            .raft
-            .inspect(|state| health::assess(state, &reports, &raft, 0))
+        let tiers = self.cluster.plan.tiers.as_ref();
+        self.cluster.raft.inspect(|state| {
+            if tiers.is_none_or(|tiers| tiers.has_two_drives) {
+                return health::assess(state, &reports, &raft, 0);
+            }
+            // Health does not promise what takes a bypass of the fast pool. The run demands that too.
+            let mut bypassed = state.clone();
+            for pool in bypassed.map.pools.values_mut() {
+                pool.fast_pool = None;
+            }
+            for volume in bypassed.map.volumes.values_mut() {
+                volume.tiers.fast = None;
+            }
+            health::assess(&bypassed, &reports, &raft, 0)
+        })
     }
 
     /// Returns the failures under which health says that all volumes are served.

@@ -214,8 +214,12 @@ fn recover_with(
         (1..=u64::from(cluster.plan.volumes)).map(|id| plan.findings.iter().find(|found| found.id.0 == id));
     for finding in expected {
         // A root that was abandoned just before the crash cannot be told from a damaged one.
-        let is_harmless =
-            |note: &String| note.contains("root is incomplete") || note.contains("may be a deleted volume");
+        let is_harmless = |note: &String| {
+            // Only a catalog knows a second pool.
+            let lacks_pool =
+                catalog.is_none() && cluster.plan.tiers.is_some() && note.contains("its pool is unknown");
+            lacks_pool || note.contains("root is incomplete") || note.contains("may be a deleted volume")
+        };
         if finding
             .is_none_or(|found| found.verdict > Verdict::Doubtful || !found.notes.iter().all(is_harmless))
         {

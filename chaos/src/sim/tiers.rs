@@ -13,6 +13,7 @@ use weft_proto::media::{IndirectionUnit, Media};
 use weft_proto::units::{BLOCK_BYTES, Lba};
 use weft_state::Command;
 use weft_state::command::NewPool;
+use weft_state::map::DomainLevel;
 use weft_state::tiers::{FastPool, TierCommand};
 use weft_volume::read_cache::ReadCache;
 use weft_volume::testing::rng::Rng;
@@ -29,13 +30,15 @@ const OTHER_POOL: PoolId = PoolId(3);
 /// How long freed space waits for its deallocation.
 pub(super) const DEALLOCATION_DELAY: Duration = Duration::from_secs(1);
 
-/// The second pool of a run. Each server has one drive for it, or two in a small cluster.
+/// The second pool of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Tiers {
     /// Of the other drives.
     pub(super) capacity: Media,
     pub(super) fast_geometry: Geometry,
     pub(super) fast_mib: u32,
+    /// Each server has two fast drives, under the rule of its other drives. With one, a small cluster may have to bypass them.
+    pub(super) has_two_drives: bool,
     /// A volume destages above so many fast bands.
     pub(super) fast_bands_max: usize,
     /// Times that the operator removes the fast pool or moves a volume.
@@ -70,13 +73,14 @@ impl Tiers {
                 },
                 m,
             },
-            fast_mib: if is_small { 64 } else { [48, 56, 72][rng.index(3)] },
+            fast_mib: if is_small { 80 } else { [48, 56, 72][rng.index(3)] },
             fast_bands_max: [3, 5, 8192][rng.index(3)],
             changes: if is_small || plan.drains_hung_drive {
                 0
             } else {
                 [0, 1, 3][rng.index(3)]
             },
+            has_two_drives: is_small && rng.chance(1, 2),
         })
     }
 
@@ -120,7 +124,7 @@ impl Cluster {
     pub(super) fn set_up_tiers(&self, tiers: &Tiers) {
         let shape = &self.plan.shape;
         for node in (1..=shape.servers() as u32).map(NodeId) {
-            for _ in 0..=u8::from(shape.is_small()) {
+            for _ in 0..=u8::from(tiers.has_two_drives) {
                 self.add_drive_of(node, tiers.fast_mib, Media::SCM);
             }
         }
@@ -129,13 +133,21 @@ impl Cluster {
             let new = NewPool {
                 name: name.into(),
                 geometry,
-                domain: shape.domain,
+                domain: if tiers.has_two_drives {
+                    shape.domain
+                } else {
+                    DomainLevel::Node
+                },
                 classes: BTreeSet::from([DriveClass::Scm]),
             };
             self.must(
                 TierCommand::CreatePool {
                     new,
-                    shards_per_domain: shape.shards_per_domain,
+                    shards_per_domain: if tiers.has_two_drives {
+                        shape.shards_per_domain
+                    } else {
+                        1
+                    },
                     fast_pool: None,
                 }
                 .into(),
