@@ -129,6 +129,7 @@ fn commands() -> Vec<Command> {
             max_level: weft_state::Level::MAX,
         });
         commands.push(Command::AddDrive(NewDrive {
+            indirection_unit: Default::default(),
             uuid: DriveUuid([index as u8; 16]),
             name: format!("drive-{index}"),
             home: DriveHome::Node(NodeId(index)),
@@ -179,6 +180,7 @@ fn commands() -> Vec<Command> {
         volumes: vec![(VolumeId(1), Epoch(0))],
     });
     commands.push(Command::GrantBands {
+        tier: Default::default(),
         volume: VolumeId(1),
         epoch: Epoch(1),
         request: 1,
