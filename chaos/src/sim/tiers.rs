@@ -33,7 +33,7 @@ pub(super) const DEALLOCATION_DELAY: Duration = Duration::from_secs(1);
 /// The second pool of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Tiers {
-    /// Of the other drives.
+    /// The media of the capacity drives.
     pub(super) capacity: Media,
     pub(super) fast_geometry: Geometry,
     pub(super) fast_mib: u32,

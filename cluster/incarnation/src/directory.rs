@@ -78,7 +78,8 @@ impl RaftDirectory {
         count: u32,
         purpose: BandPurpose,
     ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
-        let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
+        let metadata = Rc::clone(&self.metadata);
+        let env = Rc::clone(&self.env);
         let no_wait_until = Rc::clone(&self.no_wait_until);
         let fabric = self.fabric.clone();
         let mut request = BandRequest {
@@ -157,7 +158,8 @@ impl RaftDirectory {
     }
 
     fn ask(&self, command: Command) -> impl Future<Output = Result<Reply, Refusal>> + use<> {
-        let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
+        let metadata = Rc::clone(&self.metadata);
+        let env = Rc::clone(&self.env);
         let batcher = self.batcher.clone();
         let propose = move || match &batcher {
             Some(batcher) => batcher.propose(command.clone()),
@@ -259,7 +261,8 @@ impl Directory for RaftDirectory {
     }
 
     fn bands(&self, volume: VolumeId) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>> {
-        let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
+        let metadata = Rc::clone(&self.metadata);
+        let env = Rc::clone(&self.env);
         async move {
             let bands = insist(&*env, || metadata.bands(volume)).await;
             bands
@@ -277,7 +280,8 @@ impl Directory for RaftDirectory {
         column: u8,
         version: u64,
     ) -> LocalBoxFuture<'static, Result<Replacement, DirectoryError>> {
-        let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
+        let metadata = Rc::clone(&self.metadata);
+        let env = Rc::clone(&self.env);
         let request = ReplacementRequest {
             volume,
             epoch,

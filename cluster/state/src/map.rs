@@ -475,7 +475,7 @@ pub struct Pool {
     pub domain: DomainLevel,
     /// Classes its bands may use, in the [stored](DriveClass::stored) form. [`Self::drive_classes`] has the real ones.
     pub classes: BTreeSet<DriveClass>,
-    /// Of the drives that are stored as `qlc`, it takes only those that rotate, or only the others. Level 7.
+    /// Limits the pool's `qlc` drives to those that rotate, or to those that do not. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rotational: Option<bool>,
     /// An operator has named its classes, so it takes new drives of those however slow they are. Level 7.

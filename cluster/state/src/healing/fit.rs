@@ -182,7 +182,8 @@ impl ClusterState {
         let Some(layout) = self.layouts.get(&volume.id) else {
             return (0, 0);
         };
-        let (mut payload_mib, mut present_mib) = (0, 0);
+        let mut payload_mib = 0;
+        let mut present_mib = 0;
         for band in layout.bands.values().map(|record| &record.band) {
             let drives = band
                 .columns

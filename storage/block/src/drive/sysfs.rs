@@ -56,7 +56,8 @@ fn always_claims_rotation(directory: &Path) -> bool {
 
 /// Returns the directory of the block device with this number.
 pub(super) fn device_directory(device: u64) -> PathBuf {
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let major = rustix::fs::major(device);
+    let minor = rustix::fs::minor(device);
     format!("/sys/dev/block/{major}:{minor}").into()
 }
 

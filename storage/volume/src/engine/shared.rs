@@ -86,7 +86,7 @@ pub(crate) struct Core {
     pub(crate) compression: Cell<Compression>,
     pub(crate) health: Health,
     pub(crate) lease: LeaseState,
-    /// Of the volume's own pool.
+    /// The value for the volume's own pool, not its fast pool.
     pub(crate) space: Space,
     pub(crate) tiers: Tiers,
     pub(crate) read_cache: Option<Rc<crate::read_cache::ReadCache>>,

@@ -185,7 +185,9 @@ pub(super) fn dequeue_parts(
     stream: &Stream,
     parts: usize,
 ) -> (List<BlockWork>, List<ZeroWork>) {
-    let (mut blocks, mut zeroes, mut dead) = (List::with_capacity(parts), List::new(), List::new());
+    let mut blocks = List::with_capacity(parts);
+    let mut zeroes = List::new();
+    let mut dead = List::new();
     stream
         .queue
         .borrow_mut()
