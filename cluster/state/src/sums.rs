@@ -308,19 +308,22 @@ impl ClusterState {
         if limit.level == pool.domain && limit.shards == 1 {
             return sums.by_domain.values().copied().collect();
         }
-        self.column_space_less(pool, limit, |_| 0)
+        self.column_space_after(pool, limit, |_| 0)
     }
 
-    /// Does [`Self::column_space`] as if each drive had so many MiB `taken` more.
-    pub(crate) fn column_space_less(
+    /// Does [`Self::column_space`] as if each drive had `gained` so many MiB of free space.
+    pub(crate) fn column_space_after(
         &self,
         pool: &Pool,
         limit: Limit,
-        taken: impl Fn(DriveId) -> u64,
+        gained: impl Fn(DriveId) -> i64,
     ) -> Vec<(u64, u64)> {
         let sums = self.drive_sums(pool);
         let drives = sums.added.iter().filter_map(|(id, (_, free_mib, _))| {
-            Some((self.map.drives.get(id)?, free_mib.saturating_sub(taken(*id))))
+            Some((
+                self.map.drives.get(id)?,
+                free_mib.saturating_add_signed(gained(*id)),
+            ))
         });
         self.map.divide_space(limit, drives)
     }

@@ -171,13 +171,18 @@ impl ClusterState {
                 ledger.free_mib
             };
             // A chunk on a new drive may cost nothing, since the other drives limit what bands can use.
-            let reach_after = || {
-                let columns =
-                    self.column_space_less(pool, ledger.limit, |drive| u64::from(drive == target) * mib);
-                ledger.reach(columns.into_iter().map(|(_, free)| free).collect())
+            let leaves = |kept_mib: u64, freed: Option<DriveId>| {
+                let gained = |drive| {
+                    (i64::from(Some(drive) == freed) - i64::from(drive == target)) * i64::from(size.mib())
+                };
+                ledger.free_mib >= kept_mib + mib * reserve.band_mib || {
+                    let columns = self.column_space_after(pool, ledger.limit, gained);
+                    ledger.reach(columns.into_iter().map(|(_, free)| free).collect())
+                        >= kept_mib.min(ledger.free_mib)
+                }
             };
-            ledger.free_mib >= kept_mib + mib * reserve.band_mib
-                || reach_after() >= kept_mib.min(ledger.free_mib)
+            // The space that a move frees may lie where no band can use it.
+            leaves(kept_mib, None) && (!frees_source || leaves(reserve.internal_mib, Some(source)))
         } else {
             self.pool_space(pool).free_mib >= mib
         };

@@ -6,12 +6,16 @@ use weft_proto::space::{Admission, SpaceUsage};
 use weft_proto::units::MIB;
 
 use super::*;
+use crate::capacity::Forecast;
 use crate::capacity::PoolCapacity;
+use crate::command::NewDrive;
 use crate::command::NewVolume;
+use crate::map::{DriveClass, DriveHome};
 use crate::propose::{BandRequest, propose_bands};
 use crate::report::Reports;
 use crate::tests::{Checked, geometry, new_volume};
 use crate::{Command, Level};
+use weft_proto::id::{DriveId, DriveUuid, IncarnationId, NodeId};
 
 const POOL: PoolId = PoolId(1);
 
@@ -133,6 +137,55 @@ fn a_pool_whose_bands_are_mostly_garbage_asks_all_volumes_to_collect() {
     );
     assert_eq!(pressure.admission, Admission::Open);
     assert!(pool.capacity().free_bytes > pool.capacity().total_bytes / 2);
+}
+
+impl Pool {
+    fn add_drive(&mut self, node: u32, mib: u32) -> DriveId {
+        let id = self.0.state.next.drive;
+        self.0.accept(Command::AddDrive(NewDrive {
+            uuid: DriveUuid([id as u8; 16]),
+            name: format!("drive-{id}"),
+            home: DriveHome::Node(NodeId(node)),
+            class: DriveClass::Tlc,
+            indirection_unit: Default::default(),
+            start_mib: 1,
+            end_mib: 1 + mib,
+            registrants_max: 16,
+        }));
+        self.0.register(IncarnationId(1));
+        DriveId(id)
+    }
+}
+
+#[test]
+fn the_worst_outage_may_be_that_of_a_small_drive_in_the_smallest_server() {
+    let mut pool = Pool::new(1, 400);
+    for (node, mib) in [(1, 4000), (1, 4000), (1, 4000), (2, 4000), (2, 4000), (2, 4000)] {
+        pool.add_drive(node, mib);
+    }
+    let small = pool.add_drive(3, 2000);
+    let state = &pool.0.state;
+    let forecast = Forecast::new(&state.map, &state.map.pools[&POOL], |_| 0);
+    let without_small = forecast.without(&[small].into());
+    assert!(without_small < Some(pool.capacity().total_bytes));
+    assert!(pool.capacity().worst_outage_bytes <= without_small);
+}
+
+#[test]
+fn a_move_that_frees_only_unreachable_space_leaves_the_reserve() {
+    let mut pool = Pool::new(1, 400);
+    let roomy = pool.add_drive(1, 4000);
+    let volume = VolumeId(1);
+    while pool.grant(volume, BandPurpose::Overdue) {}
+    let state = &pool.0.state;
+    let check =
+        |source, target| state.check_room_for_chunk(&state.map.pools[&POOL], source, target, ChunkSize::Mib8);
+    let emptiest = [DriveId(2), DriveId(3)]
+        .into_iter()
+        .max_by_key(|drive| state.chunks[drive].space.free_mib())
+        .unwrap();
+    assert!(check(roomy, emptiest).is_err());
+    assert_eq!(check(emptiest, roomy), Ok(()));
 }
 
 #[test]

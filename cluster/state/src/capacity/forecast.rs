@@ -87,8 +87,7 @@ impl<'a> Forecast<'a> {
         (width > geometry.m).then(|| stated_bytes(columns, reserve.overhead_mib(), geometry))
     }
 
-    /// Returns the drives of the `count` largest domains of `level`.
-    fn largest(&self, level: DomainLevel, count: u8) -> BTreeSet<DriveId> {
+    fn drives_by_domain(&self, level: DomainLevel) -> Vec<Vec<&'a Drive>> {
         let mut domains: BTreeMap<_, Vec<&Drive>> = BTreeMap::new();
         for drive in self.map.staying_drives(self.pool) {
             domains
@@ -96,20 +95,31 @@ impl<'a> Forecast<'a> {
                 .or_default()
                 .push(drive);
         }
-        let mut domains = Vec::from_iter(domains.into_values());
+        domains.into_values().collect()
+    }
+
+    /// Returns the drives of the `count` largest domains of `level`.
+    fn largest(&self, level: DomainLevel, count: u8) -> BTreeSet<DriveId> {
+        let mut domains = self.drives_by_domain(level);
         // Equal drives of one server are the worse loss.
-        domains.sort_by_cached_key(|drives| {
-            (
-                Reverse(drives.iter().map(|drive| drive.capacity_mib()).sum::<u64>()),
-                self.map.home(drives[0]),
-            )
-        });
+        domains.sort_by_cached_key(|drives| (Reverse(capacity_mib(drives)), self.map.home(drives[0])));
         domains
             .into_iter()
             .take(count.into())
             .flatten()
             .map(|drive| drive.id)
             .collect()
+    }
+
+    /// Returns the `count` largest drives of the smallest server or rack. If each band needs that one, they limit the pool.
+    fn scarcest(&self, count: u8) -> BTreeSet<DriveId> {
+        let domains = self.drives_by_domain(self.pool.limited_level());
+        let mut drives = domains
+            .into_iter()
+            .min_by_key(|drives| capacity_mib(drives))
+            .unwrap_or_default();
+        drives.sort_by_key(|drive| Reverse(drive.capacity_mib()));
+        drives.iter().take(count.into()).map(|drive| drive.id).collect()
     }
 
     fn keeps_width(&self, lost: &BTreeSet<DriveId>) -> bool {
@@ -147,8 +157,9 @@ impl<'a> Forecast<'a> {
             RebuildRoom::Drive => DomainLevel::Drive,
             RebuildRoom::None => return None,
         };
-        let lost = self.largest(level, 1);
-        (self.geometry.m > 0 && self.keeps_width(&lost)).then(|| self.without(&lost))?
+        let after = |lost| (self.geometry.m > 0 && self.keeps_width(&lost)).then(|| self.without(&lost))?;
+        let bytes = after(self.largest(level, 1))?;
+        Some(after(self.scarcest(1)).map_or(bytes, |other| other.min(bytes)))
     }
 
     /// Returns the capacity without `count` servers or racks, if the data survives that.
@@ -163,8 +174,13 @@ impl<'a> Forecast<'a> {
             [
                 self.without_domains(count),
                 self.without(&self.largest(DomainLevel::Drive, count)),
+                self.without(&self.scarcest(count)),
             ]
         };
         (1..=self.geometry.m).flat_map(after).flatten().min()
     }
+}
+
+fn capacity_mib(drives: &[&Drive]) -> u64 {
+    drives.iter().map(|drive| drive.capacity_mib()).sum()
 }
