@@ -59,6 +59,8 @@ pub struct FreeChunks {
     pub mib8: u64,
     /// Of 64 MiB.
     pub mib64: u64,
+    /// Of 1 GiB.
+    pub gib1: u64,
 }
 
 impl FreeChunks {
@@ -69,6 +71,7 @@ impl FreeChunks {
             mib1: free_mib,
             mib8: free_mib / 8,
             mib64: free_mib / 64,
+            gib1: free_mib / 1024,
         }
     }
 
@@ -79,6 +82,7 @@ impl FreeChunks {
             ChunkSize::Mib1 => self.mib1,
             ChunkSize::Mib8 => self.mib8,
             ChunkSize::Mib64 => self.mib64,
+            ChunkSize::Gib1 => self.gib1,
         }
     }
 }

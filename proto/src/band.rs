@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{BandId, DriveId, Epoch, LayerId, StripeNumber, VolumeId};
+use crate::media::Zones;
 use crate::units::{BLOCK_BYTES, MIB};
 
 /// Most data shards of a stripe.
@@ -94,7 +95,7 @@ impl std::fmt::Debug for Geometry {
     }
 }
 
-/// The size of a chunk. Small ones are carved from a 64 MiB one.
+/// The size of a chunk. Small ones are carved from a 64 MiB one. A zoned drive has chunks of one size only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ChunkSize {
     /// 1 MiB: 256 rows.
@@ -103,9 +104,20 @@ pub enum ChunkSize {
     Mib8,
     /// 64 MiB: 16384 rows.
     Mib64,
+    /// 1 GiB: 262,144 rows. Only zoned drives have them. Level 7.
+    Gib1,
 }
 
 impl ChunkSize {
+    /// All sizes, the smallest first.
+    pub const ALL: [Self; 4] = [Self::Mib1, Self::Mib8, Self::Mib64, Self::Gib1];
+
+    /// Returns the size of `mib`, if there is one.
+    #[must_use]
+    pub fn from_mib(mib: u64) -> Option<Self> {
+        Self::ALL.into_iter().find(|size| u64::from(size.mib()) == mib)
+    }
+
     /// In MiB, the unit of placement on a drive.
     #[must_use]
     pub fn mib(self) -> u32 {
@@ -113,6 +125,7 @@ impl ChunkSize {
             Self::Mib1 => 1,
             Self::Mib8 => 8,
             Self::Mib64 => 64,
+            Self::Gib1 => 1024,
         }
     }
 
@@ -159,13 +172,15 @@ pub enum DriveClass {
     Qlc,
     /// A rotating disk. Labels and the cluster map have its [stored](Self::stored) form. Level 7.
     Hdd,
+    /// A drive whose zones take only sequential writes. It is stored like [`Self::Hdd`]. Level 7.
+    Zoned,
 }
 
 impl DriveClass {
     /// The classes that labels and the cluster map store.
     pub const ALL: [Self; 3] = [Self::Scm, Self::Tlc, Self::Qlc];
-    /// All classes, the fastest first.
-    pub const BY_SPEED: [Self; 4] = [Self::Scm, Self::Tlc, Self::Qlc, Self::Hdd];
+    /// All classes, the fastest for small writes first.
+    pub const BY_SPEED: [Self; 5] = [Self::Scm, Self::Tlc, Self::Qlc, Self::Hdd, Self::Zoned];
 
     /// Returns the class that stands for this one where older releases read it.
     #[must_use]
@@ -182,6 +197,12 @@ impl DriveClass {
             self
         }
     }
+
+    /// Does [`Self::with_rotation`] for a drive that may have `zones`.
+    #[must_use]
+    pub fn with_media(self, is_rotational: bool, zones: Option<Zones>) -> Self {
+        zones.map_or(self.with_rotation(is_rotational), |_| Self::Zoned)
+    }
 }
 
 impl std::str::FromStr for DriveClass {
@@ -189,7 +210,7 @@ impl std::str::FromStr for DriveClass {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let named = Self::BY_SPEED.into_iter().find(|class| class.to_string() == text);
-        named.ok_or_else(|| format!("class `{text}` is not one of scm, tlc, qlc, hdd"))
+        named.ok_or_else(|| format!("class `{text}` is not one of scm, tlc, qlc, hdd, zoned"))
     }
 }
 
@@ -200,6 +221,7 @@ impl std::fmt::Display for DriveClass {
             Self::Tlc => "tlc",
             Self::Qlc => "qlc",
             Self::Hdd => "hdd",
+            Self::Zoned => "zoned",
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::band::DriveClass;
+use crate::band::{ChunkSize, DriveClass};
 use crate::units::{BLOCK_BYTES, format_bytes};
 
 /// The unit in which a drive maps its blocks. A smaller or unaligned write makes it rewrite a whole unit.
@@ -121,6 +121,11 @@ impl Media {
         class: DriveClass::Hdd,
         unit: IndirectionUnit::BLOCK,
     };
+    /// A zoned drive.
+    pub const ZONED: Self = Self {
+        class: DriveClass::Zoned,
+        unit: IndirectionUnit::BLOCK,
+    };
 }
 
 impl Default for Media {
@@ -130,6 +135,26 @@ impl Default for Media {
             unit: IndirectionUnit::BLOCK,
         }
     }
+}
+
+/// How a zoned drive is divided into chunks (`docs/design/zones.md`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Zones {
+    /// The size of all its chunks.
+    pub chunk_size: ChunkSize,
+    /// Most chunks that may be partly written at once.
+    pub open_chunks_max: u32,
+    /// The writable bytes of one zone.
+    pub zone_bytes: u64,
+    /// The writable bytes that lie in no chunk.
+    pub unused_bytes: u64,
+}
+
+impl Zones {
+    /// The open chunks that a volume needs for each column: one for new data, and one for compaction.
+    pub const OPEN_PER_VOLUME: u32 = 2;
+    /// The open chunks that all volumes share for each column: for a rebuild, or for the band after a full one.
+    pub const OPEN_SHARED: u32 = 1;
 }
 
 /// The storage array of an iSCSI LUN.
@@ -184,7 +209,13 @@ mod tests {
     fn every_class_comes_back_from_its_stored_form() {
         for class in DriveClass::BY_SPEED {
             assert!(DriveClass::ALL.contains(&class.stored()));
-            assert_eq!(class.stored().with_rotation(class == DriveClass::Hdd), class);
+            let zones = (class == DriveClass::Zoned).then_some(Zones {
+                chunk_size: ChunkSize::Gib1,
+                open_chunks_max: 13,
+                zone_bytes: 1077 << 20,
+                unused_bytes: 0,
+            });
+            assert_eq!(class.stored().with_media(class == DriveClass::Hdd, zones), class);
         }
     }
 }

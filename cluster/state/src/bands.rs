@@ -98,6 +98,10 @@ impl ClusterState {
         let volume = self.volume(id)?;
         let layer = volume.layer;
         let (pool, geometry) = self.map.granting_pool(volume, tier)?;
+        // Only a recovery from an outdated catalog can lead here.
+        if volume.tiers.fast.is_none() && pool.is_zoned {
+            return Err(pool.needs_fast_pool());
+        }
         let pool_id = pool.id;
         let limit = self.map.rule(pool).grant_limit(geometry);
         for proposal in proposals {

@@ -12,6 +12,9 @@ impl Pool {
     /// Whether the pool's bands may lie on drives of `class`.
     #[must_use]
     pub fn takes(&self, class: DriveClass) -> bool {
+        if self.is_zoned || class == DriveClass::Zoned {
+            return self.is_zoned && class == DriveClass::Zoned;
+        }
         let is_excluded = class.stored() == DriveClass::Qlc
             && self
                 .rotational
@@ -44,7 +47,10 @@ impl Pool {
     pub(crate) fn set_classes(&mut self, classes: &BTreeSet<DriveClass>) {
         let has_hdd = classes.contains(&DriveClass::Hdd);
         self.classes = classes.iter().map(|class| class.stored()).collect();
-        self.rotational = (has_hdd != classes.contains(&DriveClass::Qlc)).then_some(has_hdd);
+        self.is_zoned = classes.contains(&DriveClass::Zoned);
+        let has_qlc = classes.contains(&DriveClass::Qlc);
+        // Beside `zoned`, either of the two is a mistake, which this keeps visible.
+        self.rotational = (has_hdd != has_qlc || self.is_zoned && has_hdd).then_some(has_hdd);
     }
 }
 
@@ -102,6 +108,8 @@ impl ClusterState {
         if new == *old {
             return Ok(Reply::Unchanged);
         }
+        new.check_only_zoned()?;
+        self.map.check_zoned_change(old, &new)?;
         self.map.check_tiers_with(&new)?;
         if self.map.installed_drives(old).any(|drive| !new.uses(drive)) {
             self.check_classes_fit(old, &new)?;
@@ -119,6 +127,12 @@ impl ClusterState {
         let old = drive.media();
         if old == media {
             return Ok(Reply::Unchanged);
+        }
+        if (media.class == DriveClass::Zoned) != drive.zones.is_some() {
+            return Err(invalid(
+                "class",
+                "`zoned` for a drive with zones, and for no other",
+            ));
         }
         let mut pools = self
             .map

@@ -13,7 +13,7 @@ use weft_proto::id::{
     BandId, ClusterId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, NodeId, PoolId, StripeNumber,
     VolumeId,
 };
-use weft_proto::media::IndirectionUnit;
+use weft_proto::media::{IndirectionUnit, Zones};
 use weft_proto::nqn::Nqn;
 
 use super::constants::Constant;
@@ -402,6 +402,9 @@ pub struct NewDrive {
     /// Its indirection unit. Level 7.
     #[serde(default, skip_serializing_if = "IndirectionUnit::is_block")]
     pub indirection_unit: IndirectionUnit,
+    /// Its zones, if it is of the class `zoned`. Level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zones: Option<Zones>,
     /// Where the chunk area begins, in MiB; at least 1.
     pub start_mib: u32,
     /// Where it ends, exclusive.
@@ -826,6 +829,9 @@ pub enum Refusal {
         /// What the grant needs there at most.
         needed_mib: u64,
     },
+    /// The pool has room, but a drive that it needs has as many open zones as it allows. The owner tries again. Level 7.
+    #[error("drive {0} has too many open zones")]
+    AwaitsZones(DriveId),
 }
 
 fn suggestion(fits: Option<Geometry>) -> String {

@@ -73,6 +73,7 @@ impl ClusterState {
             return Ok(Reply::Unchanged);
         }
         let space = &mut self.chunks_mut(id).ok_or(Refusal::NoSuchDrive(id))?.space;
+        let max_mib = max_mib.max(space.zoned_size().map_or(0, |size| size.mib().into()));
         let taken = space.take_freed(max_mib.min(space.free_mib().div_ceil(FREE_DIVISOR)));
         if taken.is_empty() {
             space.age_freed();

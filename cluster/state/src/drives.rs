@@ -45,6 +45,7 @@ impl ClusterState {
         if self.map.drive_named(&new.name).is_some() {
             return Err(Refusal::NameTaken(new.name));
         }
+        self.map.check_new_zones(&new)?;
         let id = DriveId(self.next.drive);
         self.next.drive += 1;
         let NewDrive {
@@ -53,6 +54,7 @@ impl ClusterState {
             home,
             class,
             indirection_unit,
+            zones,
             start_mib,
             end_mib,
             registrants_max,
@@ -69,6 +71,7 @@ impl ClusterState {
                 class: class.stored(),
                 is_rotational: class == DriveClass::Hdd,
                 indirection_unit,
+                zones,
                 start_mib,
                 end_mib,
                 state: DriveState::Online,
@@ -86,7 +89,7 @@ impl ClusterState {
         self.chunks.insert(
             id,
             DriveChunks {
-                space: DriveSpace::new(start_mib, end_mib),
+                space: DriveSpace::with_zones(start_mib, end_mib, zones),
                 quarantine: BTreeMap::new(),
                 last_serial: self.last_serial(),
                 write_mark: 0,

@@ -9,7 +9,7 @@ use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_proto::band::{BandPurpose, DriveClass, Tier};
+use weft_proto::band::{BandPurpose, ChunkSize, Tier};
 use weft_proto::id::{IncarnationId, NodeId};
 
 use crate::command::DriveCommand;
@@ -264,11 +264,12 @@ impl Command {
             Self::CreateVolume(new) if !new.labels.is_empty() => Feature::Labels.level(),
             Self::Service(ServiceCommand::Clone { new, .. } | ServiceCommand::CreateEncrypted { new, .. })
                 if !new.labels.is_empty() => Feature::Labels.level(),
-            Self::AddDrive(new) if new.class == DriveClass::Hdd || !new.indirection_unit.is_block() => {
+            Self::AddDrive(new) if new.class != new.class.stored() || !new.indirection_unit.is_block() || new.zones.is_some() => {
                 Feature::Tiers.level()
             }
-            Self::CreatePool(new) if new.classes.contains(&DriveClass::Hdd) => Feature::Tiers.level(),
+            Self::CreatePool(new) if new.classes.iter().any(|class| *class != class.stored()) => Feature::Tiers.level(),
             Self::GrantBands { tier: Tier::Fast, .. }
+            | Self::GrantBands { chunk_size: ChunkSize::Gib1, .. }
             | Self::Heal(HealCommand::SetPolicy { setting: PolicySetting::DeallocateMibPerSecond, .. })
             | Self::Drive(
                 DriveCommand::SetMedia { .. }

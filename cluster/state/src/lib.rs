@@ -66,6 +66,7 @@ pub mod subsystems;
 pub mod tiers;
 pub mod time;
 pub mod working_set;
+mod zones;
 
 mod bands;
 mod drives;

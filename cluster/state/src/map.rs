@@ -14,7 +14,7 @@ use weft_proto::id::{
     ClusterId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, LayerId, MapVersion, NodeId, PoolId,
     VolumeId,
 };
-use weft_proto::media::{Array, IndirectionUnit, Media};
+use weft_proto::media::{Array, IndirectionUnit, Media, Zones};
 use weft_proto::nqn::Nqn;
 use weft_proto::space::Pressure;
 
@@ -330,6 +330,9 @@ pub struct Drive {
     /// Writes of segments and rebuilds to it are whole multiples of this. Level 7.
     #[serde(default, skip_serializing_if = "IndirectionUnit::is_block")]
     pub indirection_unit: IndirectionUnit,
+    /// Its zones, if it is of the class `zoned`. Level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zones: Option<Zones>,
     /// Its array, if it is an iSCSI LUN. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub array: Option<Box<Array>>,
@@ -391,7 +394,7 @@ impl Drive {
     #[must_use]
     pub fn media(&self) -> Media {
         Media {
-            class: self.class.with_rotation(self.is_rotational),
+            class: self.class.with_media(self.is_rotational, self.zones),
             unit: self.indirection_unit,
         }
     }
@@ -478,6 +481,9 @@ pub struct Pool {
     /// Limits the pool's `qlc` drives to those that rotate, or to those that do not. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rotational: Option<bool>,
+    /// It takes zoned drives, and no others. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_zoned: bool,
     /// An operator has named its classes, so it takes new drives of those however slow they are. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_named_classes: bool,

@@ -18,6 +18,7 @@ impl Pool {
             domain: new.domain,
             classes: new.classes.clone(),
             rotational: None,
+            is_zoned: false,
             has_named_classes: false,
             fast_pool: None,
             tight: false,
@@ -31,7 +32,7 @@ impl Pool {
             backup_schedules: Default::default(),
             rebuild_room: Default::default(),
         };
-        if new.classes.contains(&DriveClass::Hdd) {
+        if new.classes.iter().any(|class| *class != class.stored()) {
             pool.set_classes(&new.classes);
         }
         pool
@@ -46,6 +47,7 @@ impl ClusterState {
         if new.classes.is_empty() {
             return Err(invalid("classes", "at least one"));
         }
+        new.check_only_zoned()?;
         if let Some(known) = self.map.pool_named(&new.name) {
             // A pool that was created for all classes may have left out slower ones since.
             let has_same_classes = known.drive_classes() == new.drive_classes()

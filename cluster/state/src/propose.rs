@@ -14,7 +14,7 @@ use crate::admission::Budget;
 use crate::command::BandProposal;
 use crate::map::{ClusterMap, Drive, DriveCondition, Owner, Pool, Volume};
 use crate::rule::Limit;
-use crate::{ClusterState, Command, Refusal};
+use crate::{ClusterState, Command, Refusal, zones};
 
 /// What an owner asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,11 +61,14 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
             chunk_size,
             ..*request
         };
-        if request.purpose == BandPurpose::Relocation || chunk_size > request.chunk_size {
+        if request.purpose == BandPurpose::Relocation || chunk_size > request.chunk_size || pool.is_zoned {
             resized.count = request
                 .count
                 .saturating_mul(request.chunk_size.mib())
                 .div_ceil(chunk_size.mib());
+        }
+        if pool.is_zoned {
+            resized.count = resized.count.min(zones::BANDS_PER_GRANT_MAX);
         }
         // Chunks of another size are better than narrower bands.
         let proposals = place_bands(state, &resized, &budget)?;
@@ -78,6 +81,14 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         if k == geometry.k {
             break;
         }
+    }
+    // Another volume is about to close its chunk. A narrow band would stay for long, and be rewritten.
+    let is_worth_waiting = best.as_ref().map_or_else(
+        || budget.has_room_for_band(),
+        |(_, bands)| request.patient && bands[0].geometry.k < geometry.k,
+    );
+    if is_worth_waiting && let Some(drive) = state.drive_out_of_zones(pool) {
+        return Err(Refusal::AwaitsZones(drive));
     }
     let (resized, proposals) = best.ok_or_else(|| budget.no_space())?;
     Ok(grant(&resized, proposals))
@@ -317,15 +328,25 @@ fn topology_of<'a>(
     Topology::new(drives.filter_map(|drive| {
         let chunks = state.chunks.get(&drive.id)?;
         let kept = kept(drive);
+        // The free space decides how often a drive is chosen, until it runs out of open zones.
+        let openable =
+            Some(chunks.space.openable()).filter(|left| *left <= zones::BANDS_PER_GRANT_MAX.into());
+        let free = |size| {
+            chunks
+                .space
+                .available_beside(size, kept)
+                .min(openable.unwrap_or(u64::MAX))
+        };
         Some(placement::Drive {
             id: drive.id,
             home: state.map.home(drive),
             rack: state.map.rack(drive).map(str::to_owned),
             class: drive.media().class,
             free_chunks: FreeChunks {
-                mib1: chunks.space.available_beside(ChunkSize::Mib1, kept),
-                mib8: chunks.space.available_beside(ChunkSize::Mib8, kept),
-                mib64: chunks.space.available_beside(ChunkSize::Mib64, kept),
+                mib1: free(ChunkSize::Mib1),
+                mib8: free(ChunkSize::Mib8),
+                mib64: free(ChunkSize::Mib64),
+                gib1: free(ChunkSize::Gib1),
             },
             in_service: state.map.in_service(drive),
             registered: drive.is_registered(incarnation),

@@ -81,10 +81,10 @@ impl ClusterState {
             (ScanSetCommand::Prepare { spare_mib, .. }, scan) => {
                 let is_first = scan.is_none();
                 let scan = scan.get_or_insert_default();
-                let spare_mib = (*spare_mib).clamp(1, SPARE_MIB_MAX).max(scan.needed_mib);
+                let spare_mib = space.spare_mib((*spare_mib).clamp(1, SPARE_MIB_MAX).max(scan.needed_mib));
                 let area = space.choose_area(spare_mib, &scan.allowed);
                 let ranges = space.scanned_with(&area).at_most(RANGES_MAX);
-                scan.prepare(area, spare_mib, is_first);
+                scan.prepare(space.mib_of(&area), area, spare_mib, is_first);
                 let set = ScanSet {
                     generation,
                     number: scan.prepared,
@@ -138,17 +138,29 @@ impl ClusterState {
         count: usize,
     ) -> Result<ChunkAddress, Refusal> {
         let conflict = || Refusal::ProposalConflict { drive };
+        let serial = self.next.band;
         let DriveChunks { space, scan, .. } = self.chunks_mut(drive).ok_or_else(conflict)?;
+        if space.openable() == 0 {
+            return Err(conflict());
+        }
         let offset_mib = match scan {
             Some(scan) if space.available(size) > 0 => {
                 let needed_mib = count as u64 * u64::from(size.mib());
-                let first = space.free_within(&scan.allowed, size).next();
+                // A zone can fail by itself, and first fit would offer its chunk to every attempt of a rebuild.
+                let passed = space
+                    .zoned_size()
+                    .map_or(0, |_| crate::working_set::mix(serial, 0) % CHUNKS_MIN);
+                let first = space
+                    .free_within(&scan.allowed, size)
+                    .take(passed as usize + 1)
+                    .last();
                 first
                     .filter(|offset| space.take(*offset, size))
                     .ok_or(Refusal::AwaitsScanSet { drive, needed_mib })?
             }
             _ => space.allocate(size).ok_or_else(conflict)?,
         };
+        space.open(offset_mib);
         Ok(ChunkAddress { drive, offset_mib })
     }
 
@@ -242,7 +254,7 @@ impl ClusterState {
 }
 
 impl ScanState {
-    fn prepare(&mut self, area: Area, spare_mib: u64, is_first: bool) {
+    fn prepare(&mut self, free_mib: u64, area: Area, spare_mib: u64, is_first: bool) {
         // A drive without a set is scanned whole.
         if is_first {
             self.allowed = area.clone();
@@ -251,7 +263,6 @@ impl ScanState {
             *bits &= area.get(slab).unwrap_or(&0);
             *bits != 0
         });
-        let free_mib: u64 = area.values().map(|bits| u64::from(bits.count_ones())).sum();
         self.grants_left_mib = (spare_mib.min(free_mib) / 2).max(1);
         self.covers_left_mib = spare_mib;
         self.needed_mib = 0;

@@ -2,7 +2,8 @@
 //!
 //! The chunk area is cut into slabs of 64 MiB. A slab is free, or one 64 MiB chunk, or carved into chunks of one
 //! smaller size. Allocation is first fit, so it is deterministic and keeps the end of the drive whole for as long as
-//! possible. A last slab shorter than 64 MiB only takes small chunks.
+//! possible. A last slab shorter than 64 MiB only takes small chunks. A zoned drive has chunks of one size, and its slabs
+//! are as large as those if that is more.
 //!
 //! Offsets are in MiB from the start of the drive's namespace, as in [`ChunkAddress`].
 //!
@@ -10,6 +11,7 @@
 
 mod freed;
 mod scanning;
+mod zoned;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +20,7 @@ use weft_proto::band::ChunkSize;
 
 pub(crate) use scanning::Area;
 
-/// MiB of a slab: the largest chunk.
+/// MiB of a slab: the largest chunk of a drive without zones.
 pub const SLAB_MIB: u32 = 64;
 
 /// Which chunks of a drive are taken. Chunks in quarantine are taken too; who waits for what is kept elsewhere.
@@ -34,11 +36,14 @@ pub struct DriveSpace {
     /// What is left to deallocate, once an agent has begun to. Level 7.
     #[serde(skip_serializing_if = "Option::is_none")]
     freed: Option<freed::Freed>,
+    /// Level 7.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    zoned: Option<zoned::Zoned>,
     // What follows says where there is room, as the slabs do: each request for bands asks every drive, and a drive of
     // 15 TB has a quarter of a million slabs.
     /// In slabs carved for each size.
     #[serde(skip_serializing)]
-    carved: [Room; 3],
+    carved: [Room; ChunkSize::ALL.len()],
     /// The first free slab, or how many there are if none is free.
     #[serde(skip_serializing)]
     first_free: u32,
@@ -56,6 +61,8 @@ struct Stored {
     allocated_mib: u64,
     #[serde(default)]
     freed: Option<freed::Freed>,
+    #[serde(default)]
+    zoned: Option<zoned::Zoned>,
 }
 
 impl From<Stored> for DriveSpace {
@@ -63,6 +70,7 @@ impl From<Stored> for DriveSpace {
         let mut space = Self::new(stored.start_mib, stored.end_mib);
         space.allocated_mib = stored.allocated_mib;
         space.freed = stored.freed;
+        space.zoned = stored.zoned;
         for (index, slab) in stored.slabs {
             space.replace(index, Some(slab));
         }
@@ -98,6 +106,7 @@ impl DriveSpace {
             slabs: BTreeMap::new(),
             allocated_mib: 0,
             freed: None,
+            zoned: None,
             carved: Default::default(),
             first_free: 0,
             uncovered: BTreeSet::new(),
@@ -136,7 +145,7 @@ impl DriveSpace {
     #[must_use]
     pub fn available(&self, size: ChunkSize) -> u64 {
         let free = u64::from(self.slab_count()).saturating_sub(self.slabs.len() as u64);
-        let each = SLAB_MIB / size.mib();
+        let each = self.chunks_in(self.slab_mib(), size);
         // The last slab may be short.
         let last = self.slab_count().saturating_sub(1);
         let missing = match self.slabs.contains_key(&last) {
@@ -152,8 +161,8 @@ impl DriveSpace {
     pub(crate) fn available_beside(&self, size: ChunkSize, kept: u64) -> u64 {
         let spare = self.available(ChunkSize::Mib1).saturating_sub(kept);
         match size {
+            _ if kept == 0 || self.zoned.is_some() => self.available(size),
             ChunkSize::Mib1 => spare,
-            _ if kept == 0 => self.available(size),
             _ => {
                 let in_new_slabs = spare / u64::from(SLAB_MIB) * u64::from(SLAB_MIB / size.mib());
                 self.available(size)
@@ -176,7 +185,7 @@ impl DriveSpace {
         slab.taken |= 1 << slot;
         self.replace(index, Some(slab));
         self.allocated_mib += u64::from(size.mib());
-        Some(self.start_mib + index * SLAB_MIB + slot * size.mib())
+        Some(self.slab_start(index) + slot * size.mib())
     }
 
     /// Takes the chunk at `offset_mib`. `false` if it is not a free chunk of this size, and nothing is changed.
@@ -223,9 +232,11 @@ impl DriveSpace {
         });
         self.replace(index, slab.filter(|slab| slab.taken != 0));
         self.allocated_mib -= u64::from(size.mib());
+        let bits = self.mask(size, slot);
         if let Some(freed) = &mut self.freed {
-            freed.add(index, size, slot);
+            freed.add(index, bits);
         }
+        self.close(offset_mib);
         true
     }
 
@@ -280,22 +291,30 @@ impl DriveSpace {
 
     fn locate(&self, offset_mib: u32, size: ChunkSize) -> Option<(u32, u32)> {
         let relative = offset_mib.checked_sub(self.start_mib)?;
-        let (index, within) = (relative / SLAB_MIB, relative % SLAB_MIB);
+        let (index, within) = (relative / self.slab_mib(), relative % self.slab_mib());
         (within % size.mib() == 0 && within / size.mib() < self.slots(index, size))
             .then(|| (index, within / size.mib()))
     }
 
     fn slab_count(&self) -> u32 {
-        (self.end_mib - self.start_mib).div_ceil(SLAB_MIB)
+        (self.end_mib - self.start_mib).div_ceil(self.slab_mib())
+    }
+
+    fn slab_start(&self, index: u32) -> u32 {
+        self.start_mib + index * self.slab_mib()
+    }
+
+    /// Returns the MiB of slab `index`, which is 0 beyond the last.
+    fn slab_length(&self, index: u32) -> u32 {
+        let begin = index.saturating_mul(self.slab_mib());
+        (self.end_mib - self.start_mib)
+            .saturating_sub(begin)
+            .min(self.slab_mib())
     }
 
     /// Chunks of `size` that slab `index` holds when it is carved for them.
     fn slots(&self, index: u32, size: ChunkSize) -> u32 {
-        let begin = index.saturating_mul(SLAB_MIB);
-        let length = (self.end_mib - self.start_mib)
-            .saturating_sub(begin)
-            .min(SLAB_MIB);
-        length / size.mib()
+        self.chunks_in(self.slab_length(index), size)
     }
 }
 

@@ -415,7 +415,7 @@ impl ClusterState {
 
 impl ClusterMap {
     /// Divides the capacity and the free space of `drives` among the columns that a band can have within `limit`.
-    fn divide_space<'a>(
+    pub(crate) fn divide_space<'a>(
         &self,
         limit: Limit,
         drives: impl Iterator<Item = (&'a Drive, u64)>,

@@ -76,6 +76,7 @@ impl Checked {
                 end_mib: 1 + drive_mib,
                 registrants_max: 16,
                 indirection_unit: Default::default(),
+                zones: None,
             }));
         }
         for index in 1..=nodes {

@@ -192,12 +192,14 @@ impl ClusterMap {
         pools.filter(move |pool| pool.fast_pool.is_some_and(|own| own.pool == fast))
     }
 
-    /// Returns the fast tier that `volume` gets with its next epoch. It gets none while the fast pool takes no writes.
+    /// Returns the fast tier that `volume` gets with its next epoch. It gets none while the fast pool takes no writes,
+    /// unless its own pool is zoned.
     #[must_use]
     pub fn next_fast_tier(&self, volume: &Volume) -> Option<Placement> {
-        let pool = self.pools.get(&volume.next_placement().pool)?.fast_pool?.pool;
+        let own = self.pools.get(&volume.next_placement().pool)?;
+        let pool = own.fast_pool?.pool;
         let fast = self.pools.get(&pool)?;
-        self.takes_writes(fast, fast.geometry).then_some(Placement {
+        (own.is_zoned || self.takes_writes(fast, fast.geometry)).then_some(Placement {
             pool,
             geometry: fast.geometry,
         })

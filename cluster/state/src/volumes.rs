@@ -88,6 +88,7 @@ impl ClusterState {
             return Err(too_few_domains(widest, geometry));
         }
         self.map.check_fast_parity(pool, geometry)?;
+        self.map.check_zones_for(pool, None, geometry)?;
         self.check_room_for_volume(pool, geometry)?;
         if let Some(fast) = pool.fast_pool.and_then(|fast| self.map.pools.get(&fast.pool)) {
             self.check_room_for_bands(fast, fast.geometry)?;

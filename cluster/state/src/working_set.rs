@@ -139,6 +139,7 @@ impl ClusterState {
                 (drive.is_registered(owner.incarnation) || drive.has_room())
                     && space.is_some_and(|space| {
                         space.available(size) > 0
+                            && space.openable() > 0
                             && space.free_mib() as f64 >= least * space.capacity_mib() as f64
                     })
             })

@@ -303,6 +303,7 @@ fn drive(node: NodeId, name: &str) -> Command {
         end_mib: 1 + 32_768,
         registrants_max: 64,
         indirection_unit: Default::default(),
+        zones: None,
     })
 }
 

@@ -151,6 +151,7 @@ impl Driver {
                     end_mib: 1 + plan.drive_mib + u32::from(index),
                     registrants_max: 64,
                     indirection_unit: Default::default(),
+                    zones: None,
                 };
                 self.propose(Command::AddDrive(new)).await?.accepted()?;
             }

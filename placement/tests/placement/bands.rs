@@ -157,6 +157,7 @@ fn fragmented_space_counts_by_the_chunks_that_fit() {
         mib1: 500,
         mib8: 0,
         mib64: 0,
+        gib1: 0,
     };
     let mut asked = request(geometry(2, 1), 50);
     let placements = propose(&Topology::new(drives.clone()), &asked).unwrap();

@@ -33,14 +33,16 @@ pub(crate) struct Budget {
     /// It may use the room for takeovers.
     is_last_resort: bool,
     held_mib: u64,
+    /// The only chunk size of a zoned pool.
+    zoned_size: Option<ChunkSize>,
 }
 
 impl Budget {
     /// Returns the chunk sizes to try for a request of `wanted`, best first. The last is for a pool whose free space is
     /// all in slabs of 8 MiB chunks.
     pub(crate) fn sizes(&self, wanted: ChunkSize) -> Vec<ChunkSize> {
-        let Some(reserve) = self.reserve else {
-            return vec![wanted];
+        let Some(reserve) = self.reserve.filter(|_| self.zoned_size.is_none()) else {
+            return vec![self.zoned_size.unwrap_or(wanted)];
         };
         let is_suitable = |size: &ChunkSize| {
             let mib = u64::from(size.mib());
@@ -68,6 +70,11 @@ impl Budget {
         })
     }
 
+    pub(crate) fn has_room_for_band(&self) -> bool {
+        self.reserve
+            .is_some_and(|reserve| self.available_mib >= reserve.band_mib)
+    }
+
     pub(crate) fn no_space(&self) -> Refusal {
         self.space.no_space()
     }
@@ -93,6 +100,7 @@ impl ClusterState {
                 reserve: None,
                 is_last_resort: false,
                 held_mib: 0,
+                zoned_size: None,
             };
         }
         let ledger = self.ledger(pool);
@@ -139,6 +147,7 @@ impl ClusterState {
             reserve: Some(reserve),
             is_last_resort,
             held_mib,
+            zoned_size: self.map.zoned_chunk_size(pool),
         }
     }
 
@@ -175,7 +184,7 @@ impl ClusterState {
                 let gained = |drive| {
                     (i64::from(Some(drive) == freed) - i64::from(drive == target)) * i64::from(size.mib())
                 };
-                ledger.free_mib >= kept_mib + mib * reserve.band_mib || {
+                ledger.free_mib >= kept_mib + mib * ledger.width() || {
                     let columns = self.column_space_after(pool, ledger.limit, gained);
                     ledger.reach(columns.into_iter().map(|(_, free)| free).collect())
                         >= kept_mib.min(ledger.free_mib)
@@ -214,7 +223,8 @@ impl ClusterState {
     pub(crate) fn check_room_for_bands(&self, pool: &Pool, geometry: Geometry) -> Result<(), Refusal> {
         const BANDS: u64 = 4;
         let ledger = self.ledger(pool);
-        let needed_mib = BANDS * u64::from(geometry.n());
+        let chunk_mib = self.map.zoned_chunk_size(pool).map_or(1, ChunkSize::mib);
+        let needed_mib = BANDS * u64::from(geometry.n()) * u64::from(chunk_mib);
         let name = &pool.name;
         if !ledger.has_room(ledger.volumes.usage.live_bytes, FILL_ADMITTED, needed_mib) {
             return Err(Refusal::Conflict(format!(

@@ -2,12 +2,12 @@
 
 use std::cmp::Reverse;
 
-use crate::ClusterState;
 use crate::constants::Constants;
 use crate::map::Pool;
 use crate::reserve::{COMPRESSED_MAP_FACTOR, granted_mib};
 use crate::rule::Limit;
 use crate::sums::VolumeSums;
+use crate::{ClusterMap, ClusterState};
 
 /// Bands of each volume that compaction cannot reclaim: the open one of each stream.
 const OPEN_BANDS: u64 = 2;
@@ -34,13 +34,29 @@ pub(crate) struct Reserve {
 }
 
 impl Reserve {
-    /// Computes the reserve for `volumes`, in a pool whose bands have up to `width` columns and can use `reach_mib`.
-    pub(crate) fn new(constants: &Constants, volumes: &VolumeSums, width: u8, reach_mib: u64) -> Self {
+    /// Computes the reserve for `volumes`, in a `pool` whose bands have up to `width` columns and can use `reach_mib`.
+    pub(crate) fn new(
+        map: &ClusterMap,
+        pool: &Pool,
+        volumes: &VolumeSums,
+        width: u8,
+        reach_mib: u64,
+    ) -> Self {
+        let constants = &map.constants;
         let columns = |most: u8| -> u64 {
             let all = volumes.by_geometry.iter();
             all.map(|(geometry, count)| u64::from(geometry.n().min(most)) * count)
                 .sum()
         };
+        if let Some(size) = map.zoned_chunk_size(pool) {
+            let chunk_mib = u64::from(size.mib());
+            return Self::zoned(
+                constants,
+                u64::from(width) * chunk_mib,
+                columns(width) * chunk_mib,
+                reach_mib,
+            );
+        }
         let band_mib = u64::from(width);
         let smallest_mib = columns(width);
         let largest_mib = volumes.bands_mib * smallest_mib / columns(u8::MAX).max(1);
@@ -66,6 +82,22 @@ impl Reserve {
             open_mib: (OPEN_BANDS * largest_mib)
                 .min(reach_mib / OPEN_DIVISOR)
                 .max(OPEN_BANDS * smallest_mib),
+        }
+    }
+
+    /// Does [`Self::new`] for a zoned pool, in which one band of each volume takes `bands_mib`. Roots and page maps lie in its
+    /// fast pool.
+    fn zoned(constants: &Constants, band_mib: u64, bands_mib: u64, reach_mib: u64) -> Self {
+        let wished_mib = bands_mib * constants.internal_bands_per_volume;
+        Self {
+            band_mib,
+            smallest_mib: bands_mib,
+            largest_mib: bands_mib,
+            takeover_mib: band_mib,
+            internal_mib: wished_mib
+                .min(reach_mib / constants.internal_max_divisor)
+                .max(RELOCATION_BANDS * band_mib),
+            open_mib: OPEN_BANDS * bands_mib,
         }
     }
 
@@ -100,6 +132,11 @@ impl Ledger {
     /// Returns what bands can use of `space`, which has an entry for each column.
     pub(crate) fn reach(&self, space: Vec<u64>) -> u64 {
         granted_mib(space, self.widths.0, self.widths.1)
+    }
+
+    /// Returns the most columns of a band.
+    pub(crate) fn width(&self) -> u64 {
+        self.widths.1.into()
     }
 
     /// Returns the free space that hosts can get.
@@ -175,7 +212,7 @@ impl ClusterState {
         let reach_mib = granted_mib(capacities, narrowest, widest);
         let volumes = self.shared_volume_sums(pool);
         Ledger {
-            reserve: Reserve::new(&self.map.constants, &volumes, widest, reach_mib),
+            reserve: Reserve::new(&self.map, pool, &volumes, widest, reach_mib),
             free_mib: granted_mib(free, narrowest, widest),
             widths: (narrowest, widest),
             volumes,

@@ -151,6 +151,7 @@ impl Pool {
             start_mib: 1,
             end_mib: 1 + mib,
             registrants_max: 16,
+            zones: None,
         }));
         self.0.register(IncarnationId(1));
         DriveId(id)

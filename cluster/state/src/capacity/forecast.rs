@@ -83,7 +83,7 @@ impl<'a> Forecast<'a> {
         let columns = self.columns(pool, geometry, lost);
         let width = columns.len().min(geometry.n().into()) as u8;
         let reach_mib = granted_mib(columns.clone(), geometry.m + 1, width);
-        let reserve = Reserve::new(&self.map.constants, &self.volumes, width, reach_mib);
+        let reserve = Reserve::new(self.map, pool, &self.volumes, width, reach_mib);
         (width > geometry.m).then(|| stated_bytes(columns, reserve.overhead_mib(), geometry))
     }
 

@@ -105,6 +105,9 @@ impl ClusterState {
             .get(&volume.pool)
             .ok_or(Refusal::NoSuchPool(volume.pool))?;
         let capacities = self.full_width_capacities(pool, geometry)?;
+        if geometry.n() > volume.geometry.n() {
+            self.map.check_zones_for(pool, Some(volume.id), geometry)?;
+        }
         let records = self
             .layouts
             .get(&volume.id)
@@ -255,7 +258,8 @@ impl ClusterState {
         let needed_mib = data_mib
             + if self.map.supports(Feature::SpaceAccounting) {
                 Reserve::new(
-                    &self.map.constants,
+                    &self.map,
+                    pool,
                     &self.shared_volume_sums(pool),
                     width,
                     available_mib,

@@ -177,6 +177,7 @@ codes! {
     DriveArrayShared = "drive_array_shared", "iSCSI LUNs whose array also has drives of another server";
     FastPoolDown = "fast_pool_down", "fast pools that take no writes";
     FastPoolSmall = "fast_pool_small", "fast pools that are too small for the pools behind them";
+    ZonesShort = "zones_short", "zoned pools whose drives allow too few open zones for their volumes";
 }
 
 /// Collects findings, and groups them by code and severity.

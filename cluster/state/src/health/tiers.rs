@@ -39,9 +39,20 @@ pub(super) fn assess_all(
     for fast in map.pools.values() {
         if map.served_by(fast.id).next().is_some() && !map.takes_writes(fast, fast.geometry) {
             let detail = format!("too few drives for {}", fast.geometry);
-            let action = "bring back or replace their drives; until then small writes go to the pools behind them, which is \
-                          slower and wears those drives";
-            found.add(Code::FastPoolDown, Severity::Warning, &fast.name, &detail, action);
+            let stops_writes = |pool: &Pool| pool.is_zoned && map.users_of(pool).next().is_some();
+            let (severity, action) = if map.served_by(fast.id).any(stops_writes) {
+                (
+                    Severity::Error,
+                    "bring back or replace their drives; the zoned pools behind them take no writes until then",
+                )
+            } else {
+                (
+                    Severity::Warning,
+                    "bring back or replace their drives; until then small writes go to the pools behind them, which is \
+                     slower and wears those drives",
+                )
+            };
+            found.add(Code::FastPoolDown, severity, &fast.name, &detail, action);
         }
         if let Some(shortage) = state.fast_pool_shortage(fast, map.served_by(fast.id)) {
             let action = format!("add drives of class {}", format_classes(&fast.drive_classes()));
@@ -52,6 +63,12 @@ pub(super) fn assess_all(
                 &shortage,
                 &action,
             );
+        }
+    }
+    for pool in map.pools.values() {
+        if let Some(shortage) = map.zone_shortage(pool) {
+            let action = "replace or add zoned drives, or move a volume to another pool; until then rebuilds and writes may wait";
+            found.add(Code::ZonesShort, Severity::Warning, &pool.name, &shortage, action);
         }
     }
     let percent = |pool: &Pool| {
@@ -81,10 +98,14 @@ pub(super) fn assess_all(
 fn check_unused_drives(state: &ClusterState, found: &mut Findings) {
     for drive in state.map.unused_drives().filter(|drive| !drive.is_leaving()) {
         let class = drive.media().class;
-        let action = format!(
-            "create a pool for them with `weft pool create NAME --class {class}`, or add that class to a pool with `weft pool \
-             set NAME --class`; the slowest drive of a pool sets its pace"
-        );
+        let action = if drive.zones.is_some() {
+            "create a pool for them with `weft pool create NAME --class zoned --fast-pool FAST`".to_owned()
+        } else {
+            format!(
+                "create a pool for them with `weft pool create NAME --class {class}`, or add that class to a pool with `weft \
+                 pool set NAME --class`; the slowest drive of a pool sets its pace"
+            )
+        };
         found.add(
             Code::DriveUnused,
             Severity::Warning,

@@ -356,6 +356,7 @@ fn only_owners_that_reach_others(servers: u32, restarted: &[u32]) {
             end_mib: 257,
             registrants_max: 16,
             indirection_unit: Default::default(),
+            zones: None,
         }));
     }
     let starts_with = |cluster: &mut Checked, node: u32, reaches: fn(NodeId) -> bool| {

@@ -85,7 +85,8 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
     if source.is_some_and(|drive| !drive.is_leaving()) {
         let mut fills = state.fills();
         fills.retain(|drive, _| {
-            !avoided.contains(drive) && state.chunks[drive].space.available(band.chunk_size) > 0
+            let space = &state.chunks[drive].space;
+            !avoided.contains(drive) && space.available(band.chunk_size) > 0 && space.openable() > 0
         });
         if let Some(drive) =
             emptiest_target(&state.map, &fills, pool, band, request.column, owner.incarnation)
@@ -135,7 +136,9 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
     placed
         .map(|drive| grant(request, drive))
         .map_err(|refusal| match refusal {
-            placement::Refusal::NoSpace { .. } => space.no_space(),
+            placement::Refusal::NoSpace { .. } => state
+                .drive_out_of_zones(pool)
+                .map_or(space.no_space(), Refusal::AwaitsZones),
             placement::Refusal::TooFewDomains { in_service, .. } => Refusal::TooFewDomains {
                 available: in_service,
                 needed: u32::from(band.geometry.n()),

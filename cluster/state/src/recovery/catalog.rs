@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, DriveUuid, MapVersion, NodeId, PoolId, VolumeId};
-use weft_proto::media::IndirectionUnit;
+use weft_proto::media::{IndirectionUnit, Zones};
 use weft_proto::nqn::Nqn;
 
 use crate::Feature;
@@ -91,6 +91,8 @@ pub struct CatalogDrive {
     pub is_rotational: bool,
     #[serde(default, skip_serializing_if = "IndirectionUnit::is_block")]
     pub indirection_unit: IndirectionUnit,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zones: Option<Zones>,
     pub start_mib: u32,
     pub end_mib: u32,
     pub registrants_max: u32,
@@ -121,6 +123,7 @@ impl Catalog {
             class: drive.class,
             is_rotational: drive.is_rotational,
             indirection_unit: drive.indirection_unit,
+            zones: drive.zones,
             start_mib: drive.start_mib,
             end_mib: drive.end_mib,
             registrants_max: drive.registrants_max,

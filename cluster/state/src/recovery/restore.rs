@@ -110,7 +110,7 @@ impl ClusterState {
             let chunks = DriveChunks {
                 write_mark: 0,
                 scan: None,
-                space: DriveSpace::new(drive.start_mib, drive.end_mib),
+                space: DriveSpace::with_zones(drive.start_mib, drive.end_mib, drive.zones),
                 quarantine: BTreeMap::new(),
                 last_serial: 0,
             };
@@ -124,6 +124,7 @@ impl ClusterState {
                 class: drive.class,
                 is_rotational: drive.is_rotational,
                 indirection_unit: drive.indirection_unit,
+                zones: drive.zones,
                 start_mib: drive.start_mib,
                 end_mib: drive.end_mib,
                 state: if missing.contains(&drive.id) {

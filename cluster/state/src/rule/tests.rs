@@ -68,6 +68,7 @@ impl Checked {
             end_mib: 65,
             registrants_max: 16,
             indirection_unit: Default::default(),
+            zones: None,
         })
     }
 

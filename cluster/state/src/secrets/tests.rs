@@ -197,6 +197,7 @@ fn the_secrets_of_a_target_go_with_its_last_drive() {
             end_mib: 257,
             registrants_max: 16,
             indirection_unit: Default::default(),
+            zones: None,
         }));
     }
     for drive in [4, 5].map(DriveId) {

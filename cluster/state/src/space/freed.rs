@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 use weft_proto::band::ChunkSize;
 
-use super::scanning::mask;
 use super::{Area, DriveSpace, SLAB_MIB};
 
 /// Chunks that one deallocation takes, at most. A Dataset Management command has as many ranges.
@@ -19,8 +18,8 @@ pub(super) struct Freed {
 }
 
 impl Freed {
-    pub(super) fn add(&mut self, index: u32, size: ChunkSize, slot: u32) {
-        *self.recent.entry(index).or_default() |= mask(size, slot);
+    pub(super) fn add(&mut self, index: u32, bits: u64) {
+        *self.recent.entry(index).or_default() |= bits;
     }
 }
 
@@ -69,17 +68,19 @@ impl DriveSpace {
             } else {
                 ChunkSize::Mib1
             };
+            let unused = self.zoned_size().unwrap_or(unused);
             let size = self.slabs.get(&index).map_or(unused, |slab| slab.size);
-            for slot in self
-                .free_slots(index, !recent, size)
-                .filter(|slot| mask(size, *slot) & aged != 0)
-            {
+            for slot in self.free_slots(index, !recent, size) {
+                let bits = self.mask(size, slot);
+                if bits & aged == 0 {
+                    continue;
+                }
                 if left_mib < u64::from(size.mib()) || chunks.len() == CHUNKS_MAX {
                     break 'slabs;
                 }
-                let offset_mib = self.start_mib + index * SLAB_MIB + slot * size.mib();
+                let offset_mib = self.slab_start(index) + slot * size.mib();
                 assert!(self.take(offset_mib, size), "a free slot can be taken");
-                clear(&mut freed.aged, index, mask(size, slot));
+                clear(&mut freed.aged, index, bits);
                 left_mib -= u64::from(size.mib());
                 chunks.push((offset_mib, size));
             }
@@ -91,8 +92,11 @@ impl DriveSpace {
 
     /// Notes that a chunk, which has just been released, holds nothing.
     pub(crate) fn note_deallocated(&mut self, offset_mib: u32, size: ChunkSize) {
-        if let Some(((index, slot), freed)) = self.locate(offset_mib, size).zip(self.freed.as_mut()) {
-            clear(&mut freed.recent, index, mask(size, slot));
+        let place = self
+            .locate(offset_mib, size)
+            .map(|(index, slot)| (index, self.mask(size, slot)));
+        if let Some(((index, bits), freed)) = place.zip(self.freed.as_mut()) {
+            clear(&mut freed.recent, index, bits);
         }
     }
 }

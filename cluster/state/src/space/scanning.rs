@@ -8,18 +8,46 @@ use weft_proto::scan_set::MibRanges;
 
 use super::{DriveSpace, SLAB_MIB};
 
-/// Parts of a drive, by slab. Bit i stands for the slab's i-th MiB.
+/// Parts of a drive, by slab. Bit i stands for the slab's i-th sixty-fourth, which is usually a MiB.
 pub(crate) type Area = BTreeMap<u32, u64>;
 
 /// Slabs that an area offers to each chunk size, unless a grant needs more. It bounds the work of an allocation.
 const SLABS_MAX: u64 = 256;
 
-/// Returns the bits of the chunk in `slot`.
-pub(super) fn mask(size: ChunkSize, slot: u32) -> u64 {
-    (u64::MAX >> (SLAB_MIB - size.mib())) << (slot * size.mib())
+/// Free chunks that the area of a zoned drive has at least, since they are far larger than what agents ask for.
+const ZONED_CHUNKS_MIN: u64 = 8;
+
+/// Returns the bits of the chunk in `slot`, for chunks of `width` bits.
+fn mask(width: u32, slot: u32) -> u64 {
+    (u64::MAX >> (u64::BITS - width)) << (slot * width)
 }
 
 impl DriveSpace {
+    /// Returns the MiB for which one bit of an [`Area`] stands.
+    fn bit_mib(&self) -> u32 {
+        self.slab_mib() / u64::BITS
+    }
+
+    /// Returns the bits of the chunk in `slot`.
+    pub(super) fn mask(&self, size: ChunkSize, slot: u32) -> u64 {
+        mask(size.mib() / self.bit_mib(), slot)
+    }
+
+    /// Returns the size of `area`.
+    pub(crate) fn mib_of(&self, area: &Area) -> u64 {
+        area.values()
+            .map(|bits| u64::from(bits.count_ones() * self.bit_mib()))
+            .sum()
+    }
+
+    /// Returns the free space that an area gets if an agent asks for `mib`.
+    pub(crate) fn spare_mib(&self, mib: u64) -> u64 {
+        mib.max(
+            self.zoned_size()
+                .map_or(0, |size| ZONED_CHUNKS_MIN * u64::from(size.mib())),
+        )
+    }
+
     /// Whether the chunk at `offset_mib` is taken, and no root covers it.
     #[must_use]
     pub fn is_uncovered(&self, offset_mib: u32, size: ChunkSize) -> bool {
@@ -36,6 +64,7 @@ impl DriveSpace {
         {
             slab.covered |= slab.taken & (1 << slot);
             self.replace(index, Some(slab));
+            self.close(offset_mib);
         }
     }
 
@@ -43,7 +72,7 @@ impl DriveSpace {
     pub fn uncovered_chunks(&self) -> impl Iterator<Item = Range<u32>> {
         self.uncovered.iter().flat_map(move |index| {
             let slab = self.slabs[index];
-            self.chunks_of(*index, slab.size, slab.taken & !slab.covered)
+            self.parts_of(*index, slab.size.mib(), slab.taken & !slab.covered)
         })
     }
 
@@ -51,14 +80,15 @@ impl DriveSpace {
     pub(crate) fn scanned_with(&self, area: &Area) -> MibRanges {
         let free = area
             .iter()
-            .flat_map(|(index, bits)| self.chunks_of(*index, ChunkSize::Mib1, *bits));
+            .flat_map(|(index, bits)| self.parts_of(*index, self.bit_mib(), *bits));
         self.uncovered_chunks().chain(free).collect()
     }
 
-    fn chunks_of(&self, index: u32, size: ChunkSize, slots: u64) -> impl Iterator<Item = Range<u32>> + use<> {
-        let start = self.start_mib + index * SLAB_MIB;
-        let slots = (0..self.slots(index, size)).filter(move |slot| slots & (1 << slot) != 0);
-        slots.map(move |slot| start + slot * size.mib()..start + (slot + 1) * size.mib())
+    /// Cuts a slab into parts of `mib`, and returns those in `slots`.
+    fn parts_of(&self, index: u32, mib: u32, slots: u64) -> impl Iterator<Item = Range<u32>> + use<> {
+        let start = self.slab_start(index);
+        let slots = (0..self.slab_length(index) / mib).filter(move |slot| slots & (1 << slot) != 0);
+        slots.map(move |slot| start + slot * mib..start + (slot + 1) * mib)
     }
 
     /// Returns the free slots for `size` among the `bits` of a slab.
@@ -72,14 +102,17 @@ impl DriveSpace {
             Some(slab) if slab.size != size => (0, 0),
             slab => (self.slots(index, size), slab.map_or(0, |slab| slab.taken)),
         };
-        (0..slots).filter(move |slot| taken & (1 << slot) == 0 && mask(size, *slot) & !bits == 0)
+        let width = size.mib() / self.bit_mib();
+        (0..slots).filter(move |slot| taken & (1 << slot) == 0 && mask(width, *slot) & !bits == 0)
     }
 
     /// Whether a free slab may be used for chunks of `size` now.
     fn may_carve(&self, size: ChunkSize) -> bool {
         // The last free slabs are the room of takeovers, which `available_beside` keeps by assuming first fit.
         let free_slabs = self.slab_count().saturating_sub(self.slabs.len() as u32);
-        self.carved[size as usize].chunks == 0 || free_slabs > 4 + self.slab_count() / 16
+        self.zoned.is_some()
+            || self.carved[size as usize].chunks == 0
+            || free_slabs > 4 + self.slab_count() / 16
     }
 
     /// Returns how many chunks [`Self::free_within`] would find in the whole drive.
@@ -100,7 +133,7 @@ impl DriveSpace {
             .filter(is_carved)
             .chain(whole)
             .flat_map(move |(index, bits)| {
-                let start = self.start_mib + index * SLAB_MIB;
+                let start = self.slab_start(*index);
                 self.free_slots(*index, *bits, size)
                     .map(move |slot| start + slot * size.mib())
             })
@@ -127,13 +160,13 @@ impl DriveSpace {
             );
         }
         let is_free = |index: &u32| !self.slabs.contains_key(index);
-        let slabs = mib.div_ceil(SLAB_MIB.into()) as usize;
+        let slabs = mib.div_ceil(self.slab_mib().into()) as usize;
         let first = (self.first_free..self.slab_count()).filter(is_free).take(slabs);
         let left = current.keys().copied().filter(is_free).take(slabs / 2);
         area.extend(
             first
                 .chain(left)
-                .map(|index| (index, u64::MAX >> (SLAB_MIB - self.slots(index, ChunkSize::Mib1)))),
+                .map(|index| (index, mask(self.slab_length(index).div_ceil(self.bit_mib()), 0))),
         );
         area
     }
@@ -149,7 +182,7 @@ impl DriveSpace {
         let chunks =
             slabs.flat_map(|(index, bits)| self.free_slots(index, bits, size).map(move |slot| (index, slot)));
         for (index, slot) in chunks.take(mib.div_ceil(size.mib().into()) as usize) {
-            *area.entry(index).or_default() |= mask(size, slot);
+            *area.entry(index).or_default() |= self.mask(size, slot);
         }
     }
 }

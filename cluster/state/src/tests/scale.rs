@@ -228,6 +228,7 @@ fn an_external_drive_without_room_is_left_to_those_that_have_a_place() {
         end_mib: 257,
         registrants_max: 2,
         indirection_unit: Default::default(),
+        zones: None,
     }));
     let external = DriveId(13);
     assert!((1..=12).all(|node| !cluster.state.map.initial_drives(NodeId(node)).contains(&external)));

@@ -74,6 +74,7 @@ fn a_narrow_volume_does_not_make_others_lose_their_reserve() {
                 end_mib: 1 + 512,
                 registrants_max: 16,
                 indirection_unit: Default::default(),
+                zones: None,
             }));
         }
         for (index, geometry) in volumes.iter().enumerate() {
@@ -257,6 +258,7 @@ fn a_full_server_leaves_what_is_free_on_the_others_to_hosts() {
             end_mib: 97,
             registrants_max: 16,
             indirection_unit: Default::default(),
+            zones: None,
         }));
     }
     cluster.register(IncarnationId(1));

@@ -105,6 +105,7 @@ impl ClusterState {
             fast_pool,
             ..old.clone()
         };
+        self.map.check_zoned_change(old, &new)?;
         self.check_fast_pool(&new)?;
         self.map.pools.insert(id, new);
         self.fix_geometry_of(fast_pool);
@@ -136,6 +137,7 @@ impl ClusterState {
         self.check_geometry(geometry)?;
         self.check_size(volume.size_bytes, geometry)?;
         self.map.check_fast_parity(pool, geometry)?;
+        self.map.check_zones_for(pool, Some(id), geometry)?;
         // Until its next epoch nothing has moved.
         if (volume.pool, volume.geometry) != (to, geometry) {
             self.check_move_fits(volume, pool, geometry)?;

@@ -30,6 +30,7 @@ impl Checked {
                 start_mib: 1,
                 end_mib: 1 + mib,
                 registrants_max: 16,
+                zones: None,
             }));
         }
         (1..=3).for_each(|incarnation| self.register(IncarnationId(incarnation)));

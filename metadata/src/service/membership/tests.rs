@@ -312,6 +312,7 @@ fn a_node_that_is_down_loses_its_vote_at_once_when_an_operator_marks_it_out() {
             end_mib: 1025,
             registrants_max: 16,
             indirection_unit: Default::default(),
+            zones: None,
         }));
     let Reply::Drive(drive) = added else {
         panic!("{added:?}");
