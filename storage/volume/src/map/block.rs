@@ -21,6 +21,8 @@ pub(crate) const PAGE_MAGIC: [u8; 8] = *b"WEFTPAGE";
 pub(crate) const PAGE_VERSION: u16 = 2;
 /// The version of a leaf that has records of compressed blocks.
 pub(crate) const LEAF_VERSION_PACKED: u16 = 3;
+/// The version of a leaf that has a row beyond 16 bits. It may have compressed blocks too.
+pub(crate) const LEAF_VERSION_LARGE: u16 = 4;
 
 /// Bytes of the header of a map block.
 pub(crate) const PAGE_HEADER_BYTES: usize = size_of::<PageHeader>();
@@ -153,6 +155,11 @@ pub(super) fn seal_as(
     Bytes::from_owner(block as Box<[u8]>)
 }
 
+/// Returns the version that a map block states.
+pub(super) fn version_of(bytes: &[u8]) -> u16 {
+    PageHeader::ref_from_prefix(bytes).map_or(0, |(header, _)| header.version.get())
+}
+
 /// The one place where a map block is believed. Answers its count, not yet bounded.
 pub(super) fn check(bytes: &Bytes, identity: MapIdentity, id: PageId) -> Result<usize, FormatError> {
     let length = FormatError::Length {
@@ -170,9 +177,10 @@ pub(super) fn check(bytes: &Bytes, identity: MapIdentity, id: PageId) -> Result<
         return Err(FormatError::HeaderChecksum);
     }
     // After the checksum, so that a flipped bit is not reported as a newer version.
-    if header.version.get() != PAGE_VERSION
-        && (header.version.get(), header.level) != (LEAF_VERSION_PACKED, 0)
-    {
+    if !matches!(
+        (header.version.get(), header.level),
+        (PAGE_VERSION, _) | (LEAF_VERSION_PACKED | LEAF_VERSION_LARGE, 0)
+    ) {
         return Err(FormatError::Version(header.version.get()));
     }
     if header.body_crc.get() != crc32c(body) {

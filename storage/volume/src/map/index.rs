@@ -51,7 +51,7 @@ impl Child {
             band: place.band.0.into(),
             crc: place.crc.into(),
             row: u16::try_from(place.row)
-                .expect("a chunk has at most 16384 rows")
+                .expect("a chunk with map blocks has at most 16384 rows")
                 .into(),
             column: place.column,
             start: place.start,

@@ -27,7 +27,10 @@ use crate::format::packing::Packing;
 
 use super::address::PageId;
 use super::bits::{self, BLOCK_BITS, Block};
-use super::block::{FormatError, LEAF_VERSION_PACKED, MapIdentity, PAGE_HEADER_BYTES, PAGE_VERSION, seal_as};
+use super::block::{
+    FormatError, LEAF_VERSION_LARGE, LEAF_VERSION_PACKED, MapIdentity, PAGE_HEADER_BYTES, PAGE_VERSION,
+    seal_as, version_of,
+};
 use super::slot::Cell;
 
 /// What a leaf says of a block, or of a range that reads as zeroes.
@@ -87,6 +90,15 @@ const HIGHEST: [u64; FIELDS] = [
     u8::MAX as u64,
     u8::MAX as u64,
 ];
+
+/// Returns [`HIGHEST`] for a leaf of `version`.
+fn highest_in(version: u16) -> Values {
+    let mut highest = HIGHEST;
+    if version == LEAF_VERSION_LARGE {
+        highest[ROW] = (1 << 24) - 1;
+    }
+    highest
+}
 
 /// What the records of a leaf have in common; behind the block's header.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -267,11 +279,17 @@ impl LeafBuilder {
     pub(crate) fn encode(&self, identity: MapIdentity, id: PageId) -> Bytes {
         debug_assert!(!self.records.is_empty());
         let widths = widths(&self.lowest, &self.highest);
+        let (version, fields) = match self.highest[UNITS] {
+            _ if self.highest[ROW] > HIGHEST[ROW] => (LEAF_VERSION_LARGE, FIELDS),
+            0 => (PAGE_VERSION, OFFSET),
+            _ => (LEAF_VERSION_PACKED, FIELDS),
+        };
+        let highest = highest_in(version);
         let mut lowest = [0; FIELDS];
         for field in 0..FIELDS {
             // Nothing that could be read is past the highest value of the field: lower where the width reaches past
             // that.
-            let most = HIGHEST[field] - bits::mask(widths[field].into());
+            let most = highest[field] - bits::mask(widths[field].into());
             lowest[field] = self.lowest[field].min(most);
             if self.lowest[field] > self.highest[field] {
                 lowest[field] = 0; // no record has it
@@ -281,10 +299,6 @@ impl LeafBuilder {
             lowest: std::array::from_fn(|field| lowest[field].into()),
             widths,
             lowest_packed: [lowest[OFFSET] as u8, lowest[UNITS] as u8],
-        };
-        let (version, fields) = match self.highest[UNITS] {
-            0 => (PAGE_VERSION, OFFSET),
-            _ => (LEAF_VERSION_PACKED, FIELDS),
         };
         seal_as(version, identity, id, self.records.len(), |block| {
             block[PAGE_HEADER_BYTES..][..size_of::<Frame>()].copy_from_slice(frame.as_bytes());
@@ -347,12 +361,13 @@ impl Leaf {
         }
         let frame = *frame(&bytes);
         let lowest: Values = std::array::from_fn(|field| frame.lowest_of(field));
+        let highest = highest_in(version_of(&bytes));
         for field in 0..FIELDS {
             let width = u32::from(frame.widths[field]);
             if width > u64::BITS {
                 return Err(FormatError::Field("width"));
             }
-            let most = HIGHEST[field].checked_sub(bits::mask(width));
+            let most = highest[field].checked_sub(bits::mask(width));
             if most.is_none_or(|most| lowest[field] > most) {
                 return Err(FormatError::Field("lowest"));
             }

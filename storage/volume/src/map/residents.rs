@@ -36,10 +36,20 @@ impl PageMap {
         &self,
         bands: &BTreeSet<BandId>,
     ) -> Result<Option<Vec<(Lba, MapEntry)>>, MapError> {
+        self.residents_where(bands, &|_| true).await
+    }
+
+    /// Does [`Self::residents`], and keeps only the blocks whose place `is_wanted`.
+    pub(crate) async fn residents_where(
+        &self,
+        bands: &BTreeSet<BandId>,
+        is_wanted: &dyn Fn(&MapEntry) -> bool,
+    ) -> Result<Option<Vec<(Lba, MapEntry)>>, MapError> {
         let layout = self.pages.layout();
         let counted: u64 = bands.iter().map(|band| self.record_references(*band)).sum();
         let mut residents = Residents {
             map: self,
+            is_wanted,
             bands: bands.iter().copied().collect(),
             seen: 0,
             found: Vec::new(),
@@ -78,6 +88,7 @@ impl PageMap {
 /// What a pass has found.
 struct Residents<'a> {
     map: &'a PageMap,
+    is_wanted: &'a dyn Fn(&MapEntry) -> bool,
     /// They ascend.
     bands: Vec<BandId>,
     /// Records that name one of the bands.
@@ -93,7 +104,9 @@ impl Residents<'_> {
             let is_in_bands = |(_, entry): &(Lba, MapEntry)| self.bands.binary_search(&entry.band).is_ok();
             let blocks: Vec<_> = delta.items().filter_map(block).filter(is_in_bands).collect();
             self.seen += blocks.len() as u64;
-            self.found.extend(self.map.perhaps_live(&blocks));
+            let live = self.map.perhaps_live(&blocks);
+            self.found
+                .extend(live.filter(|(_, entry)| (self.is_wanted)(entry)));
         }
     }
 
@@ -105,8 +118,9 @@ impl Residents<'_> {
         self.seen += slots.len() as u64;
         let marked = slots.into_iter().zip(self.map.superseded(&versions));
         let others = marked.filter(|(_, superseded)| !superseded);
+        let live = others.filter_map(|(slot, _)| block(leaf.item(slot)));
         self.found
-            .extend(others.filter_map(|(slot, _)| block(leaf.item(slot))));
+            .extend(live.filter(|(_, entry)| (self.is_wanted)(entry)));
     }
 }
 

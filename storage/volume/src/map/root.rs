@@ -81,12 +81,15 @@ impl Root {
     pub const VOLUME_RECORD: u16 = 2;
     /// The tag of an empty section which says that the hosts' blocks are encrypted.
     pub const ENCRYPTED: u16 = 21;
+    /// The tag of an empty section which says that some bands have chunks of 1 GiB.
+    pub const LARGE_CHUNKS: u16 = 25;
     /// The odd tags that this release knows.
     pub(crate) const REQUIRED_TAGS: &[u16] = &[
         crate::format::salvage::SALVAGE_TAG,
         super::LAYERS_TAG,
         Self::ENCRYPTED,
         super::SAVINGS_TAG,
+        Self::LARGE_CHUNKS,
     ];
 
     /// What it says of a band.

@@ -276,12 +276,7 @@ fn band_of(row: [u64; BAND_FIELDS]) -> Result<RootBand, FormatError> {
             layer: LayerId(layer),
             epoch: Epoch(epoch),
             geometry: geometry.ok_or(FormatError::Field("k, m"))?,
-            chunk_size: match chunk_mib {
-                1 => ChunkSize::Mib1,
-                8 => ChunkSize::Mib8,
-                64 => ChunkSize::Mib64,
-                _ => return Err(FormatError::Field("chunk_mib")),
-            },
+            chunk_size: ChunkSize::from_mib(chunk_mib).ok_or(FormatError::Field("chunk_mib"))?,
             window_rows: narrow(window_rows, "window_rows")?,
             version,
             columns: Vec::new(),

@@ -230,3 +230,30 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn only_a_leaf_with_a_row_of_a_large_chunk_is_of_version_4() {
+    let with_rows = |rows: [u32; 2]| {
+        let mut builder = LeafBuilder::default();
+        let all = Vec::from_iter((0..).zip(rows).map(|(index, row)| {
+            let mut item = scattered(index);
+            if let Cell::Data(entry) = &mut item.cell {
+                entry.row = row;
+            }
+            item
+        }));
+        assert!(all.iter().all(|item| builder.push(item)));
+        assert_eq!(items(&encoded(&builder)), all);
+        (builder.encode(IDENTITY, ID), all)
+    };
+    assert_eq!(version_of(&with_rows([40_000, 65_535]).0), PAGE_VERSION);
+    assert_eq!(version_of(&with_rows([65_536, 65_536]).0), LEAF_VERSION_LARGE);
+    let (bytes, all) = with_rows([7, 262_143]);
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../testing/fixtures/level-7/leaf-4.bin"
+    );
+    let stored = Bytes::from(std::fs::read(path).unwrap());
+    assert_eq!(stored, bytes);
+    assert!(matches!(Page::read(stored, IDENTITY, ID), Ok(Page::Leaf(leaf)) if items(&leaf) == all));
+}
