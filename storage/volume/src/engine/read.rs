@@ -30,7 +30,7 @@ use crate::seams::Timestamp;
 
 pub(super) use column::read_rows;
 pub(super) use coverage::Coverage;
-pub(super) use headers::read_headers;
+pub(super) use headers::{Headers, read_headers};
 pub(super) use range::{
     lookup_view, read_entry, read_mapped, read_range, read_segments, read_unmapped, read_view,
 };

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::pacing::{self, Pace};
-use super::relocation::{mark_emptied, relocate_band, relocate_bands};
+use super::relocation::{PART_ROWS, mark_emptied, relocate_band, relocate_bands};
 use super::scans;
 use super::search::find_space;
 use super::shortage::Collector;
@@ -317,7 +317,9 @@ async fn compact_in_background(core: &Rc<Core>, bands: &[Rc<BandState>]) -> Resu
 fn map_pass_is_cheaper(core: &Core, bands: &[Rc<BandState>]) -> bool {
     let blocks: u64 = bands.iter().map(|band| band.capacity_blocks()).sum();
     core.map().stats().run_records <= RECORDS_PER_BLOCK * blocks
-        && bands.iter().all(|band| !core.map().has_pages_in(band.id))
+        && bands
+            .iter()
+            .all(|band| band.rows <= PART_ROWS && !core.map().has_pages_in(band.id))
 }
 
 /// Relocates the live blocks of one band, and returns the share of a band gained. Returns `None` if the band cannot be

@@ -9,6 +9,7 @@
 //! rows, so if the other headers of its stripe are offline or damaged, only the map knows its blocks.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
@@ -30,6 +31,9 @@ use crate::map::{HOST_LBA_END, is_map_lba};
 /// Candidates that lie together on the drives, and are looked up together. Each takes about 200 bytes meanwhile.
 const WINDOW_BLOCKS: usize = 16_384;
 
+/// Rows whose headers and candidates are in memory at once. A larger band is relocated in parts.
+pub(super) const PART_ROWS: u32 = 16_384;
+
 /// Candidates filtered in one batch between two yields. Each costs a fraction of a lookup.
 const FILTERED_PER_YIELD: usize = 128;
 
@@ -41,10 +45,21 @@ pub(crate) async fn relocate_band(
     band: &Rc<BandState>,
     pace: Pace,
 ) -> Result<bool, VolumeError> {
-    match list_candidates(core, band).await? {
-        Some(windows) => relocate_windows(core, windows, pace).await,
-        None => Ok(false),
+    let mut headers = read::Headers::none(band);
+    let mut none_pending = true;
+    for start in (0..band.rows).step_by(PART_ROWS as usize) {
+        let rows = start..band.rows.min(start + PART_ROWS);
+        let share = rows.len() as f64 / f64::from(band.rows);
+        let Some(windows) = list_part(core, band, rows, &mut headers).await? else {
+            return Ok(false);
+        };
+        none_pending &= relocate_windows(core, windows, pace.part(share)).await?;
+        // A checkpoint has found nothing left in it.
+        if core.band(band.id).is_none() {
+            break;
+        }
     }
+    Ok(none_pending)
 }
 
 /// Returns the blocks that may be live in `band`, for [`relocate_windows`]. Returns `None` if the pass over the map gave no
@@ -53,9 +68,20 @@ pub(super) async fn list_candidates(
     core: &Rc<Core>,
     band: &Rc<BandState>,
 ) -> Result<Option<Vec<Vec<Candidate>>>, VolumeError> {
-    let headers = while_serving(core, read::read_headers(core, band)).await??;
+    list_part(core, band, 0..band.rows, &mut read::Headers::none(band)).await
+}
+
+/// Does [`list_candidates`] for the `rows` after those of `headers`. The last part has the blocks without a header too.
+async fn list_part(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    rows: Range<u32>,
+    headers: &mut read::Headers,
+) -> Result<Option<Vec<Vec<Candidate>>>, VolumeError> {
+    let is_last = rows.end == band.rows;
+    *headers = while_serving(core, read::read_headers(core, band, rows, headers)).await??;
     let mut candidates: Vec<Candidate> = Vec::new();
-    for header in headers.stripes.into_values() {
+    for header in std::mem::take(&mut headers.stripes).into_values() {
         core.deps.env.give_way().await;
         for (index, record) in header.blocks.iter().enumerate() {
             if let Some(entry) = read::entry_of(&header, index)
@@ -65,7 +91,7 @@ pub(super) async fn list_candidates(
             }
         }
     }
-    if headers.coverage.has_gap_on(headers.doubtful) {
+    if is_last && headers.coverage.has_gap_on(headers.doubtful) {
         let Some(hidden) = blocks_outside(core, band, &headers.coverage).await? else {
             return Ok(None);
         };
@@ -95,11 +121,13 @@ pub(crate) async fn blocks_outside(
     if core.band(band.id).is_none() || !core.map().refers_to(band.id) {
         return Ok(Some(Vec::new()));
     }
-    let mut blocks = while_serving(core, core.map().residents(&BTreeSet::from([band.id]))).await??;
-    if let Some(blocks) = &mut blocks {
-        blocks.retain(|(_, entry)| !coverage.contains_block(entry));
-    }
-    Ok(blocks)
+    let is_outside = |entry: &MapEntry| !coverage.contains_block(entry);
+    Ok(while_serving(
+        core,
+        core.map()
+            .residents_where(&BTreeSet::from([band.id]), &is_outside),
+    )
+    .await??)
 }
 
 /// Relocates the live blocks of `bands`, found in one pass over the map. Returns `false` if the pass gave no result.

@@ -7,6 +7,7 @@ use crate::entry::{ColumnSet, MapEntry};
 use crate::format::header::StripeHeader;
 
 /// For each row of a band, the columns that a known stripe occupies.
+#[derive(Clone)]
 pub(crate) struct Coverage {
     rows: Vec<ColumnSet>,
     columns: u8,

@@ -30,9 +30,9 @@ const SEARCH_ROWS: u32 = 40;
 /// From this depth on, a shard costs more to read than another command.
 const DEEP_ROWS: u16 = 8;
 
-/// What the headers of a band say.
+/// What the headers in the first rows of a band say.
 pub(crate) struct Headers {
-    /// At least each stripe that has blocks and a readable header.
+    /// At least each stripe of the last part that has blocks and a readable header.
     pub(crate) stripes: BTreeMap<StripeNumber, Rc<StripeHeader>>,
     pub(crate) coverage: Coverage,
     /// Columns that may hide the headers of other stripes, because they are unreachable or damaged.
@@ -40,21 +40,47 @@ pub(crate) struct Headers {
     unreachable: ColumnSet,
 }
 
-/// Reads the headers of `band`. Fails if more than m of the columns that it needs are unreachable.
-pub(crate) async fn read_headers(core: &Rc<Core>, band: &Rc<BandState>) -> Result<Headers, VolumeError> {
-    scan_unchanged(core, band, async || read_once(core, band).await).await
+impl Headers {
+    /// Returns what is known before any is read.
+    pub(crate) fn none(band: &BandState) -> Self {
+        Self {
+            stripes: BTreeMap::new(),
+            coverage: Coverage::new(band),
+            doubtful: ColumnSet::NONE,
+            unreachable: ColumnSet::NONE,
+        }
+    }
 }
 
-async fn read_once(core: &Rc<Core>, band: &Rc<BandState>) -> Result<Headers, VolumeError> {
+/// Reads the headers in `rows` of `band`, which follow the rows of `before`. Fails if more than m of the columns that it needs
+/// are unreachable.
+pub(crate) async fn read_headers(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    rows: Range<u32>,
+    before: &Headers,
+) -> Result<Headers, VolumeError> {
+    scan_unchanged(core, band, async || {
+        read_once(core, band, rows.clone(), before).await
+    })
+    .await
+}
+
+async fn read_once(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    rows: Range<u32>,
+    before: &Headers,
+) -> Result<Headers, VolumeError> {
     let headers = RefCell::new(Headers {
         stripes: BTreeMap::new(),
-        coverage: Coverage::new(band),
-        doubtful: ColumnSet::NONE,
+        coverage: before.coverage.clone(),
+        doubtful: before.doubtful,
         unreachable: ColumnSet::NONE,
     });
     for column in 0..band.geometry.n() {
-        let starts = (0..band.rows).step_by(SEGMENT_ROWS as usize);
-        let segments = starts.map(|start| Ok(start..band.rows.min(start + SEGMENT_ROWS)));
+        let starts = rows.clone().step_by(SEGMENT_ROWS as usize);
+        let segments = starts.map(|start| Ok(start..rows.end.min(start + SEGMENT_ROWS)));
         stream::iter(segments)
             .try_for_each_concurrent(SEGMENTS_AT_ONCE, |rows| {
                 read_segment(core, band, column, rows, &headers)
