@@ -33,6 +33,7 @@ mod smart;
 mod sysfs;
 mod threads;
 mod within;
+mod zones;
 
 #[cfg(test)]
 mod tests;
@@ -50,6 +51,7 @@ use rustix::io::Errno;
 use tokio::sync::watch;
 use tokio::task::JoinError;
 use weft_buffer::{AlignedBuf, Bytes};
+use weft_proto::media::Zones;
 use weft_proto::units::{Lba, LbaRange, MIB};
 
 pub use error::{DriveError, GoneReason, Health};
@@ -60,6 +62,7 @@ pub use within::open_directory_within;
 
 use crate::metrics::{DriveMetrics, Op};
 use crate::reply::Answer;
+use crate::zoned::ZonedState;
 use crate::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
 use error::Asked;
 use operation::{Action, Operation, align_pieces};
@@ -139,7 +142,7 @@ pub fn create_file(path: &Path, bytes: u64) -> Result<(), DriveError> {
 }
 
 impl Drive {
-    /// Opens and locks the drive at `path`. Of a block device nothing is read: whether one answers is for its reader to
+    /// Opens and locks the drive at `path`. Of a block device without zones nothing is read: whether one answers is for its reader to
     /// find out.
     ///
     /// # Errors
@@ -159,7 +162,7 @@ impl Drive {
         directories: Option<&[PathBuf]>,
     ) -> Result<Self, DriveError> {
         let deadline = tokio::time::Instant::now() + options.lock_wait;
-        let probed = loop {
+        let mut probed = loop {
             let probed = {
                 let (path, directories) = (path.to_owned(), directories.map(<[_]>::to_vec));
                 // Whatever the drive does, this thread goes on.
@@ -180,9 +183,25 @@ impl Drive {
             tokio::time::sleep(LOCK_RETRY).await;
         };
         let interval = options.health_interval;
-        let drive = Inner::start(Shared::new(path.to_owned(), probed, options));
-        tokio::task::spawn_local(watch_presence(Rc::downgrade(&drive), interval));
-        Ok(Self(drive))
+        let report = probed.zones.take();
+        let drive = Self(Inner::start(Shared::new(path.to_owned(), probed, options)));
+        if let Some(report) = report {
+            let shared = &drive.0.shared;
+            let state = ZonedState::open(&drive, &shared.name, &report.zones, report.open_max).await;
+            let state = state.map_err(|source| DriveError::Zones {
+                path: path.to_owned(),
+                source,
+            })?;
+            shared.zoned.get_or_init(|| state);
+        }
+        tokio::task::spawn_local(watch_presence(Rc::downgrade(&drive.0), interval));
+        Ok(drive)
+    }
+
+    /// Returns how the drive is divided, if it is zoned.
+    #[must_use]
+    pub fn zones(&self) -> Option<Zones> {
+        self.0.shared.zoned.get().map(|state| state.zones())
     }
 
     /// Returns a handle for other threads.
@@ -247,10 +266,14 @@ impl Drive {
         blocks > info.blocks
     }
 
-    /// The drive as any device.
+    /// The drive as any device. That of a zoned drive has [its own rules](crate::zoned).
     #[must_use]
     pub fn device(&self) -> Device {
-        Rc::new(self.clone())
+        let raw = Rc::new(self.clone());
+        match self.0.shared.zoned.get() {
+            Some(state) => state.device(raw),
+            None => raw,
+        }
     }
 }
 
@@ -316,7 +339,7 @@ impl Inner {
             align_pieces(data, 1, 1)
         };
         let action = Action::Write { pieces, durable };
-        if offset >= MIB {
+        if offset >= self.shared.zoned.get().map_or(MIB, |state| state.data_start()) {
             self.shared.writes.set();
         }
         self.shared.written_bytes.fetch_add(bytes, Relaxed);

@@ -63,6 +63,7 @@ pub mod reply;
 pub mod stream;
 #[cfg(feature = "testing")]
 pub mod testing;
+pub mod zoned;
 
 pub use extended::{COPY_RANGES_MAX, EXTENDED_BYTES_MAX, Extended, Response};
 pub use io::Io;

@@ -76,9 +76,31 @@ pub fn run(data: &[u8]) {
         put(last_mib, last);
         let _ = label::marks::decode(&first, ClusterId([1; 16]));
         let _ = label::scan_set::decode(&first, weft_proto::id::DriveUuid([1; 16]));
+        check_zone_log(&first, flags & CHECKSUMS != 0);
         put(0, first);
         check(&drive);
     });
+}
+
+/// Takes `bytes` for a record in the log of a zoned drive.
+fn check_zone_log(bytes: &[u8], mends_checksums: bool) {
+    let mut record = bytes.to_vec();
+    if mends_checksums {
+        // The fields of a record take the place of the label's body, which has the fuzzer's bytes.
+        record.drain(..HEADER.min(record.len()));
+        record.resize(record.len().max(HEADER).next_multiple_of(HEADER), 0);
+        record[..8].copy_from_slice(b"WEFTZLOG");
+        record[12..16].copy_from_slice(&1u32.to_le_bytes());
+        let stored: u32 = record[44..108].iter().map(|bits| bits.count_ones()).sum();
+        record.resize(HEADER * (1 + stored as usize), 1);
+        let crc = crc32c(&record[HEADER..]);
+        record[40..44].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32c(&record[12..HEADER]);
+        record[8..12].copy_from_slice(&crc.to_le_bytes());
+    }
+    if let Ok(Some(record)) = weft_block::zoned::log::Record::decode(&record) {
+        record.apply(&mut vec![0; 2 << 20]);
+    }
 }
 
 fn check(drive: &Device) {

@@ -38,14 +38,19 @@ pub enum DriveError {
         /// As the device reports.
         block_bytes: u32,
     },
-    /// It takes the writes of a zone in their order only.
-    #[error(
-        "{} is a zoned drive, which accepts only sequential writes; use another drive, or put dm-zoned on top of it",
-        path.display()
-    )]
+    /// It has zones, and was opened for a use that needs writes anywhere.
+    #[error("{} is a zoned drive, which accepts only sequential writes; use another drive", path.display())]
     Zoned {
         /// As given.
         path: PathBuf,
+    },
+    /// It has zones that cannot be used.
+    #[error("cannot use the zoned drive {}", path.display())]
+    Zones {
+        /// As given.
+        path: PathBuf,
+        /// Why not.
+        source: crate::zoned::OpenError,
     },
     /// Not one whole logical block long.
     #[error("{} is empty", path.display())]

@@ -16,6 +16,7 @@ use rustix::ioctl::{Opcode, Setter, ioctl, opcode as ioctl_opcode};
 use weft_buffer::{AlignedBuf, Bytes, List};
 
 use super::registered::ReadBuffer;
+use crate::zoned::ZoneAction;
 
 /// IOV_MAX of Linux: the most segments of one system call.
 const SEGMENTS_MAX: usize = 1024;
@@ -53,6 +54,8 @@ pub(super) enum Action {
     Discard { bytes: u64 },
     /// BLKZEROOUT.
     ZeroOut { bytes: u64 },
+    /// BLKRESETZONE or BLKFINISHZONE.
+    Zone { action: ZoneAction, bytes: u64 },
 }
 
 /// `struct iovec`. Ours, because the ring keeps it beside an operation and a borrowed slice could not stay.
@@ -79,7 +82,10 @@ impl Operation {
 
     /// Whether a ring cannot do it.
     pub(super) fn needs_thread(&self) -> bool {
-        matches!(self.action, Action::Discard { .. } | Action::ZeroOut { .. })
+        matches!(
+            self.action,
+            Action::Discard { .. } | Action::ZeroOut { .. } | Action::Zone { .. }
+        )
     }
 
     /// What an operation that is done has read.
@@ -141,7 +147,7 @@ impl Operation {
                 .offset(self.offset)
                 .mode(mode.bits().cast_signed())
                 .build(),
-            Action::Discard { .. } | Action::ZeroOut { .. } => {
+            Action::Discard { .. } | Action::ZeroOut { .. } | Action::Zone { .. } => {
                 unreachable!("a discard of a block device goes to a worker thread")
             }
         }
@@ -172,6 +178,7 @@ impl Operation {
                 // SAFETY: the operand of this number is two 64-bit integers, only read.
                 unsafe { ioctl(file, Setter::<BLKDISCARD, [u64; 2]>::new([offset, *bytes])) }.map(|()| 0)
             }
+            Action::Zone { action, bytes } => super::zones::manage(file, *action, offset, *bytes).map(|()| 0),
             Action::ZeroOut { bytes } => {
                 // SAFETY: the operand of this number is two 64-bit integers, only read.
                 unsafe { ioctl(file, Setter::<BLKZEROOUT, [u64; 2]>::new([offset, *bytes])) }.map(|()| 0)
@@ -223,9 +230,11 @@ impl Operation {
                 });
                 Step::Again
             }
-            Action::Sync | Action::Allocate { .. } | Action::Discard { .. } | Action::ZeroOut { .. } => {
-                Step::Done
-            }
+            Action::Sync
+            | Action::Allocate { .. }
+            | Action::Discard { .. }
+            | Action::ZeroOut { .. }
+            | Action::Zone { .. } => Step::Done,
         }
     }
 }

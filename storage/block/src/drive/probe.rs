@@ -39,6 +39,7 @@ pub(super) struct Probed {
     pub(super) volatile_write_cache: bool,
     pub(super) stated: Stated,
     pub(super) lun: Option<Lun>,
+    pub(super) zones: Option<super::zones::Report>,
 }
 
 /// What a drive is, as far as operations differ.
@@ -118,11 +119,9 @@ pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Optio
         DriveKind::File => None,
         DriveKind::BlockDevice => queue_attribute(&disk_directory(stat.st_rdev), attribute),
     };
-    if queue("zoned").as_deref() == Some("host-managed") {
-        return Err(DriveError::Zoned {
-            path: path.to_owned(),
-        });
-    }
+    let is_zoned = queue("zoned").as_deref() == Some("host-managed");
+    let zones = is_zoned.then(|| super::zones::report(&file, &disk_directory(stat.st_rdev)));
+    let zones = zones.transpose().map_err(failed)?;
     let blocks = bytes / u64::from(block_bytes);
     if blocks == 0 {
         return Err(DriveError::Empty {
@@ -156,6 +155,7 @@ pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Optio
         direct,
         memory_align,
         volatile_write_cache,
+        zones,
         lun: (kind == DriveKind::BlockDevice)
             .then(|| Lun::find(&device_directory(stat.st_rdev)))
             .flatten(),

@@ -2,9 +2,9 @@
 
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 
 use metrics::Gauge;
 use tokio::sync::{Notify, watch};
@@ -32,6 +32,8 @@ pub(super) struct Shared {
     pub(super) volatile_write_cache: bool,
     pub(super) stated: super::Stated,
     pub(super) lun: Option<super::lun::Lun>,
+    /// Set while a zoned drive is opened.
+    pub(super) zoned: OnceLock<Arc<crate::zoned::ZonedState>>,
     pub(super) writes: Arc<WriteSignal>,
     pub(super) written_bytes: AtomicU64,
     pub(super) health: watch::Sender<Health>,
@@ -65,6 +67,7 @@ impl Shared {
             volatile_write_cache: probed.volatile_write_cache,
             stated: probed.stated,
             lun: probed.lun,
+            zoned: OnceLock::new(),
             writes: Arc::default(),
             written_bytes: AtomicU64::new(0),
             health: watch::Sender::new(Health::Good),

@@ -135,7 +135,7 @@ pub(super) fn encode(label: &Label, generation: u64, place: CopyPlace) -> Vec<u8
         class: match label.class {
             DriveClass::Scm => CLASS_SCM,
             DriveClass::Tlc => CLASS_TLC,
-            DriveClass::Qlc | DriveClass::Hdd => CLASS_QLC,
+            DriveClass::Qlc | DriveClass::Hdd | DriveClass::Zoned => CLASS_QLC,
         },
         rsvd74: [0; 6],
         size_mib: U32::new(label.size_mib),
