@@ -4,7 +4,7 @@
 //! once). The rows of an abandoned stripe are never reused.
 //!
 //! Columns whose drives are out of service are skipped stripe by stripe. That needs no state here, because a skipped
-//! row is never written.
+//! row is never written. Only zoned drives cannot go on after one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +40,19 @@ pub(crate) enum Phase {
     Sealed,
 }
 
+/// What the zones of a band need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ZoneState {
+    /// None of its drives is zoned.
+    None,
+    /// They are being reset, and take no stripe yet.
+    Resetting,
+    /// They may be partly written.
+    Open,
+    /// They are not counted against their drives' limits.
+    Finished,
+}
+
 /// One band of the volume, of this epoch or an earlier one.
 pub(crate) struct BandState {
     pub(crate) id: BandId,
@@ -64,6 +77,9 @@ pub(crate) struct BandState {
     pub(crate) is_displaced: Cell<bool>,
     /// One of its drives rotates.
     pub(crate) has_hdd: Cell<bool>,
+    pub(crate) zones: Cell<ZoneState>,
+    /// Columns on zoned drives that take no more of its stripes.
+    pub(crate) dropped: Cell<ColumnSet>,
 }
 
 /// The append side of a band.
@@ -187,7 +203,15 @@ impl BandState {
             tier: Cell::new(Tier::Capacity),
             is_displaced: Cell::new(false),
             has_hdd: Cell::new(false),
+            zones: Cell::new(ZoneState::None),
+            dropped: Cell::new(ColumnSet::NONE),
         })
+    }
+
+    /// Whether one of its drives is zoned.
+    #[inline]
+    pub(crate) fn is_zoned(&self) -> bool {
+        self.zones.get() != ZoneState::None
     }
 
     /// Whether its live data is new to the volume's own pool when it is relocated.

@@ -35,6 +35,7 @@ mod space;
 mod stats;
 mod tiers;
 mod write;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

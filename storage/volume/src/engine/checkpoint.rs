@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use weft_block::BlockError;
-use weft_proto::band::{Band, ChunkAddress, EpochGrant, RootPointer, RootUpdate, Tier};
+use weft_proto::band::{Band, ChunkAddress, ChunkSize, EpochGrant, RootPointer, RootUpdate, Tier};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, Sequence, StripeNumber};
 use weft_proto::space::Admission;
@@ -33,7 +33,7 @@ use weft_proto::space::Admission;
 use crate::band::{BandState, Phase};
 use crate::engine::shared::{Core, State};
 use crate::engine::space::accounting;
-use crate::engine::write;
+use crate::engine::{write, zones};
 use crate::error::VolumeError;
 use crate::map::{
     LAYERS_TAG, MapError, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, Root, RootBand, RootBandState, SAVINGS_TAG,
@@ -80,6 +80,8 @@ pub(crate) struct CheckpointState {
     description: RefCell<Option<Description>>,
     /// The published root lacks the latest description or size.
     is_due: Cell<bool>,
+    /// A root was requested after the last capture.
+    is_requested: Cell<bool>,
     covered: coverage::Covered,
 }
 
@@ -100,6 +102,7 @@ impl CheckpointState {
             tables_from: Cell::new(0),
             description: RefCell::new(None),
             is_due: Cell::new(false),
+            is_requested: Cell::new(false),
             covered: coverage::Covered::default(),
         }
     }
@@ -154,6 +157,12 @@ pub(crate) fn request(core: &Core) {
     core.changed.notify();
 }
 
+/// Does [`request`] for a change that the root which is being written may lack.
+pub(crate) fn request_next(core: &Core) {
+    core.checkpoint.is_requested.set(true);
+    request(core);
+}
+
 /// Has the map continue its background work: merges and filters.
 pub(crate) fn check_map(core: &Core) {
     if !core.checkpoint.merges_due.replace(true) {
@@ -180,6 +189,10 @@ pub(crate) fn column_replaced(core: &Core, band: &BandState) {
     /// A volume that is only rebuilt publishes a root after so many log budgets.
     const BUDGETS: u64 = 8;
     core.checkpoint.covered.note_replacement(band.id);
+    if band.is_zoned() {
+        // The chunk counts as open until then.
+        request_next(core);
+    }
     if has_scan_sets(core) {
         count_log_bytes(
             core,
@@ -313,6 +326,11 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     extensions.extend(map.savings_section().map(|section| (SAVINGS_TAG, section)));
     extensions.extend(core.encryption.is_on.get().then(|| (Root::ENCRYPTED, Vec::new())));
     extensions.extend(accounting::root_section(core));
+    let has_large_chunks = capture
+        .bands
+        .iter()
+        .any(|listed| listed.band.chunk_size == ChunkSize::Gib1);
+    extensions.extend(has_large_chunks.then(|| (Root::LARGE_CHUNKS, Vec::new())));
     let usage = accounted.usage(core);
     let unsettled = in_doubt_chunks_of(core, &freed);
     let (expected_version, _) = core.checkpoint.root.get();
@@ -370,9 +388,13 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     core.checkpoint.tables_from.set(tables_from);
     let is_current =
         *core.checkpoint.description.borrow() == description && core.size_bytes.get() == size_bytes;
-    core.checkpoint
-        .is_due
-        .set(defers_freeing || has_more_to_cover || !is_current || map.can_prune());
+    core.checkpoint.is_due.set(
+        core.checkpoint.is_requested.get()
+            || defers_freeing
+            || has_more_to_cover
+            || !is_current
+            || map.can_prune(),
+    );
     for band in &freed {
         core.bands.borrow_mut().remove(band);
         map.forget(*band);
@@ -410,6 +432,11 @@ fn capture_state(core: &Core, purpose: Purpose) -> Capture {
     let frozen = core.map().freeze();
     debug_assert!(frozen, "what was frozen before has been written");
     core.checkpoint.bytes.set(0);
+    // The first root of an epoch covers nothing, and the zones of the last epoch count as open until one does.
+    let has_zones = || core.bands.borrow().values().any(|band| band.is_zoned());
+    core.checkpoint
+        .is_requested
+        .set(matches!(purpose, Purpose::Takeover { .. }) && has_zones());
     core.checkpoint.zeroed.set(0);
     core.checkpoint.hides_garbage.set(false);
     let closed_through = core.write.closed_through();
@@ -450,6 +477,7 @@ fn capture_state(core: &Core, purpose: Purpose) -> Capture {
             let ours = band.band.borrow().epoch == core.epoch;
             let ended = !ours || band.phase.get() == Phase::Sealed || purpose == Purpose::Final;
             let state = if ended && !writer.has_open_stripes() {
+                zones::finish_band(core, band);
                 RootBandState::Sealed
             } else if writer.is_untouched() && ours {
                 RootBandState::Granted

@@ -129,8 +129,8 @@ pub(crate) fn reads_fast(core: &Core, band: &BandState, column: u8) -> bool {
 /// Returns the columns of `band` that a stripe must skip now, and the largest transfer that the others take, in blocks.
 /// Slow drives are skipped too, if 1 + m columns remain without them.
 pub(crate) fn excluded_columns(core: &Core, band: &BandState) -> (ColumnSet, u32) {
+    let mut skipped = band.dropped.get();
     let band = band.band.borrow();
-    let mut skipped = ColumnSet::NONE;
     let mut slow = ColumnSet::NONE;
     let mut transfer = u32::MAX;
     for (column, chunk) in band.columns.iter().enumerate() {

@@ -27,7 +27,7 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, Sequence, StripeNumber};
 use weft_proto::units::Lba;
 
-use crate::band::{BandState, Phase};
+use crate::band::{BandState, Phase, ZoneState};
 use crate::engine::checkpoint::Purpose;
 use crate::engine::read::{ScanOptions, ScannedStripe};
 use crate::engine::shared::Core;
@@ -139,12 +139,17 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     Ok(())
 }
 
-/// Restores the age order of the bands from the root. Bands granted after the root are the youngest.
+/// Restores the age order of the bands from the root, and which zones are finished. Bands granted after the root are the youngest.
 fn restore_band_order(core: &Core, root: &Root) {
     let mut last = root.bands.iter().map(|listed| listed.order).max().unwrap_or(0);
     for band in core.bands.borrow().values() {
         let order = match root.listed(band.id) {
-            Some(listed) => listed.order,
+            Some(listed) => {
+                if listed.state == RootBandState::Sealed && band.is_zoned() {
+                    band.zones.set(ZoneState::Finished);
+                }
+                listed.order
+            }
             None => {
                 last += 1;
                 last

@@ -11,7 +11,7 @@ use weft_proto::space::{Pressure, TierWrites};
 use super::Engine;
 use super::shared::Core;
 use super::space::Space;
-use crate::band::BandState;
+use crate::band::{BandState, ZoneState};
 
 /// State of the fast tier.
 #[derive(Default)]
@@ -45,6 +45,9 @@ impl Core {
                 .map(|chunk| self.deps.drives.media(chunk.drive).class)
         };
         band.has_hdd.set(classes().any(|class| class == DriveClass::Hdd));
+        if !band.is_zoned() && classes().any(|class| class == DriveClass::Zoned) {
+            band.zones.set(ZoneState::Open);
+        }
         let Some(fast) = &self.settings.fast_tier else {
             return;
         };

@@ -17,6 +17,7 @@ mod fencing;
 mod handle;
 mod medium;
 mod model;
+mod zones;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ use std::time::Duration;
 
 use weft_block::{BlockError, Device, DeviceInfo, Durability, Io};
 use weft_buffer::Bytes;
+use weft_proto::band::ChunkSize;
 use weft_proto::id::{DriveId, IncarnationId};
 use weft_proto::media::Media;
 use weft_proto::units::{BLOCK_BYTES, LbaRange};
@@ -34,6 +36,8 @@ pub use self::handle::SimDrives;
 use self::medium::{Medium, tear, zero_block};
 use self::model::Model;
 pub use self::model::{Speed, Wear};
+pub use self::zones::ZoneCounts;
+use self::zones::{Effect, Pointers};
 use super::answer::{Giver, answer};
 use super::rng::Rng;
 use super::world::{InFlight, Landed, World};
@@ -58,6 +62,8 @@ pub struct DriveSpec {
     pub media: Media,
     /// Takes the place of `latency_us`.
     pub speed: Option<Speed>,
+    /// The size of its chunks, if it is zoned.
+    pub zoned_size: Option<ChunkSize>,
 }
 
 impl DriveSpec {
@@ -73,6 +79,7 @@ impl DriveSpec {
             transfer_bytes_max: 1 << 20,
             media: Media::default(),
             speed: None,
+            zoned_size: None,
         }
     }
 }
@@ -169,6 +176,8 @@ impl Reply {
 
 impl SimDrive {
     pub(super) fn new(world: Weak<World>, id: DriveId, spec: DriveSpec, rng: Rng) -> Rc<Self> {
+        let mut medium = Medium::default();
+        medium.zones = spec.zoned_size.map(Pointers::new);
         Rc::new(Self {
             world,
             id,
@@ -176,7 +185,7 @@ impl SimDrive {
             state: RefCell::new(State {
                 rng,
                 health: Health::Serving,
-                medium: Medium::default(),
+                medium,
                 model: Model::default(),
                 in_flight: BTreeMap::new(),
                 command_next: 1,
@@ -231,6 +240,17 @@ impl SimDrive {
     #[must_use]
     pub fn wear(&self) -> Wear {
         self.state.borrow().model.wear
+    }
+
+    /// What its zones have met, if it has any.
+    #[must_use]
+    pub fn zone_counts(&self) -> Option<ZoneCounts> {
+        self.state
+            .borrow()
+            .medium
+            .zones
+            .as_ref()
+            .map(|zones| zones.counts)
     }
 
     /// Reads since it was made.
@@ -394,7 +414,10 @@ impl SimDrive {
             .any(|command| match &command.kind {
                 Kind::Write {
                     start: first, blocks, ..
-                } => *first < start + count && start < *first + blocks.len() as u64,
+                } => {
+                    let is_finish = self.spec.zoned_size.is_some() && matches!(blocks[..], [None]);
+                    !is_finish && *first < start + count && start < *first + blocks.len() as u64
+                }
                 Kind::Read(_) | Kind::Flush => false,
             })
     }
@@ -518,7 +541,7 @@ impl SimDrive {
         });
     }
 
-    fn due(&self, id: u64) {
+    fn due(self: &Rc<Self>, id: u64) {
         {
             let mut state = self.state.borrow_mut();
             if state.health == Health::Stalled {
@@ -527,6 +550,9 @@ impl SimDrive {
                 }
                 return;
             }
+        }
+        if self.state.borrow().awaits_earlier_write(id) {
+            return self.settle_later(id, Duration::from_micros(self.spec.latency_us.1));
         }
         self.settle(id);
         self.answer_fences();
@@ -569,6 +595,17 @@ impl SimDrive {
                 durable,
             } => {
                 let count = blocks.len();
+                let effect = self.state.borrow_mut().execute_in_zone(start, &blocks);
+                if effect != Effect::Lands {
+                    if let Some(Reply::Done(giver)) = command.reply {
+                        giver.give(if effect == Effect::Refused {
+                            Err(BlockError::CapacityExceeded)
+                        } else {
+                            Ok(())
+                        });
+                    }
+                    return;
+                }
                 self.tell_landing(command.sender, start, &blocks, true);
                 let durable = durable || !self.spec.volatile_write_cache;
                 let blocks_end = self.info().blocks;
@@ -607,7 +644,9 @@ impl SimDrive {
         let Some(command) = self.state.borrow_mut().in_flight.remove(&id) else {
             return;
         };
-        if let (Kind::Write { start, blocks, .. }, true) = (&command.kind, landed) {
+        if let (Kind::Write { start, blocks, .. }, true) = (&command.kind, landed)
+            && self.state.borrow_mut().execute_in_zone(*start, blocks) == Effect::Lands
+        {
             self.tell_landing(command.sender, *start, blocks, false);
             let mut guard = self.state.borrow_mut();
             let state = &mut *guard;
@@ -683,6 +722,32 @@ impl State {
     fn land(&mut self, id: u64, start: u64, blocks: &[Option<Bytes>], durable: bool) {
         self.bytes_written += (blocks.len() * BLOCK_BYTES) as u64;
         self.medium.land(id, start, blocks, durable);
+    }
+
+    fn execute_in_zone(&mut self, start: u64, blocks: &[Option<Bytes>]) -> Effect {
+        self.medium
+            .zones
+            .as_mut()
+            .map_or(Effect::Lands, |zones| zones.execute(start, blocks))
+    }
+
+    /// Whether command `id` writes to a zoned chunk for which lower rows are in flight.
+    fn awaits_earlier_write(&self, id: u64) -> bool {
+        let start_of = |command: &Command| match &command.kind {
+            Kind::Write { start, blocks, .. } if blocks.iter().any(Option::is_some) => Some(*start),
+            _ => None,
+        };
+        let Some((zones, start)) = self
+            .medium
+            .zones
+            .as_ref()
+            .zip(self.in_flight.get(&id).and_then(start_of))
+        else {
+            return false;
+        };
+        let chunk = zones.chunk_of(start);
+        let mut others = self.in_flight.values().filter_map(start_of);
+        chunk.is_some() && others.any(|other| other < start && zones.chunk_of(other) == chunk)
     }
 
     fn next_astray(&mut self) -> Option<Astray> {

@@ -205,6 +205,10 @@ impl Metadata {
                 volume.owners[&epoch],
             )
         };
+        let of_tier = world.all_drives().into_iter().find(|drive| drive.tier() == tier);
+        let chunk_size = of_tier
+            .and_then(|drive| drive.spec().zoned_size)
+            .unwrap_or(chunk_size);
         let size = chunk_size.mib();
         let reserve = match purpose {
             BandPurpose::User | BandPurpose::Overdue => self.spec.reserve_mib,
@@ -513,9 +517,23 @@ impl Metadata {
             return Err(format!("it ends past the chunk of {id}"));
         }
         let column = self.column_for(chunk, id, sender)?;
+        let is_rebuild = self
+            .attempts
+            .iter()
+            .any(|attempt| attempt.replacement.chunk == chunk);
         let Some(granted) = self.bands.get_mut(&id) else {
             return Err(format!("{id} was freed"));
         };
+        if blocks.is_empty()
+            && !is_rebuild
+            && granted
+                .written
+                .range((column, 0)..(column + 1, 0))
+                .next()
+                .is_some()
+        {
+            return Err(format!("column {column} of {id} is reset after it was written"));
+        }
         for (row, bytes) in (first as u32..).zip(blocks) {
             let Some(bytes) = bytes else {
                 return Err(format!("row {row} of {id} is deallocated while it is granted"));

@@ -22,6 +22,12 @@ pub(super) fn write_sent(
     start: u64,
     blocks: &[Option<Bytes>],
 ) {
+    // A finish changes no block. A reset is checked like the first write to its chunk.
+    let is_zone_command = drive.spec().zoned_size.is_some() && blocks.iter().all(Option::is_none);
+    if is_zone_command && blocks.len() == 1 {
+        return;
+    }
+    let blocks = if is_zone_command { &[] } else { blocks };
     let verdict = world
         .metadata
         .borrow_mut()

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
-use weft_block::{BlockError, Device};
+use weft_block::{BlockError, Device, Io};
 use weft_buffer::Bytes;
 use weft_proto::band::Replacement;
 use weft_proto::deliberate::{Bug, planted};
@@ -18,7 +19,7 @@ use super::{Attempt, Rebuilt, check_band_unchanged};
 use crate::band::BandState;
 use crate::engine::read::{ScanOptions, ScannedStripe};
 use crate::engine::shared::Core;
-use crate::engine::{health, read, write};
+use crate::engine::{health, read, write, zones};
 use crate::error::VolumeError;
 use crate::seams::{Pace, Timestamp};
 use crate::sync::{stall_timeout, with_stall_timeout};
@@ -65,6 +66,20 @@ pub(super) async fn fill_chunk(
     band: &Rc<BandState>,
     attempt: &Attempt,
 ) -> Result<(), VolumeError> {
+    let chunk = attempt.replacement.chunk;
+    if zones::is_zoned(core, chunk.drive) {
+        check_band_unchanged(core, band, Some(&attempt.replacement))?;
+        let device = device_of(core, attempt)?;
+        let limit = health::stall_limit(core.settings.stall, true);
+        let reset = track(core, attempt, zones::reset(&device, chunk, band.rows), limit).await;
+        reset.map_err(|error| not_written(attempt, error))?;
+    }
+    let filled = write_shards(core, band, attempt).await;
+    zones::finish(core, chunk, band.rows);
+    filled
+}
+
+async fn write_shards(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt) -> Result<(), VolumeError> {
     if band.geometry.m == 0 {
         return super::copy::copy_column(core, band, attempt).await;
     }
@@ -172,25 +187,23 @@ pub(super) async fn write_run(
     rows: Vec<Bytes>,
     read_back: bool,
 ) -> Result<(), VolumeError> {
-    let Replacement {
-        chunk, band, column, ..
-    } = attempt.replacement;
-    let failed = |error| VolumeError::ReplacementNotWritten {
-        band,
-        column,
-        drive: chunk.drive,
-        error,
-    };
-    let device = core.deps.drives.device(chunk.drive);
-    let device = device.ok_or_else(|| failed(BlockError::NotReady))?;
+    let chunk = attempt.replacement.chunk;
+    let failed = |error| not_written(attempt, error);
+    let device = device_of(core, attempt)?;
+    let limit = health::stall_limit(core.settings.stall, health::is_hdd(core, chunk.drive));
     let rows_max = device.info().transfer_bytes_max / BLOCK_BYTES as u32;
     let unit_rows = core.deps.drives.media(chunk.drive).unit.rows();
     let mut at = row;
     for buffers in write::split_into_writes(rows, rows_max, unit_rows) {
         let bytes: usize = buffers.iter().map(Bytes::len).sum();
-        write_tracked(core, attempt, &device, at, &buffers)
-            .await
-            .map_err(failed)?;
+        track(
+            core,
+            attempt,
+            write::write_rows(&device, chunk, at, &buffers),
+            limit,
+        )
+        .await
+        .map_err(failed)?;
         if read_back {
             compare(core, attempt, &device, at, &buffers)
                 .await
@@ -205,20 +218,34 @@ pub(super) async fn write_run(
     Ok(())
 }
 
-/// Submits one write and waits for it. A write that stalls is awaited in the background, so that its chunk can leave
-/// quarantine once it has completed.
-async fn write_tracked(
+fn not_written(attempt: &Attempt, error: BlockError) -> VolumeError {
+    let Replacement {
+        chunk, band, column, ..
+    } = attempt.replacement;
+    VolumeError::ReplacementNotWritten {
+        band,
+        column,
+        drive: chunk.drive,
+        error,
+    }
+}
+
+fn device_of(core: &Core, attempt: &Attempt) -> Result<Device, VolumeError> {
+    let device = core.deps.drives.device(attempt.replacement.chunk.drive);
+    device.ok_or_else(|| not_written(attempt, BlockError::NotReady))
+}
+
+/// Waits for one write to the attempt's chunk. A write that takes longer than `limit` is awaited in the background, so that
+/// its chunk can leave quarantine once it has completed.
+async fn track(
     core: &Rc<Core>,
     attempt: &Attempt,
-    device: &Device,
-    row: u32,
-    buffers: &[Bytes],
+    written: Io<()>,
+    limit: Duration,
 ) -> Result<(), BlockError> {
     let chunk = attempt.replacement.chunk;
     let writes = Rc::clone(&attempt.writes);
     writes.outstanding.update(|count| count + 1);
-    let limit = health::stall_limit(core.settings.stall, health::is_hdd(core, chunk.drive));
-    let written = write::write_rows(device, chunk, row, buffers);
     match select(written, pin!(stall_timeout(&*core.deps.env, limit))).await {
         Either::Left((result, _)) => {
             writes.outstanding.update(|count| count - 1);
@@ -226,7 +253,10 @@ async fn write_tracked(
                 if *error == BlockError::Unknown {
                     attempt.outcomes_known.set(false);
                 }
-                health::handle_drive_error(core, chunk.drive, error);
+                // A zone that was finished early says nothing of its drive.
+                if *error != BlockError::CapacityExceeded || !zones::is_zoned(core, chunk.drive) {
+                    health::handle_drive_error(core, chunk.drive, error);
+                }
             }
             result
         }

@@ -1,6 +1,6 @@
 //! Joins rebuilt shards into long writes of whole indirection units, for drives on which short ones are costly.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use weft_buffer::Bytes;
@@ -14,6 +14,8 @@ use crate::engine::shared::ZERO_BLOCK;
 pub(super) struct Gathered {
     unit_rows: u32,
     rows: RefCell<BTreeMap<u32, Bytes>>,
+    /// On a zoned drive, the row after the last that was taken. No run leaves a gap before it.
+    pointer: Cell<Option<u32>>,
 }
 
 impl Gathered {
@@ -27,7 +29,9 @@ impl Gathered {
             1
         };
         let unit_rows = media.unit.rows().max(least);
-        (unit_rows > 1).then(|| Self {
+        let is_zoned = media.class == DriveClass::Zoned;
+        (unit_rows > 1 || is_zoned).then(|| Self {
+            pointer: Cell::new(is_zoned.then_some(0)),
             unit_rows,
             rows: RefCell::default(),
         })
@@ -48,7 +52,10 @@ impl Gathered {
         let later = self.rows.borrow_mut().split_off(&end);
         let mut rows = self.rows.replace(later);
         let mut runs: Vec<(u32, Vec<Bytes>)> = Vec::new();
-        while let Some(first) = rows.keys().next().map(|row| row - row % self.unit_rows) {
+        while let Some(next) = rows.keys().next().map(|row| row - row % self.unit_rows) {
+            let first = self.pointer.get().unwrap_or(next);
+            self.pointer
+                .update(|pointer| pointer.map(|row| row + self.unit_rows));
             let unit = (first..first + self.unit_rows)
                 .map(|row| rows.remove(&row).unwrap_or(Bytes::from_static(&ZERO_BLOCK)));
             match runs.last_mut() {

@@ -247,3 +247,118 @@ fn a_volume_loses_its_fast_tier_and_gets_it_back_with_a_new_epoch() {
     fixture.check_all();
     assert_clean(&fixture.world);
 }
+
+fn zoned(size_mib: u32, size: ChunkSize) -> DriveSpec {
+    DriveSpec {
+        media: Media::ZONED,
+        zoned_size: Some(size),
+        ..DriveSpec::new(size_mib, 0)
+    }
+}
+
+impl Fixture {
+    /// Checks that no write has lain beside a write pointer, and that no drive has had more than `open` chunks partly written.
+    fn check_zones(&self, open: usize) {
+        for counts in self
+            .world
+            .all_drives()
+            .iter()
+            .filter_map(|drive| drive.zone_counts())
+        {
+            assert!(
+                (counts.refused, counts.gaps) == (0, 0) && counts.open_peak <= open,
+                "{counts:?}"
+            );
+        }
+        self.check_tiers();
+    }
+}
+
+#[test]
+fn zones_are_written_at_their_pointers_through_compaction_moves_outages_and_rebuilds() {
+    for compression in [Compression::Off, Compression::Lz4] {
+        let mut fixture = Fixture::tiered(&zoned(18, ChunkSize::Mib1), 12, compression);
+        fixture.stream(BLOCKS);
+        fixture.churn(BLOCKS, 250);
+        let counters = &fixture.engine.0.counters;
+        assert!(counters.compacted.get() > counters.destaged.get() + 1_000);
+        fixture.move_over();
+        fixture.churn(BLOCKS, 30);
+        fixture.fail_over();
+        for health in [Health::Dead, Health::Serving] {
+            fixture.set_health(4, health);
+            fixture.churn(BLOCKS, 30);
+        }
+        fixture.set_health(2, Health::Dead);
+        let lost = fixture.lost_on(2);
+        let rebuilt = lost
+            .iter()
+            .filter(|(band, column)| fixture.rebuild(band.id, *column).is_ok());
+        assert!(rebuilt.count() > 2);
+        fixture.churn(BLOCKS, 30);
+        fixture.set_health(3, Health::Dead);
+        fixture.check_zones(4);
+    }
+}
+
+#[test]
+fn a_chunk_of_a_gibibyte_is_written_recovered_rebuilt_and_relocated_beyond_row_65535() {
+    const LARGE: u64 = 68 * 1024;
+    let world = World::new(68);
+    add_drives(&world, 3, &zoned(1 + 2048, ChunkSize::Gib1));
+    world.create_volume(VOLUME, 1024 * MIB, Geometry { k: 1, m: 1 });
+    let settings = Settings {
+        fast_tier: Some(world.add_fast_pool(VOLUME, MIRROR, 3, &DriveSpec::new(64, 0))),
+        ..Settings::default()
+    };
+    let mut fixture = Fixture::in_world(world, settings);
+    // Only one block in 64 has contents of its own, which keeps the test small.
+    let filler = block(1);
+    for first in (0..LARGE).step_by(256) {
+        let fills = BTreeMap::from_iter((first..first + 256).step_by(64).map(|lba| (lba, lba + 2)));
+        let data = Vec::from_iter(
+            (first..first + 256).map(|lba| fills.get(&lba).map_or(filler.clone(), |fill| block(*fill))),
+        );
+        fixture
+            .run(fixture.engine.write(Lba(first), &data, Durability::Cached))
+            .unwrap();
+        let rest = Vec::from_iter(fills.keys().map(|lba| LbaRange {
+            start: Lba(lba + 1),
+            count: 63,
+        }));
+        fixture.run(fixture.engine.deallocate(rest)).unwrap();
+        fixture.model.extend(fills);
+    }
+    fixture.fail_over();
+    let core = Rc::clone(&fixture.engine.0);
+    let band = core
+        .bands
+        .borrow()
+        .values()
+        .find(|band| band.is_zoned())
+        .cloned()
+        .unwrap();
+    let (map, ids) = (Rc::clone(core.map()), [band.id].into());
+    let residents = fixture
+        .run(async move { map.residents(&ids).await })
+        .unwrap()
+        .unwrap();
+    assert!(residents.iter().any(|(_, entry)| entry.row > 65_535));
+    let lost = band.chunk(0).unwrap().drive;
+    fixture.set_health(lost.0, Health::Dead);
+    fixture.rebuild(band.id, 0).unwrap();
+    fixture.move_over();
+    fixture.check_all();
+    let core = Rc::clone(&fixture.engine.0);
+    let band = core.band(band.id).unwrap();
+    let is_emptied = fixture.run(async move {
+        let pace = crate::engine::compaction::Pace::Full;
+        crate::engine::compaction::relocate_band(&core, &band, pace)
+            .await
+            .unwrap()
+            && core.map().residents(&[band.id].into()).await.unwrap().is_some()
+            && crate::engine::compaction::mark_emptied(&core, &band)
+    });
+    assert!(is_emptied);
+    fixture.check_zones(2);
+}

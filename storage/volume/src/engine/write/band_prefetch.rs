@@ -15,12 +15,12 @@ use weft_proto::space::Stall;
 use super::append::divert_reappends;
 use super::head::{Head, HeadId};
 use super::lookahead;
-use super::reservation::is_slow;
+use super::reservation::{is_slow, return_ready};
 use super::stream::Stream;
 use super::work::Work;
-use crate::band::{BandState, Phase};
-use crate::engine::health;
+use crate::band::{BandState, Phase, ZoneState};
 use crate::engine::shared::Core;
+use crate::engine::{health, zones};
 use crate::entry::ColumnSet;
 use crate::seams::DirectoryError;
 use crate::sync::timeout_at;
@@ -65,7 +65,16 @@ pub(super) fn next_band(core: &Rc<Core>, head: &Head) -> NextBand {
         let (skipped, transfer) = health::excluded_columns(core, &band);
         let healthy = band.geometry.n() - skipped.count();
         let needed = band.geometry.m + 1;
-        if skipped == ColumnSet::NONE {
+        if band.is_zoned() {
+            // Its zones are too large to leave for a band with more drives, and too few to hold one ahead.
+            if band.zones.get() == ZoneState::Resetting {
+                return NextBand::Wait;
+            }
+            if healthy < needed || band.writer.borrow().rows_left(needed, skipped) < 2 {
+                retire_band(core, head);
+                continue;
+            }
+        } else if skipped == ColumnSet::NONE {
             head.unusable_since.set(None);
         } else {
             // Narrow stripes are costly, so prefer a band on other drives. This runs for every stripe, and a new band
@@ -120,7 +129,7 @@ pub(super) fn next_band(core: &Rc<Core>, head: &Head) -> NextBand {
         }
         drop(writer);
         // If no band was requested when this one was opened, request one now, in time for a search for space.
-        let ahead = head.id.purpose().is_for_hosts() && rows_left <= band.rows / 2;
+        let ahead = head.id.purpose().is_for_hosts() && rows_left <= band.rows / 2 && !band.is_zoned();
         if ahead
             && head.ready.borrow().is_empty()
             && !(core.space_of(head.tier).is_short() && is_slow(core, head))
@@ -259,20 +268,28 @@ pub(super) fn open_ready_band(core: &Rc<Core>, head: &Head, better_than: u8) -> 
         return false;
     };
     band.phase.set(Phase::Open);
+    let is_zoned = band.is_zoned();
+    if is_zoned {
+        zones::prepare(core, &band);
+    }
     let now = core.deps.env.now();
     lookahead::note_opening(core, head, now.since(head.opened_at.replace(now)));
     if let Some(former) = head.current.replace(Some(band)) {
         seal_band(core, &former);
     }
     seal_retired_bands(core);
-    lookahead::refill(core, head);
+    if is_zoned {
+        return_ready(core, head);
+    } else {
+        lookahead::refill(core, head);
+    }
     true
 }
 
 /// Ends the head's current band, which has no room left. If no other band takes appends, it stays unsealed until one
 /// does: the lease needs an unsealed band, and reads must continue while the pool or the metadata service grants
 /// nothing.
-pub(super) fn retire_band(core: &Core, head: &Head) {
+pub(super) fn retire_band(core: &Rc<Core>, head: &Head) {
     let Some(band) = head.current.take() else {
         return;
     };
@@ -284,7 +301,7 @@ pub(super) fn retire_band(core: &Core, head: &Head) {
 }
 
 /// Seals the bands that [`retire_band`] left unsealed, if another band takes appends. Returns whether none is left.
-pub(super) fn seal_retired_bands(core: &Core) -> bool {
+pub(super) fn seal_retired_bands(core: &Rc<Core>) -> bool {
     if core.write.retired.borrow().is_empty() {
         return true;
     }
@@ -308,10 +325,13 @@ fn has_open_band(core: &Core) -> bool {
 }
 
 /// Marks `band` as taking no more appends.
-fn seal_band(core: &Core, band: &BandState) {
+fn seal_band(core: &Rc<Core>, band: &Rc<BandState>) {
     debug_assert!(has_open_band(core), "the lease needs an open band");
     tracing::debug!(volume = %core.volume, band = %band.id, "band sealed");
     band.phase.set(Phase::Sealed);
+    if band.is_zoned() {
+        zones::release_when_closed(core, Rc::clone(band));
+    }
     // Only unsealed bands count for the lease.
     core.lease.invalidate();
     core.changed.notify();
@@ -401,7 +421,7 @@ async fn run_band_request(core: &Rc<Core>, head: &Head) {
                 if size != ChunkSize::Mib1 && core.space.pressure().is_none() =>
             {
                 size = match size {
-                    ChunkSize::Mib64 => ChunkSize::Mib8,
+                    ChunkSize::Gib1 | ChunkSize::Mib64 => ChunkSize::Mib8,
                     ChunkSize::Mib8 | ChunkSize::Mib1 => ChunkSize::Mib1,
                 };
                 continue;

@@ -26,7 +26,7 @@ use super::work::{Abandoned, BlockWork, Target, Work, ZeroWork};
 use crate::band::{BandState, Reservation};
 use crate::engine::compaction::LiveBlock;
 use crate::engine::shared::{Core, State};
-use crate::engine::{checkpoint, health};
+use crate::engine::{checkpoint, health, zones};
 use crate::entry::{ColumnSet, MapEntry};
 use crate::format::header::{BlockRecord, StripeHeader, ZeroRecord, position};
 use crate::format::packing::Position;
@@ -297,6 +297,12 @@ pub(super) async fn await_writes(
                         }
                     }
                     Err(_) if planted(Bug::AcknowledgeDespiteError) => {}
+                    Err(BlockError::CapacityExceeded) if band.is_zoned() => {
+                        // The drive has finished the zone early, or has filled these rows. It works well.
+                        tracing::info!(volume = %core.volume, drive = %chunk.drive, band = %band.id, "a zone takes no more writes; the band is written without it");
+                        zones::drop_column(band, column);
+                        break false;
+                    }
                     Err(error) => {
                         let drive = chunk.drive;
                         tracing::warn!(volume = %core.volume, %drive, stripe = %first.number, %error, "shard write failed; its stripe is written again without this drive");

@@ -25,6 +25,7 @@ const SLOW_AFTER: Duration = Duration::from_secs(2);
 
 /// Room in a head's bands, until it is dropped.
 pub(crate) struct Reservation<'a> {
+    core: &'a Rc<Core>,
     head: &'a Head,
     blocks: u64,
 }
@@ -32,6 +33,9 @@ pub(crate) struct Reservation<'a> {
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.head.promised_blocks.update(|blocks| blocks - self.blocks);
+        if self.head.bands().any(|band| band.is_zoned()) && self.core.is_serving() {
+            return_ready(self.core, self.head);
+        }
     }
 }
 
@@ -53,7 +57,11 @@ pub(crate) async fn reserve_for_copies(
         Route::Inbound => (BandPurpose::User, head.id.purpose() != BandPurpose::User),
     };
     if live == 0 || !is_needed || core.space.pressure().is_none() {
-        return Ok(Reservation { head, blocks: 0 });
+        return Ok(Reservation {
+            core,
+            head,
+            blocks: 0,
+        });
     }
     let blocks = live + live / 32 + ROOT_BLOCKS;
     loop {
@@ -63,7 +71,7 @@ pub(crate) async fn reserve_for_copies(
         let lacking = (promised.get() + blocks).saturating_sub(room);
         if lacking == 0 {
             promised.update(|promised| promised + blocks);
-            return Ok(Reservation { head, blocks });
+            return Ok(Reservation { core, head, blocks });
         }
         // Further bands would be on the same offline drives.
         if head.no_space.get() || head.ready.borrow().iter().any(|band| room_in(core, band) == 0) {
@@ -132,12 +140,13 @@ pub(crate) fn return_idle_bands(core: &Rc<Core>, tier: Tier, stalled: bool) {
     }
 }
 
-fn return_ready(core: &Rc<Core>, head: &Head) {
+/// Returns the unopened bands of `head`, unless it is about to use them.
+pub(super) fn return_ready(core: &Rc<Core>, head: &Head) {
     // A head without an open band is about to open one, or the lease rests on it.
     let has_open_band = head.current.borrow().is_some()
         || head.id != HeadId::Internal && core.write.head(HeadId::Internal).current.borrow().is_some();
     if has_open_band
-        && core.write.stream_of(head).is_idle()
+        && (core.write.stream_of(head).is_idle() || head.bands().all(|band| band.is_zoned()))
         && core
             .write
             .heads

@@ -357,6 +357,10 @@ pub(super) fn send(
         end.is_multiple_of(frame.unit_rows),
         "a segment ends with an indirection unit"
     );
+    if band.is_zoned() {
+        // A zone would have to be filled up to any later stripe.
+        band.dropped.update(|dropped| ColumnSet(dropped.0 | skipped.0));
+    }
     let mut writes = ShardWrites::with_capacity(columns.len());
     if head.id == HeadId::Inbound {
         compaction::charge(

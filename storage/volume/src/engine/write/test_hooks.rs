@@ -16,7 +16,7 @@ pub(crate) fn open_ready(core: &Rc<Core>, purpose: BandPurpose) -> bool {
 }
 
 /// Ends the stream's current band as if it were full.
-pub(crate) fn retire(core: &Core, purpose: BandPurpose) {
+pub(crate) fn retire(core: &Rc<Core>, purpose: BandPurpose) {
     retire_band(core, core.write.head(HeadId::of(purpose)));
 }
 

@@ -71,8 +71,11 @@ fn return_ready_bands(core: &Rc<Core>, head: &Head, is_listed: impl Fn(&Rc<BandS
     if unused.is_empty() {
         return;
     }
+    let is_zoned = head.bands().any(|band| band.is_zoned());
     head.ready.borrow_mut().retain(|band| !is_listed(band));
     head.returned.update(|count| count + unused.len() as u32);
     core.spawn_with(|core| async move { return_bands(&core, unused).await });
-    super::lookahead::refill(core, head);
+    if !is_zoned {
+        super::lookahead::refill(core, head);
+    }
 }

@@ -16,6 +16,7 @@ pub(super) struct Medium {
     cache: BTreeMap<u64, Vec<(u64, Bytes)>>,
     /// Blocks that cannot be read until they are written.
     pub(super) read_errors: BTreeSet<u64>,
+    pub(super) zones: Option<super::zones::Pointers>,
 }
 
 impl Medium {
