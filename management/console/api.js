@@ -20,6 +20,7 @@
  *   maintenance_until: number | null, volumes: number, control_address: string, nvme_address: string}} Server
  * @typedef {{name: string, state: string, flags: string[], node: string | null, external: {domain: string} | null,
  *   size_bytes: number, allocated_bytes: number, errors: number, class: string, indirection_unit_bytes: number,
+ *   zones: {zone_bytes: number, open_max: number, unused_bytes: number} | null,
  *   written_bytes_per_day: number | null}} Drive
  * @typedef {{servers: number, drives: number}} Failures
  * @typedef {{max_iops: number, max_bytes_per_second: number, burst_ms: number, weight: number}} Limits

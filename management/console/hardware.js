@@ -110,6 +110,7 @@ export async function drivePage({ caller, name }) {
       ["External target", drive.external?.domain],
       ["Allocated", `${bytes(drive.allocated_bytes)} of ${bytes(drive.size_bytes)}`],
       ["Class", `${drive.class}, with an indirection unit of ${bytes(drive.indirection_unit_bytes)}`],
+      ["Zones", drive.zones && `${bytes(drive.zones.zone_bytes)} each, ${drive.zones.open_max} open at most; ${bytes(drive.zones.unused_bytes)} unused`],
       ["Drive writes per day", drive.written_bytes_per_day !== null && (drive.written_bytes_per_day / drive.size_bytes).toFixed(2)],
       ["Errors", String(drive.errors)],
     ])),

@@ -29,6 +29,9 @@ const NO_WAIT_PERIOD: Duration = Duration::from_secs(10);
 /// The same for a drive's next scan set, which takes two commands and two writes.
 const SCAN_SET_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a request waits for open zones before it takes narrower bands. A root or a rebuild closes some sooner.
+const ZONES_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// See the module.
 pub struct RaftDirectory {
     metadata: Rc<dyn Metadata>,
@@ -94,9 +97,9 @@ impl RaftDirectory {
         };
         async move {
             let asked = env.now();
-            let mut skips_registration = false;
+            let mut skips_waiting = false;
             loop {
-                request.patient = !std::mem::take(&mut skips_registration) && no_wait_until.get().is_none_or(|until| env.now() >= until);
+                request.patient = !std::mem::take(&mut skips_waiting) && no_wait_until.get().is_none_or(|until| env.now() >= until);
                 match metadata.grant_bands(request).await {
                     Ok(bands) => {
                         if let Some(fabric) = &fabric {
@@ -121,7 +124,7 @@ impl RaftDirectory {
                             .for_each(|fabric| fabric.want(drives.iter().copied()));
                         if !are_needed {
                             // Only for the next attempt: later bands may be narrower without these drives.
-                            skips_registration = true;
+                            skips_waiting = true;
                         } else if env.now() < asked.after(REGISTRATION_TIMEOUT) {
                             sleep(&*env, RETRY).await;
                         } else if request.patient {
@@ -136,6 +139,18 @@ impl RaftDirectory {
                             no_wait_until.set(Some(env.now().after(REGISTRATION_TIMEOUT)));
                         }
                         scan_sets::request(&*env, &*metadata, drive, needed_mib, asked).await;
+                    }
+                    Err(MetadataError::Refused(Refusal::AwaitsZones(_))) => {
+                        if env.now() < asked.after(ZONES_TIMEOUT) {
+                            sleep(&*env, RETRY).await;
+                        } else if request.patient {
+                            // Only for the next attempt, which takes a narrower band if there is one.
+                            skips_waiting = true;
+                        } else if purpose == BandPurpose::Relocation {
+                            return Err(DirectoryError::NoSpace);
+                        } else {
+                            return Err(DirectoryError::Unavailable);
+                        }
                     }
                     // The state moved on between the proposal and its commit.
                     Err(MetadataError::Refused(Refusal::ProposalConflict { .. })) => {
@@ -314,7 +329,11 @@ impl Directory for RaftDirectory {
                     {
                         scan_sets::request(&*env, &*metadata, drive, needed_mib, asked).await;
                     }
-                    Err(Refusal::RegisterFirst { .. } | Refusal::AwaitsScanSet { .. }) => {
+                    Err(
+                        Refusal::RegisterFirst { .. }
+                        | Refusal::AwaitsScanSet { .. }
+                        | Refusal::AwaitsZones(_),
+                    ) => {
                         return Err(DirectoryError::Unavailable);
                     }
                     // The state moved on between the proposal and its commit.

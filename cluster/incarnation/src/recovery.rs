@@ -53,6 +53,8 @@ pub struct FoundDrive {
     pub id: Option<DriveId>,
     /// From its label.
     pub class: DriveClass,
+    /// Its zones, if it is zoned.
+    pub zones: Option<weft_proto::media::Zones>,
     /// The chunk area, from its label.
     pub area_mib: std::ops::Range<u32>,
     /// The highest cluster generation in its label and its marks.

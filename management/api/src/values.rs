@@ -278,7 +278,8 @@ choice!(
         ("scm", DriveClass::Scm),
         ("tlc", DriveClass::Tlc),
         ("qlc", DriveClass::Qlc),
-        ("hdd", DriveClass::Hdd)
+        ("hdd", DriveClass::Hdd),
+        ("zoned", DriveClass::Zoned)
     ]
 );
 choice!(

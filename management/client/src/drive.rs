@@ -340,7 +340,7 @@ impl Client {
             DriveSource::ExternalByName { address, subnqn, .. } => Some(Holder::target(address, subnqn)),
         };
         // An older agent would ignore the unit.
-        if spec.indirection_unit.is_some() || spec.class == DriveClass::Hdd {
+        if spec.indirection_unit.is_some() || spec.class != spec.class.stored() {
             let map = self.map().await?;
             map.require(weft_state::Feature::Tiers)
                 .map_err(|refusal| crate::refusal::to_error(&refusal, &map))?;

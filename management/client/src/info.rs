@@ -103,6 +103,8 @@ pub struct DriveInfo {
     pub class: DriveClass,
     /// Its indirection unit.
     pub indirection_unit_bytes: u64,
+    /// Its zones, if its class is `zoned`.
+    pub zones: Option<ZonesInfo>,
     /// The bytes written to it in a day: the mean of the last 24 hours, or of the time since its agent started. `None` in
     /// the first minute of that, and for an external drive.
     pub written_bytes_per_day: Option<u64>,
@@ -118,6 +120,20 @@ pub struct DriveInfo {
     pub allocated_bytes: u64,
     /// Medium errors and checksum mismatches found on it.
     pub errors: u64,
+}
+
+/// How a zoned drive is used.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct ZonesInfo {
+    /// The capacity of one zone.
+    pub zone_bytes: u64,
+    /// The size of its chunks.
+    pub chunk_bytes: u64,
+    /// Most zones that volumes may have partly written at once.
+    pub open_max: u32,
+    /// The capacity that lies in no chunk.
+    pub unused_bytes: u64,
 }
 
 /// The location of an external drive.
@@ -162,6 +178,12 @@ impl DriveInfo {
             flags: DriveFlag::of(map, status, drive),
             class: drive.media().class,
             indirection_unit_bytes: drive.indirection_unit.bytes(),
+            zones: drive.zones.map(|zones| ZonesInfo {
+                zone_bytes: zones.zone_bytes,
+                chunk_bytes: zones.chunk_size.bytes(),
+                open_max: zones.open_chunks_max,
+                unused_bytes: zones.unused_bytes,
+            }),
             written_bytes_per_day: status.written_per_day.get(&drive.id).copied(),
             pools: map
                 .pools

@@ -99,7 +99,7 @@ pub use guest::{GuestAttachment, GuestSpec};
 pub use health::{ACCESS_DENIED, AgentHealth, HealthReport, NO_AGENT, NoLeader};
 pub use holds::SnapshotReader;
 pub use host::{ConnectedHost, Detachment, HostAccess, HostAttachment, connect_lines, secret_variable};
-pub use info::{DriveInfo, ExternalInfo, NodeInfo, PoolInfo, RegistrantInfo, VolumeInfo};
+pub use info::{DriveInfo, ExternalInfo, NodeInfo, PoolInfo, RegistrantInfo, VolumeInfo, ZonesInfo};
 pub use keys::{KeyStatus, NodeKeys};
 pub use maintenance::{MAINTENANCE_MAX, Maintenance, StopVerdict};
 pub use node::{NodeDetails, NodeSummary, Removed};

@@ -15,11 +15,12 @@ use super::wait::{Progress, Wait};
 use super::{Result, Session};
 
 /// The values of `--class`.
-pub(super) const CLASSES: [(&str, DriveClass); 4] = [
+pub(super) const CLASSES: [(&str, DriveClass); 5] = [
     ("scm", DriveClass::Scm),
     ("tlc", DriveClass::Tlc),
     ("qlc", DriveClass::Qlc),
     ("hdd", DriveClass::Hdd),
+    ("zoned", DriveClass::Zoned),
 ];
 
 /// `weft drive …`
@@ -94,7 +95,7 @@ pub(crate) struct DriveAddArgs {
     pub(crate) box_name: Option<String>,
     #[command(flatten)]
     pub(crate) secrets: ChapFiles,
-    /// Media class of the drive, by which pools choose it. Default: hdd if it rotates, and otherwise tlc.
+    /// Media class of the drive, by which pools choose it. Default: zoned if it has zones, hdd if it rotates, and otherwise tlc.
     #[arg(long, value_parser = one_of(CLASSES))]
     pub(crate) class: Option<DriveClass>,
     /// The unit in which the drive maps its blocks, from 4KiB to 256KiB. Default: the one that it states.
@@ -226,6 +227,16 @@ fn writes_per_day(drive: &weft_client::DriveInfo) -> String {
     super::output::or_dash(ratio.map(|ratio| format!("{ratio:.2}")))
 }
 
+fn zones_text(zones: &weft_client::ZonesInfo) -> String {
+    format!(
+        "{} each, {} open at most; chunks of {} leave {} unused",
+        format_bytes(zones.zone_bytes),
+        zones.open_max,
+        format_bytes(zones.chunk_bytes),
+        format_bytes(zones.unused_bytes)
+    )
+}
+
 fn details_text(details: &DriveDetails) -> String {
     let drive = &details.drive;
     table(
@@ -240,6 +251,10 @@ fn details_text(details: &DriveDetails) -> String {
             vec!["class".into(), drive.media().class.to_string()],
             vec!["indirection unit".into(), drive.indirection_unit.to_string()],
             vec!["size".into(), format_bytes(drive.capacity_mib() << 20)],
+            vec![
+                "zones".into(),
+                super::output::or_dash(details.info.zones.as_ref().map(zones_text)),
+            ],
             vec![
                 "iSCSI target".into(),
                 super::output::or_dash(drive.array.as_ref().map(|array| &array.target)),

@@ -65,6 +65,7 @@ fn map(nodes: u32) -> ClusterMap {
             end_mib: 4097,
             registrants_max: 16,
             indirection_unit: Default::default(),
+            zones: None,
         }));
         apply(Command::RecordRegistrations {
             incarnation: OWNER,

@@ -31,6 +31,8 @@ struct Copy {
     /// Its offset in the drive's chunk area, and the room from there on.
     relative_mib: u32,
     room_mib: u32,
+    /// The only chunk size of its drive, if that is zoned.
+    zoned_size: Option<ChunkSize>,
     /// Higher for more intact shards, and then for the place that the root lists.
     score: u64,
     /// Whether no copy of its column is much better, and nothing seems to have written over it.
@@ -44,7 +46,11 @@ impl Copy {
     }
 
     fn fits(&self, size: ChunkSize) -> bool {
-        self.relative_mib.is_multiple_of(size.mib()) && self.room_mib >= size.mib()
+        self.relative_mib.is_multiple_of(size.mib())
+            && self.room_mib >= size.mib()
+            && self
+                .zoned_size
+                .map_or(size <= ChunkSize::Mib64, |own| own == size)
     }
 
     fn slab(&self) -> (DriveId, u32) {
@@ -98,6 +104,7 @@ impl Draft {
                 at,
                 relative_mib,
                 room_mib: area.end_mib.saturating_sub(at.offset_mib),
+                zoned_size: area.zones.map(|zones| zones.chunk_size),
                 score: 2 * shards + 1 + u64::from(band.columns.get(column) == Some(&at)),
                 is_sound: !topology
                     .overwritten
@@ -132,13 +139,17 @@ impl Draft {
         let fitting = [ChunkSize::Mib1, ChunkSize::Mib8]
             .into_iter()
             .find(|size| size.rows() >= rows);
+        let zones = found.iter().find_map(|(drive, _)| topology.drive(*drive)?.zones);
         let band = Band {
             id: chunk.band,
             volume: chunk.volume,
             layer: chunk.layer,
             epoch: chunk.epoch,
             geometry: chunk.geometry,
-            chunk_size: fitting.unwrap_or(ChunkSize::Mib64),
+            chunk_size: zones
+                .map(|zones| zones.chunk_size)
+                .or(fitting)
+                .unwrap_or(ChunkSize::Mib64),
             window_rows: topology
                 .catalog
                 .cluster
@@ -364,7 +375,7 @@ impl Space {
         for drive in &topology.catalog.drives {
             let empty = || {
                 (
-                    DriveSpace::new(drive.start_mib, drive.end_mib),
+                    DriveSpace::with_zones(drive.start_mib, drive.end_mib, drive.zones),
                     topology.domain(drive, DomainLevel::Node),
                 )
             };
@@ -406,7 +417,7 @@ impl Space {
                 if let Some(chunk) = self.allocate(topology, &columns, size, is_missing) {
                     break chunk;
                 }
-                topology.add_missing(env, DriveId(topology.next_ids().drive));
+                topology.add_missing(env, DriveId(topology.next_ids().drive), size);
                 self.add_drives(topology);
             });
         }

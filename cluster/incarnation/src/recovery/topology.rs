@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_proto::band::ChunkSize;
 use weft_proto::band::{DriveClass, Geometry};
 use weft_proto::id::{BandId, DriveId, DriveUuid, HostId, MapVersion, NodeId, PoolId, VolumeId};
+use weft_proto::media::Zones;
 use weft_state::NextIds;
 use weft_state::command::NewPool;
 use weft_state::constants::Constants;
@@ -184,6 +186,7 @@ impl Topology {
                     .as_ref()
                     .map(|drive| drive.indirection_unit)
                     .unwrap_or_default(),
+                zones: found.zones,
                 start_mib: found.area_mib.start,
                 end_mib: found.area_mib.end,
                 registrants_max: known.map_or(REGISTRANTS_MAX, |drive| drive.registrants_max),
@@ -210,23 +213,42 @@ impl Topology {
         if self.is_known {
             return;
         }
-        for drive in drafts.iter().flat_map(Draft::drives_not_found) {
-            if self.drive(drive).is_none() {
-                self.add_missing(env, drive);
+        for draft in drafts {
+            for drive in draft.drives_not_found() {
+                if self.drive(drive).is_none() {
+                    self.add_missing(env, drive, draft.band.chunk_size);
+                }
             }
         }
     }
 
-    /// Adds a missing drive of which nothing is known, as large as the largest drive.
-    pub(super) fn add_missing(&mut self, env: &dyn Env, id: DriveId) {
+    /// Adds a missing drive of which nothing is known, as large as the largest drive, that takes chunks of `size`.
+    pub(super) fn add_missing(&mut self, env: &dyn Env, id: DriveId, size: ChunkSize) {
         let home = DriveHome::Node(self.node_named(UNKNOWN_NODE));
         let largest = self.catalog.drives.iter().max_by_key(|drive| drive.end_mib);
+        let largest = largest.expect("a band was found on a drive");
+        let zoned = self
+            .catalog
+            .drives
+            .iter()
+            .find_map(|drive| drive.zones)
+            .unwrap_or(Zones {
+                chunk_size: size,
+                open_chunks_max: 1,
+                zone_bytes: size.bytes(),
+                unused_bytes: 0,
+            });
         let drive = CatalogDrive {
             id,
             uuid: DriveUuid(random_uuid(env)),
             name: self.unused_name(&format!("{UNKNOWN_NODE}-{id}")),
             home,
-            ..largest.expect("a band was found on a drive").clone()
+            zones: (size == ChunkSize::Gib1).then_some(Zones {
+                chunk_size: size,
+                ..zoned
+            }),
+            end_mib: largest.end_mib.max(largest.start_mib + size.mib()),
+            ..largest.clone()
         };
         self.catalog.drives.push(drive);
         self.missing.insert(id);
@@ -282,7 +304,7 @@ impl Topology {
             .catalog
             .drives
             .iter()
-            .filter(|drive| pool.takes(drive.class.with_rotation(drive.is_rotational)));
+            .filter(|drive| pool.takes(drive.class.with_media(drive.is_rotational, drive.zones)));
         let servers: BTreeSet<Domain> = drives
             .clone()
             .map(|drive| self.domain(drive, DomainLevel::Node))

@@ -181,6 +181,7 @@ fn new_drive(number: u32) -> NewDrive {
         end_mib: DRIVE_MIB,
         registrants_max: 16,
         indirection_unit: Default::default(),
+        zones: None,
     }
 }
 

@@ -143,6 +143,7 @@ impl Scene {
                 end_mib: DRIVE_MIB,
                 registrants_max: 16,
                 indirection_unit: Default::default(),
+                zones: None,
             }));
         }
         commands.push(Command::CreatePool(NewPool {
@@ -394,6 +395,7 @@ impl Scene {
                 catalog: Some(catalog.clone()),
                 device: medium.handle(process),
                 chunks: Vec::new(),
+                zones: None,
             });
         }
         let survey = Survey {

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use weft_block::drive::{Drive, DriveOptions, Health, SharedDrive};
+use weft_block::drive::{Drive, DriveError, DriveOptions, Health, SharedDrive};
 use weft_block::{Device, Durability};
 use weft_buffer::{AlignedBuf, Bytes};
 use weft_incarnation::threads::Thread;
@@ -86,6 +86,12 @@ async fn claim(path: &Path) -> anyhow::Result<Drive> {
         ..DriveOptions::default()
     };
     let drive = Drive::open(path, options).await?;
+    if drive.zones().is_some() {
+        return Err(DriveError::Zoned {
+            path: path.to_owned(),
+        }
+        .into());
+    }
     sign(&drive.device()).await?;
     Ok(drive)
 }

@@ -18,6 +18,7 @@ use weft_common::config::DriveConfig;
 use weft_metadata::client::MetadataClient;
 use weft_proto::grpc::admin::{EraseDriveReply, EraseDriveRequest};
 use weft_proto::id::{DriveId, NodeId};
+use weft_proto::units::{Lba, LbaRange};
 use weft_state::map::{ClusterMap, Drive, DriveHome, DriveState};
 
 use super::local::{LocalDrive, metric_name};
@@ -183,6 +184,15 @@ impl Erasure {
         expect_removed(&map, self.drive.id, self.node)?;
         self.report(|reply| reply.total_bytes = local.bytes());
         let erased = |bytes| self.report(|reply| reply.erased_bytes = bytes);
+        if local.drive.zones().is_some() {
+            // Zones cannot be zeroed in steps that are smaller than a chunk.
+            let device = local.device();
+            let all = LbaRange {
+                start: Lba(0),
+                count: device.info().blocks,
+            };
+            device.deallocate(vec![all]).await.context("reset the zones")?;
+        }
         Ok(label::erase(&local.device(), found, erased).await?)
     }
 

@@ -87,6 +87,7 @@ pub(crate) async fn verify_and_label(
         start_mib: label.chunks_start_mib,
         end_mib: label.chunks_end_mib,
         registrants_max: REGISTRANTS_MAX,
+        zones: None,
     })
 }
 

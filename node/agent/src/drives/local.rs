@@ -67,8 +67,11 @@ impl LocalDrive {
             ..DriveOptions::default()
         };
         let drive = Drive::open_within(&config.path, options, directories).await?;
-        let label = label::read(&drive.device()).await;
         let context = || format!("drive {}", config.path.display());
+        let given = GivenMedia::of(config)
+            .with_zones(drive.zones().is_some())
+            .with_context(context)?;
+        let label = label::read(&drive.device()).await;
         let (foreign, write_mark) = match &label {
             Ok(found) => (
                 foreign_data(&drive.device(), found).await.with_context(context)?,
@@ -80,8 +83,10 @@ impl LocalDrive {
         Ok(Rc::new(Self {
             path: config.path.clone(),
             name,
-            given: GivenMedia::of(config),
-            deallocates: config.deallocate.unwrap_or(drive.stated().discards),
+            given,
+            deallocates: config
+                .deallocate
+                .unwrap_or(drive.stated().discards || drive.zones().is_some()),
             drive,
             label: RefCell::new(label),
             label_lock: tokio::sync::Mutex::default(),

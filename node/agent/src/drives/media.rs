@@ -20,6 +20,21 @@ impl GivenMedia {
         }
     }
 
+    /// Returns this for a drive that `has_zones` or not. A zoned drive has that class, whatever its cells are.
+    ///
+    /// # Errors
+    /// The class `zoned` is given for a drive without zones.
+    pub(crate) fn with_zones(self, has_zones: bool) -> anyhow::Result<Self> {
+        anyhow::ensure!(
+            has_zones || self.class != Some(DriveClass::Zoned),
+            "it is not a local host-managed zoned device, so its class cannot be `zoned`; leave the class out"
+        );
+        Ok(Self {
+            class: has_zones.then_some(DriveClass::Zoned).or(self.class),
+            ..self
+        })
+    }
+
     /// Returns the class for a new label.
     pub(crate) fn label_class(self) -> DriveClass {
         self.class.unwrap_or(DriveClass::Tlc).stored()

@@ -155,7 +155,7 @@ impl ControlPlane {
             .await
             .context("read the cluster map")?;
         let node_name = self.config.name.clone();
-        let (label, media, name, bytes) = self
+        let (label, media, zones, name, bytes) = self
             .data
             .call(async move |state| {
                 let drive = state.drive(&path)?;
@@ -163,13 +163,23 @@ impl ControlPlane {
                     cluster: cluster.id,
                     node: &node_name,
                 };
+                if drive.drive.zones().is_some() {
+                    let context = || format!("drive {} is zoned", path.display());
+                    map.require(weft_state::Feature::Tiers).with_context(context)?;
+                }
                 drive.take_new_lun(&map, node, holder, force).await?;
                 let label = drive.label(&cluster, force).await?;
                 let stated = drive.drive.stated();
                 let media = drive
                     .given
                     .for_new_drive(&map, label.class, stated.is_rotational, stated.unit);
-                anyhow::Ok((label, media, short_name(&drive.path), drive.bytes()))
+                anyhow::Ok((
+                    label,
+                    media,
+                    drive.drive.zones(),
+                    short_name(&drive.path),
+                    drive.bytes(),
+                ))
             })
             .await??;
         let name = cluster_name(&self.config.name, &name);
@@ -179,6 +189,7 @@ impl ControlPlane {
             home: DriveHome::Node(node),
             class: media.class,
             indirection_unit: media.unit,
+            zones,
             start_mib: label.chunks_start_mib,
             end_mib: label.chunks_end_mib,
             registrants_max: REGISTRANTS_MAX,
@@ -233,6 +244,7 @@ impl ControlPlane {
                     .await?
             }
             add_drive_request::Source::ThirdParty(source) => {
+                let given = given.with_zones(false)?;
                 let host = weft_initiator::HostIdentity {
                     hostnqn: view::node_host_nqn(cluster.id, &self.config.name),
                     hostid: cluster.fencing_host_id,

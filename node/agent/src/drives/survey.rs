@@ -71,7 +71,7 @@ impl DataThreadState {
                         None,
                     )
                     .await?;
-                describe(&drive.device(), &found.label).await
+                describe(&drive.device(), &found.label, drive.drive.zones()).await
             };
             let label = label.await;
             reports.push(DriveReport {
@@ -112,7 +112,7 @@ impl DataThreadState {
         };
         let (controller, device) = external::open_for_recovery(&target, drive.uuid, None).await?;
         let label = label::read(&device).await?.label;
-        let report = describe(&device, &label).await?;
+        let report = describe(&device, &label, None).await?;
         let mut surveyed = self.surveyed.borrow_mut();
         surveyed.retain(|known| known.label.drive_uuid != drive.uuid);
         surveyed.push(SurveyedExternal {
@@ -184,7 +184,11 @@ impl DataThreadState {
     }
 }
 
-async fn describe(device: &Device, label: &Label) -> anyhow::Result<LabelReport> {
+async fn describe(
+    device: &Device,
+    label: &Label,
+    zones: Option<weft_proto::media::Zones>,
+) -> anyhow::Result<LabelReport> {
     let mark = marks::read(device, label.cluster).await?;
     let generation = label
         .cluster_generation
@@ -204,6 +208,7 @@ async fn describe(device: &Device, label: &Label) -> anyhow::Result<LabelReport>
         uuid: label.drive_uuid,
         id: label.drive,
         class: label.class,
+        zones,
         area_mib: label.chunks_start_mib..label.chunks_end_mib,
         generation,
         scan_set: scan_set.filter(|set| set.generation >= generation.saturating_sub(is_unused.into())),

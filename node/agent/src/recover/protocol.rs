@@ -95,6 +95,8 @@ pub(crate) struct LabelReport {
     pub(crate) uuid: DriveUuid,
     pub(crate) id: Option<DriveId>,
     pub(crate) class: DriveClass,
+    #[serde(default)]
+    pub(crate) zones: Option<weft_proto::media::Zones>,
     pub(crate) area_mib: Range<u32>,
     pub(crate) generation: u64,
     pub(crate) catalog: Option<Catalog>,

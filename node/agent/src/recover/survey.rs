@@ -275,6 +275,7 @@ impl Site {
             uuid: drive.label.uuid,
             id: drive.label.id,
             class: drive.label.class,
+            zones: drive.label.zones,
             area_mib: drive.label.area_mib.clone(),
             generation: drive.label.generation,
             catalog: drive.label.catalog.clone(),

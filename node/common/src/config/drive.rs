@@ -94,7 +94,7 @@ impl From<DriveConfig> for Table {
 fn class_in_any_case<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<DriveClass>, D::Error> {
     let text = String::deserialize(deserializer)?;
     let class = text.to_ascii_lowercase().parse().map(Some);
-    class.map_err(|_| D::Error::unknown_variant(&text, &["scm", "tlc", "qlc", "hdd"]))
+    class.map_err(|_| D::Error::unknown_variant(&text, &["scm", "tlc", "qlc", "hdd", "zoned"]))
 }
 
 fn read_unit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IndirectionUnit>, D::Error> {

@@ -66,6 +66,7 @@ impl Draft {
                     at: *at,
                     relative_mib: at.offset_mib.saturating_sub(area.start_mib),
                     room_mib: area.end_mib.saturating_sub(at.offset_mib),
+                    zoned_size: area.zones.map(|zones| zones.chunk_size),
                     score: 1,
                     is_sound: true,
                 });

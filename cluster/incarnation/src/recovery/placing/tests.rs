@@ -26,6 +26,7 @@ fn placed(bands: &[(u32, &[Seen])]) -> Vec<(u32, Vec<(u32, u32)>)> {
         catalog: None,
         device: MemoryDrive::device(4096),
         chunks: Vec::new(),
+        zones: None,
     };
     let survey = Survey {
         cluster: ClusterId([1; 16]),
@@ -36,7 +37,7 @@ fn placed(bands: &[(u32, &[Seen])]) -> Vec<(u32, Vec<(u32, u32)>)> {
         unix_now: 0,
     };
     let mut topology = Topology::new(&*env, &survey);
-    topology.add_missing(&*env, DriveId(9));
+    topology.add_missing(&*env, DriveId(9), ChunkSize::Mib1);
     topology
         .overwritten
         .extend((1..=4).map(|id| (DriveUuid([id; 16]), 40, BandId(1))));
