@@ -125,6 +125,12 @@ pub fn has_tiers(seed: u64) -> bool {
     plan::Plan::draw(seed).tiers.is_some()
 }
 
+/// Whether the capacity drives of the run of `seed` are zoned.
+#[must_use]
+pub fn has_zones(seed: u64) -> bool {
+    plan::Plan::draw(seed).media() == weft_proto::media::Media::ZONED
+}
+
 /// Runs one seed to its end.
 #[must_use]
 pub fn run(seed: u64, trace: bool) -> Outcome {

@@ -38,6 +38,9 @@ struct Arguments {
     /// Skips the seeds that have no fast pool.
     #[arg(long)]
     tiers: bool,
+    /// Runs only the seeds that have zoned drives.
+    #[arg(long)]
+    zones: bool,
     /// Prints everything that happens.
     #[arg(long)]
     trace: bool,
@@ -79,7 +82,9 @@ fn main() -> ExitCode {
 /// Runs the seeds. Each is a world of its own, whatever thread it runs in.
 fn run(arguments: &Arguments, seeds: std::ops::Range<u64>) -> Total {
     let seeds = seeds.filter(|seed| !arguments.full_pools || sim::fills_pool(*seed));
-    let seeds = seeds.filter(|seed| !arguments.tiers || sim::has_tiers(*seed));
+    let seeds = seeds.filter(|seed| {
+        (!arguments.tiers || sim::has_tiers(*seed)) && (!arguments.zones || sim::has_zones(*seed))
+    });
     let seeds = Mutex::new(seeds.filter(|seed| !arguments.small_clusters || sim::is_small_cluster(*seed)));
     let total = Mutex::new(Total::default());
     let next = || {

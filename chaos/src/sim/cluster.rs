@@ -223,6 +223,7 @@ impl Cluster {
             home: DriveHome::Node(node),
             class: media.class,
             indirection_unit: media.unit,
+            zones: self.plan.zones().filter(|_| media == Media::ZONED),
             start_mib: 1,
             end_mib: size_mib,
             registrants_max: 1000,
@@ -272,9 +273,12 @@ impl Cluster {
 
     /// Puts a drive into a server, whose next agent serves it.
     pub(super) fn install_drive(&self, node: NodeId, drive: DriveId, size_mib: u32) {
+        // The drive of a server that joins is not in the map yet, and such a run has no tiers.
+        let zones = self.raft.inspect(|state| state.map.drives.get(&drive)?.zones);
         let spec = DriveSpec {
             volatile_write_cache: self.plan.volatile_write_cache,
             tear_bytes: self.plan.tear_bytes,
+            zoned_size: zones.map(|zones| zones.chunk_size),
             ..DriveSpec::new(size_mib, node.0)
         };
         let drive = Rc::new(LocalDrive::new(self.world().add_drive(drive, spec)));

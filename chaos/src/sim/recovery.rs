@@ -280,6 +280,7 @@ fn plan(
             uuid,
             id: Some(drive.id),
             class: drive.class,
+            zones: drive.zones,
             area_mib,
             generation: 0,
             catalog: catalog.clone(),

@@ -7,9 +7,9 @@ use std::time::Duration;
 use weft_block::Durability;
 use weft_block::memory::MemoryDrive;
 use weft_buffer::Bytes;
-use weft_proto::band::{DriveClass, Geometry};
+use weft_proto::band::{ChunkSize, DriveClass, Geometry};
 use weft_proto::id::{NodeId, PoolId, VolumeId};
-use weft_proto::media::{IndirectionUnit, Media};
+use weft_proto::media::{IndirectionUnit, Media, Zones};
 use weft_proto::units::{BLOCK_BYTES, Lba};
 use weft_state::Command;
 use weft_state::command::NewPool;
@@ -56,7 +56,7 @@ impl Tiers {
         }
         let unit = IndirectionUnit::stated([16 << 10, 64 << 10][rng.index(2)]);
         let is_small = plan.shape.is_small();
-        Some(Self {
+        let mut tiers = Self {
             capacity: if rng.chance(1, 3) {
                 Media::HDD
             } else {
@@ -81,7 +81,12 @@ impl Tiers {
                 [0, 1, 3][rng.index(3)]
             },
             has_two_drives: is_small && rng.chance(1, 2),
-        })
+        };
+        // A zoned pool cannot bypass its fast pool.
+        if (!is_small || tiers.has_two_drives) && rng.chance(1, 3) {
+            tiers.capacity = Media::ZONED;
+        }
+        Some(tiers)
     }
 
     /// Returns a change, and the command that undoes it.
@@ -104,6 +109,24 @@ impl Tiers {
             _ if rng.chance(1, 2) => (move_to(OTHER_POOL), None),
             _ => (set_fast_pool(None), None),
         }
+    }
+}
+
+impl Plan {
+    /// Returns the zones of its capacity drives, if they have any. Unless further volumes come, they allow no more open ones than
+    /// the pool needs.
+    pub(super) fn zones(&self) -> Option<Zones> {
+        let has_more_volumes = self.fills || self.snapshots > 0 || self.deletions > 0;
+        (self.media() == Media::ZONED).then_some(Zones {
+            chunk_size: ChunkSize::Mib1,
+            open_chunks_max: if has_more_volumes {
+                13
+            } else {
+                u32::from(self.volumes) * Zones::OPEN_PER_VOLUME + Zones::OPEN_SHARED
+            },
+            zone_bytes: 1 << 20,
+            unused_bytes: 0,
+        })
     }
 }
 

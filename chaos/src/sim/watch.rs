@@ -11,6 +11,7 @@
 //! - an epoch is granted once, to one incarnation, and one process answers for it;
 //! - a root is never followed by an older one;
 //! - an epoch with a fast tier, and any rebuild, writes only whole indirection units;
+//! - a zone is reset only by its holder, before its first write;
 //! - no block of an encrypted volume lands as plaintext.
 //!
 //! It keeps the history of the hosts as well, for [`crate::checker`].
@@ -21,7 +22,7 @@ use std::rc::Rc;
 
 use foldhash::fast::FixedState;
 use weft_buffer::Bytes;
-use weft_proto::band::Band;
+use weft_proto::band::{Band, DriveClass};
 use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, IncarnationId, StripeNumber, VolumeId};
 use weft_proto::media::Media;
 use weft_proto::units::{BLOCK_BYTES, LbaRange, MIB};
@@ -387,12 +388,24 @@ impl Watch {
             ));
         }
         let first = (start - u64::from(*offset_mib) * BLOCKS_PER_MIB) as u32;
+        let media = state.map.drives[&drive].media();
+        if media == Media::ZONED && blocks.iter().all(Option::is_none) {
+            let is_written = (0..band.chunk_size.rows())
+                .any(|row| self.rows.borrow().contains_key(&(band.id, *column, row)));
+            if is_written && holder.state == Held::Written {
+                return Err(format!(
+                    "column {column} of {} is reset after it was written",
+                    band.id
+                ));
+            }
+            return Ok(());
+        }
         if first + blocks.len() as u32 > band.chunk_size.rows() {
             return Err(format!("it ends past the chunk of {}", band.id));
         }
-        let media = state.map.drives[&drive].media();
         // A rebuild pads a unit with zeroes where it has no shard. An earlier attempt may have had one there.
-        let pads = holder.state == Held::Rebuilding && (media.unit.rows() > 1 || media == Media::HDD);
+        let pads =
+            holder.state == Held::Rebuilding && (media.unit.rows() > 1 || media.class >= DriveClass::Hdd);
         for (row, bytes) in (first..).zip(blocks) {
             let Some(bytes) = bytes else {
                 return Err(format!(
