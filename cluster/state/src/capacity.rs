@@ -213,7 +213,12 @@ impl ClusterState {
         });
         let ledger = self.ledger(pool);
         let space = self.pool_space(pool);
-        let kept_mib = space.reserve_mib() + ledger.reserve.open_mib;
+        let for_fast_tiers_mib = if footprints.is_empty() {
+            0
+        } else {
+            self.kept_for_fast_tiers_mib(pool, &ledger)
+        };
+        let kept_mib = space.reserve_mib() + ledger.reserve.open_mib + for_fast_tiers_mib;
         let room_beside = |live, fill, inbound_mib: u64| {
             stated_bytes(
                 room_in(&ledger.columns, live, fill),

@@ -65,8 +65,13 @@ impl ClusterState {
         } else {
             0
         };
+        // Without data of its own, a fast pool has nothing to refuse.
+        let kept_mib = match ledger.volumes.usage.stored_bytes {
+            0 => 0,
+            _ => self.kept_for_fast_tiers_mib(pool, &ledger),
+        };
         let pressure = Pressure {
-            admission: admission_by_space(&ledger).max(self.admission_by_quota(pool)),
+            admission: admission_by_space(&ledger, kept_mib).max(self.admission_by_quota(pool)),
             collect_percent: collect_percent as u8,
             is_short,
             stall: old.stall,
@@ -100,14 +105,14 @@ fn closed(growing_volumes: u64) -> Admission {
     }
 }
 
-fn admission_by_space(ledger: &Ledger) -> Admission {
+fn admission_by_space(ledger: &Ledger, kept_mib: u64) -> Admission {
     let usage = &ledger.volumes.usage;
     let claimed_bytes = usage.live_bytes + usage.open_bytes;
-    if ledger.has_room(claimed_bytes, FILL_BY_COPIES, 0) {
+    if ledger.has_room(claimed_bytes, FILL_BY_COPIES, kept_mib) {
         Admission::Open
-    } else if !ledger.has_room(claimed_bytes, FILL_ADMITTED, 0) {
+    } else if !ledger.has_room(claimed_bytes, FILL_ADMITTED, kept_mib) {
         closed(usage.growing)
-    } else if ledger.has_room(usage.live_bytes, FILL_BY_COPIES, 0) {
+    } else if ledger.has_room(usage.live_bytes, FILL_BY_COPIES, kept_mib) {
         Admission::NearLimit
     } else {
         Admission::HostsOnly

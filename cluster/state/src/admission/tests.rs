@@ -1,21 +1,19 @@
 //! Pools that fill up, with owners that publish their usage.
 
 use weft_proto::band::{BandPurpose, ChunkSize};
-use weft_proto::id::{PoolId, VolumeId};
+use weft_proto::id::{DriveId, DriveUuid, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_proto::space::{Admission, SpaceUsage};
 use weft_proto::units::MIB;
 
 use super::*;
-use crate::capacity::Forecast;
-use crate::capacity::PoolCapacity;
-use crate::command::NewDrive;
-use crate::command::NewVolume;
-use crate::map::{DriveClass, DriveHome};
+use crate::capacity::{Forecast, PoolCapacity};
+use crate::command::{NewDrive, NewPool, NewVolume};
+use crate::map::{DomainLevel, DriveClass, DriveHome};
 use crate::propose::{BandRequest, propose_bands};
 use crate::report::Reports;
 use crate::tests::{Checked, geometry, new_volume};
+use crate::tiers::{FastPool, TierCommand};
 use crate::{Command, Level};
-use weft_proto::id::{DriveId, DriveUuid, IncarnationId, NodeId};
 
 const POOL: PoolId = PoolId(1);
 
@@ -141,12 +139,16 @@ fn a_pool_whose_bands_are_mostly_garbage_asks_all_volumes_to_collect() {
 
 impl Pool {
     fn add_drive(&mut self, node: u32, mib: u32) -> DriveId {
+        self.add_drive_of(DriveClass::Tlc, node, mib)
+    }
+
+    fn add_drive_of(&mut self, class: DriveClass, node: u32, mib: u32) -> DriveId {
         let id = self.0.state.next.drive;
         self.0.accept(Command::AddDrive(NewDrive {
             uuid: DriveUuid([id as u8; 16]),
             name: format!("drive-{id}"),
             home: DriveHome::Node(NodeId(node)),
-            class: DriveClass::Tlc,
+            class,
             indirection_unit: Default::default(),
             start_mib: 1,
             end_mib: 1 + mib,
@@ -187,6 +189,42 @@ fn a_move_that_frees_only_unreachable_space_leaves_the_reserve() {
         .unwrap();
     assert!(check(roomy, emptiest).is_err());
     assert_eq!(check(emptiest, roomy), Ok(()));
+}
+
+#[test]
+fn the_volumes_of_a_fast_pool_leave_room_for_the_pools_behind_it() {
+    let mut pool = Pool::new(1, 400);
+    let alone_bytes = pool.capacity().total_bytes;
+    for node in 1..=3 {
+        pool.add_drive_of(DriveClass::Qlc, node, 2000);
+    }
+    let new = NewPool {
+        name: "bulk".into(),
+        geometry: geometry(2, 1),
+        domain: DomainLevel::Node,
+        classes: [DriveClass::Qlc].into(),
+    };
+    let fast_pool = Some(FastPool {
+        pool: POOL,
+        may_be_weaker: false,
+    });
+    pool.0.accept(
+        TierCommand::CreatePool {
+            new,
+            shards_per_domain: 1,
+            fast_pool,
+        }
+        .into(),
+    );
+    let stated = pool.capacity().total_bytes;
+    assert!(stated < alone_bytes * 9 / 10);
+    pool.fill();
+    assert!(pool.capacity().stored_bytes >= stated);
+    pool.0.accept(Command::CreateVolume(NewVolume {
+        pool: PoolId(2),
+        uuid: [9; 16],
+        ..new_volume("behind")
+    }));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use weft_proto::band::Geometry;
 use weft_proto::units::{MIB, format_bytes};
 
+use crate::admission::Ledger;
 use crate::classes::format_classes;
 use crate::map::Pool;
 use crate::reserve::COMPRESSED_MAP_FACTOR;
@@ -10,6 +11,9 @@ use crate::{ClusterMap, ClusterState, Refusal};
 
 /// A fast pool needs so many times the page maps: for them, for their merges, and for writes.
 const MAPS_FACTOR: u64 = 3;
+
+/// Volumes in a fast pool leave at least its size divided by this to the writes of the pools behind it.
+const KEPT_DIVISOR: u64 = 10;
 
 impl ClusterMap {
     /// Checks each pair of a pool and its fast pool that `changed` is part of. It is not stored yet.
@@ -151,6 +155,24 @@ impl ClusterState {
                 .map(|drive| drive.capacity_mib() * MIB)
                 .sum()
         };
+        let needed_bytes = self.fast_tier_bytes(fast, served, installed_bytes);
+        let bytes: u64 = installed_bytes(fast);
+        (bytes < needed_bytes).then(|| {
+            format!(
+                "it has {} of drives, and the page maps of the pools behind it may need {}",
+                format_bytes(bytes),
+                format_bytes(needed_bytes)
+            )
+        })
+    }
+
+    /// Returns the space that the `served` pools need in `fast` once they are full. `bytes_of` gives the size of a pool's drives.
+    fn fast_tier_bytes<'a>(
+        &self,
+        fast: &Pool,
+        served: impl Iterator<Item = &'a Pool>,
+        bytes_of: impl Fn(&Pool) -> u64,
+    ) -> u64 {
         let mut map_bytes = 0;
         // Pools on the same drives cannot all be full.
         let mut counted: Vec<&Pool> = Vec::new();
@@ -162,18 +184,32 @@ impl ClusterState {
                 let is_compressed = !pool.compression.is_off() || self.volume_sums(pool).compressed > 0;
                 let factor = if is_compressed { COMPRESSED_MAP_FACTOR } else { 1 };
                 map_bytes +=
-                    pool.geometry.data_bytes(installed_bytes(pool)) * factor / self.map.constants.map_divisor;
+                    pool.geometry.data_bytes(bytes_of(pool)) * factor / self.map.constants.map_divisor;
                 counted.push(pool);
             }
         }
-        let needed_bytes = fast.geometry.raw_bytes(map_bytes * MAPS_FACTOR);
-        let bytes: u64 = installed_bytes(fast);
-        (bytes < needed_bytes).then(|| {
-            format!(
-                "it has {} of drives, and the page maps of the pools behind it may need {}",
-                format_bytes(bytes),
-                format_bytes(needed_bytes)
-            )
+        fast.geometry.raw_bytes(map_bytes * MAPS_FACTOR)
+    }
+
+    /// Returns the space that the volumes of `pool` leave to fast tiers on its drives, beside the page maps that are there.
+    pub(crate) fn kept_for_fast_tiers_mib(&self, pool: &Pool, ledger: &Ledger) -> u64 {
+        let bytes_of = |pool: &Pool| {
+            self.drive_sums(pool)
+                .by_domain
+                .values()
+                .map(|domain| domain.0 * MIB)
+                .sum()
+        };
+        let fast_pools = self
+            .map
+            .pools
+            .values()
+            .filter(|fast| self.map.served_by(fast.id).next().is_some() && fast.shares_drives_with(pool));
+        let needs =
+            fast_pools.map(|fast| self.fast_tier_bytes(fast, self.map.served_by(fast.id), bytes_of) / MIB);
+        needs.reduce(|sum, mib| sum + mib).map_or(0, |mib| {
+            mib.saturating_sub(ledger.volumes.served_maps_mib)
+                .max(ledger.reach_mib / KEPT_DIVISOR)
         })
     }
 }
