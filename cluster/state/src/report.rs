@@ -157,6 +157,9 @@ pub struct DriveObservations {
     /// What the SMART data of its own server's drives warns of.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub smart_warnings: BTreeMap<DriveId, String>,
+    /// Why drives of its own server do not have the class or the indirection unit that they were given.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub refused_media: BTreeMap<DriveId, String>,
     /// The bytes that its own server's drives are written in a day.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub written_per_day: BTreeMap<DriveId, u64>,

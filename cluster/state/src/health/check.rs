@@ -174,6 +174,7 @@ codes! {
     AdapterWithoutSecret = "adapter_without_secret", "attachments of adapters without a secret, whose name any machine can claim";
     HostWithoutSecret = "host_without_secret", "attached hosts without a secret, whose name any machine can claim";
     DriveUnused = "drive_unused", "drives that no pool takes";
+    DriveClassRefused = "drive_class_refused", "drives that keep another class than their configuration names";
     DriveArrayShared = "drive_array_shared", "iSCSI LUNs whose array also has drives of another server";
     FastPoolDown = "fast_pool_down", "fast pools that take no writes";
     FastPoolSmall = "fast_pool_small", "fast pools that are too small for the pools behind them";

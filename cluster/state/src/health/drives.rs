@@ -70,6 +70,13 @@ pub(super) fn check(
                 format!("check it with `nvme smart-log`; to replace it, run `weft drive drain {name}`");
             found.add(Code::DriveSmart, Severity::Warning, name, warning, &action);
         }
+        if let Some(refusal) = reports
+            .values()
+            .find_map(|report| report.drives.refused_media.get(&drive.id))
+        {
+            let action = "do as the refusal says, or restore `class` in the agent's configuration; the agent tries again each minute";
+            found.add(Code::DriveClassRefused, Severity::Warning, name, refusal, action);
+        }
         let budget = map.policy.drive_error_budget;
         if budget > 0 && drive.errors > budget {
             let detail = format!("{} errors, {budget} allowed", drive.errors);

@@ -145,6 +145,11 @@ impl LocalDrives {
         let is_missing = |id| !self.is_active(id) && map.drives.get(&id).is_some_and(is_expected);
         report.drives.left_out = self.left_out.current(is_missing);
         report.drives.smart_warnings = self.smart.current();
+        let active = self.active.borrow();
+        let refused = active
+            .iter()
+            .filter_map(|(id, local)| Some((*id, local.refused_media.borrow().clone()?)));
+        report.drives.refused_media = refused.collect();
         report.drives.written_per_day = self.daily_writes.current();
     }
 

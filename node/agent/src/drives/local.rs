@@ -27,6 +27,8 @@ pub(crate) struct LocalDrive {
     /// The drive's name in metrics.
     pub(crate) name: String,
     pub(super) given: GivenMedia,
+    /// Why the cluster has not recorded that.
+    pub(super) refused_media: RefCell<Option<String>>,
     /// Whether freed space is deallocated on it.
     pub(super) deallocates: bool,
     pub(crate) drive: Drive,
@@ -84,6 +86,7 @@ impl LocalDrive {
             path: config.path.clone(),
             name,
             given,
+            refused_media: RefCell::default(),
             deallocates: config
                 .deallocate
                 .unwrap_or(drive.stated().discards || drive.zones().is_some()),

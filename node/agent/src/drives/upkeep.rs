@@ -107,7 +107,16 @@ async fn update_media(
     {
         return;
     }
-    if let Err(refusal) = records.commit(DriveCommand::SetMedia { drive: id, media }).await {
+    let refusal = records
+        .commit(DriveCommand::SetMedia { drive: id, media })
+        .await
+        .err();
+    if let Some(local) = local.upgrade() {
+        local
+            .refused_media
+            .replace(refusal.as_ref().map(ToString::to_string));
+    }
+    if let Some(refusal) = refusal {
         tracing::warn!(drive = %id, %refusal, "the drive keeps its former class and indirection unit; will retry");
         *refused = Some(Instant::now());
     }

@@ -158,3 +158,22 @@ fn a_fast_pool_that_has_lost_too_many_drives_is_bypassed() {
     verify_data(&agents, &subnqn);
     write_data(&agents, &subnqn);
 }
+
+#[test]
+fn health_tells_why_a_drive_keeps_its_class() {
+    let directory = folder();
+    let mut agents = servers(directory.path(), &[Media::LARGE_QLC], |_| ());
+    expect(&agents, "pool set default --class qlc", 0, "class qlc");
+    expect(&agents, "volume create v --size 64MiB", 0, "");
+    write_data(&agents, &attach(&agents, "v"));
+    agents.kill(1).unwrap();
+    let config = &mut agents.list[1].config;
+    config.drives[0].class = weft_proto::band::DriveClass::Hdd;
+    std::fs::write(
+        config.data_dir.with_file_name("agent.toml"),
+        toml::to_string(config).unwrap(),
+    )
+    .unwrap();
+    agents.start(1).unwrap();
+    eventually(&agents, "health", 1, "pool default takes no drives of class hdd");
+}
