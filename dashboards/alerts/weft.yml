@@ -407,6 +407,22 @@ groups:
         annotations:
           summary: "fast pool {{ $labels.subject }} is too small for the pools behind it"
           runbook: "docs/operating/alerts.md#weftfastpoolsmall"
+      - alert: WeftZonesShort
+        expr: "max by (subject) (weft_health_check{code=\"zones_short\"})"
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the drives of zoned pool {{ $labels.subject }} allow too few open zones for its volumes"
+          runbook: "docs/operating/alerts.md#weftzonesshort"
+      - alert: WeftDriveClassRefused
+        expr: "max by (subject) (weft_health_check{code=\"drive_class_refused\"})"
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "drive {{ $labels.subject }} cannot take its configured class"
+          runbook: "docs/operating/alerts.md#weftdriveclassrefused"
       - alert: WeftArrayShared
         expr: "max by (subject) (weft_health_check{code=\"drive_array_shared\"})"
         for: 30m

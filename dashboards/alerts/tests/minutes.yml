@@ -593,6 +593,28 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'weft_health_check{instance="a", code="zones_short", severity="warning", subject="p1"}', values: '_ 1x31' }
+    alert_rule_test:
+      - { alertname: WeftZonesShort, eval_time: 30m, exp_alerts: [] }
+      - alertname: WeftZonesShort
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: { subject: p1, severity: warning }
+            exp_annotations: { summary: "the drives of zoned pool p1 allow too few open zones for its volumes", runbook: "docs/operating/alerts.md#weftzonesshort" }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="drive_class_refused", severity="warning", subject="d1"}', values: '_ 1x31' }
+    alert_rule_test:
+      - { alertname: WeftDriveClassRefused, eval_time: 30m, exp_alerts: [] }
+      - alertname: WeftDriveClassRefused
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: { subject: d1, severity: warning }
+            exp_annotations: { summary: "drive d1 cannot take its configured class", runbook: "docs/operating/alerts.md#weftdriveclassrefused" }
+
+  - interval: 1m
+    input_series:
       - { series: 'weft_health_check{instance="a", code="drive_unused", severity="warning", subject="d1"}', values: '_ 1x31' }
     alert_rule_test:
       - { alertname: WeftDriveUnused, eval_time: 30m, exp_alerts: [] }
