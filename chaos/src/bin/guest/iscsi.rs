@@ -51,18 +51,8 @@ pub(super) fn test(program: &Path) -> anyhow::Result<()> {
 /// Node b has a file and the only vote, and node a has LUN 0.
 fn form_cluster(guest: &mut Shell) -> anyhow::Result<()> {
     for (name, address, drive) in [("b", "127.0.0.1", "/tmp/file"), ("a", "127.0.0.2", "/dev/a0")] {
-        let ports = [
-            ("control", 7420),
-            ("nvme", 4420),
-            ("discovery", 8009),
-            ("metrics", 9420),
-        ];
-        let listeners = ports
-            .map(|(key, port)| format!(r#"{key}_listen = "{address}:{port}"\n"#))
-            .concat();
-        guest.run(&format!(
-            r#"printf 'name = "{name}"\ndata_dir = "/tmp/{name}"\n{listeners}[[drive]]\npath = "{drive}"\n[fabric]\npolling_us = 0\nkeep_alive_ms = 10000\n' > /tmp/{name}.toml"#
-        ))?;
+        let config = super::agent_config(name, address, &format!(r#"[[drive]]\npath = "{drive}"\n"#));
+        guest.run(&format!("printf '{config}' > /tmp/{name}.toml"))?;
     }
     guest.run("truncate -s 160M /tmp/file && start b && start a")?;
     guest.run("wait_for weft init --name guest --agent 127.0.0.1:7420 --voters 1 && weft cluster set --node-timeout 10s")?;

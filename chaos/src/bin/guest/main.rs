@@ -21,6 +21,7 @@
 //! - `ocfs2`: two guests share a file system, and fence each other with reservations.
 //! - `csi`: the node service of the CSI driver connects a volume with the kernel's NVMe/TCP host.
 //! - `iscsi`: agents in a guest use LUNs of LIO: reservations, an outage in mid-write, a new session and a forced move.
+//! - `zns`, `null-blk`: agents in a guest use zoned drives through a restart, a rebuild, `weft recover` and an erasure.
 //! - `smart`: an agent in a guest reports the SMART data of an NVMe drive.
 //!
 //! `guest PATH-OF-WEFT NAME…` runs those that are named.
@@ -37,6 +38,7 @@ mod ocfs2;
 mod power;
 mod smart;
 mod tls;
+mod zoned;
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -61,7 +63,9 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// What takes longest comes first, so that nothing long is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 19] = [
+const TESTS: [(&str, &str, Test); 21] = [
+    ("zns", "ZNS drives with zones of a real size", zoned::zns),
+    ("null-blk", "small zones that fill up", zoned::null_blk),
     ("power", "mounts through a shutdown and a power cut", power::test),
     (
         "tls-keys",
@@ -504,4 +508,20 @@ async fn compare(device: &Device) -> anyhow::Result<()> {
         ensure!(data == chunk_bytes(chunk), "chunk {chunk} differs");
     }
     Ok(())
+}
+
+/// Returns the configuration of an agent inside a guest, as a format for `printf`. So is `drives`.
+fn agent_config(name: &str, address: &str, drives: &str) -> String {
+    let ports = [
+        ("control", 7420),
+        ("nvme", 4420),
+        ("discovery", 8009),
+        ("metrics", 9420),
+    ];
+    let listeners = ports
+        .map(|(key, port)| format!(r#"{key}_listen = "{address}:{port}"\n"#))
+        .concat();
+    format!(
+        r#"name = "{name}"\ndata_dir = "/tmp/{name}"\n{listeners}{drives}[fabric]\npolling_us = 0\nkeep_alive_ms = 10000\n"#
+    )
 }
