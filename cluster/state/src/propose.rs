@@ -269,8 +269,10 @@ fn place_avoiding<T>(
     }
     let mut fast = wanted.clone();
     fast.excluded.extend(avoided);
-    fast.excluded
-        .extend(ids(|drive| drive.condition == DriveCondition::Slow));
+    let slow = BTreeSet::from_iter(ids(|drive| drive.condition == DriveCondition::Slow));
+    if !slow.is_empty() && !would_strand(map, topology, &wanted, &slow) {
+        fast.excluded.extend(slow);
+    }
     match place(&fast) {
         Err(_) if fast.excluded != wanted.excluded => {
             let placed = place(&wanted);
@@ -278,6 +280,30 @@ fn place_avoiding<T>(
         }
         placed => (fast, placed),
     }
+}
+
+/// Whether going on without the `skipped` drives risks their free space. A band that uses one of them needs chunks of
+/// other drives too, so those must not fill up first. Their first quarter is safe to fill in a pool of any size.
+fn would_strand(
+    map: &ClusterMap,
+    topology: &Topology,
+    wanted: &placement::Request,
+    skipped: &BTreeSet<DriveId>,
+) -> bool {
+    /// Allows for free space that lies unevenly in the failure domains.
+    const MARGIN: u64 = 2;
+    let usable = || {
+        let drives = topology.drives();
+        drives.filter(|drive| drive.in_service && wanted.policy.classes.contains(&drive.class))
+    };
+    let others = || usable().filter(|drive| !skipped.contains(&drive.id));
+    let free_mib: u64 = others().map(|drive| drive.free_chunks.mib1).sum();
+    let capacity_mib: u64 = others()
+        .filter_map(|drive| map.drives.get(&drive.id))
+        .map(Drive::capacity_mib)
+        .sum();
+    let skipped_mib = usable().map(|drive| drive.free_chunks.mib1).sum::<u64>() - free_mib;
+    free_mib * 4 < capacity_mib * 3 && free_mib < MARGIN * (wanted.geometry.n() as u64 - 1) * skipped_mib
 }
 
 fn grant(request: &BandRequest, proposals: Vec<BandProposal>) -> Command {

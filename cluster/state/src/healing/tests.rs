@@ -216,6 +216,24 @@ fn new_bands_avoid_leaving_and_slow_drives_while_writes_can_do_without_them() {
 }
 
 #[test]
+fn a_slow_drive_gets_bands_again_before_the_others_are_too_full_to_share_any_with_it() {
+    let (mut cluster, volume, _) = serving(3, geometry(2, 1));
+    cluster.accept(Command::Heal(HealCommand::SetCondition {
+        drive: DriveId(2),
+        condition: DriveCondition::Slow,
+    }));
+    for (percent, expected) in [(20, ids(&[1, 3])), (30, ids(&[1, 2, 3]))] {
+        for drive in [DriveId(1), DriveId(3)] {
+            let space = &mut cluster.state.chunks.get_mut(&drive).unwrap().space;
+            while space.allocated_mib() * 100 < space.capacity_mib() * percent {
+                space.allocate(ChunkSize::Mib1).unwrap();
+            }
+        }
+        assert_eq!(placed(&cluster, volume).0, expected, "at {percent} %");
+    }
+}
+
+#[test]
 fn health_follows_the_weakest_band() {
     let (mut cluster, _, band) = serving(5, geometry(2, 2));
     let mut after = |command| {
