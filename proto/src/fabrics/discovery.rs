@@ -5,6 +5,7 @@ use std::mem::offset_of;
 use zerocopy::little_endian::{U16, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use super::TransportType;
 use crate::nqn::Nqn;
 use crate::nvme::identify::fill_field;
 
@@ -39,7 +40,7 @@ impl DiscoveryHeader {
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct DiscoveryEntry {
-    /// Transport Type; 3 is TCP.
+    /// Transport Type; 1 is RDMA, 3 is TCP.
     pub trtype: u8,
     /// Address Family; 1 is IPv4, 2 is IPv6.
     pub adrfam: u8,
@@ -88,6 +89,12 @@ pub mod subtype {
 /// Transport Type of TCP.
 pub const TRTYPE_TCP: u8 = 3;
 
+/// Transport Type of RDMA.
+pub const TRTYPE_RDMA: u8 = 1;
+
+/// The start of an RDMA entry's subtype: a reliable connected queue pair, any provider, and the RDMA IP CM.
+const TSAS_RDMA: [u8; 3] = [1, 1, 1];
+
 impl DiscoveryEntry {
     /// An NVM subsystem reachable over TCP.
     #[must_use]
@@ -106,6 +113,15 @@ impl DiscoveryEntry {
         entry
     }
 
+    /// An NVM subsystem reachable over RDMA.
+    #[must_use]
+    pub fn rdma(subnqn: &Nqn, address: std::net::SocketAddr, portid: u16) -> Self {
+        let mut entry = Self::tcp(subnqn, address, portid);
+        entry.trtype = TRTYPE_RDMA;
+        entry.tsas[..TSAS_RDMA.len()].copy_from_slice(&TSAS_RDMA);
+        entry
+    }
+
     /// The subsystem.
     #[must_use]
     pub fn subnqn(&self) -> Option<Nqn> {
@@ -115,7 +131,17 @@ impl DiscoveryEntry {
     /// Address and port, where the transport is TCP and both can be read.
     #[must_use]
     pub fn socket_addr(&self) -> Option<std::net::SocketAddr> {
-        if self.trtype != TRTYPE_TCP {
+        self.address_of(TransportType::Tcp)
+    }
+
+    /// Returns address and port, if the entry is of `transport` and both can be read.
+    #[must_use]
+    pub fn address_of(&self, transport: TransportType) -> Option<std::net::SocketAddr> {
+        let trtype = match transport {
+            TransportType::Tcp => TRTYPE_TCP,
+            TransportType::Rdma => TRTYPE_RDMA,
+        };
+        if self.trtype != trtype {
             return None;
         }
         let ip = ascii(&self.traddr)?.parse().ok()?;

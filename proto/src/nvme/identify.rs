@@ -270,6 +270,8 @@ pub mod oncs {
 pub mod sgls {
     /// SGLs are supported, with no alignment or granularity asked for.
     pub const SUPPORTED: u32 = 0b01;
+    /// Keyed SGL Data Block descriptor.
+    pub const KEYED: u32 = 1 << 2;
     /// The address field of a data block descriptor may be an offset (in-capsule data).
     pub const OFFSET: u32 = 1 << 20;
     /// Transport SGL Data Block descriptor.
