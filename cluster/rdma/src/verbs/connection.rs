@@ -1,0 +1,240 @@
+//! An identifier of the connection manager, with an event channel of its own.
+
+use std::ffi::CStr;
+use std::net::SocketAddr;
+use std::os::fd::{BorrowedFd, RawFd};
+use std::task::{Context, Poll, ready};
+use std::{io, ptr};
+
+use rustix::net::SocketAddrAny;
+use rustix::net::addr::SocketAddrStorage;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use super::abi::{CmId, DeviceContext, EventChannel, Library, PS_TCP, check_created, check_errno, event};
+use crate::endpoint::Rejected;
+
+/// The time limit for resolving an address, and again for its route.
+const RESOLVE_MS: i32 = 2000;
+
+/// A descriptor of the library, which joins the runtime of the thread that polls it.
+pub(super) struct Descriptor {
+    fd: RawFd,
+    registered: Option<AsyncFd<RawFd>>,
+}
+
+impl Descriptor {
+    /// Makes `fd` non-blocking.
+    ///
+    /// # Safety
+    /// It must stay open until this is dropped or has left its runtime.
+    pub(super) unsafe fn new(fd: RawFd) -> io::Result<Self> {
+        // SAFETY: the caller keeps it open.
+        rustix::io::ioctl_fionbio(unsafe { BorrowedFd::borrow_raw(fd) }, true)?;
+        Ok(Self { fd, registered: None })
+    }
+
+    /// Calls `read` when the descriptor is readable, and returns its result unless that is `WouldBlock`.
+    pub(super) fn poll_read<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut read: impl FnMut() -> io::Result<T>,
+    ) -> Poll<io::Result<T>> {
+        let registered = match &mut self.registered {
+            Some(registered) => registered,
+            // SAFETY: the caller of `new` keeps the descriptor open.
+            none => none.insert(unsafe { AsyncFd::register_with_interest(self.fd, Interest::READABLE) }?),
+        };
+        loop {
+            if let Ok(result) = ready!(registered.poll_read_ready(cx))?.try_io(|_| read()) {
+                return Poll::Ready(result);
+            }
+        }
+    }
+
+    pub(super) fn leave_runtime(&mut self) {
+        self.registered = None;
+    }
+}
+
+/// An event that has been acknowledged.
+pub(super) struct Event {
+    pub(super) kind: i32,
+    status: i32,
+    /// The identifier that it concerns, which is a new one for a connection request.
+    pub(super) id: *mut CmId,
+    pub(super) private_data: Vec<u8>,
+    /// The RDMA Reads that the peer serves at once.
+    pub(super) reads_max: u8,
+}
+
+pub(super) struct ConnectionId {
+    pub(super) library: &'static Library,
+    pub(super) id: *mut CmId,
+    channel: *mut EventChannel,
+    descriptor: Descriptor,
+}
+
+// SAFETY: rdma-core's objects are not tied to a thread, and these have one owner.
+unsafe impl Send for ConnectionId {}
+
+impl ConnectionId {
+    pub(super) fn new(library: &'static Library) -> io::Result<Self> {
+        let mut created = Self::with_channel(library)?;
+        // SAFETY: the channel is valid, and `id` is a place for the result.
+        check_errno(unsafe {
+            (library.rdma_create_id)(created.channel, &raw mut created.id, ptr::null_mut(), PS_TCP)
+        })?;
+        Ok(created)
+    }
+
+    /// Moves the identifier of a connection request from its listener's channel to one of its own.
+    ///
+    /// # Safety
+    /// `id` must come from an acknowledged request. This call owns it afterwards, even if it fails.
+    pub(super) unsafe fn adopt(library: &'static Library, id: *mut CmId) -> io::Result<Self> {
+        // SAFETY: the caller has given up the identifier.
+        let mut adopted =
+            Self::with_channel(library).inspect_err(|_| unsafe { _ = (library.rdma_destroy_id)(id) })?;
+        adopted.id = id;
+        // SAFETY: both are valid, and no event of the identifier is unacknowledged.
+        check_errno(unsafe { (library.rdma_migrate_id)(id, adopted.channel) })?;
+        Ok(adopted)
+    }
+
+    fn with_channel(library: &'static Library) -> io::Result<Self> {
+        // SAFETY: the channel is checked before it is used. `drop` leaves the runtime before it closes the descriptor.
+        unsafe {
+            let channel = check_created((library.rdma_create_event_channel)())?;
+            let descriptor = Descriptor::new((*channel).fd);
+            Ok(Self {
+                library,
+                id: ptr::null_mut(),
+                channel,
+                descriptor: descriptor.inspect_err(|_| (library.rdma_destroy_event_channel)(channel))?,
+            })
+        }
+    }
+
+    /// Returns the device, or null before an address has chosen one.
+    pub(super) fn device(&self) -> *mut DeviceContext {
+        // SAFETY: the identifier is valid.
+        unsafe { (*self.id).verbs }
+    }
+
+    pub(super) fn local_address(&self) -> io::Result<SocketAddr> {
+        // SAFETY: the identifier is valid, and the library has initialised its addresses.
+        unsafe { socket_address(&raw const (*self.id).src_addr) }
+    }
+
+    pub(super) fn peer_address(&self) -> io::Result<SocketAddr> {
+        // SAFETY: as above.
+        unsafe { socket_address(&raw const (*self.id).dst_addr) }
+    }
+
+    pub(super) fn bind(&mut self, address: SocketAddr) -> io::Result<()> {
+        let address = SocketAddrAny::from(address);
+        // SAFETY: the identifier is valid, and the address outlives the call.
+        check_errno(unsafe { (self.library.rdma_bind_addr)(self.id, address.as_ptr()) })
+    }
+
+    pub(super) fn listen(&mut self, backlog: i32) -> io::Result<()> {
+        // SAFETY: the identifier is valid.
+        check_errno(unsafe { (self.library.rdma_listen)(self.id, backlog) })
+    }
+
+    pub(super) fn resolve_address(&mut self, address: SocketAddr) -> io::Result<()> {
+        let address = SocketAddrAny::from(address);
+        // SAFETY: the identifier is valid, and the address outlives the call. The source may be null.
+        check_errno(unsafe {
+            (self.library.rdma_resolve_addr)(self.id, ptr::null(), address.as_ptr(), RESOLVE_MS)
+        })
+    }
+
+    pub(super) fn resolve_route(&mut self) -> io::Result<()> {
+        // SAFETY: the identifier is valid.
+        check_errno(unsafe { (self.library.rdma_resolve_route)(self.id, RESOLVE_MS) })
+    }
+
+    /// Asks the kernel for the next event. The error is `WouldBlock` if there is none.
+    pub(super) fn try_event(&mut self) -> io::Result<Event> {
+        // SAFETY: the channel is valid.
+        unsafe { read_event(self.library, self.channel) }
+    }
+
+    pub(super) fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Event>> {
+        // SAFETY: the channel is valid.
+        let read = || unsafe { read_event(self.library, self.channel) };
+        self.descriptor.poll_read(cx, read)
+    }
+
+    /// Waits for the next event, and returns its private data. Any other kind than `expected` is an error.
+    pub(super) fn poll_expected(&mut self, cx: &mut Context<'_>, expected: i32) -> Poll<io::Result<Vec<u8>>> {
+        let event = ready!(self.poll_event(cx))?;
+        if event.kind == expected {
+            return Poll::Ready(Ok(event.private_data));
+        }
+        if event.kind == event::REJECTED {
+            let private_data = event.private_data;
+            return Poll::Ready(Err(Rejected { private_data }.into()));
+        }
+        // SAFETY: it returns a static string for any value.
+        let name = unsafe { CStr::from_ptr((self.library.rdma_event_str)(event.kind)) }.to_string_lossy();
+        let message = match event.status {
+            ..0 => format!("{name}: {}", io::Error::from_raw_os_error(-event.status)),
+            status => format!("{name}: status {status}"),
+        };
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::HostUnreachable, message)))
+    }
+
+    pub(super) fn leave_runtime(&mut self) {
+        self.descriptor.leave_runtime();
+    }
+}
+
+impl Drop for ConnectionId {
+    fn drop(&mut self) {
+        self.leave_runtime();
+        // SAFETY: both are owned here, and every event has been acknowledged, so neither call waits.
+        unsafe {
+            if !self.id.is_null() {
+                (self.library.rdma_destroy_id)(self.id);
+            }
+            (self.library.rdma_destroy_event_channel)(self.channel);
+        }
+    }
+}
+
+/// Copies the next event and acknowledges it.
+///
+/// # Safety
+/// The channel must be valid.
+unsafe fn read_event(library: &Library, channel: *mut EventChannel) -> io::Result<Event> {
+    let mut raw = ptr::null_mut();
+    // SAFETY: an event and its private data are valid until they are acknowledged.
+    unsafe {
+        check_errno((library.rdma_get_cm_event)(channel, &raw mut raw))?;
+        let conn = &(*raw).conn;
+        let private_data = match conn.private_data.as_ref() {
+            Some(_) => std::slice::from_raw_parts(conn.private_data, conn.private_data_len.into()).to_vec(),
+            None => Vec::new(),
+        };
+        let event = Event {
+            kind: (*raw).event,
+            status: (*raw).status,
+            id: (*raw).id,
+            private_data,
+            reads_max: conn.initiator_depth,
+        };
+        (library.rdma_ack_cm_event)(raw);
+        Ok(event)
+    }
+}
+
+/// # Safety
+/// The storage must be initialised.
+unsafe fn socket_address(storage: *const SocketAddrStorage) -> io::Result<SocketAddr> {
+    // SAFETY: the caller's promise covers the whole storage.
+    let address = unsafe { SocketAddrAny::read(storage, size_of::<SocketAddrStorage>() as u32) };
+    Ok(SocketAddr::try_from(address)?)
+}
