@@ -47,6 +47,7 @@ async fn example(address: SocketAddr) -> Result<(), Box<dyn Error>> {
     let listener = TcpListener::bind(address).await?;
     let address = listener.local_addr()?;
     registry.set_discovery(vec![DiscoveryRecord {
+        transport: weft_proto::fabrics::TransportType::Tcp,
         subnqn: subnqn.clone(),
         address,
         portid: 1,

@@ -10,6 +10,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::net::TcpStream;
 use weft_block::stream::Stream;
 use weft_proto::fabrics::command::ConnectData;
+use weft_proto::fabrics::rdma::Token;
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::status::Status;
@@ -19,7 +20,7 @@ use crate::controller::{Controller, IoRequest};
 use crate::io::gather;
 
 pub use crate::connection::moving::MovedConnection;
-pub use crate::serve::{serve_moved, serve_stream, serve_with};
+pub use crate::serve::{serve_moved, serve_rdma, serve_stream, serve_with};
 
 /// Runs the handshake of each connection of a listener.
 pub trait Acceptor {
@@ -34,6 +35,18 @@ pub struct Accepted {
     pub stream: Stream,
     /// Checks the connection's Connect, before the subsystem's list of hosts does.
     pub authorizer: Option<Rc<dyn Authorizer>>,
+}
+
+/// Judges an RDMA connection request by its peer and its token.
+pub type RdmaAcceptor = Box<dyn Fn(SocketAddr, Option<Token>) -> RdmaAccepted>;
+
+/// How an RDMA connection is accepted.
+#[derive(Default)]
+pub struct RdmaAccepted {
+    /// Checks the connection's Connect, before the subsystem's list of hosts does.
+    pub authorizer: Option<Rc<dyn Authorizer>>,
+    /// The token with which the acceptance answers that of the request.
+    pub proof: Option<Token>,
 }
 
 /// Decides what one connection may connect to. It is dropped when the connection ends.

@@ -28,7 +28,7 @@ use weft_proto::nvme::status::Status;
 
 use crate::controller::{Controller, IoRequest};
 use crate::io::gather;
-use crate::qpair::QueuePair;
+use crate::qpair::commands::{Commands, Wire};
 use crate::registry::Registry;
 use crate::request::Completion;
 
@@ -179,7 +179,7 @@ impl Authentication {
         cx: &mut Context<'_>,
         registry: &Rc<Registry>,
         controller: Option<&Rc<Controller>>,
-        qpair: &mut QueuePair<T>,
+        qpair: &mut Commands<T, impl Wire>,
     ) -> bool {
         let is_idle = self.repeating.is_none()
             && self.mailbox.commands.borrow().is_empty()

@@ -13,6 +13,7 @@
 use std::rc::Rc;
 use std::time::Instant;
 
+use weft_proto::fabrics::TransportType;
 use weft_proto::fabrics::command::{
     CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand, InvalidConnectParameter,
 };
@@ -99,11 +100,12 @@ fn association_gone() -> Refusal {
 /// Executes a Connect. `is_abandoned` says that the host has already closed the connection.
 pub(crate) async fn connect(
     registry: Rc<Registry>,
+    transport: TransportType,
     request: IoRequest,
     is_abandoned: bool,
     mut exchange: Exchange,
 ) -> Result<Connected, Completion> {
-    match try_connect(&registry, &request, is_abandoned, &mut exchange).await {
+    match try_connect(&registry, transport, &request, is_abandoned, &mut exchange).await {
         Ok((controller, connect)) => {
             let cntlid = controller.association().cntlid;
             let completion = request.complete(Status::SUCCESS).with_result(u64::from(cntlid));
@@ -152,6 +154,7 @@ fn log_refusal(registry: &Registry, request: &IoRequest, status: Status, reason:
 
 async fn try_connect(
     registry: &Rc<Registry>,
+    transport: TransportType,
     request: &IoRequest,
     is_abandoned: bool,
     exchange: &mut Exchange,
@@ -189,7 +192,8 @@ async fn try_connect(
     let find = || {
         let controller = registry.controller(&subnqn, cntlid)?;
         let own = controller.association();
-        (own.hostnqn == hostnqn && own.hostid == hostid).then_some(controller)
+        let is_same_transport = controller.transport() == Transport::Fabrics(transport);
+        (own.hostnqn == hostnqn && own.hostid == hostid && is_same_transport).then_some(controller)
     };
     // The ID that an authenticating host is told. It is not reserved, or strangers could use up all of them.
     let mut offered = None;
@@ -239,7 +243,7 @@ async fn try_connect(
         };
         // Hosts poll the discovery log.
         if subsystem.is_some() {
-            tracing::info!(cntlid, subsystem = %association.subsystem, host = %association.hostnqn, "host connected");
+            tracing::info!(cntlid, %transport, subsystem = %association.subsystem, host = %association.hostnqn, "host connected");
         } else {
             tracing::debug!(cntlid, host = %association.hostnqn, "host connected for discovery");
         }
@@ -252,7 +256,7 @@ async fn try_connect(
         }
         let controller = Controller::new(
             Rc::clone(registry),
-            Transport::Fabrics,
+            Transport::Fabrics(transport),
             association,
             subsystem,
             Instant::now(),

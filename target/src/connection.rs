@@ -1,7 +1,7 @@
-//! One NVMe/TCP connection: the socket, the clock and the tasks of a [`QueuePair`].
+//! One connection: the [`Transport`], the clock and the tasks of a queue pair.
 //!
-//! A turn reads what the socket has, hands every PDU to the queue pair, starts every command that came of it, collects
-//! what the devices have finished, and writes all answers with one vectored write. It never waits in between: one
+//! A turn receives what the transport has, hands it to the queue pair, starts every command that came of it, collects
+//! what the devices have finished, and sends all answers together. It never waits in between: one
 //! future polls all of it, so a host that does not read its answers does not keep its commands from finishing.
 //!
 //! The futures of commands are never dropped before they are done: a connection that ends closes its socket at once and
@@ -9,48 +9,40 @@
 
 mod commands;
 pub(crate) mod moving;
+pub(crate) mod rdma;
+pub(crate) mod tcp;
+mod transport;
 
 use std::future::{Future, poll_fn};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
-use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
 use weft_block::batch::Batch;
-use weft_block::polling::{Source, note_activity};
-use weft_block::stream::{ByteStream as _, Stream};
-use weft_buffer::BytesMut;
-use weft_proto::tcp::{Framer, FromHost, Slices};
+use weft_block::polling::{Source, note_activity, note_answer};
 
-use self::moving::{MovedConnection, Prelude};
-use crate::accept::{Accepted, Authorizer, Redirect};
+use self::transport::{Next, QueueCommands, Received, Transport};
+use crate::accept::{Authorizer, Redirect};
 use crate::admission::{Ticket, Usage};
 use crate::authenticate::Authentication;
 use crate::connect::Connected;
 use crate::controller::{Controller, IoRequest};
 use crate::io::{self as nvm, Finished};
 use crate::metrics::{self, Tally};
-use crate::qpair::QueuePair;
+use crate::qpair::commands::{Commands, Wire as _};
 use crate::registry::Registry;
 use crate::request::Completion;
 use crate::running_set::RunningSet;
 use crate::silence::{Heard, ReadEmpty};
 
-/// Bytes asked of the socket at a time. Measured by others on this kind of socket: larger reads gain nothing.
-const READ_BYTES: usize = 256 << 10;
-
 /// Reads in one turn before answers are written.
 const READS_PER_TURN: usize = 4;
-
-/// Looks at the socket of a host that is alone between two looks at the event queue, which everybody else on the thread
-/// waits for. Measured: 2 to 16 are the same to the host.
-const LOOKS: usize = 4;
 
 /// Answers that wait for the socket before nothing more is started: a host that does not take its answers gets no
 /// more of them made.
@@ -119,13 +111,12 @@ enum Done {
     Connect(Box<Result<Connected, Completion>>),
 }
 
-struct Connection {
-    stream: Stream,
+struct Connection<X: Transport> {
+    transport: X,
     authorizer: Option<Rc<dyn Authorizer>>,
     source: Source,
     registry: Rc<Registry>,
-    framer: Framer<FromHost>,
-    qpair: QueuePair<Option<crate::namespace::Admitted>>,
+    qpair: QueueCommands<X::Wire>,
     /// `None` once it is known to be a queue of another agent.
     ticket: Option<Ticket>,
     authentication: Authentication,
@@ -136,7 +127,7 @@ struct Connection {
     answer_bytes: usize,
     /// Of the data that the commands among them hold.
     data_bytes: usize,
-    /// Commands were left in the framer, since there is too much of either.
+    /// Commands were left in the transport, since there is too much of either.
     held_back: bool,
     tally: Tally,
     timer: Pin<Box<Sleep>>,
@@ -145,20 +136,14 @@ struct Connection {
     read_closed: bool,
     /// The last turn left nothing in the socket, which wakes this task when there is more.
     is_drained: bool,
-    /// The stream holds nothing that still needs this task to be sent.
-    is_flushed: bool,
     /// When something was read last.
     read_at: Instant,
     /// The host has closed the connection: what is still in it has been given up.
     is_deserted: bool,
     /// When a connection that is closing is given up.
     closing: Option<Instant>,
-    /// Until the first command, if that may send the connection to another thread.
-    prelude: Option<Prelude>,
-    /// Where the first command has sent it.
-    moving: Option<(Redirect, Prelude)>,
-    /// Of the replies, so many bytes were sent by the thread that it came from.
-    sent_elsewhere: usize,
+    /// Where the first command has sent the connection.
+    moving: Option<Redirect>,
 }
 
 struct Queue {
@@ -169,28 +154,21 @@ struct Queue {
     heard: Heard,
 }
 
-/// Serves a connection until it ends and its last command has left the device. One that was moved here comes with its
-/// `history`.
-pub(crate) async fn run(
-    accepted: Accepted,
-    history: Option<Prelude>,
+/// Serves a connection until it ends and its last command has left the device.
+pub(crate) async fn run<X: Transport>(
+    transport: X,
+    authorizer: Option<Rc<dyn Authorizer>>,
     peer: SocketAddr,
     registry: Rc<Registry>,
     ticket: Ticket,
 ) {
-    let may_move = history.is_none()
-        && accepted
-            .authorizer
-            .as_ref()
-            .is_some_and(|known| known.may_redirect());
     let mut shutdown = registry.shutdown_receiver();
     let mut connection = Connection {
-        stream: accepted.stream,
-        authorizer: accepted.authorizer,
+        transport,
+        authorizer,
         source: Source::new(),
         registry,
-        framer: Framer::new(),
-        qpair: QueuePair::with_deadline(ticket.deadline()),
+        qpair: Commands::new(X::wire(), ticket.deadline()),
         ticket: Some(ticket),
         authentication: Authentication::new(peer),
         queue: None,
@@ -205,27 +183,21 @@ pub(crate) async fn run(
         shutting_down: false,
         read_closed: false,
         is_drained: false,
-        is_flushed: true,
         read_at: Instant::now(),
         is_deserted: false,
         closing: None,
-        prelude: may_move.then(Prelude::default),
         moving: None,
-        sent_elsewhere: 0,
     };
-    if let Some(Prelude { received, sent_bytes }) = history {
-        connection.framer.buffer(READ_BYTES).extend_from_slice(&received);
-        (connection.held_back, connection.sent_elsewhere) = (true, sent_bytes);
-        // The host may have given up while the connection was on its way.
+    if connection.transport.unparsed_bytes() > 0 {
+        // The connection comes from another thread, and the host may have given up while it was on its way.
+        connection.held_back = true;
         connection.is_deserted =
-            poll_fn(|cx| Poll::Ready(connection.stream.is_closed_by_peer(cx, true))).await;
+            poll_fn(|cx| Poll::Ready(connection.transport.is_closed_by_peer(cx, true))).await;
     }
     match poll_fn(|cx| connection.poll_and_settle(cx)).await {
         Ok(()) if connection.moving.is_some() => {
-            if let Some(((redirect, prelude), stream)) =
-                connection.moving.zip(connection.stream.into_detached())
-            {
-                redirect(MovedConnection { stream, prelude });
+            if let Some((redirect, moved)) = connection.moving.zip(connection.transport.into_moved()) {
+                redirect(moved);
             }
             return;
         }
@@ -236,7 +208,7 @@ pub(crate) async fn run(
     connection.finish().await;
 }
 
-impl Connection {
+impl<X: Transport> Connection<X> {
     fn poll_and_settle(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = self.poll(cx);
         self.with_ticket(Ticket::settle);
@@ -248,9 +220,9 @@ impl Connection {
     fn with_ticket<T>(&mut self, call: impl FnOnce(&mut Ticket, Usage) -> T) -> Option<T> {
         let ticket = self.ticket.as_mut()?;
         let usage = Usage {
-            active: self.qpair.transmits().len() + self.answer_bytes + self.data_bytes,
+            active: self.qpair.wire.queued_bytes() + self.answer_bytes + self.data_bytes,
             incomplete: self.qpair.incomplete_bytes(),
-            unparsed: self.framer.pending_bytes(),
+            unparsed: self.transport.unparsed_bytes(),
         };
         Some(call(ticket, usage))
     }
@@ -272,8 +244,8 @@ impl Connection {
                 return Poll::Ready(Ok(()));
             }
             progress |= self.poll_running(cx);
-            progress |= self.poll_write(cx)?;
-            let idle = self.qpair.transmits().is_empty() && self.is_flushed;
+            progress |= self.transport.poll_send(cx, &mut self.qpair.wire)?;
+            let idle = self.qpair.wire.queued_bytes() == 0 && self.transport.is_flushed();
             if self.qpair.is_closing() {
                 // A host that takes no bytes may not keep the end of its connection, and its next Connect, waiting.
                 let now = Instant::now();
@@ -317,7 +289,7 @@ impl Connection {
             if controller.is_closed_for(*qid) {
                 self.qpair.handle_close();
             }
-            if self.stream.is_exhausted() {
+            if self.transport.is_exhausted() {
                 controller.drain("a connection has used up its TLS traffic key");
             }
             self.shutting_down |= controller.is_draining();
@@ -385,35 +357,44 @@ impl Connection {
                 self.take_held_back(cx);
                 continue;
             }
-            match self.poll_receive(cx) {
-                Poll::Ready(Ok(0)) => {
-                    self.read_closed = true;
-                    return Ok(true);
+            let received = match self.transport.poll_receive(cx, &mut self.qpair.wire)? {
+                Poll::Ready(received) => received,
+                Poll::Pending if !progress && self.looks_itself() && self.transport.try_receive()? => {
+                    Received::Traffic
                 }
-                Poll::Ready(Ok(_)) => {}
-                Poll::Ready(Err(error)) => return Err(error),
-                Poll::Pending if !progress && self.looks_itself() && self.look()? => {}
                 Poll::Pending => {
                     self.is_drained = true;
-                    self.framer.rest();
+                    self.transport.rest();
                     if let Some(queue) = &mut self.queue {
                         let read_empty = queue.controller.read_empty();
                         // Something may have come since the last look at the event queue.
-                        if queue.read_empty != read_empty && self.stream.is_drained(cx) {
+                        if queue.read_empty != read_empty && self.transport.is_drained(cx, &mut self.qpair) {
                             queue.read_empty = read_empty;
                         }
                     }
                     break;
                 }
-            }
+            };
             progress = true;
+            match received {
+                Received::Traffic => {}
+                Received::FetchedData => {
+                    note_answer();
+                    self.take_held_back(cx);
+                    continue;
+                }
+                Received::End => {
+                    self.read_closed = true;
+                    break;
+                }
+            }
             let now = Instant::now();
             if self.hear(now, cx) == Heard::Expired {
                 self.qpair.handle_close();
                 break;
             }
             // What comes together is answered together, and looks would take it apart.
-            if self.take_pdus(now) == 1 && self.framer.is_empty() {
+            if self.take_requests(now) == 1 && self.transport.unparsed_bytes() == 0 {
                 self.source.note_activity();
             } else {
                 note_activity();
@@ -426,40 +407,20 @@ impl Connection {
     /// thread, and nothing else is to be done for this host.
     fn looks_itself(&mut self) -> bool {
         self.source.is_alone()
-            && self.prelude.is_none()
+            && !self.transport.may_move()
             && self.running.is_empty()
-            && self.qpair.transmits().is_empty()
-    }
-
-    fn look(&mut self) -> io::Result<bool> {
-        self.stream
-            .try_receive(self.framer.socket_buffer(READ_BYTES), LOOKS)
-    }
-
-    /// Receives what has come, and answers how many bytes that was. A buffer is taken only where there is something.
-    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        // A read that does not fill the buffer says that there is no more: the next one asks only once there is.
-        let received = poll_fn(|cx| {
-            ready!(self.stream.poll_receive_ready(cx))?;
-            let buffer = self.framer.socket_buffer(READ_BYTES);
-            let bytes = ready!(self.stream.poll_receive(cx, buffer))?;
-            if let Some(prelude) = self.prelude.take() {
-                self.prelude = prelude.with_received(&buffer[buffer.len() - bytes..]);
-            }
-            Poll::Ready(Ok(bytes))
-        });
-        // Pending has to mean an empty socket, not that the runtime wants somebody else to have a turn.
-        pin!(unconstrained(received)).poll(cx)
+            && self.qpair.wire.queued_bytes() == 0
     }
 
     /// Whether there are as many answers as there may be, ready or not, or the peer has used up its share.
     fn is_full(&mut self) -> bool {
-        self.qpair.transmits().len() > TRANSMIT_BYTES_MAX
+        self.qpair.wire.queued_bytes() > TRANSMIT_BYTES_MAX
             || self.answer_bytes > ANSWER_BYTES_MAX
             || self.with_ticket(Ticket::must_wait) == Some(true)
     }
 
-    /// Goes on with what was received when there was no room for it. Its host may have given it up meanwhile.
+    /// Goes on with commands that were received earlier, and have waited for room or for their data. Their host may have
+    /// given them up meanwhile.
     fn take_held_back(&mut self, cx: &mut Context<'_>) {
         let now = Instant::now();
         let is_closed = self.is_closed_by_host(now, cx);
@@ -471,7 +432,7 @@ impl Connection {
                 false => queue.controller.judge(now, queue.read_empty),
             };
         }
-        self.take_pdus(now);
+        self.take_requests(now);
     }
 
     /// Takes note of a read, and of what it is worth.
@@ -490,13 +451,13 @@ impl Connection {
     /// A host that has closed the connection behind its commands has given them up, and may be repeating them.
     fn is_closed_by_host(&mut self, now: Instant, cx: &mut Context<'_>) -> bool {
         let may_have_paused = now.saturating_duration_since(self.read_at) > PAUSE;
-        self.is_deserted = self.is_deserted || self.stream.is_closed_by_peer(cx, may_have_paused);
+        self.is_deserted = self.is_deserted || self.transport.is_closed_by_peer(cx, may_have_paused);
         self.read_at = now;
         self.is_deserted
     }
 
-    /// Hands every PDU received to the queue pair and starts what comes of it: so many commands.
-    fn take_pdus(&mut self, now: Instant) -> usize {
+    /// Hands all that was received to the queue pair and starts what comes of it: so many commands.
+    fn take_requests(&mut self, now: Instant) -> usize {
         let _batch = Batch::begin(now);
         let started = self.start_all(now);
         self.tally.count(now);
@@ -511,29 +472,18 @@ impl Connection {
             if self.held_back {
                 return started;
             }
-            self.framer.set_limits(self.qpair.framer_limits());
-            match self.framer.next_pdu() {
-                Ok(Some(pdu)) => {
-                    let queue = &self.queue;
-                    let request = self.qpair.handle_pdu(pdu, now, |sqe| match queue {
-                        Some(Queue {
-                            controller, qid: 1.., ..
-                        }) => controller.admit(sqe),
-                        _ => None,
-                    });
-                    if let Some(ticket) = &self.ticket {
-                        ticket.charge(request.as_ref().map_or(0, IoRequest::bytes));
-                    }
-                    if let Some(request) = request {
-                        self.start(request);
-                        started += 1;
-                    }
-                }
-                Ok(None) => return started,
-                Err(error) => {
-                    let offending = self.framer.offending().to_vec();
-                    self.qpair.handle_pdu_error(error, &offending);
-                }
+            let io_queue = self.queue.as_ref().filter(|queue| queue.qid > 0);
+            let is_late = io_queue.is_some_and(|queue| queue.heard != Heard::InTime);
+            let admit = |sqe: &_| io_queue.and_then(|queue| queue.controller.admit(sqe));
+            let Next::Taken(request) = self.transport.next(&mut self.qpair, now, is_late, admit) else {
+                return started;
+            };
+            if let Some(ticket) = &self.ticket {
+                ticket.charge(request.as_ref().map_or(0, IoRequest::bytes));
+            }
+            if let Some(request) = request {
+                self.start(request);
+                started += 1;
             }
             if self.qpair.is_closing() || self.moving.is_some() {
                 return started;
@@ -541,34 +491,10 @@ impl Connection {
         }
     }
 
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
-        let mut progress = false;
-        if self.sent_elsewhere > 0 {
-            let skipped = self.sent_elsewhere.min(self.qpair.transmits().len());
-            self.qpair.transmits().advance(skipped);
-            self.sent_elsewhere -= skipped;
-        }
-        while !self.qpair.transmits().is_empty() {
-            let written = {
-                let mut slices = Slices::new();
-                self.qpair.transmits().fill(&mut slices);
-                self.stream.poll_send(cx, &slices)?
-            };
-            let Poll::Ready(written) = written else { break };
-            self.qpair.transmits().advance(written);
-            if let Some(prelude) = &mut self.prelude {
-                prelude.sent_bytes += written;
-            }
-            progress = true;
-        }
-        self.is_flushed = self.stream.poll_flush(cx)?.is_ready();
-        Ok(progress)
-    }
-
     /// Closes the socket, then stays until the last command that may change something has left the device.
     async fn finish(self) {
         let Self {
-            mut stream,
+            transport,
             queue,
             mut running,
             read_closed,
@@ -601,26 +527,6 @@ impl Connection {
                 }
             }
         };
-        let close = async {
-            stream.close_write();
-            if !read_closed {
-                // Unread bytes would turn the close into a reset, and the host would lose the TermReq.
-                let _ = tokio::time::timeout(LINGER, discard(&mut stream)).await;
-            }
-            drop(stream);
-        };
-        futures_util::future::join(drain, close).await;
+        futures_util::future::join(drain, transport.close(read_closed)).await;
     }
-}
-
-/// Reads until the host closes.
-async fn discard(stream: &mut Stream) -> io::Result<()> {
-    let mut scratch = BytesMut::with_capacity(4096);
-    while poll_fn(|cx| stream.poll_receive(cx, &mut scratch)).await? > 0 {
-        scratch.clear();
-        scratch.try_reclaim(4096);
-        // So that a limit in time is looked at, however fast they come.
-        yield_now().await;
-    }
-    Ok(())
 }

@@ -15,6 +15,7 @@ use std::time::Instant;
 
 use futures_util::future::LocalBoxFuture;
 use weft_buffer::Bytes;
+use weft_proto::fabrics::TransportType;
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::fabrics::property::{
     Capabilities, Configuration, ControllerStatus, Property, ShutdownNotification,
@@ -60,7 +61,7 @@ const KEEP_ALIVE_GRANULARITY_100MS: u16 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transport {
     /// By capsules: properties instead of registers, Connect instead of queues in memory.
-    Fabrics,
+    Fabrics(TransportType),
     /// By queues in the host's memory, as a PCI Express function.
     Memory {
         /// Doorbells may be in the host's memory too.
@@ -136,6 +137,10 @@ impl Controller {
 
     pub(crate) fn association(&self) -> &Association {
         &self.association
+    }
+
+    pub(crate) fn transport(&self) -> Transport {
+        self.transport
     }
 
     pub(crate) fn is_discovery(&self) -> bool {
@@ -406,7 +411,7 @@ impl Controller {
 
     /// Executes a command of the admin queue other than Connect.
     pub(crate) fn handle_admin(self: &Rc<Self>, request: &IoRequest) -> AdminAnswer {
-        if self.transport == Transport::Fabrics && FabricsCommand::is_fabrics(&request.sqe) {
+        if matches!(self.transport, Transport::Fabrics(_)) && FabricsCommand::is_fabrics(&request.sqe) {
             return AdminAnswer::Now(self.handle_fabrics(request));
         }
         if !self.is_ready() {
@@ -543,7 +548,7 @@ impl Controller {
         self.features.take();
         match self.transport {
             // The connection of the admin queue stays, and counts what was sent on it.
-            Transport::Fabrics => self.events.borrow_mut().reset(),
+            Transport::Fabrics(_) => self.events.borrow_mut().reset(),
             Transport::Memory { .. } => _ = self.events.take(),
         }
     }
@@ -579,7 +584,13 @@ mod tests {
             subsystem: "nqn.subsystem".parse().unwrap(),
             kato,
         };
-        Controller::new(registry, Transport::Fabrics, association, None, now)
+        Controller::new(
+            registry,
+            Transport::Fabrics(TransportType::Tcp),
+            association,
+            None,
+            now,
+        )
     }
 
     #[test]
@@ -627,7 +638,7 @@ mod tests {
         let association = controller(None, Instant::now()).association().clone();
         let controller = Controller::new(
             registry,
-            Transport::Fabrics,
+            Transport::Fabrics(TransportType::Tcp),
             association,
             subsystem,
             Instant::now(),

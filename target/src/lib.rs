@@ -1,7 +1,7 @@
-//! NVMe controllers presented to hosts and peers over NVMe/TCP, and to guests over vfio-user; virtio disks over vhost-user.
+//! NVMe controllers presented to hosts and peers over TCP and RDMA, and to guests over vfio-user; virtio disks over vhost-user.
 //!
 //! ```text
-//!  socket ─ connection ─ qpair (no socket, no clock) ─┬─ controller (admin queue)
+//!  transport ─ connection ─ qpair (no I/O, no clock) ─┬─ controller (admin queue)
 //!                                                     └─ io ─ namespace ─┬─ reservation ─ device   (a drive)
 //!                                                                        └─ device of an association (a volume)
 //! ```

@@ -13,6 +13,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use weft_proto::fabrics::TransportType;
 use weft_proto::fabrics::discovery::{DiscoveryEntry, DiscoveryHeader};
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
@@ -122,7 +123,9 @@ pub struct DiscoveryRecord {
     pub subnqn: Nqn,
     /// Where a node presents it.
     pub address: SocketAddr,
-    /// A number of the port, the same for one address in all records.
+    /// The transport that reaches the address.
+    pub transport: TransportType,
+    /// A number of the port, the same for one node in all records.
     pub portid: u16,
     /// Who is shown the record.
     pub hosts: AllowedHosts,
@@ -553,14 +556,16 @@ impl Registry {
             .records
             .iter()
             .filter(|record| record.hosts.contains(hostnqn));
+        let requires_tls = self
+            .authenticator()
+            .is_some_and(|known| known.requires_tls(hostnqn));
+        // RDMA has no TLS.
+        let shown = shown.filter(|record| !requires_tls || record.transport == TransportType::Tcp);
         let mut shown: Vec<&DiscoveryRecord> = shown.collect();
         for ports in shown.chunk_by_mut(|a, b| a.subnqn == b.subnqn) {
             let first = discovery.first_ports.get(&ports[0].subnqn);
             ports.sort_by_key(|record| Some(&record.portid) != first);
         }
-        let requires_tls = self
-            .authenticator()
-            .is_some_and(|known| known.requires_tls(hostnqn));
         let mut part = Vec::new();
         if kib.start == 0 {
             let header = DiscoveryHeader::new(discovery.genctr, shown.len() as u64);
@@ -568,7 +573,10 @@ impl Registry {
         }
         let end = kib.end.saturating_sub(1).min(shown.len());
         for record in shown.get(kib.start.saturating_sub(1)..end)? {
-            let mut entry = DiscoveryEntry::tcp(&record.subnqn, record.address, record.portid);
+            let mut entry = match record.transport {
+                TransportType::Tcp => DiscoveryEntry::tcp(&record.subnqn, record.address, record.portid),
+                TransportType::Rdma => DiscoveryEntry::rdma(&record.subnqn, record.address, record.portid),
+            };
             if requires_tls {
                 (entry.treq, entry.tsas[0]) = (TREQ_SECURE_CHANNEL_REQUIRED, SECTYPE_TLS13);
             }

@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
@@ -13,14 +13,22 @@ use rustix::io::Errno;
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
+use weft_proto::fabrics::rdma::{Rejection, token_in};
+use weft_rdma::{Incoming, Listener};
 
-use crate::accept::{Accepted, Acceptor, Authorizer, MovedConnection};
+use crate::accept::{Accepted, Acceptor, Authorizer, MovedConnection, RdmaAccepted, RdmaAcceptor};
 use crate::admission::Ticket;
+use crate::connection::moving::Moved;
+use crate::connection::rdma::Rdma;
+use crate::connection::tcp::Tcp;
 use crate::registry::Registry;
 use crate::{connection, metrics};
 
 /// Pause after an accept that failed for want of resources, so that it is not tried in a loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// The least time between two warnings about connections that could not be accepted.
+const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
 /// Idle time after which TCP probes a connection, and the number of probes that it spreads over as long again.
 const PROBE_AFTER: Duration = Duration::from_secs(60);
@@ -64,7 +72,7 @@ pub fn serve_stream(
             return;
         };
         let _open = metrics::Open::connection();
-        connection::run(accepted, None, peer, registry, ticket).await;
+        run_tcp(accepted, peer, registry, ticket).await;
     }
     .boxed_local()
 }
@@ -80,21 +88,100 @@ pub fn serve_moved(
         let Some(ticket) = registry.admission.admit(peer.ip()).await else {
             return;
         };
-        let stream = match (moved.stream)() {
-            Ok(stream) => stream,
-            Err(error) => return tracing::warn!(%peer, %error, "cannot move a connection to its data thread"),
-        };
-        let (_open, authorizer) = (metrics::Open::connection(), Some(authorizer));
-        connection::run(
-            Accepted { stream, authorizer },
-            Some(moved.prelude),
-            peer,
-            registry,
-            ticket,
-        )
-        .await;
+        let _open = metrics::Open::connection();
+        let authorizer = Some(authorizer);
+        match moved.0 {
+            Moved::Tcp(moved) => match Tcp::resume(moved) {
+                Ok(tcp) => connection::run(tcp, authorizer, peer, registry, ticket).await,
+                Err(error) => tracing::warn!(%peer, %error, "cannot move a connection to its data thread"),
+            },
+            Moved::Rdma(moved) => {
+                connection::run(Rdma::resume(*moved), authorizer, peer, registry, ticket).await
+            }
+        }
     }
     .boxed_local()
+}
+
+/// As [`serve`], over RDMA.
+pub fn serve_rdma(
+    mut listener: Box<dyn Listener>,
+    registry: Rc<Registry>,
+    acceptor: RdmaAcceptor,
+) -> LocalBoxFuture<'static, ()> {
+    async move {
+        let mut shutdown = registry.shutdown_receiver();
+        let mut connections = JoinSet::new();
+        let mut warned: Option<Instant> = None;
+        loop {
+            let incoming = tokio::select! {
+                biased;
+                _ = shutdown.wait_for(|&shutdown| shutdown) => break,
+                Some(_) = connections.join_next(), if !connections.is_empty() => continue,
+                incoming = poll_fn(|cx| listener.poll_request(cx)) => incoming,
+            };
+            match accept_rdma(incoming, &registry, &acceptor).await {
+                Ok(Some(connection)) => drop(connections.spawn_local(connection)),
+                Ok(None) => {}
+                Err(error) if warned.is_some_and(|at| at.elapsed() < WARNING_PAUSE) => {
+                    tracing::debug!(%error, "cannot accept an RDMA connection");
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept an RDMA connection; repeats are not logged for a minute");
+                    warned = Some(Instant::now());
+                }
+            }
+            // Creating a queue pair takes milliseconds, and a host asks for many at once.
+            tokio::task::yield_now().await;
+        }
+        drop(listener);
+        while connections.join_next().await.is_some() {}
+    }
+    .boxed_local()
+}
+
+/// Accepts a request and returns the future that serves it, or `None` if a limit refuses it.
+async fn accept_rdma(
+    incoming: io::Result<Incoming>,
+    registry: &Rc<Registry>,
+    acceptor: &RdmaAcceptor,
+) -> io::Result<Option<LocalBoxFuture<'static, ()>>> {
+    let mut incoming = match incoming {
+        Ok(incoming) => incoming,
+        Err(error) => {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+            return Err(error);
+        }
+    };
+    let peer = incoming.peer;
+    let Some(ticket) = registry.admission.admit(peer.ip()).await else {
+        incoming
+            .endpoint
+            .reject(&Rejection::NO_RESOURCES.to_private_data());
+        return Ok(None);
+    };
+    let RdmaAccepted { authorizer, proof } = acceptor(peer, token_in(&incoming.private_data));
+    let rdma = Rdma::accept(
+        incoming,
+        registry.config().queue_entries_max,
+        proof,
+        may_move(authorizer.as_deref()),
+    )
+    .map_err(|error| io::Error::new(error.kind(), format!("from {peer}: {error}")))?;
+    let registry = Rc::clone(registry);
+    Ok(Some(Box::pin(async move {
+        let _open = metrics::Open::connection();
+        connection::run(rdma, authorizer, peer, registry, ticket).await;
+    })))
+}
+
+fn may_move(authorizer: Option<&dyn Authorizer>) -> bool {
+    authorizer.is_some_and(Authorizer::may_redirect)
+}
+
+async fn run_tcp(accepted: Accepted, peer: SocketAddr, registry: Rc<Registry>, ticket: Ticket) {
+    let tcp = Tcp::new(accepted.stream, may_move(accepted.authorizer.as_deref()));
+    connection::run(tcp, accepted.authorizer, peer, registry, ticket).await;
 }
 
 async fn accept(
@@ -152,7 +239,7 @@ async fn serve_socket(
         }),
     };
     match accepted {
-        Ok(accepted) => connection::run(accepted, None, peer, registry, ticket).await,
+        Ok(accepted) => run_tcp(accepted, peer, registry, ticket).await,
         Err(error) => tracing::debug!(%peer, %error, "handshake failed; closing the connection"),
     }
 }

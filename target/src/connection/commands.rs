@@ -11,7 +11,7 @@ use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
 
-use super::{Connection, Done, Held, Queue, Task};
+use super::{Connection, Done, Held, Queue, Task, Transport};
 use crate::accept::{AssociationHandle, ConnectNames};
 use crate::connect::{self, Connected};
 use crate::controller::{AdminAnswer, IoRequest};
@@ -20,14 +20,15 @@ use crate::metrics::{self, Op};
 use crate::request::Completion;
 use crate::silence::Heard;
 
-impl Connection {
+impl<X: Transport> Connection<X> {
     pub(super) fn start(&mut self, mut request: IoRequest) {
-        if let Some(prelude) = self.prelude.take()
-            && let Some((authorizer, names)) = self.authorizer.as_ref().zip(ConnectNames::of(&request))
-            && let Some(redirect) = authorizer.redirect(&names)
-        {
-            self.moving = Some((redirect, prelude));
-            return;
+        if self.transport.may_move() {
+            let known = self.authorizer.as_ref().zip(ConnectNames::of(&request));
+            self.moving = known.and_then(|(authorizer, names)| authorizer.redirect(&names));
+            if self.moving.is_some() {
+                return;
+            }
+            self.transport.stay();
         }
         if let Some(first) = request.fused_first.take_if(|_| !self.takes_pairs(&request.sqe)) {
             for half in [&*first, &request] {
@@ -48,7 +49,7 @@ impl Connection {
                         let authorized = authorizer.authorize(names).await;
                         authorized.map_err(|status| request.complete(status))?;
                     }
-                    connect::connect(registry, request, is_deserted, exchange).await
+                    connect::connect(registry, X::TYPE, request, is_deserted, exchange).await
                 };
                 let connected = async move { Done::Connect(Box::new(connect.await)) };
                 self.running.push(Task::Other(Box::pin(connected)));

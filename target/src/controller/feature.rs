@@ -58,8 +58,8 @@ impl Controller {
             .is_some_and(|subsystem| subsystem.serves_agents());
         match self.transport {
             Transport::Memory { .. } => supported.min(crate::vfio_user::IO_QUEUES_MAX),
-            Transport::Fabrics if serves_agents => supported,
-            Transport::Fabrics => {
+            Transport::Fabrics(_) if serves_agents => supported,
+            Transport::Fabrics(_) => {
                 supported.min(self.registry.admission.io_queues_for(&self.association.hostnqn))
             }
         }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use weft_block::{EXTENDED_BYTES_MAX, Extended, Response};
 use weft_buffer::Bytes;
+use weft_proto::fabrics::TransportType;
 use weft_proto::nvme::NSID_ALL;
 use weft_proto::nvme::command::Cns;
 use weft_proto::nvme::feature::AsyncEventConfig;
@@ -142,7 +143,7 @@ impl Controller {
         data.sqes = 0x66;
         data.cqes = 0x44;
         match self.transport {
-            Transport::Fabrics => {
+            Transport::Fabrics(transport) => {
                 let traffic = self
                     .subsystem()
                     .is_some_and(|subsystem| subsystem.config.traffic_keeps_alive);
@@ -152,8 +153,12 @@ impl Controller {
                 data.cqt = u16::try_from(config.command_quiesce.as_millis())
                     .unwrap_or(u16::MAX)
                     .into();
-                data.sgls = (sgls::SUPPORTED | sgls::OFFSET | sgls::TRANSPORT).into();
-                data.ioccsz = ((64 + CAPSULE_BYTES_MAX) / 16).into();
+                let (descriptor, capsule_bytes) = match transport {
+                    TransportType::Tcp => (sgls::TRANSPORT, CAPSULE_BYTES_MAX),
+                    TransportType::Rdma => (sgls::KEYED, crate::qpair::rdma::CAPSULE_BYTES_MAX),
+                };
+                data.sgls = (sgls::SUPPORTED | sgls::OFFSET | descriptor).into();
+                data.ioccsz = ((64 + capsule_bytes) / 16).into();
                 data.iorcsz = 1.into();
                 data.msdbd = 1;
                 data.ofcs = 1.into();
@@ -184,7 +189,7 @@ impl Controller {
         fill_field(&mut data.mn, &subsystem.config.model, b' ');
         data.oaes = AsyncEventConfig::NAMESPACE_ATTRIBUTE.into();
         // A function in a machine is its only path to the subsystem, and has no access states.
-        if self.transport == Transport::Fabrics {
+        if matches!(self.transport, Transport::Fabrics(_)) {
             data.cmic = cmic::MULTI_PORT | cmic::MULTI_CONTROLLER | cmic::ANA;
             data.oaes = (AsyncEventConfig::NAMESPACE_ATTRIBUTE | AsyncEventConfig::ANA_CHANGE).into();
             data.anatt = ANATT_SECONDS;

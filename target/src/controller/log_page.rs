@@ -129,7 +129,7 @@ impl Controller {
             AdminOpcode::ASYNC_EVENT_REQUEST,
         ];
         match self.transport {
-            Transport::Fabrics => admin.push(AdminOpcode::KEEP_ALIVE),
+            Transport::Fabrics(_) => admin.push(AdminOpcode::KEEP_ALIVE),
             Transport::Memory { doorbell_buffer } => {
                 admin.extend([
                     AdminOpcode::CREATE_SUBMISSION_QUEUE,

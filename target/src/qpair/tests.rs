@@ -2,10 +2,15 @@
 
 use std::sync::Arc;
 
+use weft_buffer::Bytes;
+use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::nvme::command::submit;
 use weft_proto::nvme::sgl::SglDescriptor;
+use weft_proto::nvme::sqe::Fuse;
+use weft_proto::nvme::status::Status;
 use weft_proto::tcp::header::DigestEnables;
 use weft_proto::tcp::{Aligned, DataPduHeader, PduFlags, PduType, Slices};
+use weft_proto::tcp::{CapsuleCmd, Digests, H2CData, IcReq};
 use weft_proto::units::{BlockCount, Lba};
 use zerocopy::{FromZeros, IntoBytes};
 
@@ -195,7 +200,7 @@ fn digests_and_alignment_are_what_the_host_asked_for() {
 #[test]
 fn requests_for_data_are_bounded_and_go_on_as_data_comes() {
     let (mut queue, now) = ready(0);
-    queue.entries = 64;
+    queue.0.entries = 64;
     let fits = (R2T_BYTES_MAX / TRANSFER_BYTES_MAX) as usize;
     for cid in 0..fits as u16 + 2 {
         give(&mut queue, capsule(write(cid, TRANSFER_BYTES_MAX), &[]), now);

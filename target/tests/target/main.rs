@@ -5,6 +5,7 @@
 mod common;
 mod fencing;
 mod late;
+mod rdma;
 mod transports;
 mod vfio_user;
 mod vhost_user;

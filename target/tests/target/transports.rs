@@ -1,4 +1,4 @@
-//! Runs a test of the hand-written host once on each transport that agents use between them.
+//! Runs a test of the hand-written host once on each transport.
 
 #![allow(unreachable_pub, reason = "test code")]
 
@@ -16,12 +16,17 @@ use tokio::task::spawn_local;
 use weft_block::stream::{ByteStream as _, Stream};
 use weft_buffer::BytesMut;
 use weft_proto::id::{ClusterId, NodeId};
+use weft_rdma::Fabric as _;
 use weft_security::testing::TestCluster;
 use weft_security::{Identity, server_name};
-use weft_target::accept::{Accepted, Acceptor, serve_stream, serve_with};
+use weft_target::accept::{Accepted, Acceptor, serve_rdma, serve_stream, serve_with};
 use weft_transport::{ALPN_QUIC, ALPN_TCP, ALPN_TLS, quic, tls};
 
 use crate::common::{self, Address, Target};
+use crate::rdma::host::{MODEL, RdmaStream};
+
+/// Stands for RDMA, which has no handshake.
+const NO_ALPN_RDMA: &[u8] = b"rdma";
 
 thread_local! {
     /// The ALPN name of the running test's transport. `None` is plain TCP without a handshake.
@@ -38,6 +43,7 @@ pub fn on_each_transport(test: impl AsyncFn() + Sync) {
         ("tcp", Some(ALPN_TCP)),
         ("tls", Some(ALPN_TLS)),
         ("quic", Some(ALPN_QUIC)),
+        ("rdma", Some(NO_ALPN_RDMA)),
     ];
     std::thread::scope(|scope| {
         for (name, alpn) in transports {
@@ -49,6 +55,12 @@ pub fn on_each_transport(test: impl AsyncFn() + Sync) {
             thread.spawn_scoped(scope, run).unwrap();
         }
     });
+}
+
+/// Runs `test` on the model of RDMA alone.
+pub fn on_rdma(test: impl AsyncFn()) {
+    ALPN.set(Some(NO_ALPN_RDMA));
+    common::run(test());
 }
 
 /// An address at which a target is served by the running test's transport.
@@ -76,6 +88,18 @@ pub async fn via(target: &Target) -> Via {
     let registry = Rc::clone(&target.registry);
     match ALPN.get() {
         None => Via(target.address),
+        Some(NO_ALPN_RDMA) => {
+            let listener = MODEL
+                .with(|model| model.listen("127.0.0.1:0".parse().unwrap()))
+                .unwrap();
+            let address = listener.address();
+            spawn_local(serve_rdma(
+                listener,
+                registry,
+                Box::new(|_, _| Default::default()),
+            ));
+            Via(address)
+        }
         Some(ALPN_QUIC) => {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
             let address = socket.local_addr().unwrap();
@@ -111,6 +135,7 @@ impl Address for Via {
         let config = |alpn| NODE.with(|node| node.client_config(&[alpn], None));
         let (stream, client) = match ALPN.get() {
             None => (self.0.open().await.into(), None),
+            Some(NO_ALPN_RDMA) => (Stream::Layered(Box::new(RdmaStream::connect(self.0).await)), None),
             Some(ALPN_QUIC) => {
                 let client = quic::Client::connect(self.0, config(ALPN_QUIC), &server_name()).await;
                 let client = client.unwrap();

@@ -207,6 +207,7 @@ fn discovery_shows_a_host_what_is_for_it() {
         use weft_target::{AllowedHosts, DiscoveryRecord};
         let (target, _) = memory_target().await;
         let record = |name: &str, hosts| DiscoveryRecord {
+            transport: weft_proto::fabrics::TransportType::Tcp,
             subnqn: nqn(name),
             address: "127.0.0.3:4420".parse().unwrap(),
             portid: 3,

@@ -1,0 +1,232 @@
+//! NVMe/TCP: PDUs on a byte stream.
+
+use std::future::{Future as _, poll_fn};
+use std::io;
+use std::pin::pin;
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use tokio::task::coop::unconstrained;
+use tokio::task::yield_now;
+use weft_block::stream::{ByteStream as _, Detached, Stream};
+use weft_buffer::BytesMut;
+use weft_proto::fabrics::TransportType;
+use weft_proto::nvme::sqe::Sqe;
+use weft_proto::tcp::{Framer, FromHost, Slices};
+
+use super::LINGER;
+use super::moving::{self, MovedConnection};
+use super::transport::{Next, QueueCommands, Received, Transport};
+use crate::namespace::Admitted;
+use crate::qpair::tcp::TcpWire;
+
+/// Bytes asked of the socket at a time. Measured by others on this kind of socket: larger reads gain nothing.
+const READ_BYTES: usize = 256 << 10;
+
+/// Looks at the socket of a host that is alone between two looks at the event queue, which everybody else on the thread
+/// waits for. Measured: 2 to 16 are the same to the host.
+const LOOKS: usize = 4;
+
+/// A connection that sends more before its Connect is not moved. An ICReq and a Connect take 1,224 bytes.
+const PRELUDE_BYTES_MAX: usize = 16 << 10;
+
+/// What a connection has exchanged before its first command.
+#[derive(Default)]
+struct Prelude {
+    received: Vec<u8>,
+    sent_bytes: usize,
+}
+
+impl Prelude {
+    /// Returns it with `bytes` added, or `None` if that would be too much.
+    fn with_received(mut self, bytes: &[u8]) -> Option<Self> {
+        (self.received.len() + bytes.len() <= PRELUDE_BYTES_MAX).then(|| {
+            self.received.extend_from_slice(bytes);
+            self
+        })
+    }
+}
+
+/// A connection between two threads.
+pub(crate) struct Moved {
+    stream: Detached,
+    prelude: Prelude,
+}
+
+pub(crate) struct Tcp {
+    stream: Stream,
+    framer: Framer<FromHost>,
+    /// The stream holds nothing that still needs this task to be sent.
+    is_flushed: bool,
+    /// Until the first command, if that may send the connection to another thread.
+    prelude: Option<Prelude>,
+    /// So many bytes of the replies were sent by the thread that the connection came from.
+    sent_elsewhere: usize,
+}
+
+impl Tcp {
+    pub(crate) fn new(stream: Stream, may_move: bool) -> Self {
+        Self {
+            stream,
+            framer: Framer::new(),
+            is_flushed: true,
+            prelude: may_move.then(Prelude::default),
+            sent_elsewhere: 0,
+        }
+    }
+
+    /// Continues a connection on this thread.
+    pub(crate) fn resume(moved: Moved) -> io::Result<Self> {
+        let mut tcp = Self::new((moved.stream)()?, false);
+        tcp.framer
+            .buffer(READ_BYTES)
+            .extend_from_slice(&moved.prelude.received);
+        tcp.sent_elsewhere = moved.prelude.sent_bytes;
+        Ok(tcp)
+    }
+}
+
+impl Transport for Tcp {
+    type Wire = TcpWire;
+
+    const TYPE: TransportType = TransportType::Tcp;
+
+    fn wire() -> TcpWire {
+        TcpWire::new()
+    }
+
+    /// A buffer is taken only where there is something.
+    #[inline]
+    fn poll_receive(&mut self, cx: &mut Context<'_>, _: &mut TcpWire) -> Poll<io::Result<Received>> {
+        // A read that does not fill the buffer says that there is no more: the next one asks only once there is.
+        let received = poll_fn(|cx| {
+            ready!(self.stream.poll_receive_ready(cx))?;
+            let buffer = self.framer.socket_buffer(READ_BYTES);
+            let bytes = ready!(self.stream.poll_receive(cx, buffer))?;
+            if let Some(prelude) = self.prelude.take() {
+                self.prelude = prelude.with_received(&buffer[buffer.len() - bytes..]);
+            }
+            Poll::Ready(Ok(if bytes > 0 {
+                Received::Traffic
+            } else {
+                Received::End
+            }))
+        });
+        // Pending has to mean an empty socket, not that the runtime wants somebody else to have a turn.
+        pin!(unconstrained(received)).poll(cx)
+    }
+
+    fn try_receive(&mut self) -> io::Result<bool> {
+        self.stream
+            .try_receive(self.framer.socket_buffer(READ_BYTES), LOOKS)
+    }
+
+    fn rest(&mut self) {
+        self.framer.rest();
+    }
+
+    #[inline(always)]
+    fn next(
+        &mut self,
+        commands: &mut QueueCommands<TcpWire>,
+        now: Instant,
+        _: bool,
+        admit: impl FnOnce(&Sqe) -> Option<Admitted>,
+    ) -> Next {
+        self.framer.set_limits(commands.wire.limits);
+        match self.framer.next_pdu() {
+            Ok(Some(pdu)) => Next::Taken(commands.handle_pdu(pdu, now, admit)),
+            Ok(None) => Next::Empty,
+            Err(error) => {
+                commands.handle_pdu_error(error, self.framer.offending());
+                Next::Empty
+            }
+        }
+    }
+
+    #[inline]
+    fn unparsed_bytes(&self) -> usize {
+        self.framer.pending_bytes()
+    }
+
+    #[inline]
+    fn poll_send(&mut self, cx: &mut Context<'_>, wire: &mut TcpWire) -> io::Result<bool> {
+        let transmits = &mut wire.transmits;
+        let mut progress = false;
+        if self.sent_elsewhere > 0 {
+            let skipped = self.sent_elsewhere.min(transmits.len());
+            transmits.advance(skipped);
+            self.sent_elsewhere -= skipped;
+        }
+        while !transmits.is_empty() {
+            let written = {
+                let mut slices = Slices::new();
+                transmits.fill(&mut slices);
+                self.stream.poll_send(cx, &slices)?
+            };
+            let Poll::Ready(written) = written else { break };
+            transmits.advance(written);
+            if let Some(prelude) = &mut self.prelude {
+                prelude.sent_bytes += written;
+            }
+            progress = true;
+        }
+        self.is_flushed = self.stream.poll_flush(cx)?.is_ready();
+        Ok(progress)
+    }
+
+    fn is_flushed(&self) -> bool {
+        self.is_flushed
+    }
+
+    fn is_drained(&mut self, cx: &mut Context<'_>, _: &mut QueueCommands<TcpWire>) -> bool {
+        self.stream.is_drained(cx)
+    }
+
+    #[inline]
+    fn is_closed_by_peer(&mut self, cx: &mut Context<'_>, ask_kernel: bool) -> bool {
+        self.stream.is_closed_by_peer(cx, ask_kernel)
+    }
+
+    #[inline]
+    fn is_exhausted(&self) -> bool {
+        self.stream.is_exhausted()
+    }
+
+    #[inline]
+    fn may_move(&self) -> bool {
+        self.prelude.is_some()
+    }
+
+    fn stay(&mut self) {
+        self.prelude = None;
+    }
+
+    fn into_moved(self) -> Option<MovedConnection> {
+        let moved = Moved {
+            stream: self.stream.into_detached()?,
+            prelude: self.prelude?,
+        };
+        Some(MovedConnection(moving::Moved::Tcp(moved)))
+    }
+
+    async fn close(mut self, is_closed_by_peer: bool) {
+        self.stream.close_write();
+        if !is_closed_by_peer {
+            // Unread bytes would turn the close into a reset, and the host would lose the TermReq.
+            let _ = tokio::time::timeout(LINGER, discard(&mut self.stream)).await;
+        }
+    }
+}
+
+/// Reads until the host closes.
+async fn discard(stream: &mut Stream) -> io::Result<()> {
+    let mut scratch = BytesMut::with_capacity(4096);
+    while poll_fn(|cx| stream.poll_receive(cx, &mut scratch)).await? > 0 {
+        scratch.clear();
+        scratch.try_reclaim(4096);
+        // So that a limit in time is looked at, however fast they come.
+        yield_now().await;
+    }
+    Ok(())
+}
