@@ -17,12 +17,18 @@ use weft_proto::nvme::command::submit;
 use weft_proto::nvme::event::AsyncEvent;
 
 use crate::connection::Connection;
-use crate::dial::{Link, connect_tcp};
+use crate::dial::{Link, RdmaRoute, connect_tcp};
 use crate::options::ConnectOptions;
 use crate::qpair::{CloseReason, Command, Payload};
 
 /// Events remembered per listener. More different ones than a controller can mean; the rest is dropped.
 const EVENTS_MAX: usize = 64;
+
+/// What carries a queue pair.
+pub(crate) enum Way {
+    Stream(Stream),
+    Rdma(RdmaRoute),
+}
 
 /// All queues of one controller.
 #[derive(Debug)]
@@ -53,10 +59,17 @@ impl Association {
         })
     }
 
-    /// Opens the stream of the next queue pair. Queues are opened one after the other.
-    pub(crate) async fn open_stream(&self, options: &ConnectOptions) -> io::Result<Stream> {
+    /// Opens the way for the next queue pair. Queues are opened one after the other.
+    pub(crate) async fn open_way(&self, options: &ConnectOptions) -> io::Result<Way> {
+        if let Some(fabric) = &options.rdma {
+            return Ok(Way::Rdma(RdmaRoute {
+                fabric: fabric.clone(),
+                address: options.address,
+                ticket: None,
+            }));
+        }
         let Some(dialer) = &options.dialer else {
-            return Ok(connect_tcp(options.address).await?.into());
+            return Ok(Way::Stream(connect_tcp(options.address).await?.into()));
         };
         if self.closed().is_some() {
             return Err(io::ErrorKind::ConnectionAborted.into());
@@ -66,7 +79,10 @@ impl Association {
             None => dialer.dial(options.address).await?,
         };
         self.link.replace(Some(Rc::clone(&link)));
-        link.open().await
+        match link.route_rdma() {
+            Some(route) => route.await.map(Way::Rdma),
+            None => link.open().await.map(Way::Stream),
+        }
     }
 
     pub(crate) fn link(&self) -> Option<Rc<dyn Link>> {

@@ -1,4 +1,4 @@
-//! One connection: a [`HostQueue`] with its byte stream.
+//! One connection: a queue pair with its byte stream or its RDMA endpoint.
 //!
 //! One task drives both directions. Commands that are submitted in one turn of the runtime leave with one vectored
 //! write, and everything that a read of the socket brought is parsed before anybody is woken. The task ends with the
@@ -20,6 +20,8 @@ use weft_block::reply::{self, Reply};
 use weft_block::stream::{ByteStream as _, Stream};
 use weft_proto::tcp::Slices;
 
+use crate::qpair::commands::Commands;
+use crate::qpair::rdma::RdmaWire;
 use crate::qpair::{CloseReason, Command, CommandError, Completion, HostQueue, QueueOptions};
 
 /// How a command ended.
@@ -31,9 +33,47 @@ pub(crate) type Answer = reply::Answer<Outcome>;
 /// Reads of the socket in one turn of the task, so that other tasks get theirs. A guess.
 const READS_PER_TURN: usize = 8;
 
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a connection is on the heap, and TCP saves a pointer"
+)]
+enum Queue {
+    Tcp(HostQueue<Reply<Outcome>>),
+    Rdma(Box<Commands<Reply<Outcome>, RdmaWire>>),
+}
+
+/// Evaluates `$body` with the commands of a [`Queue`], whichever its transport is.
+macro_rules! with_commands {
+    ($queue:expr, |$commands:ident| $body:expr) => {
+        match $queue {
+            Queue::Tcp(HostQueue($commands)) => $body,
+            Queue::Rdma($commands) => $body,
+        }
+    };
+}
+
+impl Queue {
+    fn closed(&self) -> Option<CloseReason> {
+        with_commands!(self, |commands| commands.closed())
+    }
+
+    fn outstanding(&self) -> usize {
+        with_commands!(self, |commands| commands.outstanding())
+    }
+
+    /// Hands out what is finished. Wakers only schedule, so nobody comes back to the queue from here.
+    fn deliver(&mut self) {
+        with_commands!(self, |commands| {
+            while let Some((reply, outcome)) = commands.poll_completion() {
+                reply.complete(outcome);
+            }
+        });
+    }
+}
+
 /// A live connection, shared by whoever submits commands on it and by its task.
 pub(crate) struct Connection {
-    queue: RefCell<HostQueue<Reply<Outcome>>>,
+    queue: RefCell<Queue>,
     /// Of the driving task, while it waits.
     waker: Cell<Option<Waker>>,
     /// [`Command::is_urgent`] of the last command.
@@ -53,14 +93,25 @@ impl std::fmt::Debug for Connection {
 impl Connection {
     /// Drives `stream` until it ends. Commands may be submitted at once; they leave after the ICResp.
     pub(crate) fn spawn(stream: Stream, options: QueueOptions) -> Rc<Self> {
-        let connection = Rc::new(Self {
-            queue: RefCell::new(HostQueue::new(options)),
+        let connection = Self::new(Queue::Tcp(HostQueue::new(options)));
+        tokio::task::spawn_local(drive(connection.clone(), stream));
+        connection
+    }
+
+    /// Drives an established RDMA connection until it ends.
+    pub(crate) fn spawn_rdma(wire: RdmaWire, options: QueueOptions) -> Rc<Self> {
+        let connection = Self::new(Queue::Rdma(Box::new(Commands::new(wire, &options))));
+        tokio::task::spawn_local(drive_rdma(connection.clone()));
+        connection
+    }
+
+    fn new(queue: Queue) -> Rc<Self> {
+        Rc::new(Self {
+            queue: RefCell::new(queue),
             waker: Cell::new(None),
             is_urgent: Cell::new(false),
             closed: watch::Sender::new(None),
-        });
-        tokio::task::spawn_local(drive(connection.clone(), stream));
-        connection
+        })
     }
 
     /// Starts a command. On a connection that has ended it answers at once, as not sent.
@@ -73,9 +124,9 @@ impl Connection {
         let (reply, answer) = reply::channel(Err(CommandError::Lost));
         let mut queue = self.queue.borrow_mut();
         self.is_urgent.set(command.is_urgent);
-        queue.submit(command, reply, now);
+        with_commands!(&mut *queue, |commands| commands.submit(command, reply, now));
         if queue.closed().is_some() {
-            deliver(&mut queue);
+            queue.deliver();
         } else {
             drop(queue);
             self.wake();
@@ -88,8 +139,9 @@ impl Connection {
         let [(one, first_answer), (other, second_answer)] =
             [(); 2].map(|()| reply::channel(Err(CommandError::Lost)));
         let mut queue = self.queue.borrow_mut();
-        queue.submit_pair([(first, one), (second, other)], Instant::now());
-        deliver(&mut queue);
+        let pair = [(first, one), (second, other)];
+        with_commands!(&mut *queue, |commands| commands.submit_pair(pair, Instant::now()));
+        queue.deliver();
         drop(queue);
         self.wake();
         [first_answer, second_answer]
@@ -98,8 +150,8 @@ impl Connection {
     /// Ends the connection. Commands without an answer are lost.
     pub(crate) fn close(&self, reason: CloseReason) {
         let mut queue = self.queue.borrow_mut();
-        queue.handle_closed(reason);
-        deliver(&mut queue);
+        with_commands!(&mut *queue, |commands| commands.handle_closed(reason));
+        queue.deliver();
         drop(queue);
         self.wake();
     }
@@ -121,7 +173,7 @@ impl Connection {
 
     /// When the youngest of the commands was started that have been answered.
     pub(crate) fn answered(&self) -> Option<Instant> {
-        self.queue.borrow().answered()
+        with_commands!(&*self.queue.borrow(), |commands| commands.answered())
     }
 
     fn wake(&self) {
@@ -130,51 +182,65 @@ impl Connection {
         }
     }
 
-    /// Moves whatever can be moved now. Ready when the connection has ended.
-    fn turn(&self, cx: &mut Context<'_>, socket: &mut Socket) -> Poll<()> {
+    /// Ends a turn of the task, in which the transport has moved what it could. Ready when the connection has ended.
+    fn end_turn(&self, cx: &mut Context<'_>, timer: &mut Timer, has_more: bool) -> Poll<()> {
         let queue = &mut *self.queue.borrow_mut();
-        self.waker.set(Some(cx.waker().clone()));
-        // What was submitted goes out before anything else is done.
-        socket.write(cx, queue);
-        let more = socket.read(cx, queue);
-        socket.write(cx, queue);
         if queue.closed().is_none() {
-            socket.check_timeout(cx, queue);
+            timer.check(cx, queue);
         }
-        deliver(queue);
+        queue.deliver();
         if let Some(reason) = queue.closed() {
             self.waker.take();
             self.closed.send_replace(Some(reason));
             return Poll::Ready(());
         }
-        if more {
+        self.waker.set(Some(cx.waker().clone()));
+        if has_more {
             cx.waker().wake_by_ref();
-        }
-        // Probably the one host of this thread waits for just this answer.
-        socket.look_is_due = self.is_urgent.get() && queue.outstanding() == 1 && serves_one();
-        if socket.look_is_due {
-            // After the next look at the event queue.
-            let _ = pin!(yield_now()).poll(cx);
         }
         Poll::Pending
     }
 }
 
-/// Hands out what is finished. Wakers only schedule, so nobody comes back to the queue from here.
-fn deliver(queue: &mut HostQueue<Reply<Outcome>>) {
-    while let Some((reply, outcome)) = queue.poll_completion() {
-        reply.complete(outcome);
-    }
+async fn drive_rdma(connection: Rc<Connection>) {
+    let mut timer = Timer::new();
+    let turn = |cx: &mut Context<'_>| {
+        let mut has_more = false;
+        if let Queue::Rdma(commands) = &mut *connection.queue.borrow_mut() {
+            let rounds = (0..READS_PER_TURN).take_while(|_| commands.exchange(cx)).count();
+            if rounds > 0 {
+                note_answer();
+            }
+            has_more = rounds == READS_PER_TURN;
+        }
+        connection.end_turn(cx, &mut timer, has_more)
+    };
+    poll_fn(turn).await;
 }
 
 async fn drive(connection: Rc<Connection>, stream: Stream) {
     let mut socket = Socket {
         stream,
-        timer: Box::pin(tokio::time::sleep(std::time::Duration::ZERO)),
-        timer_armed: false,
         look_is_due: false,
     };
-    poll_fn(|cx| connection.turn(cx, &mut socket)).await;
+    let mut timer = Timer::new();
+    let turn = |cx: &mut Context<'_>| {
+        let mut has_more = false;
+        if let Queue::Tcp(queue) = &mut *connection.queue.borrow_mut() {
+            // What was submitted goes out before anything else is done.
+            socket.write(cx, queue);
+            has_more = socket.read(cx, queue);
+            socket.write(cx, queue);
+            // Probably the one host of this thread waits for just this answer.
+            socket.look_is_due = connection.is_urgent.get() && queue.outstanding() == 1 && serves_one();
+        }
+        if socket.look_is_due {
+            // After the next look at the event queue.
+            let _ = pin!(yield_now()).poll(cx);
+        }
+        connection.end_turn(cx, &mut timer, has_more)
+    };
+    poll_fn(turn).await;
     let is_orderly = matches!(
         connection.closed(),
         // Nobody waits for anything, or a TermReq is on its way to the controller.
@@ -186,11 +252,9 @@ async fn drive(connection: Rc<Connection>, stream: Stream) {
     }
 }
 
-/// The stream and the timer of the task that drives it.
+/// The stream of the task that drives it.
 struct Socket {
     stream: Stream,
-    timer: Pin<Box<Sleep>>,
-    timer_armed: bool,
     /// The next read does not wait for the event queue to say that there is something.
     look_is_due: bool,
 }
@@ -258,26 +322,40 @@ impl Socket {
         }
         Poll::Pending
     }
+}
 
-    /// The timer is armed while commands are in flight and looks again when it fires, rather than being moved
-    /// for every command; an idle connection has none.
-    fn check_timeout(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Reply<Outcome>>) {
+/// Ends a connection whose command has expired. It is armed while commands are in flight and looks again when it fires,
+/// rather than being moved for every command; an idle connection has none.
+struct Timer {
+    sleep: Pin<Box<Sleep>>,
+    is_armed: bool,
+}
+
+impl Timer {
+    fn new() -> Self {
+        Self {
+            sleep: Box::pin(tokio::time::sleep(std::time::Duration::ZERO)),
+            is_armed: false,
+        }
+    }
+
+    fn check(&mut self, cx: &mut Context<'_>, queue: &mut Queue) {
         loop {
-            if !self.timer_armed {
+            if !self.is_armed {
                 if queue.outstanding() == 0 {
                     return;
                 }
-                let Some(deadline) = queue.poll_timeout() else {
+                let Some(deadline) = with_commands!(&*queue, |commands| commands.poll_timeout()) else {
                     return;
                 };
-                self.timer.as_mut().reset(deadline.into());
-                self.timer_armed = true;
+                self.sleep.as_mut().reset(deadline.into());
+                self.is_armed = true;
             }
-            if self.timer.as_mut().poll(cx).is_pending() {
+            if self.sleep.as_mut().poll(cx).is_pending() {
                 return;
             }
-            self.timer_armed = false;
-            queue.handle_timeout(Instant::now());
+            self.is_armed = false;
+            with_commands!(&mut *queue, |commands| commands.handle_timeout(Instant::now()));
             if queue.closed().is_some() {
                 return;
             }

@@ -3,11 +3,13 @@
 //! NVM Express Base Specification 2.0, "Discovery Service".
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use weft_proto::fabrics::discovery::{DiscoveryEntry, DiscoveryHeader};
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::command::LogPageId;
+use weft_rdma::Fabric;
 use zerocopy::FromBytes;
 
 use crate::controller::Controller;
@@ -35,8 +37,21 @@ pub enum DiscoverError {
 /// # Errors
 /// [`DiscoverError`]
 pub async fn discover(address: SocketAddr, host: HostIdentity) -> Result<Vec<DiscoveryEntry>, DiscoverError> {
+    discover_over(None, address, host).await
+}
+
+/// As [`discover`], over an RDMA network if one is given.
+///
+/// # Errors
+/// [`DiscoverError`]
+pub async fn discover_over(
+    rdma: Option<Arc<dyn Fabric>>,
+    address: SocketAddr,
+    host: HostIdentity,
+) -> Result<Vec<DiscoveryEntry>, DiscoverError> {
     // Not a persistent connection: no keep alive.
     let options = ConnectOptions {
+        rdma,
         kato: Duration::ZERO,
         ..ConnectOptions::new(address, Nqn::discovery(), host)
     };

@@ -9,9 +9,9 @@
 //!             │
 //!        Association                the queues of one controller, keep alive, events
 //!             │
-//!        Connection                 a socket and its task: one vectored write a turn
+//!        Connection                 a socket or an RDMA endpoint, and its task: one batch a turn
 //!             │
-//!         HostQueue                 the queue pair, without socket or clock
+//!          qpair                    commands and their slots, above the wire of each transport
 //! ```
 //!
 //! Everything lives on one `LocalRuntime`; nothing is `Send`.
@@ -37,7 +37,7 @@ mod status;
 
 pub use association::Events;
 pub use controller::{Controller, ControllerInfo};
-pub use discovery::{DiscoverError, discover};
+pub use discovery::{DiscoverError, discover, discover_over};
 pub use keyring::Keyring;
 pub use metrics::METRICS;
 pub use multipath::{Multipath, MultipathOptions, PathStatus};

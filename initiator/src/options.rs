@@ -9,6 +9,7 @@ use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::status::Status;
 use weft_proto::tcp::Digests;
+use weft_rdma::Fabric;
 
 use crate::dial::Dialer;
 use crate::keyring::Keyring;
@@ -30,13 +31,15 @@ pub struct ConnectOptions {
     pub address: SocketAddr,
     /// How `address` is reached; by plain TCP if `None`.
     pub dialer: Option<Arc<dyn Dialer>>,
+    /// The RDMA network that reaches `address`. With one, the dialer and the digests are not used.
+    pub rdma: Option<Arc<dyn Fabric>>,
     /// Subsystem NQN.
     pub subnqn: Nqn,
     /// Who connects.
     pub host: HostIdentity,
     /// Its secrets, for a subsystem that demands authentication.
     pub keyring: Option<Keyring>,
-    /// I/O queues to ask for, each a TCP connection. The controller may grant fewer.
+    /// I/O queues to ask for, each a connection. The controller may grant fewer.
     pub io_queues: u16,
     /// Whether to ask for one more I/O queue, for reservation commands alone, so that they never wait behind data. If
     /// the controller grants a single queue, they share it.
@@ -51,7 +54,7 @@ pub struct ConnectOptions {
     pub data_digest: bool,
     /// Silence about a command after which the association is ended.
     pub command_timeout: Duration,
-    /// For the whole of connecting, all queues included. Each Diffie-Hellman exchange extends it.
+    /// For the whole of connecting, all queues included. Each Diffie-Hellman exchange and RDMA queue extends it.
     pub connect_timeout: Duration,
 }
 
@@ -74,6 +77,7 @@ impl ConnectOptions {
         Self {
             address,
             dialer: None,
+            rdma: None,
             subnqn,
             host,
             keyring: None,
@@ -106,6 +110,14 @@ pub enum ConnectError {
         address: SocketAddr,
         /// What the system said.
         kind: std::io::ErrorKind,
+    },
+    /// No RDMA connection.
+    #[error("cannot connect to {address} over RDMA: {reason}")]
+    Rdma {
+        /// Where to.
+        address: SocketAddr,
+        /// What failed.
+        reason: String,
     },
     /// Not finished within the connect timeout.
     #[error("connecting to {address} timed out")]

@@ -60,6 +60,11 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
+    /// Gives this attempt more time to connect.
+    pub(super) fn extend_timeout(&self, time: Duration) {
+        self.extra_time.set(self.extra_time.get() + time);
+    }
+
     /// Authenticates queue `qid` if the `result` of its Connect asks for that.
     pub(super) async fn authenticate(
         &self,
@@ -108,7 +113,7 @@ impl Credentials {
         };
         let group = Group::from_id(challenge.dhgid).unwrap_or(Group::Null);
         if group != Group::Null {
-            self.extra_time.set(self.extra_time.get() + KEY_EXCHANGE_TIME);
+            self.extend_timeout(KEY_EXCHANGE_TIME);
         }
         let responded = worker::run(group, move || Responder::new(&transaction, &challenge, &keys)).await;
         let (responder, reply) = responded.map_err(ConnectError::ControllerRejected)?;

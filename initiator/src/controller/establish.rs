@@ -9,6 +9,7 @@ use std::time::Duration;
 use weft_buffer::Bytes;
 use weft_proto::fabrics::command::{CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand};
 use weft_proto::fabrics::property::{Capabilities, Configuration, ControllerStatus, Property};
+use weft_proto::fabrics::rdma::ConnectRequest;
 use weft_proto::nvme::command::{Cns, DSM_RANGES_MAX, submit};
 use weft_proto::nvme::feature::{AsyncEventConfig, FeatureId, NumberOfQueues};
 use weft_proto::nvme::identify::{
@@ -19,10 +20,11 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::authenticate::Credentials;
 use super::{Controller, ControllerInfo};
-use crate::association::Association;
+use crate::association::{Association, Way};
 use crate::connection::Connection;
 use crate::metrics::{self, Recorder};
 use crate::options::{ConnectError, ConnectOptions};
+use crate::qpair::rdma::RdmaWire;
 use crate::qpair::{
     ADMIN_CAPSULE_BYTES, CloseReason, Command, Completion, Payload, QUEUE_DEPTH_MAX, QueueOptions,
     TRANSFER_BYTES_MAX,
@@ -30,6 +32,10 @@ use crate::qpair::{
 
 /// Entries of the admin queue, zero-based: the least a controller has to take.
 const ADMIN_SQSIZE_Z: u16 = 31;
+
+/// What each RDMA queue adds to the connect timeout. Both sides create queue pairs and register memory one after the other,
+/// for all associations that connect at once. Attempts that time out meanwhile would only add to that work.
+const RDMA_QUEUE_TIME: Duration = Duration::from_secs(3);
 
 /// Between two looks at CSTS.
 pub(super) const READY_POLL: Duration = Duration::from_millis(5);
@@ -48,7 +54,7 @@ pub(super) async fn establish(
         command_timeout: options.command_timeout,
         capsule_bytes_max: ADMIN_CAPSULE_BYTES,
     };
-    let admin = open(&options, &association, queue_options).await?;
+    let admin = open(&options, credentials, &association, queue_options, 0, 0).await?;
     let kato_ms = u32::try_from(options.kato.as_millis()).unwrap_or(u32::MAX);
     let connect = Connect {
         qid: 0,
@@ -102,7 +108,7 @@ pub(super) async fn establish(
                 capsule_bytes_max: info.capsule_bytes_max,
                 ..queue_options
             };
-            let connection = open(&options, &association, queue_options).await?;
+            let connection = open(&options, credentials, &association, queue_options, qid, cntlid).await?;
             let connect = Connect {
                 qid,
                 sqsize_z: info.queue_depth,
@@ -134,18 +140,33 @@ pub(super) async fn establish(
     })
 }
 
+/// Opens the connection of queue `qid`. An I/O queue belongs to controller `cntlid`.
 async fn open(
     options: &ConnectOptions,
+    credentials: &Credentials,
     association: &Rc<Association>,
     queue_options: QueueOptions,
+    qid: u16,
+    cntlid: u16,
 ) -> Result<Rc<Connection>, ConnectError> {
     let address = options.address;
     let socket = |error: std::io::Error| ConnectError::Socket {
         address,
         kind: error.kind(),
     };
-    let stream = association.open_stream(options).await.map_err(socket)?;
-    let connection = Connection::spawn(stream, queue_options);
+    let connection = match association.open_way(options).await.map_err(socket)? {
+        Way::Stream(stream) => Connection::spawn(stream, queue_options),
+        Way::Rdma(route) => {
+            credentials.extend_timeout(RDMA_QUEUE_TIME);
+            let request = ConnectRequest::new(qid, queue_options.depth, cntlid);
+            let wire = RdmaWire::connect(&route, request, &queue_options).await;
+            let wire = wire.map_err(|error| ConnectError::Rdma {
+                address: route.address,
+                reason: error.to_string(),
+            })?;
+            Connection::spawn_rdma(wire, queue_options)
+        }
+    };
     association.add(connection.clone());
     Ok(connection)
 }

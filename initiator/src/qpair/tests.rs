@@ -1,11 +1,19 @@
 //! A queue pair against a scripted controller: bytes in, bytes out, no socket and no clock.
 
+use weft_buffer::Bytes;
+use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::fabrics::command::{Connect, ConnectData};
 use weft_proto::nvme::command::submit;
+use weft_proto::nvme::cqe::Cqe;
 use weft_proto::nvme::sgl::DataPointer;
 use weft_proto::nvme::sqe::Sqe;
-use weft_proto::tcp::{FromHost, H2CData, Slices};
+use weft_proto::nvme::status::Status;
+use weft_proto::tcp::{
+    DataAt, Encoder, FatalErrorStatus, Framer, FramerLimits, FromHost, H2CData, IcResp, R2T, Slices,
+    TermReason,
+};
 use weft_proto::units::{BlockCount, Lba};
+use zerocopy::{FromBytes as _, IntoBytes as _};
 
 use super::*;
 

@@ -8,6 +8,7 @@ mod commands;
 mod in_doubt;
 mod link;
 mod multipath;
+mod rdma;
 mod remote_drive;
 mod replacement;
 mod rig;

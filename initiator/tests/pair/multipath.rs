@@ -263,6 +263,7 @@ fn discovery_shows_a_host_its_paths() {
     run(async {
         let node = memory_node().await;
         let record = |number: u8, address: &str, hosts: AllowedHosts| DiscoveryRecord {
+            transport: weft_proto::fabrics::TransportType::Tcp,
             subnqn: subnqn(),
             address: address.parse().unwrap(),
             portid: u16::from(number),
