@@ -283,7 +283,7 @@ fn place_avoiding<T>(
 }
 
 /// Whether going on without the `skipped` drives risks their free space. A band that uses one of them needs chunks of
-/// other drives too, so those must not fill up first. Their first quarter is safe to fill in a pool of any size.
+/// other drives too, so those must not fill up first. While they are half empty, that is far off.
 fn would_strand(
     map: &ClusterMap,
     topology: &Topology,
@@ -303,7 +303,7 @@ fn would_strand(
         .map(Drive::capacity_mib)
         .sum();
     let skipped_mib = usable().map(|drive| drive.free_chunks.mib1).sum::<u64>() - free_mib;
-    free_mib * 4 < capacity_mib * 3 && free_mib < MARGIN * (wanted.geometry.n() as u64 - 1) * skipped_mib
+    free_mib * 2 < capacity_mib && free_mib < MARGIN * (wanted.geometry.n() as u64 - 1) * skipped_mib
 }
 
 fn grant(request: &BandRequest, proposals: Vec<BandProposal>) -> Command {

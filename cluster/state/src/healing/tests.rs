@@ -222,7 +222,7 @@ fn a_slow_drive_gets_bands_again_before_the_others_are_too_full_to_share_any_wit
         drive: DriveId(2),
         condition: DriveCondition::Slow,
     }));
-    for (percent, expected) in [(20, ids(&[1, 3])), (30, ids(&[1, 2, 3]))] {
+    for (percent, expected) in [(40, ids(&[1, 3])), (60, ids(&[1, 2, 3]))] {
         for drive in [DriveId(1), DriveId(3)] {
             let space = &mut cluster.state.chunks.get_mut(&drive).unwrap().space;
             while space.allocated_mib() * 100 < space.capacity_mib() * percent {
