@@ -137,6 +137,7 @@ fn commands() -> Vec<Command> {
             start_mib: 1,
             end_mib: 201,
             registrants_max: 16,
+            zones: None,
         }));
     }
     commands.push(Command::RaiseLevel {

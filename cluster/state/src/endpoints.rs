@@ -10,7 +10,7 @@ use crate::{ClusterState, Refusal, Reply, invalid};
 /// Networks on which a node can serve other nodes.
 pub const NETWORKS_MAX: usize = 2;
 
-/// What a node offers to the other nodes. Its agent publishes this from its configuration.
+/// What a node offers beside its NVMe address. Its agent publishes this from its configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FabricEndpoints {
@@ -18,6 +18,12 @@ pub struct FabricEndpoints {
     pub addresses: Vec<SocketAddr>,
     /// Whether it also accepts QUIC, on the UDP ports of the same addresses.
     pub quic: bool,
+    /// Where it serves hosts over RDMA.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rdma: Option<SocketAddr>,
+    /// Whether it also serves nodes there.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub rdma_for_nodes: bool,
 }
 
 impl FabricEndpoints {
@@ -40,6 +46,9 @@ impl ClusterState {
                 "addresses",
                 "at most two, each with an IP address and a port",
             ));
+        }
+        if endpoints.rdma.as_ref().is_some_and(is_wildcard) {
+            return Err(invalid("rdma", "an IP address and a port"));
         }
         // A late command of an earlier process must not undo that of the running one.
         let incarnation = self.map.incarnations.get(&by).filter(|_| self.map.is_live(by));
@@ -66,8 +75,30 @@ mod tests {
         let endpoints = FabricEndpoints {
             addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
             quic: true,
+            ..FabricEndpoints::default()
         };
         Command::SetFabricEndpoints { by, endpoints }
+    }
+
+    #[test]
+    fn an_rdma_address_needs_its_level_and_must_be_one_that_hosts_can_use() {
+        let mut cluster = Checked::cluster(2, 256, geometry(1, 1));
+        let set = |address: &str| Command::SetFabricEndpoints {
+            by: IncarnationId(1),
+            endpoints: FabricEndpoints {
+                rdma: Some(address.parse().unwrap()),
+                ..FabricEndpoints::default()
+            },
+        };
+        cluster.state.map.level = Level::SCALE;
+        cluster.refuse(set("10.0.1.1:4420"));
+        cluster.state.map.level = Level::SMALL_CLUSTERS;
+        assert!(matches!(
+            cluster.refuse(set("0.0.0.0:4420")),
+            Refusal::Invalid { .. }
+        ));
+        assert_eq!(cluster.state.apply(set("10.0.1.1:4420")), Reply::Applied);
+        assert!(cluster.state.map.nodes[&NodeId(1)].fabric.rdma.is_some());
     }
 
     #[test]

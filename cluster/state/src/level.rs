@@ -10,6 +10,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{BandPurpose, ChunkSize, Tier};
+use weft_proto::fabrics::TransportType;
 use weft_proto::id::{IncarnationId, NodeId};
 
 use crate::command::DriveCommand;
@@ -228,6 +229,8 @@ features! {
         Labels,
         /// Drives have an indirection unit and the class `hdd`. Pools have fast pools, and volumes move between pools.
         Tiers,
+        /// Nodes publish an address for RDMA, and external drives name their transport.
+        Rdma,
     }
 }
 
@@ -267,6 +270,8 @@ impl Command {
             Self::AddDrive(new) if new.class != new.class.stored() || !new.indirection_unit.is_block() || new.zones.is_some() => {
                 Feature::Tiers.level()
             }
+            Self::AddDrive(new) if new.home.transport() == TransportType::Rdma => Feature::Rdma.level(),
+            Self::SetFabricEndpoints { endpoints, .. } if endpoints.rdma.is_some() || endpoints.rdma_for_nodes => Feature::Rdma.level(),
             Self::CreatePool(new) if new.classes.iter().any(|class| *class != class.stored()) => Feature::Tiers.level(),
             Self::GrantBands { tier: Tier::Fast, .. }
             | Self::GrantBands { chunk_size: ChunkSize::Gib1, .. }

@@ -10,6 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{Geometry, WINDOW_ROWS_DEFAULT};
 use weft_proto::compression::Compression;
+use weft_proto::fabrics::TransportType;
 use weft_proto::id::{
     ClusterId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, LayerId, MapVersion, NodeId, PoolId,
     VolumeId,
@@ -421,8 +422,11 @@ pub enum DriveHome {
     Node(NodeId),
     /// A third-party NVMe-oF target that every agent reaches directly.
     ThirdParty {
-        /// `host:port` of the NVMe/TCP listener.
+        /// `host:port` of the listener.
         address: String,
+        /// The transport that reaches it.
+        #[serde(default, skip_serializing_if = "TransportType::is_tcp")]
+        transport: TransportType,
         /// The subsystem.
         subnqn: Nqn,
         /// Namespace identifier (NSID).
@@ -430,6 +434,17 @@ pub enum DriveHome {
         /// The failure domain the drive shares with others of the same box.
         box_name: String,
     },
+}
+
+impl DriveHome {
+    /// Returns the transport of an external target. The drives of nodes are known by their NVMe/TCP addresses.
+    #[must_use]
+    pub fn transport(&self) -> TransportType {
+        match self {
+            Self::Node(_) => TransportType::Tcp,
+            Self::ThirdParty { transport, .. } => *transport,
+        }
+    }
 }
 
 /// Whether a drive serves.

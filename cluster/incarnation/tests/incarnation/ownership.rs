@@ -497,6 +497,7 @@ fn an_owner_that_alone_has_lost_the_drives_leaves_its_volumes_to_others() {
 fn drive_of_a_box(number: u32) -> NewDrive {
     NewDrive {
         home: DriveHome::ThirdParty {
+            transport: weft_proto::fabrics::TransportType::Tcp,
             address: "127.0.0.9:4420".into(),
             subnqn: "nqn.2026-01.org.example:box".parse().expect("a valid NQN"),
             nsid: number,

@@ -187,6 +187,7 @@ fn the_secrets_of_a_target_go_with_its_last_drive() {
             uuid: DriveUuid([nsid as u8; 16]),
             name: format!("box-{nsid}"),
             home: DriveHome::ThirdParty {
+                transport: weft_proto::fabrics::TransportType::Tcp,
                 address: "box:4420".into(),
                 subnqn: subnqn.clone(),
                 nsid,

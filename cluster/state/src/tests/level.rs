@@ -253,6 +253,7 @@ fn each_feature_keeps_its_released_level() {
                 StopReservations,
                 Labels,
                 Tiers,
+                Rdma,
             ],
         ),
     ];

@@ -214,6 +214,7 @@ fn an_external_drive_without_room_is_left_to_those_that_have_a_place() {
     let mut cluster = large();
     let subnqn = "nqn.2026-01.example:box".parse().unwrap();
     let home = DriveHome::ThirdParty {
+        transport: weft_proto::fabrics::TransportType::Tcp,
         address: "box:4420".into(),
         subnqn,
         nsid: 1,
