@@ -203,6 +203,7 @@ impl Agents {
             control_advertise: None,
             nvme_listen,
             nvme_advertise: None,
+            rdma_listen: None,
             discovery_listen,
             metrics_listen,
             drives,

@@ -1,6 +1,7 @@
 //! The transports between the agents of a secure cluster, as [byte streams](weft_block::stream) for NVMe/TCP's PDUs.
 //!
-//! - [`tls`]: a mutual TLS 1.3 handshake over TCP, followed by TLS records or, if both sides ask for it, by plain bytes;
+//! - [`tls`]: a mutual TLS 1.3 handshake over TCP, followed by TLS records or, if both sides ask for it, by plain bytes
+//!   or the ticket for an RDMA connection;
 //! - [`quic`]: one connection for an association, and one stream for each queue pair;
 //! - [`hello`]: tells a member's handshake from a host's connection on a shared port;
 //! - [`probe`]: checks the way to a data port.
@@ -28,6 +29,9 @@ pub const ALPN_TCP: &[u8] = b"weft-fabric-tcp/1";
 
 /// ALPN name of PDUs in QUIC streams.
 pub const ALPN_QUIC: &[u8] = b"weft-fabric-quic/1";
+
+/// ALPN name of a connection that only carries the ticket for one RDMA queue pair.
+pub const ALPN_RDMA: &[u8] = b"weft-fabric-rdma/1";
 
 /// The certificates that a client presented, if any.
 pub type PeerCertificates<'a> = Option<&'a [CertificateDer<'static>]>;

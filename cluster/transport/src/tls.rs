@@ -20,10 +20,13 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use weft_block::stream::{ByteStream, Detached, Stream, detach_layer};
 use weft_buffer::BytesMut;
 
-use crate::{ALPN_TCP, ALPN_TLS, PeerCertificates, REASON_BYTES_MAX, refused};
+use crate::{ALPN_RDMA, ALPN_TCP, ALPN_TLS, PeerCertificates, REASON_BYTES_MAX, refused};
 
 const ACCEPTED: u8 = 0;
 const REFUSED: u8 = 1;
+
+/// The length of a ticket for an RDMA connection.
+pub const TICKET_BYTES: usize = 32;
 
 /// Most bytes that are encrypted for one write, or read at once. As large as the target's reads of a plain socket.
 const BATCH_BYTES: usize = 256 << 10;
@@ -46,6 +49,34 @@ pub async fn connect(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
 ) -> io::Result<Stream> {
+    let (socket, session) = connect_and_be_accepted(socket, config, name).await?.into_inner();
+    into_stream(socket, session.into())
+}
+
+/// Runs the client's side of a handshake that offers [`ALPN_RDMA`], and returns the ticket that the server issues.
+///
+/// # Errors
+/// As [`connect`], or the server has chosen another protocol (`InvalidData`).
+pub async fn fetch_ticket(
+    socket: TcpStream,
+    config: Arc<ClientConfig>,
+    name: ServerName<'static>,
+) -> io::Result<[u8; TICKET_BYTES]> {
+    let mut tls = connect_and_be_accepted(socket, config, name).await?;
+    if tls.get_ref().1.alpn_protocol() != Some(ALPN_RDMA) {
+        let message = "the node does not have fabric.transport = \"rdma\"";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    let mut ticket = [0; TICKET_BYTES];
+    tls.read_exact(&mut ticket).await?;
+    Ok(ticket)
+}
+
+async fn connect_and_be_accepted(
+    socket: TcpStream,
+    config: Arc<ClientConfig>,
+    name: ServerName<'static>,
+) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
     let mut tls = TlsConnector::from(config).connect(name, socket).await?;
     if tls.read_u8().await? != ACCEPTED {
         let mut reason = Vec::new();
@@ -53,8 +84,7 @@ pub async fn connect(
         let _ = tls.take(REASON_BYTES_MAX as u64).read_to_end(&mut reason).await;
         return Err(refused(&reason));
     }
-    let (socket, session) = tls.into_inner();
-    into_stream(socket, session.into())
+    Ok(tls)
 }
 
 /// Runs the server's side of the handshake. `authenticate` returns who the client is, or the reason that it is told.
@@ -66,13 +96,43 @@ pub async fn accept<P>(
     config: Arc<ServerConfig>,
     authenticate: impl FnOnce(PeerCertificates<'_>) -> Result<P, String>,
 ) -> io::Result<(Stream, P)> {
+    let (tls, peer) = accept_and_judge(socket, config, authenticate).await?;
+    let (socket, session) = tls.into_inner();
+    Ok((into_stream(socket, session.into())?, peer))
+}
+
+/// As [`accept`], for a server that also offers [`ALPN_RDMA`]. A client that chooses that gets the ticket from `issue`,
+/// and the result is `None`.
+///
+/// # Errors
+/// As [`accept`].
+pub async fn accept_or_issue<P>(
+    socket: TcpStream,
+    config: Arc<ServerConfig>,
+    authenticate: impl FnOnce(PeerCertificates<'_>) -> Result<P, String>,
+    issue: impl FnOnce(P) -> [u8; TICKET_BYTES],
+) -> io::Result<Option<(Stream, P)>> {
+    let (mut tls, peer) = accept_and_judge(socket, config, authenticate).await?;
+    if tls.get_ref().1.alpn_protocol() == Some(ALPN_RDMA) {
+        tls.write_all(&issue(peer)).await?;
+        tls.flush().await?;
+        return Ok(None);
+    }
+    let (socket, session) = tls.into_inner();
+    Ok(Some((into_stream(socket, session.into())?, peer)))
+}
+
+async fn accept_and_judge<P>(
+    socket: TcpStream,
+    config: Arc<ServerConfig>,
+    authenticate: impl FnOnce(PeerCertificates<'_>) -> Result<P, String>,
+) -> io::Result<(tokio_rustls::server::TlsStream<TcpStream>, P)> {
     let mut tls = TlsAcceptor::from(config).accept(socket).await?;
     match authenticate(tls.get_ref().1.peer_certificates()) {
         Ok(peer) => {
             tls.write_u8(ACCEPTED).await?;
             tls.flush().await?;
-            let (socket, session) = tls.into_inner();
-            Ok((into_stream(socket, session.into())?, peer))
+            Ok((tls, peer))
         }
         Err(reason) => {
             tls.write_all(&[&[REFUSED], reason.as_bytes()].concat()).await?;

@@ -181,6 +181,7 @@ impl ControlPlane {
         let control_listener = listen("control_listen", config.control_listen)?;
         let nvme_listener = listen("nvme_listen", config.nvme_listen)?;
         let discovery_listener = listen("discovery_listen", config.discovery_listen)?;
+        config.check_rdma()?;
         let security = Identity::default();
         crate::metrics::serve(config.metrics_listen, config.metrics_security, &security)?;
         management::serve(&config, &security)?;
@@ -545,6 +546,7 @@ impl ControlPlane {
                 .discovery_listener
                 .try_clone()
                 .context("duplicate the discovery_listen socket")?,
+            rdma: self.config.rdma_listen,
             engine: self.config.engine.clone(),
             fabric: self.config.fabric.clone(),
             limits: self.config.limits.clone(),

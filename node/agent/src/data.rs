@@ -101,6 +101,8 @@ pub(crate) struct DataPlaneOptions {
     pub(crate) data_dir: PathBuf,
     pub(crate) nvme: TcpListener,
     pub(crate) discovery: TcpListener,
+    /// Where hosts are served over RDMA.
+    pub(crate) rdma: Option<std::net::SocketAddr>,
     pub(crate) engine: EngineConfig,
     pub(crate) limits: weft_target::Limits,
     pub(crate) guests: weft_common::config::GuestsConfig,
@@ -148,6 +150,7 @@ impl DataPlane {
             data_dir,
             nvme,
             discovery,
+            rdma,
             engine,
             limits,
             guests,
@@ -157,7 +160,7 @@ impl DataPlane {
             cluster_keys,
         } = options;
         let secrets = secrets::SecretCache::start(client.clone(), map.clone());
-        let network = Network::new(node, network, security.clone(), map.clone());
+        let network = Network::new(node, network, rdma, security.clone(), map.clone());
         supervisor::spawn_local(
             "endpoint-publisher",
             network.clone().publish(client.clone(), identity.incarnation),

@@ -69,6 +69,7 @@ pub fn list() -> Vec<Metric> {
         weft_incarnation::base_cache::METRICS,
         weft_incarnation::deallocation::METRICS,
         weft_initiator::METRICS,
+        weft_rdma::METRICS,
         weft_metadata::metrics::METRICS,
         weft_security::denials::METRICS,
         weft_target::metrics::METRICS,

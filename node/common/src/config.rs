@@ -55,6 +55,13 @@ pub struct Config {
     /// because the discovery log has no place for a name.
     #[serde(default)]
     pub nvme_advertise: Option<String>,
+    /// NVMe over RDMA for hosts, with discovery: an address of an RDMA device. Off unless it is set.
+    #[serde(
+        default,
+        deserialize_with = "addresses::optional_listen_address",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub rdma_listen: Option<SocketAddr>,
     /// NVMe/TCP discovery subsystem.
     #[serde(default = "default_discovery", deserialize_with = "addresses::listen_address")]
     pub discovery_listen: SocketAddr,
@@ -329,6 +336,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "control_advertise",
             "nvme_listen",
             "nvme_advertise",
+            "rdma_listen",
             "discovery_listen",
             "metrics_listen",
             "metrics_security",
@@ -443,6 +451,17 @@ impl Config {
             .unwrap_or_else(|| self.nvme_listen.to_string())
     }
 
+    /// Checks that this machine can serve `rdma_listen`, if that is set.
+    ///
+    /// # Errors
+    /// The library, the device or the allowance of locked memory is missing.
+    pub fn check_rdma(&self) -> anyhow::Result<()> {
+        let Some(address) = self.rdma_listen else {
+            return Ok(());
+        };
+        weft_rdma::Verbs::check(Some(address.ip())).with_context(|| format!("rdma_listen = \"{address}\""))
+    }
+
     /// Returns the listeners with a key of their own.
     pub(crate) fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
         let always = [
@@ -466,6 +485,13 @@ impl Config {
         );
         for address in &self.join.cluster {
             weft_client::validate::address(address).context("join.cluster")?;
+        }
+        if let Some(address) = self.rdma_listen {
+            ensure!(
+                !address.ip().is_unspecified() && address.port() != 0,
+                "rdma_listen = \"{address}\": hosts are told this address; give the IP address of the RDMA \
+                 interface and a port, such as 4420"
+            );
         }
         self.limits.check()?;
         self.guests.mode()?;

@@ -71,13 +71,18 @@ impl HostAcceptor {
         }))
     }
 
-    /// Runs the handshake, if the host begins one.
-    pub(super) async fn accept(&self, socket: TcpStream, peer: SocketAddr) -> io::Result<Accepted> {
-        let host = HostConnection {
+    /// Returns a connection that has proved nothing, so it is refused for hosts that must use TLS.
+    pub(super) fn without_tls(&self, peer: SocketAddr) -> HostConnection {
+        HostConnection {
             secrets: Arc::clone(&self.secrets),
             peer,
             proof: None,
-        };
+        }
+    }
+
+    /// Runs the handshake, if the host begins one.
+    pub(super) async fn accept(&self, socket: TcpStream, peer: SocketAddr) -> io::Result<Accepted> {
+        let host = self.without_tls(peer);
         let mut first = [0];
         socket.peek(&mut first).await?;
         match first {

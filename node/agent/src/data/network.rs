@@ -6,6 +6,7 @@ mod dial;
 mod gate;
 mod listen;
 mod plan;
+mod tickets;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -22,6 +23,7 @@ use weft_initiator::dial::Dialer;
 use weft_metadata::client::MetadataClient;
 use weft_proto::id::{IncarnationId, NodeId};
 use weft_security::Identity;
+use weft_state::endpoints::FabricEndpoints;
 use weft_state::map::NodeState;
 use weft_state::security::Phase;
 use weft_state::{ClusterMap, Command, Feature};
@@ -33,7 +35,8 @@ use plan::{Plan, Plans};
 weft_proto::metrics! {
     ASSOCIATIONS = "weft_agent_fabric_associations", Gauge, "", ["transport"],
         "Associations of this agent with the drives and volume owners of other nodes, by transport: tls, quic, tcp \
-         (unencrypted after a TLS handshake), plain (unauthenticated, in an open cluster).";
+         (unencrypted after a TLS handshake), rdma (likewise), plain and plain_rdma (unauthenticated, in an open \
+         cluster).";
     UNREACHABLE_ADDRESSES = "weft_agent_fabric_unreachable_addresses", Gauge, "", [],
         "Fabric addresses that this agent cannot reach, of running nodes that are on two networks.";
 }
@@ -49,6 +52,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct Network {
     node: NodeId,
     config: FabricConfig,
+    /// The address of `rdma_listen`.
+    rdma: Option<SocketAddr>,
+    tickets: RefCell<tickets::Tickets<gate::Party>>,
     security: Identity,
     map: watch::Receiver<Arc<ClusterMap>>,
     plans: watch::Sender<Plans>,
@@ -61,6 +67,7 @@ impl Network {
     pub(super) fn new(
         node: NodeId,
         config: FabricConfig,
+        rdma: Option<SocketAddr>,
         security: Identity,
         map: watch::Receiver<Arc<ClusterMap>>,
     ) -> Rc<Self> {
@@ -69,6 +76,8 @@ impl Network {
             dialer: MemberDialer::new(security.clone(), plans.subscribe()),
             node,
             config,
+            rdma,
+            tickets: RefCell::new(tickets::Tickets::new()),
             security,
             map,
             plans,
@@ -102,9 +111,20 @@ impl Network {
         }
     }
 
+    /// Returns this node's endpoints, as far as the cluster's level has a place for them.
+    fn endpoints(&self, map: &ClusterMap) -> FabricEndpoints {
+        let rdma = self.rdma.filter(|_| map.supports(Feature::Rdma));
+        FabricEndpoints {
+            rdma,
+            rdma_for_nodes: rdma.is_some()
+                && self.config.transport == weft_common::config::fabric::Transport::Rdma,
+            ..self.config.endpoints()
+        }
+    }
+
     fn is_published(&self, map: &ClusterMap) -> bool {
         let own = map.nodes.get(&self.node);
-        own.is_none_or(|own| own.fabric == self.config.endpoints())
+        own.is_none_or(|own| own.fabric == self.endpoints(map))
     }
 
     /// Puts this node's endpoints into the map, as soon as the cluster's level allows.
@@ -116,10 +136,16 @@ impl Network {
                 Feature::FabricEndpoints.level()
             );
         }
+        if !map.borrow().supports(Feature::Rdma) && self.rdma.is_some() {
+            tracing::warn!(
+                "rdma_listen is served, but not shown to hosts or nodes below cluster level {}; run `weft upgrade finish`",
+                Feature::Rdma.level()
+            );
+        }
         let is_due =
             |map: &Arc<ClusterMap>| map.supports(Feature::FabricEndpoints) && !self.is_published(map);
         while map.wait_for(is_due).await.is_ok() {
-            let endpoints = self.config.endpoints();
+            let endpoints = self.endpoints(&map.borrow());
             if let Err(error) = client
                 .propose(Command::SetFabricEndpoints { by, endpoints })
                 .await

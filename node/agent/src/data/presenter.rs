@@ -23,6 +23,7 @@ use weft_incarnation::threads::Thread;
 use weft_incarnation::{forwarding, reservations};
 use weft_initiator::HostIdentity;
 use weft_initiator::dial::Dialer;
+use weft_proto::fabrics::TransportType;
 use weft_proto::id::{ClusterId, DriveId, Epoch, NodeId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
@@ -608,15 +609,17 @@ fn discovery_records(map: &ClusterMap, cluster: ClusterId) -> Vec<DiscoveryRecor
     let mut records = Vec::new();
     for (volume, subnqn, hosts) in volumes.chain(snapshots).filter(|(.., hosts)| !hosts.is_empty()) {
         for node in map.nodes.values().filter(|node| volume.is_presented_by(node)) {
-            let Ok(address) = node.nvme_address.parse::<SocketAddr>() else {
-                continue;
-            };
-            records.push(DiscoveryRecord {
-                subnqn: subnqn.clone(),
-                address,
-                portid: u16::try_from(node.id.0).unwrap_or(u16::MAX),
-                hosts: AllowedHosts::List(hosts.clone()),
-            });
+            let portid = u16::try_from(node.id.0).unwrap_or(u16::MAX);
+            let tcp = node.nvme_address.parse::<SocketAddr>().ok();
+            for (transport, address) in [(TransportType::Tcp, tcp), (TransportType::Rdma, node.fabric.rdma)] {
+                records.extend(address.map(|address| DiscoveryRecord {
+                    subnqn: subnqn.clone(),
+                    address,
+                    transport,
+                    portid,
+                    hosts: AllowedHosts::List(hosts.clone()),
+                }));
+            }
         }
     }
     records

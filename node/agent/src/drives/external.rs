@@ -1,4 +1,4 @@
-//! External drives: namespaces of NVMe/TCP targets other than Weft, which are tested before they are trusted.
+//! External drives: namespaces of NVMe-oF targets other than Weft, which are tested before they are trusted.
 //!
 //! Safety depends on the target rejecting writes from a preempted host. So before any cluster data is written, a test
 //! with two host IDs verifies that it does. A target without working reservations is rejected, and no flag overrides
@@ -6,6 +6,7 @@
 
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use weft_block::label::{self, Label, LabelError};
@@ -17,6 +18,7 @@ use weft_incarnation::local_drive::RESERVATION;
 use weft_initiator::{ConnectError, ConnectOptions, Controller, HostIdentity, Keyring, ReservationError};
 use weft_metadata::client::MetadataClient;
 use weft_proto::band::DriveClass;
+use weft_proto::fabrics::TransportType;
 use weft_proto::grpc::admin::ThirdParty;
 use weft_proto::id::{DriveId, DriveUuid, HostId};
 use weft_proto::media::IndirectionUnit;
@@ -26,6 +28,8 @@ use weft_proto::nvme::reservation::{
 };
 use weft_proto::nvme::status::Status;
 use weft_proto::units::Lba;
+use weft_rdma::{Fabric, Verbs};
+use weft_state::Feature;
 use weft_state::command::NewDrive;
 use weft_state::map::{Cluster, ClusterMap, DriveHome};
 use weft_state::secrets::{Held, Holder};
@@ -57,12 +61,23 @@ pub(crate) async fn verify_and_label(
         subnqn,
         nsid,
         box_name,
+        rdma,
     } = source;
+    let transport = if rdma {
+        TransportType::Rdma
+    } else {
+        TransportType::Tcp
+    };
+    if rdma {
+        map.require(Feature::Rdma)?;
+        Verbs::check(None)?;
+    }
     let name = format!("target {address}, subsystem {subnqn}, namespace {nsid}");
     let (stored, address) = super::target_names::first_address(&address, map).await?;
     let subnqn: Nqn = subnqn.parse().with_context(|| format!("subsystem `{subnqn}`"))?;
     let target = Target {
         address,
+        rdma: Verbs::for_transport(transport),
         subnqn: subnqn.clone(),
         nsid,
         hostnqn: host.hostnqn,
@@ -78,6 +93,7 @@ pub(crate) async fn verify_and_label(
         name: format!("{box_name}-{nsid}"),
         home: DriveHome::ThirdParty {
             address: stored,
+            transport,
             subnqn,
             nsid,
             box_name,
@@ -124,6 +140,7 @@ pub(super) fn drive_at(map: &ClusterMap, source: &ThirdParty) -> Option<DriveId>
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) address: SocketAddr,
+    pub(crate) rdma: Option<Arc<dyn Fabric>>,
     pub(crate) subnqn: Nqn,
     pub(crate) nsid: u32,
     pub(crate) hostnqn: Nqn,
@@ -286,6 +303,7 @@ impl Target {
         };
         let mut options = ConnectOptions::new(self.address, self.subnqn.clone(), host);
         options.keyring.clone_from(&self.keyring);
+        options.rdma.clone_from(&self.rdma);
         let controller = Controller::connect(options)
             .await
             .map_err(|error| self.explain_connect(error))?;

@@ -172,6 +172,7 @@ impl RemoteDrives {
         };
         let mut options = ConnectOptions::new(address, subnqn, host);
         options.dialer = external.is_none().then(|| self.options.network.dialer());
+        options.rdma = weft_rdma::Verbs::for_transport(drive.home.transport());
         options.kato = self.options.keep_alive;
         options.keyring = Holder::of_drive(&drive.home).map(|target| self.options.secrets.keyring(target));
         // The lease depends on Reservation Reports, which must not wait behind a rebuild's data.

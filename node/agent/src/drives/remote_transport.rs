@@ -79,6 +79,7 @@ impl Connection {
         Rc::new(Self {
             target: Target {
                 address: options.address,
+                rdma: options.rdma.clone(),
                 subnqn: options.subnqn.clone(),
                 nsid,
                 hostnqn: options.host.hostnqn.clone(),

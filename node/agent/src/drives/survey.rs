@@ -105,6 +105,7 @@ impl DataThreadState {
                 .await?
                 .next()
                 .with_context(|| format!("`{address}` has no address"))?,
+            rdma: weft_rdma::Verbs::for_transport(drive.home.transport()),
             subnqn: subnqn.clone(),
             nsid: *nsid,
             hostnqn: view::node_host_nqn(cluster.id, node),

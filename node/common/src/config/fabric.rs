@@ -21,10 +21,13 @@ pub enum Transport {
     Quic,
     /// Plain TCP after a mutual TLS handshake, for trusted networks.
     Tcp,
+    /// Plain RDMA at `rdma_listen`, with a ticket from a mutual TLS handshake. It is used in an open cluster too.
+    #[value(skip)]
+    Rdma,
 }
 
 impl Transport {
-    /// Every transport.
+    /// The transports that need no RDMA device.
     pub const ALL: [Self; 3] = [Self::Tcp, Self::Tls, Self::Quic];
 
     /// The name in the configuration.
@@ -34,6 +37,7 @@ impl Transport {
             Self::Tls => "tls",
             Self::Quic => "quic",
             Self::Tcp => "tcp",
+            Self::Rdma => "rdma",
         }
     }
 
@@ -53,6 +57,7 @@ impl FabricConfig {
         FabricEndpoints {
             addresses: addresses.clone(),
             quic: self.transport == Transport::Quic,
+            ..FabricEndpoints::default()
         }
     }
 }
@@ -95,6 +100,10 @@ pub(super) fn check(config: &Config) -> anyhow::Result<()> {
     ensure!(
         *data_threads == 1 || *transport != Transport::Quic,
         "fabric.data_threads is {data_threads}, but fabric.transport = \"quic\" runs on one thread; use \"tls\", or one thread"
+    );
+    ensure!(
+        *transport != Transport::Rdma || config.rdma_listen.is_some(),
+        "fabric.transport = \"rdma\" needs rdma_listen; set that to an address of this server's RDMA interface"
     );
     ensure!(
         listen.len() <= NETWORKS_MAX,

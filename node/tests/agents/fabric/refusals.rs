@@ -60,6 +60,7 @@ impl Dialer for Caller {
             Transport::Tcp => ALPN_TCP,
             Transport::Tls => ALPN_TLS,
             Transport::Quic => ALPN_QUIC,
+            Transport::Rdma => unreachable!("these tests have no RDMA device"),
         };
         let mut config = self.identity.client_config(&[alpn], None);
         Arc::make_mut(&mut config).client_auth_cert_resolver = Arc::clone(&self.certificate);

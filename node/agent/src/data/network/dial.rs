@@ -1,6 +1,6 @@
 //! Opens associations with other nodes according to their [`Plan`]s, and keeps a table of them.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -15,9 +15,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use weft_block::stream::Stream;
 use weft_common::config::fabric::Transport;
-use weft_initiator::dial::{Dialer, Link, connect_tcp};
+use weft_initiator::dial::{Dialer, Link, RdmaRoute, connect_tcp};
+use weft_proto::fabrics::rdma::Ticket;
 use weft_security::{Identity, server_name};
-use weft_transport::{ALPN_QUIC, ALPN_TCP, ALPN_TLS, quic, tls};
+use weft_transport::{ALPN_QUIC, ALPN_RDMA, ALPN_TCP, ALPN_TLS, quic, tls};
 
 use super::ASSOCIATIONS;
 use super::plan::{Plan, Plans};
@@ -32,8 +33,9 @@ const REPLACEMENT_INTERVAL: Duration = Duration::from_millis(20);
 /// Time for a connection that only tests the way.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The label of associations without a handshake.
+/// The labels of associations without a handshake.
 const PLAIN: &str = "plain";
+const PLAIN_RDMA: &str = "plain_rdma";
 
 /// Dials other nodes.
 #[derive(Clone, Debug)]
@@ -57,7 +59,11 @@ type Key = (String, SocketAddr, &'static str);
 
 impl MemberDialer {
     pub(super) fn new(security: Identity, plans: watch::Receiver<Plans>) -> Self {
-        for transport in Transport::ALL.map(Transport::label).into_iter().chain([PLAIN]) {
+        for transport in Transport::ALL.map(Transport::label).into_iter().chain([
+            Transport::Rdma.label(),
+            PLAIN,
+            PLAIN_RDMA,
+        ]) {
             metrics::gauge!(ASSOCIATIONS, "transport" => transport).set(0);
         }
         Self {
@@ -77,7 +83,7 @@ impl MemberDialer {
         let (node, address, _) = table
             .associations
             .keys()
-            .find(|(.., transport)| *transport == PLAIN)?;
+            .find(|(.., transport)| [PLAIN, PLAIN_RDMA].contains(transport))?;
         Some((node.clone(), *address))
     }
 
@@ -143,7 +149,21 @@ impl MemberDialer {
     async fn connect_to(&self, plan: &Plan, address: SocketAddr) -> io::Result<MemberLink> {
         let config = |alpn: &[&[u8]]| self.security.client_config(alpn, Some(plan.node));
         let entry = |transport| Entry::new(self.clone(), (plan.name.clone(), address, transport));
-        let (entry, first, way) = if !plan.is_secure {
+        let (entry, first, way) = if let Some(target) = plan.rdma {
+            // The hello of a member is recognised by the name of TLS.
+            let tls = plan.is_secure.then(|| config(&[ALPN_RDMA, ALPN_TLS]));
+            let entry = entry(if plan.is_secure {
+                Transport::Rdma.label()
+            } else {
+                PLAIN_RDMA
+            });
+            let first = Cell::new(match &tls {
+                Some(config) => Some(fetch_ticket(address, Arc::clone(config)).await?),
+                // This chooses among the addresses, and is all that a probe needs.
+                None => connect_tcp(address).await.map(|_| None)?,
+            });
+            (entry, None, Way::Rdma { target, tls, first })
+        } else if !plan.is_secure {
             let entry = entry(PLAIN);
             (entry, Some(connect_tcp(address).await?.into()), Way::Plain)
         } else if plan.transport == Transport::Quic {
@@ -173,6 +193,11 @@ impl MemberDialer {
 
 async fn connect_tls(address: SocketAddr, config: Arc<rustls::ClientConfig>) -> io::Result<Stream> {
     tls::connect(connect_tcp(address).await?, config, server_name()).await
+}
+
+async fn fetch_ticket(address: SocketAddr, config: Arc<rustls::ClientConfig>) -> io::Result<Ticket> {
+    let bytes = tls::fetch_ticket(connect_tcp(address).await?, config, server_name()).await?;
+    Ok(zerocopy::transmute!(bytes))
 }
 
 impl Dialer for MemberDialer {
@@ -211,6 +236,13 @@ enum Way {
     Plain,
     Tls(Arc<rustls::ClientConfig>),
     Quic(quic::Client),
+    Rdma {
+        target: SocketAddr,
+        /// For fetching tickets, in a secure cluster.
+        tls: Option<Arc<rustls::ClientConfig>>,
+        /// The ticket that chose the address, until the admin queue takes it.
+        first: Cell<Option<Ticket>>,
+    },
 }
 
 /// All queues of an association use the address that responded first.
@@ -238,7 +270,29 @@ impl Link for MemberLink {
                 .boxed_local(),
             (None, Way::Tls(config)) => connect_tls(self.address, Arc::clone(config)).boxed_local(),
             (None, Way::Quic(client)) => client.open().boxed_local(),
+            (None, Way::Rdma { .. }) => {
+                std::future::ready(Err(io::ErrorKind::Unsupported.into())).boxed_local()
+            }
         }
+    }
+
+    fn route_rdma(&self) -> Option<LocalBoxFuture<'static, io::Result<RdmaRoute>>> {
+        let Way::Rdma { target, tls, first } = &self.way else {
+            return None;
+        };
+        let mut route = RdmaRoute {
+            fabric: Arc::new(weft_rdma::Verbs),
+            address: *target,
+            ticket: first.take(),
+        };
+        let issuer = self.address;
+        let config = tls.clone().filter(|_| route.ticket.is_none());
+        Some(Box::pin(async move {
+            if let Some(config) = config {
+                route.ticket = Some(fetch_ticket(issuer, config).await?);
+            }
+            Ok(route)
+        }))
     }
 
     fn superseded(&self) -> LocalBoxFuture<'static, ()> {
@@ -246,6 +300,7 @@ impl Link for MemberLink {
         // The transport of a plain association does not matter yet.
         let is_same = move |plan: &Plan| {
             (plan.node, &plan.addresses, plan.is_secure) == (used.node, &used.addresses, used.is_secure)
+                && plan.rdma == used.rdma
                 && (!plan.is_secure || plan.transport == used.transport)
         };
         Box::pin(async move {

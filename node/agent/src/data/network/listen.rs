@@ -4,16 +4,18 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use futures_util::future::LocalBoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 use weft_common::config::fabric::Transport;
 use weft_common::supervisor;
+use weft_proto::fabrics::rdma::Token;
+use weft_rdma::{Fabric as _, Verbs};
 use weft_security::Denial;
-use weft_target::accept::{Accepted, Acceptor, serve_stream, serve_with};
-use weft_transport::{ALPN_QUIC, ALPN_TCP, ALPN_TLS, hello, quic, tls};
+use weft_target::accept::{Accepted, Acceptor, RdmaAccepted, serve_rdma, serve_stream, serve_with};
+use weft_transport::{ALPN_QUIC, ALPN_RDMA, ALPN_TCP, ALPN_TLS, hello, quic, tls};
 
 use super::Network;
 use super::gate::{Gate, Party, deny};
@@ -84,6 +86,10 @@ impl Network {
                 tracing::info!(%address, "listening on the fabric address");
             });
         }
+        if let Some(address) = self.rdma {
+            self.serve_rdma(shard, address, Rc::clone(&hosts))
+                .with_context(|| format!("rdma_listen = \"{address}\": cannot listen"))?;
+        }
         for (listener, serves_members) in [(nvme, is_shared), (discovery, false)] {
             let port = Port {
                 network: Rc::clone(self),
@@ -93,6 +99,31 @@ impl Network {
             };
             spawn_listener(listener, shard, port);
         }
+        Ok(())
+    }
+
+    /// A request with a ticket is a node's. Any other is a host's.
+    fn serve_rdma(
+        self: &Rc<Self>,
+        shard: &Shard,
+        address: SocketAddr,
+        hosts: Rc<HostAcceptor>,
+    ) -> io::Result<()> {
+        let network = Rc::clone(self);
+        let gate = Rc::clone(&shard.gate);
+        let acceptor = move |from, token: Option<Token>| {
+            let redeemed = token.and_then(|token| network.tickets.borrow_mut().redeem(token, Instant::now()));
+            let (member, proof) = redeemed.unzip();
+            let party = member.unwrap_or_else(|| Party::Host(Arc::new(hosts.without_tls(from))));
+            let authorizer = Some(gate.authorizer(from, party));
+            RdmaAccepted { authorizer, proof }
+        };
+        let serving = serve_rdma(
+            Verbs.listen(address)?,
+            Rc::clone(&shard.registry),
+            Box::new(acceptor),
+        );
+        supervisor::spawn_local("rdma-listener", serving);
         Ok(())
     }
 
@@ -162,17 +193,22 @@ impl Port {
             // The server's order decides, so plain bytes follow only if both nodes are set to `tcp`.
             let alpn: &[&[u8]] = match config.transport {
                 Transport::Tcp => &[ALPN_TCP, ALPN_TLS],
+                Transport::Rdma => &[ALPN_RDMA, ALPN_TLS],
                 Transport::Tls | Transport::Quic => &[ALPN_TLS],
             };
-            let accepted = tls::accept(socket, security.server_config(alpn), |chain| {
+            let authenticate = |chain: weft_transport::PeerCertificates<'_>| {
                 let party = gate.authenticate(from, chain)?;
                 let denial =
                     || Denial::Forbidden("this port is for hosts; nodes use the fabric addresses".to_owned());
                 self.serves_members
                     .then_some(party)
                     .ok_or_else(|| deny(from, &denial()))
-            });
-            accepted.await.inspect_err(|error| note_failure(from, error))?
+            };
+            let issue =
+                |party| zerocopy::transmute!(self.network.tickets.borrow_mut().issue(party, Instant::now()));
+            let accepted = tls::accept_or_issue(socket, security.server_config(alpn), authenticate, issue);
+            let accepted = accepted.await.inspect_err(|error| note_failure(from, error))?;
+            accepted.ok_or_else(|| io::Error::other("it has fetched a ticket for RDMA"))?
         } else if let Some(hosts) = &self.hosts {
             let (stream, host) = hosts.accept(socket, from).await?;
             (stream, Party::Host(Arc::new(host)))

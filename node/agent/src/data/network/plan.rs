@@ -20,6 +20,8 @@ pub(super) struct Plan {
     pub(super) is_secure: bool,
     /// [`Transport::Tcp`] is an offer, which the other node may answer with TLS.
     pub(super) transport: Transport,
+    /// Where the queue pairs go if both nodes have chosen RDMA. `addresses` then only issue tickets.
+    pub(super) rdma: Option<SocketAddr>,
 }
 
 impl Plan {
@@ -42,7 +44,12 @@ pub(super) fn plans(map: &ClusterMap, own: Transport, phase: Phase) -> Plans {
     nodes.sort_by_key(|node| node.state == NodeState::Up);
     let plans = nodes.into_iter().filter_map(|node| {
         let nvme = node.nvme_address.parse().ok()?;
+        let rdma = node
+            .fabric
+            .rdma
+            .filter(|_| own == Transport::Rdma && node.fabric.rdma_for_nodes);
         let plan = Plan {
+            rdma,
             node: node.id,
             name: node.name.clone(),
             addresses: match &node.fabric.addresses[..] {
@@ -52,6 +59,7 @@ pub(super) fn plans(map: &ClusterMap, own: Transport, phase: Phase) -> Plans {
             is_secure: phase >= Phase::Switching,
             transport: match own {
                 Transport::Quic if !node.fabric.quic => Transport::Tls,
+                Transport::Rdma if rdma.is_none() => Transport::Tls,
                 own => own,
             },
         };
