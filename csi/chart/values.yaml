@@ -55,6 +55,8 @@ driver:
   kubeletDirectory: /var/lib/kubelet
   # kernel, or fuse for nodes without NVMe/TCP. With fuse, volumes fail when the node's driver pod ends.
   attach: kernel
+  # tcp, or rdma if the agents have rdma_listen and the nodes the module nvme-rdma.
+  transport: tcp
   controllerReplicas: 2
   nodeSelector: {}
   tolerations:

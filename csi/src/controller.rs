@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use tonic::{Code, Request, Response, Status};
 use weft_client::Client;
+use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::MIB;
 use weft_state::Feature;
@@ -13,8 +14,8 @@ use crate::parameters::Parameters;
 use crate::proto::controller_server::Controller;
 use crate::proto::*;
 use crate::request::{
-    self, ADDRESSES, Busy, EXAMINED, RECOVER, Reply, Result, SUBNQN, Sizes, Usage, invalid, page, required,
-    status, status_with, unless_gone,
+    self, ADDRESSES, Busy, EXAMINED, RDMA_ADDRESSES, RECOVER, Reply, Result, SUBNQN, Sizes, Usage, invalid,
+    page, required, status, status_with, unless_gone,
 };
 use crate::{deletion, inspection, names, snapshots, volumes};
 
@@ -37,11 +38,16 @@ const CAPABILITIES: [i32; 13] = [
 pub(crate) struct ControllerService {
     client: Client,
     busy: Busy,
+    transport: TransportType,
 }
 
 impl ControllerService {
-    pub(crate) fn new(client: Client, busy: Busy) -> Self {
-        Self { client, busy }
+    pub(crate) fn new(client: Client, busy: Busy, transport: TransportType) -> Self {
+        Self {
+            client,
+            busy,
+            transport,
+        }
     }
 
     async fn volume(&self, id: &str) -> Result<weft_state::map::Volume> {
@@ -110,6 +116,10 @@ impl Controller for ControllerService {
         let host =
             names::host_of_id(node).ok_or_else(|| Status::not_found(format!("node {node:?} not found")))?;
         self.store_secrets(&host, secrets).await.map_err(status)?;
+        self.client
+            .check_transport(id, &host, self.transport)
+            .await
+            .map_err(status)?;
         let mut publish_context = BTreeMap::new();
         if map.supports(Feature::Contents) && usage.filesystem.is_some() {
             if !usage.is_read_only && inspection::mark_if_blank(&self.client, volume).await? {
@@ -130,7 +140,7 @@ impl Controller for ControllerService {
         } else {
             self.client.attach_sole_host(id, &host).await
         };
-        let attached = attached.map_err(status)?;
+        let attached = attached.map_err(status)?.over(self.transport);
         // The same for each call, whichever node owns the volume.
         let mut addresses = attached.addresses;
         addresses.sort_by_cached_key(|address| names::base(&format!("{id} {address}")));
@@ -140,7 +150,12 @@ impl Controller for ControllerService {
             .map(ToString::to_string)
             .collect();
         publish_context.insert(SUBNQN.to_owned(), attached.subnqn.into());
-        publish_context.insert(ADDRESSES.to_owned(), addresses.join(","));
+        let key = if self.transport.is_tcp() {
+            ADDRESSES
+        } else {
+            RDMA_ADDRESSES
+        };
+        publish_context.insert(key.to_owned(), addresses.join(","));
         Ok(Response::new(ControllerPublishResponse { publish_context }))
     }
 

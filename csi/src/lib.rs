@@ -49,6 +49,8 @@ pub struct Driver {
     pub version: String,
     /// For the controller service: the cluster.
     pub controller: Option<Client>,
+    /// The transport over which the controller has nodes connect.
+    pub transport: weft_proto::fabrics::TransportType,
     /// For the node service: the node's name, and the machine.
     pub node: Option<(String, Host)>,
 }
@@ -111,7 +113,7 @@ impl Driver {
             .add_service(IdentityServer::new(Observed(identity)))
             .add_optional_service(
                 self.controller
-                    .map(|client| controller::ControllerService::new(client, busy))
+                    .map(|client| controller::ControllerService::new(client, busy, self.transport))
                     .map(Observed)
                     .map(ControllerServer::new),
             )

@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use tonic::{Request, Response, Status};
 use weft_host::{Host, Repairer, Target, check, filesystem, loop_device, mounts};
+use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_state::secrets::Kind;
 
 use crate::proto::node_server::Node;
 use crate::proto::*;
-use crate::request::{self, ADDRESSES, Busy, Reply, Result, SUBNQN, Sizes, Usage, failed, invalid, required};
+use crate::request::{
+    self, ADDRESSES, Busy, RDMA_ADDRESSES, Reply, Result, SUBNQN, Sizes, Usage, failed, invalid, required,
+};
 use crate::{names, staging};
 
 const CAPABILITIES: [i32; 5] = [
@@ -88,13 +91,18 @@ impl NodeService {
     fn target(&self, request: &NodeStageRequest) -> Result<Target> {
         let malformed = || invalid("the publish context is not that of ControllerPublishVolume");
         let value = |key| request.publish_context.get(key).ok_or_else(malformed);
-        let addresses: std::result::Result<_, _> = value(ADDRESSES)?.split(',').map(str::parse).collect();
+        let (transport, addresses) = match value(RDMA_ADDRESSES) {
+            Ok(addresses) => (TransportType::Rdma, addresses),
+            Err(_) => (TransportType::Tcp, value(ADDRESSES)?),
+        };
+        let addresses: std::result::Result<_, _> = addresses.split(',').map(str::parse).collect();
         let secrets = request::host_secrets(&request.secrets)?;
         let secret = |kind| secrets.get(&kind).map(|secret| secret.expose().to_owned());
         Ok(Target {
             subnqn: value(SUBNQN)?.parse().map_err(|_| malformed())?,
             host: self.nqn.clone(),
             addresses: addresses.map_err(|_| malformed())?,
+            transport,
             dhchap_secret: secret(Kind::Host),
             dhchap_ctrl_secret: secret(Kind::Controller),
         })

@@ -18,6 +18,8 @@ pub(crate) type Reply<T> = Result<Response<T>>;
 /// The keys of a publish context.
 pub(crate) const SUBNQN: &str = "subnqn";
 pub(crate) const ADDRESSES: &str = "addresses";
+/// In place of [`ADDRESSES`], so that a node of an earlier release refuses them instead of trying TCP.
+pub(crate) const RDMA_ADDRESSES: &str = "rdmaAddresses";
 /// The controller has found data or left the blank mark, so the node need not read the whole volume. This key never
 /// allows a format: Kubernetes keeps a context for as long as the volume is attached.
 pub(crate) const EXAMINED: &str = "examined";

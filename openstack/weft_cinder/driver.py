@@ -25,6 +25,7 @@ OPTIONS = [
     cfg.StrOpt("weft_ca_file", help="The authority of the listeners' certificates. Default: the system's."),
     cfg.StrOpt("weft_tls_server_name", help="The name in those certificates: `weft` for the nodes' own."),
     cfg.StrOpt("weft_pool", default="default", help="The pool of new volumes."),
+    cfg.StrOpt("weft_transport", default="tcp", choices=["tcp", "rdma"], help="The transport of new connections."),
 ]
 cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
 
@@ -330,11 +331,17 @@ class WeftDriver(driver.VolumeDriver):
             self._label(volume, volume.project_id)
         # Last, because Cinder does not terminate a connection that has failed.
         attached = self._access.grant(volume, host)
-        addresses = (address.rpartition(":") for address in attached["addresses"])
+        transport = self.configuration.weft_transport
+        paths = attached.get("rdma_addresses" if transport == "rdma" else "addresses")
+        if not paths:
+            self._access.release(volume, host, None)
+            reason = f"no node serves {volume.name} to {host} over {transport}; set rdma_listen, or weft_transport = tcp"
+            raise exception.VolumeBackendAPIException(data=reason)
+        addresses = (address.rpartition(":") for address in paths)
         data = {
             "target_nqn": attached["subnqn"],
             "host_nqn": host,
-            "portals": [(address.strip("[]"), port, "tcp") for address, _, port in addresses],
+            "portals": [(address.strip("[]"), port, transport) for address, _, port in addresses],
             "vol_uuid": info["uuid"],
             "ns_id": 1,
             "discard": True,

@@ -31,6 +31,9 @@ spec:
             - --endpoint=/csi/csi.sock
             - {{ printf "--driver-name=%s" .Values.driver.name | quote }}
             - {{ printf "--cluster=%s" (include "weft.cluster" .) | quote }}
+            {{- if ne (.Values.driver.transport | default "tcp") "tcp" }}
+            - {{ printf "--transport=%s" .Values.driver.transport | quote }}
+            {{- end }}
             {{- if .Values.credentialSecret }}
             - --credential=/etc/weft/credential.pem
             {{- end }}

@@ -4,6 +4,7 @@ mod secrets;
 
 use std::net::{SocketAddr, UdpSocket};
 
+use weft_proto::fabrics::TransportType;
 use weft_proto::id::{ClusterId, HostId};
 use weft_proto::nqn::Nqn;
 use weft_state::hosts::HostKind;
@@ -31,6 +32,8 @@ pub struct AdapterSpec {
     pub agent: Option<String>,
     /// Whether a new attachment in a secure cluster gets a TLS key, from level 7 on. The adapter has to support TLS.
     pub tls: bool,
+    /// The transport of the adapter's paths. RDMA has no TLS.
+    pub transport: TransportType,
 }
 
 impl AdapterSpec {
@@ -43,6 +46,7 @@ impl AdapterSpec {
             shared: false,
             agent: None,
             tls: false,
+            transport: TransportType::Tcp,
         }
     }
 
@@ -72,7 +76,7 @@ pub struct AdapterAccess {
     pub hostid: HostId,
     /// Its secrets, in a secure cluster.
     pub secrets: SecretSet,
-    /// The NVMe/TCP addresses of the nodes that present the volume.
+    /// The addresses of the nodes that present the volume.
     pub addresses: Vec<SocketAddr>,
     /// The one of them on the adapter's server.
     pub local: Option<SocketAddr>,
@@ -94,6 +98,7 @@ impl Client {
         map.require(Feature::Adapter)?;
         let (host, hostid) = spec.host(cluster_id(&map)?, volume)?;
         let address = |node: &Node| node.nvme_address.parse::<SocketAddr>().ok();
+        self.check_transport(&volume.name, &host, spec.transport).await?;
         let own = match &spec.agent {
             Some(agent) => {
                 let unknown = || {
@@ -114,9 +119,13 @@ impl Client {
             None => volume.clone(),
         };
         let nodes = map.nodes.values().filter(|node| volume.is_presented_by(node));
-        let addresses: Vec<SocketAddr> = nodes.filter_map(address).collect();
+        let path = |node: &Node| match spec.transport {
+            TransportType::Tcp => address(node),
+            TransportType::Rdma => node.fabric.rdma,
+        };
+        let addresses: Vec<SocketAddr> = nodes.filter_map(path).collect();
         let local = own
-            .and_then(address)
+            .and_then(path)
             .filter(|own| spec.agent.is_some() || addresses.contains(own));
         let was_allowed = volume.allowed_hosts.contains(&host);
         let mut warnings = Vec::new();
@@ -138,8 +147,13 @@ impl Client {
             ));
             SecretSet::new()
         } else {
-            self.allow_with_secrets(&map, volume, &host, spec.tls && !was_allowed)
-                .await?
+            self.allow_with_secrets(
+                &map,
+                volume,
+                &host,
+                spec.tls && spec.transport.is_tcp() && !was_allowed,
+            )
+            .await?
         };
         Ok(AdapterAccess {
             volume: volume.clone(),

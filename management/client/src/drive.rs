@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_metadata::Status;
 use weft_proto::band::DriveClass;
+use weft_proto::fabrics::TransportType;
 use weft_proto::grpc::admin::add_drive_request::Source;
 use weft_proto::grpc::admin::{AddDriveRequest, ThirdParty};
 use weft_proto::id::{DriveId, IncarnationId};
@@ -27,6 +28,8 @@ use crate::{Client, DriveInfo, Error, Removed, Result, agent, validate, view};
 pub struct DriveSpec {
     /// Where the drive is.
     pub source: DriveSource,
+    /// The transport that reaches an external target.
+    pub transport: TransportType,
     /// Its media class.
     pub class: DriveClass,
     /// Whether a drive that rotates gets `hdd` instead of `tlc`.
@@ -45,6 +48,7 @@ impl DriveSpec {
     pub fn new(source: DriveSource) -> Self {
         Self {
             source,
+            transport: TransportType::Tcp,
             class: DriveClass::Tlc,
             detects_class: true,
             indirection_unit: None,
@@ -64,7 +68,7 @@ pub enum DriveSource {
         /// Absolute path on its server.
         path: PathBuf,
     },
-    /// A namespace of an external NVMe/TCP target.
+    /// A namespace of an external NVMe-oF target.
     External {
         /// Control address of the agent that tests the drive; `None` for the client's first address.
         agent: Option<String>,
@@ -287,7 +291,11 @@ impl Client {
     /// # Errors
     /// `Invalid` for a malformed address or path. `Refused` if the agent finds the drive unusable or not empty.
     pub async fn add_drive(&self, spec: &DriveSpec) -> Result<AddedDrive> {
+        let rdma = spec.transport == TransportType::Rdma;
         let (agent, source) = match &spec.source {
+            DriveSource::Local { .. } if rdma => {
+                return Err(Error::invalid("only an external drive has a transport"));
+            }
             DriveSource::Local { agent, path } => (
                 Some(agent.as_str()),
                 Source::Path(validate::path(path)?.to_owned()),
@@ -300,6 +308,7 @@ impl Client {
                 domain,
             } => {
                 let target = ThirdParty {
+                    rdma,
                     address: address.to_string(),
                     subnqn: subnqn.to_string(),
                     nsid: *nsid,
@@ -320,6 +329,7 @@ impl Client {
                 validate::address(address)?;
                 let host = address.rsplit_once(':').map_or("", |(host, _)| host);
                 let target = ThirdParty {
+                    rdma,
                     address: address.clone(),
                     subnqn: subnqn.to_string(),
                     nsid: *nsid,
@@ -339,10 +349,12 @@ impl Client {
             }
             DriveSource::ExternalByName { address, subnqn, .. } => Some(Holder::target(address, subnqn)),
         };
-        // An older agent would ignore the unit.
-        if spec.indirection_unit.is_some() || spec.class != spec.class.stored() {
+        // An older agent would ignore the unit and the transport.
+        let has_tiers = spec.indirection_unit.is_some() || spec.class != spec.class.stored();
+        let needs = rdma.then_some(weft_state::Feature::Rdma);
+        if let Some(feature) = needs.or(has_tiers.then_some(weft_state::Feature::Tiers)) {
             let map = self.map().await?;
-            map.require(weft_state::Feature::Tiers)
+            map.require(feature)
                 .map_err(|refusal| crate::refusal::to_error(&refusal, &map))?;
         }
         let request = AddDriveRequest {

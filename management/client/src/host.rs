@@ -5,8 +5,10 @@ use std::net::SocketAddr;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_proto::fabrics::TransportType;
 use weft_proto::id::NodeId;
 use weft_proto::nqn::{self, Nqn};
+use weft_state::map::Node;
 use weft_state::map::Volume;
 use weft_state::names::shell_word;
 use weft_state::secrets::{Holder, Kind, Kinds, SecretSet};
@@ -65,6 +67,12 @@ pub struct HostAttachment {
     pub volume: String,
     /// The NVMe/TCP address of each path, the owner's first.
     pub addresses: Vec<SocketAddr>,
+    /// As `connect`, for the paths over RDMA. A host that must use TLS has none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rdma_connect: Vec<String>,
+    /// As `addresses`, for the paths over RDMA.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rdma_addresses: Vec<SocketAddr>,
 }
 
 impl HostAttachment {
@@ -76,8 +84,14 @@ impl HostAttachment {
             .unwrap_or_default();
         let lines = connect_lines_to(map, volume, &subnqn).into_iter();
         let options = connect_options(&secrets, &host, &subnqn);
+        let rdma_addresses = rdma_addresses(map, volume, &host).unwrap_or_default();
+        let rdma_line = |address: &SocketAddr| {
+            connect_line(TransportType::Rdma, &address.to_string(), &subnqn) + &options
+        };
         Self {
             connect: lines.map(|line| line + &options).collect(),
+            rdma_connect: rdma_addresses.iter().map(rdma_line).collect(),
+            rdma_addresses,
             prepare: Vec::from_iter(
                 secrets
                     .contains(&Kind::TlsPsk)
@@ -91,6 +105,16 @@ impl HostAttachment {
                 .filter_map(|address| address.parse().ok())
                 .collect(),
         }
+    }
+
+    /// Returns it with the paths of `transport` in `connect` and `addresses`.
+    #[must_use]
+    pub fn over(mut self, transport: TransportType) -> Self {
+        if transport == TransportType::Rdma {
+            self.connect.clone_from(&self.rdma_connect);
+            self.addresses.clone_from(&self.rdma_addresses);
+        }
+        self
     }
 
     /// Returns all commands to run on the host, with `secrets` in place of their variables.
@@ -329,8 +353,8 @@ pub fn connect_lines(map: &ClusterMap, volume: &Volume) -> Vec<String> {
     connect_lines_to(map, volume, &volume.subnqn)
 }
 
-/// Returns the NVMe/TCP addresses of the nodes that present a volume, the owner's first.
-fn addresses<'a>(map: &'a ClusterMap, volume: &Volume) -> impl Iterator<Item = &'a str> + use<'a> {
+/// Returns the nodes that present a volume, the owner first.
+fn presenting_nodes<'a>(map: &'a ClusterMap, volume: &Volume) -> Vec<&'a Node> {
     let owner = volume.phase.owner().map(|owner| owner.node);
     let mut nodes: Vec<_> = map
         .nodes
@@ -338,19 +362,61 @@ fn addresses<'a>(map: &'a ClusterMap, volume: &Volume) -> impl Iterator<Item = &
         .filter(|node| volume.is_presented_by(node))
         .collect();
     nodes.sort_by_key(|node| (Some(node.id) != owner, node.id));
-    nodes.into_iter().map(|node| node.nvme_address.as_str())
+    nodes
+}
+
+/// Returns the NVMe/TCP addresses of the nodes that present a volume, the owner's first.
+fn addresses<'a>(map: &'a ClusterMap, volume: &Volume) -> impl Iterator<Item = &'a str> + use<'a> {
+    presenting_nodes(map, volume)
+        .into_iter()
+        .map(|node| node.nvme_address.as_str())
+}
+
+/// Returns the addresses at which `host` reaches a volume over RDMA, or why there is none.
+fn rdma_addresses(map: &ClusterMap, volume: &Volume, host: &Nqn) -> Result<Vec<SocketAddr>> {
+    let secrets = map.secrets.get(&Holder::Host(host.clone()));
+    if secrets.is_some_and(|status| status.required.kinds.contains(&Kind::TlsPsk)) {
+        return Err(Error::invalid(format!(
+            "host {host} must use TLS, which RDMA does not have; use TCP, or give it DH-HMAC-CHAP secrets alone"
+        )));
+    }
+    let nodes = presenting_nodes(map, volume).into_iter();
+    let addresses = Vec::from_iter(nodes.filter_map(|node| node.fabric.rdma));
+    if addresses.is_empty() {
+        return Err(Error::invalid(format!(
+            "no node serves volume {} over RDMA; set rdma_listen in the agents' configurations, or use TCP",
+            volume.name
+        )));
+    }
+    Ok(addresses)
+}
+
+impl Client {
+    /// Checks that `host` would have a path to a volume over `transport`, before it is attached.
+    ///
+    /// # Errors
+    /// `Invalid` with the reason, or the volume does not exist.
+    pub async fn check_transport(&self, volume: &str, host: &Nqn, transport: TransportType) -> Result<()> {
+        if transport == TransportType::Rdma {
+            let map = self.map().await?;
+            rdma_addresses(&map, volume_named(&map, volume)?, host)?;
+        }
+        Ok(())
+    }
 }
 
 fn connect_lines_to(map: &ClusterMap, volume: &Volume, subnqn: &Nqn) -> Vec<String> {
-    let subnqn = shell_word(&subnqn.to_string());
-    let line = |address: &str| {
-        // `nvme connect` takes an IPv6 address without brackets.
-        let (host, port) = match address.parse::<SocketAddr>() {
-            Ok(address) => (address.ip().to_string(), address.port()),
-            Err(_) => (address.to_owned(), NVME_TCP_PORT),
-        };
-        let host = shell_word(&host);
-        format!("nvme connect -t tcp -a {host} -s {port} -n {subnqn} -k 5 -c 2 -l -1")
-    };
+    let line = |address| connect_line(TransportType::Tcp, address, subnqn);
     addresses(map, volume).map(line).collect()
+}
+
+fn connect_line(transport: TransportType, address: &str, subnqn: &Nqn) -> String {
+    // `nvme connect` takes an IPv6 address without brackets.
+    let (host, port) = match address.parse::<SocketAddr>() {
+        Ok(address) => (address.ip().to_string(), address.port()),
+        Err(_) => (address.to_owned(), NVME_TCP_PORT),
+    };
+    let host = shell_word(&host);
+    let subnqn = shell_word(&subnqn.to_string());
+    format!("nvme connect -t {transport} -a {host} -s {port} -n {subnqn} -k 5 -c 2 -l -1")
 }

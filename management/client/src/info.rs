@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_metadata::Status;
 use weft_proto::band::{DriveClass, Geometry};
+use weft_proto::fabrics::TransportType;
 use weft_proto::id::{DriveId, DriveUuid, HostId, NodeId, PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
@@ -38,6 +39,9 @@ pub struct NodeInfo {
     pub control_address: String,
     /// The advertised address of its NVMe/TCP target.
     pub nvme_address: String,
+    /// The address at which it serves hosts over RDMA.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rdma_address: Option<String>,
     /// Whether it has drives, and all of them are out.
     pub out: bool,
     /// Whether it is being drained.
@@ -67,6 +71,7 @@ impl NodeInfo {
             rack: node.rack.clone(),
             control_address: node.control_address.clone(),
             nvme_address: node.nvme_address.clone(),
+            rdma_address: node.fabric.rdma.map(|address| address.to_string()),
             out: drives().next().is_some() && drives().all(|drive| drive.out.is_some()),
             draining: node.draining,
             witness: node.witness,
@@ -142,6 +147,9 @@ pub struct ZonesInfo {
 pub struct ExternalInfo {
     /// The target's `HOST:PORT`.
     pub address: String,
+    /// The transport that reaches it: `tcp` or `rdma`.
+    #[schemars(with = "String")]
+    pub transport: TransportType,
     /// The subsystem NQN.
     #[schemars(with = "String")]
     pub subnqn: Nqn,
@@ -157,6 +165,7 @@ impl DriveInfo {
             DriveHome::Node(node) => (Some(view::node_name(map, node)), None),
             DriveHome::ThirdParty {
                 address,
+                transport,
                 subnqn,
                 nsid,
                 box_name: domain,
@@ -164,6 +173,7 @@ impl DriveInfo {
                 None,
                 Some(ExternalInfo {
                     address,
+                    transport,
                     subnqn,
                     nsid,
                     domain,

@@ -189,8 +189,8 @@ async fn follow_cluster(volume: Multipath, target: Target) {
         let all = volume.paths().into_iter();
         let (live, down): (Vec<_>, Vec<_>) = all.partition(|path| path.state == PathState::Connected);
         let open = Vec::from_iter(live.iter().chain(&down).map(|path| path.address));
-        let listing = Listing::read(&target.host, &target.subnqn, &open).await;
-        if let Some(listed) = listing.of(&target.subnqn) {
+        let listing = Listing::read(&target.host, &target.subnqn, target.transport, &open).await;
+        if let Some(listed) = listing.of(&target.subnqn, target.transport) {
             let mut wanted = paths::choose(&target.subnqn, listed, &open);
             // The log may come from a node that lags.
             wanted.extend(

@@ -82,6 +82,10 @@ impl Connector for Fuse {
             "host {} has a TLS key, which FUSE cannot use; load the module nvme-tcp, or remove the key",
             target.host
         );
+        ensure!(
+            target.transport.is_tcp(),
+            "FUSE cannot use RDMA; attach by the kernel, or use TCP"
+        );
         let file = self.file(&target.subnqn);
         if !mounts::is_mount_point(&file)? || self.problem(&target.subnqn, &[]).is_some() {
             if let Some(device) = self.device(&target.subnqn) {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use weft_auth::TlsPsk;
+use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 
 use crate::keyring::{self, Serial};
@@ -24,16 +25,28 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Kernel;
 
 /// Loads the module if that is needed and possible.
-pub(crate) fn is_available() -> bool {
-    let is_loaded = || Path::new("/sys/module/nvme_tcp").exists() && Path::new(FABRICS).exists();
-    is_loaded() || tools::run("modprobe", &[&"nvme-tcp"]).is_ok() && is_loaded()
+pub(crate) fn is_available(transport: TransportType) -> bool {
+    let module = format!("nvme_{transport}");
+    let is_loaded = || Path::new("/sys/module").join(&module).exists() && Path::new(FABRICS).exists();
+    is_loaded() || tools::run("modprobe", &[&format!("nvme-{transport}")]).is_ok() && is_loaded()
 }
 
-pub(crate) fn check_ready() -> anyhow::Result<()> {
-    ensure!(
-        is_available(),
-        "this kernel has no NVMe/TCP; load the module nvme-tcp, or attach by FUSE"
-    );
+pub(crate) fn check_ready(transport: TransportType) -> anyhow::Result<()> {
+    let has_module = is_available(transport);
+    match transport {
+        TransportType::Tcp => ensure!(
+            has_module,
+            "this kernel has no NVMe/TCP; load the module nvme-tcp, or attach by FUSE"
+        ),
+        TransportType::Rdma => {
+            ensure!(
+                has_module,
+                "this kernel has no NVMe over RDMA; load the module nvme-rdma"
+            );
+            // The paths follow the discovery log, which is read over the same transport.
+            weft_rdma::Verbs::check(None)?;
+        }
+    }
     let has_multipath = attribute(Path::new("/sys/module/nvme_core/parameters"), "multipath") == "Y";
     ensure!(
         has_multipath,
@@ -86,6 +99,13 @@ impl Controller {
         ))
     }
 
+    pub(crate) fn transport(&self) -> TransportType {
+        match attribute(&self.0, "transport").as_str() {
+            "rdma" => TransportType::Rdma,
+            _ => TransportType::Tcp,
+        }
+    }
+
     pub(crate) fn is_live(&self) -> bool {
         attribute(&self.0, "state") == "live"
     }
@@ -116,6 +136,7 @@ impl Controller {
         Ok(Access {
             subnqn: name("subsysnqn")?,
             host: name("hostnqn")?,
+            transport: self.transport(),
             dhchap_secret: value("dhchap_secret"),
             dhchap_ctrl_secret: value("dhchap_ctrl_secret"),
             tls_key: tls_key.as_deref().and_then(keyring::parse_serial),
@@ -136,6 +157,7 @@ impl Controller {
 pub(crate) struct Access {
     pub(crate) subnqn: Nqn,
     pub(crate) host: Nqn,
+    transport: TransportType,
     dhchap_secret: Option<String>,
     dhchap_ctrl_secret: Option<String>,
     tls_key: Option<Serial>,
@@ -146,8 +168,9 @@ impl Access {
     fn options(&self, address: SocketAddr) -> anyhow::Result<String> {
         // A path with new secrets is opened beside the one that it replaces.
         let mut options = format!(
-            "transport=tcp,traddr={},trsvcid={},hostid={},duplicate_connect,\
+            "transport={},traddr={},trsvcid={},hostid={},duplicate_connect,\
              keep_alive_tmo=5,reconnect_delay=2,ctrl_loss_tmo=-1",
+            self.transport,
             address.ip(),
             address.port(),
             hostid(&self.host)
@@ -185,6 +208,16 @@ impl Access {
         opened.with_context(|| format!("cannot connect to {address}{needs}"))
     }
 
+    /// Checks that a node can be reached. Over TCP the kernel would try for minutes, and hold up all other connects of this
+    /// machine. Over RDMA it gives up within seconds.
+    pub(crate) fn probe(&self, address: SocketAddr) -> anyhow::Result<()> {
+        if self.transport.is_tcp() {
+            TcpStream::connect_timeout(&address, PROBE_TIMEOUT)
+                .with_context(|| format!("cannot connect to {address}"))?;
+        }
+        Ok(())
+    }
+
     /// Returns the subsystem's paths that have these secrets, and the others.
     fn controllers(&self) -> (Vec<Controller>, Vec<Controller>) {
         let all = controllers(&self.subnqn).into_iter();
@@ -192,21 +225,14 @@ impl Access {
     }
 }
 
-/// Checks that a node can be reached. The kernel would try for minutes, and hold up all other connects of this machine.
-pub(crate) fn probe(address: SocketAddr) -> anyhow::Result<()> {
-    let probed = TcpStream::connect_timeout(&address, PROBE_TIMEOUT);
-    probed
-        .map(drop)
-        .with_context(|| format!("cannot connect to {address}"))
-}
-
 impl Connector for Kernel {
     fn connect(&self, target: &Target, tls_key: Option<&TlsPsk>) -> anyhow::Result<()> {
-        check_ready()?;
+        check_ready(target.transport)?;
         let tls_key = tls_key.map(|key| keyring::insert(key, &target.host, &target.subnqn));
         let access = Access {
             subnqn: target.subnqn.clone(),
             host: target.host.clone(),
+            transport: target.transport,
             dhchap_secret: target.dhchap_secret.clone(),
             dhchap_ctrl_secret: target.dhchap_ctrl_secret.clone(),
             tls_key: tls_key.transpose()?,
@@ -214,7 +240,7 @@ impl Connector for Kernel {
         let (current, outdated) = access.controllers();
         let mut missing = unopened(&current, &target.addresses);
         let mut failure = anyhow::anyhow!("the volume has no path");
-        missing.retain(|address| probe(*address).map_err(|error| failure = error).is_ok());
+        missing.retain(|address| access.probe(*address).map_err(|error| failure = error).is_ok());
         // A node learns a moment later than the caller that the host is allowed.
         let mut attempts = 0..4;
         while let Some(attempt) = attempts.next().filter(|_| !missing.is_empty()) {
@@ -273,6 +299,7 @@ mod tests {
     #[test]
     fn no_name_or_secret_can_add_an_option() {
         let mut access = Access {
+            transport: TransportType::Tcp,
             subnqn: "nqn.s".parse().unwrap(),
             host: "nqn.h".parse().unwrap(),
             tls_key: None,

@@ -32,6 +32,7 @@ use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use weft_auth::TlsPsk;
+use weft_proto::fabrics::TransportType;
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 
@@ -56,6 +57,9 @@ pub struct Target {
     pub host: Nqn,
     /// One for each path, the owner's first. [`PATHS_MAX`] are used, among them the first and this machine's.
     pub addresses: Vec<SocketAddr>,
+    /// The transport that reaches the addresses.
+    #[serde(default, skip_serializing_if = "TransportType::is_tcp")]
+    pub transport: TransportType,
     /// The DH-HMAC-CHAP host secret, which the caller has checked.
     pub dhchap_secret: Option<String>,
     /// The controller secret, likewise.
@@ -143,8 +147,10 @@ impl Host {
         );
         ensure!(rustix::process::geteuid().is_root(), "mounts need root");
         match self.method {
-            Method::Kernel => kernel::check_ready(),
-            Method::Auto if kernel::is_available() => kernel::check_ready(),
+            Method::Kernel => kernel::check_ready(TransportType::Tcp),
+            Method::Auto if kernel::is_available(TransportType::Tcp) => {
+                kernel::check_ready(TransportType::Tcp)
+            }
             Method::Auto | Method::Fuse => fuse::check_ready(),
         }
     }
@@ -230,7 +236,11 @@ impl Host {
             }
             (Some((connector, ..)), _) => connector,
             (None, Method::Kernel) => &kernel::Kernel,
-            (None, Method::Auto) if kernel::is_available() => &kernel::Kernel,
+            (None, Method::Auto)
+                if !target.transport.is_tcp() || kernel::is_available(TransportType::Tcp) =>
+            {
+                &kernel::Kernel
+            }
             (None, Method::Auto | Method::Fuse) => &self.fuse,
         };
         // First, so that a disconnect finds the paths of an interrupted connect.
@@ -256,6 +266,15 @@ impl Host {
     #[must_use]
     pub fn device(&self, volume: &str) -> Option<PathBuf> {
         self.find(volume).map(|(_, _, device)| device)
+    }
+
+    /// Returns the transport of a volume that the kernel has connected.
+    #[must_use]
+    pub fn transport(&self, volume: &str) -> Option<TransportType> {
+        let (_, subnqn, _) = self.find(volume)?;
+        kernel::controllers(&subnqn)
+            .first()
+            .map(kernel::Controller::transport)
     }
 
     /// Whether the block device of a connected volume has this device number.

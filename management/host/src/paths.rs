@@ -5,6 +5,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use weft_initiator::HostIdentity;
+use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 
 use crate::{PATHS_MAX, file_name, hostid};
@@ -20,34 +21,41 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The addresses of the volumes that a host may use. An agent lists the owner's first.
 #[derive(Default)]
-pub(crate) struct Listing(BTreeMap<Nqn, Vec<SocketAddr>>);
+pub(crate) struct Listing(BTreeMap<(Nqn, TransportType), Vec<SocketAddr>>);
 
 impl Listing {
     /// Asks one node after the other until one lists `subnqn`. Their ports for I/O also serve discovery.
-    pub(crate) async fn read(host: &Nqn, subnqn: &Nqn, nodes: &[SocketAddr]) -> Self {
+    pub(crate) async fn read(
+        host: &Nqn,
+        subnqn: &Nqn,
+        transport: TransportType,
+        nodes: &[SocketAddr],
+    ) -> Self {
         for node in nodes {
             let host = HostIdentity {
                 hostnqn: host.clone(),
                 hostid: hostid(host),
             };
-            let entries = tokio::time::timeout(DISCOVERY_TIMEOUT, weft_initiator::discover(*node, host));
+            let entries =
+                weft_initiator::discover_over(weft_rdma::Verbs::for_transport(transport), *node, host);
+            let entries = tokio::time::timeout(DISCOVERY_TIMEOUT, entries);
             let Ok(Ok(entries)) = entries.await else { continue };
             let mut listing = Self::default();
             for (subnqn, address) in entries
                 .iter()
-                .filter_map(|entry| entry.subnqn().zip(entry.socket_addr()))
+                .filter_map(|entry| entry.subnqn().zip(entry.address_of(transport)))
             {
-                listing.0.entry(subnqn).or_default().push(address);
+                listing.0.entry((subnqn, transport)).or_default().push(address);
             }
-            if listing.of(subnqn).is_some() {
+            if listing.of(subnqn, transport).is_some() {
                 return listing;
             }
         }
         Self::default()
     }
 
-    pub(crate) fn of(&self, subnqn: &Nqn) -> Option<&[SocketAddr]> {
-        self.0.get(subnqn).map(Vec::as_slice)
+    pub(crate) fn of(&self, subnqn: &Nqn, transport: TransportType) -> Option<&[SocketAddr]> {
+        self.0.get(&(subnqn.clone(), transport)).map(Vec::as_slice)
     }
 
     /// Returns the time until the log should be read again.

@@ -63,15 +63,16 @@ fn repair(record: &Record, subnqn: &Nqn, listing: &mut Listing) -> anyhow::Resul
     let Some(first) = controllers.first() else {
         return Ok(());
     };
-    if listing.of(subnqn).is_none() {
+    let transport = first.transport();
+    if listing.of(subnqn, transport).is_none() {
         let host = first.access()?.host;
         let mut nodes = kernel::addresses(&controllers);
         nodes.extend(kernel::unopened(&controllers, &record.paths()));
         let runtime = tokio::runtime::LocalRuntime::new()?;
-        *listing = runtime.block_on(Listing::read(&host, subnqn, &nodes));
+        *listing = runtime.block_on(Listing::read(&host, subnqn, transport, &nodes));
     }
     let listed = listing
-        .of(subnqn)
+        .of(subnqn, transport)
         .context("no node that can be reached lists the volume for this host")?;
 
     // It may have been disconnected meanwhile, or have got other secrets.
@@ -81,7 +82,7 @@ fn repair(record: &Record, subnqn: &Nqn, listing: &mut Listing) -> anyhow::Resul
     let controllers = kernel::controllers(subnqn);
     let Some(first) = controllers
         .first()
-        .filter(|_| record.subnqn().as_ref() == Some(subnqn))
+        .filter(|first| record.subnqn().as_ref() == Some(subnqn) && first.transport() == transport)
     else {
         return Ok(());
     };
@@ -95,7 +96,7 @@ fn repair(record: &Record, subnqn: &Nqn, listing: &mut Listing) -> anyhow::Resul
 fn add(access: &Access, addresses: &[SocketAddr]) -> anyhow::Result<()> {
     let mut result = Ok(());
     for address in addresses {
-        match kernel::probe(*address).and_then(|()| access.open(*address)) {
+        match access.probe(*address).and_then(|()| access.open(*address)) {
             Ok(()) => tracing::info!(subnqn = %access.subnqn, %address, "path added"),
             Err(error) => result = result.and(Err(error)),
         }

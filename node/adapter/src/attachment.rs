@@ -109,6 +109,7 @@ impl Attachment {
             command_timeout: COMMAND_TIMEOUT,
             keyring: Some(credentials.keyring()),
             dialer: Some(credentials.clone()),
+            rdma: weft_rdma::Verbs::for_transport(record.transport),
             ..ConnectOptions::new(first, record.subnqn.clone(), host)
         };
         let options = MultipathOptions {
@@ -169,8 +170,19 @@ impl Attachment {
     pub(super) fn update(&self, new: Record) -> anyhow::Result<()> {
         let old = self.record();
         ensure!(
-            (old.uuid, old.protocol, old.map_doorbells, &old.host)
-                == (new.uuid, new.protocol, new.map_doorbells, &new.host),
+            (
+                old.uuid,
+                old.protocol,
+                old.map_doorbells,
+                old.transport,
+                &old.host
+            ) == (
+                new.uuid,
+                new.protocol,
+                new.map_doorbells,
+                new.transport,
+                &new.host
+            ),
             "{} serves volume {} over {}, with other settings; detach it first",
             old.socket.display(),
             old.volume,
@@ -370,6 +382,7 @@ impl Attachment {
             socket,
             protocol,
             host,
+            transport,
             ..
         } = self.record();
         let path = |path: weft_initiator::PathStatus| PathStatus {
@@ -388,6 +401,7 @@ impl Attachment {
             socket,
             protocol,
             host,
+            transport,
             listening: self.listener.borrow().is_some(),
             guest_connected: match &self.server {
                 Server::VfioUser(server, _) => server.has_client(),

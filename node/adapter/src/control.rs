@@ -65,6 +65,9 @@ pub struct Status {
     /// Whether it uses TLS for attachments that have a key. Earlier releases do not.
     #[serde(default)]
     pub supports_tls: bool,
+    /// Whether it knows attachments over RDMA. Earlier releases would connect them over TCP.
+    #[serde(default)]
+    pub supports_rdma: bool,
     /// Why the last upgrade has failed.
     pub upgrade_error: Option<String>,
     /// The attachments, ordered by socket.
@@ -91,6 +94,9 @@ pub struct AttachmentStatus {
     /// Whether its monitor has stopped the virtio disk, and waits for the commands in flight.
     #[serde(default)]
     pub monitor_waits: bool,
+    /// The transport of its paths.
+    #[serde(default)]
+    pub transport: weft_proto::fabrics::TransportType,
     /// Whether all its traffic with the nodes is encrypted.
     #[serde(default)]
     pub encrypted: bool,

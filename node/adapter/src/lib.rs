@@ -256,6 +256,7 @@ impl Adapter {
             version: weft_common::version().to_owned(),
             process: std::process::id(),
             supports_tls: true,
+            supports_rdma: true,
             upgrade_error: self.upgrade_error.borrow().clone(),
             attachments: self.all().iter().map(|attachment| attachment.status()).collect(),
         }
@@ -277,6 +278,9 @@ impl Adapter {
             self.attachments.borrow().len() < ATTACHMENTS_MAX,
             "the adapter has {ATTACHMENTS_MAX} attachments, the most it can have; detach one"
         );
+        if !record.transport.is_tcp() {
+            weft_rdma::Verbs::check(None)?;
+        }
         let attachment = Attachment::new(record, &self.changed)?;
         let listening = attachment::listen(&path, &self.sockets).await?;
         attachment.connect(CONNECT_WAIT).await?;

@@ -29,6 +29,7 @@ pub(super) fn install() {
         METRICS,
         weft_common::metrics::METRICS,
         weft_initiator::METRICS,
+        weft_rdma::METRICS,
         weft_target::metrics::METRICS,
     ]
     .concat()

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use weft_initiator::{HostIdentity, PathState, PathStatus, discover};
+use weft_initiator::{HostIdentity, PathState, PathStatus, discover_over};
 
 use super::record::Record;
 
@@ -35,11 +35,14 @@ pub(super) async fn current_addresses(
             hostnqn: record.host.clone(),
             hostid: record.hostid,
         };
-        let entries = discover(path.address, host).await.unwrap_or_default();
+        let rdma = weft_rdma::Verbs::for_transport(record.transport);
+        let entries = discover_over(rdma, path.address, host).await.unwrap_or_default();
         let own = entries
             .iter()
             .filter(|entry| entry.subnqn().as_ref() == Some(&record.subnqn));
-        let addresses: Vec<SocketAddr> = own.filter_map(|entry| entry.socket_addr()).collect();
+        let addresses: Vec<SocketAddr> = own
+            .filter_map(|entry| entry.address_of(record.transport))
+            .collect();
         if !addresses.is_empty() {
             return Some(addresses);
         }

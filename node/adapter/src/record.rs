@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use weft_block::DeviceInfo;
 use weft_common::state_file;
 use weft_initiator::qpair::TRANSFER_BYTES_MAX;
+use weft_proto::fabrics::TransportType;
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_state::secrets::SecretSet;
@@ -68,6 +69,9 @@ pub struct Record {
     /// The cluster may not have those secrets yet. A path then does without TLS, and without the controller's proof.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub secrets_are_pending: bool,
+    /// The transport that reaches the addresses.
+    #[serde(default, skip_serializing_if = "TransportType::is_tcp")]
+    pub transport: TransportType,
     /// Of all nodes that present the volume.
     pub addresses: Vec<SocketAddr>,
     /// The one of them on this server.

@@ -219,6 +219,13 @@ impl Session {
         spec.shared = args.shared || args.incoming;
         spec.agent.clone_from(agent);
         spec.tls = adapter.supports_tls && !args.no_tls;
+        let known_transport = attachment_at(&adapter, &socket).map(|known| known.transport);
+        spec.transport = args.transport.or(known_transport).unwrap_or_default();
+        if !spec.transport.is_tcp() && !adapter.supports_rdma {
+            return Err(
+                anyhow::anyhow!("this adapter's release has no RDMA; run `weft adapter upgrade`").into(),
+            );
+        }
         if let Some(known) = attachment_at(&adapter, &socket)
             && known.uuid != self.client.volume(name).await?.volume.uuid
         {
@@ -250,6 +257,7 @@ impl Session {
             hostid: access.hostid,
             secrets: access.secrets,
             secrets_are_pending: false,
+            transport: spec.transport,
             addresses: access.addresses,
             local: access.local,
         };

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use weft_client::qemu::{self, Drive};
 use weft_client::{Detachment, GuestSpec, HostAttachment, Reference, libvirt, parse};
+use weft_proto::fabrics::TransportType;
 use weft_proto::nqn;
 use weft_state::names::shell_word;
 use weft_state::secrets::{Holder, SecretSet};
@@ -15,7 +16,7 @@ use super::adapter::{CONTROL_SOCKET, socket_of};
 use super::exit::Exit;
 use super::output::Output;
 use super::secret::HostSecretCommand;
-use super::values::parse_address;
+use super::values::{TRANSPORTS, one_of, parse_address};
 use super::{Failure, Result, Session};
 
 /// `weft vm …`
@@ -35,7 +36,7 @@ pub(crate) enum VmCommand {
         drives: DriveSockets,
         /// Whether the first NVMe drive comes before or after the domain's own disks and kernel in the boot order. Default:
         /// first if --vhost-user is given too, otherwise last.
-        #[arg(long, value_name = "PLACE", value_parser = super::values::one_of([("first", true), ("last", false)]))]
+        #[arg(long, value_name = "PLACE", value_parser = one_of([("first", true), ("last", false)]))]
         nvme_boots: Option<bool>,
         /// Print only the disk of one --vhost-user socket, for `virsh attach-device`. NAME is a target that the domain
         /// does not have yet, such as vdb.
@@ -103,6 +104,9 @@ pub(crate) struct AttachmentArgs {
 pub(crate) struct AttachArgs {
     #[command(flatten)]
     pub(crate) attachment: AttachmentArgs,
+    /// The transport of the commands for a host, or of an adapter's paths. RDMA is not encrypted. Default: tcp.
+    #[arg(long, value_parser = one_of(TRANSPORTS))]
+    pub(crate) transport: Option<TransportType>,
     /// Map the NVMe doorbells into the guest, which saves guests other than Linux a VM exit for each command. The agent
     /// or adapter polls the doorbells instead, which occupies one CPU core while the guest runs.
     #[arg(long, requires = "vfio_user", conflicts_with = "vhost_user", group = "guest")]
@@ -145,13 +149,19 @@ impl Session {
         match (args.attachment.host, args.attachment.vfio_user) {
             (Some(host), _) => {
                 let host = parse::nqn(&host).map_err(usage_error)?;
-                let attached = match Reference::parse(name)? {
+                let reference = Reference::parse(name)?;
+                let transport = args.transport.unwrap_or_default();
+                self.client
+                    .check_transport(reference.volume, &host, transport)
+                    .await?;
+                let attached = match reference {
                     Reference {
                         volume,
                         snapshot: Some(snapshot),
                     } => self.client.attach_snapshot(volume, snapshot, &host).await?,
                     _ => self.client.attach_host(name, &host).await?,
                 };
+                let attached = attached.over(transport);
                 let secrets = self.secrets_to_print(&attached).await;
                 self.output.one(&attached, |attached| {
                     format!(
@@ -159,6 +169,11 @@ impl Session {
                         attached.commands(&secrets).join("\n")
                     )
                 });
+            }
+            (None, Some(_)) if args.transport.is_some() => {
+                let message =
+                    "a socket of an agent has no --transport; add --adapter, or leave the option out";
+                return Err(Failure::Error(Exit::Usage, message.to_owned()));
             }
             (None, Some(socket)) => {
                 let mut guest = GuestSpec::new(socket);

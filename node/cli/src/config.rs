@@ -23,8 +23,11 @@ pub(crate) enum ConfigCommand {
 impl Session {
     pub(super) fn config(&self, command: ConfigCommand) -> Result<()> {
         let ConfigCommand::Check { file } = command;
-        let checked =
-            preflight::check(&file).map_err(|error| Failure::Error(Exit::Failed, format!("{error:#}")))?;
+        let check = || {
+            let checked = preflight::check(&file)?;
+            checked.config.check_rdma().map(|()| checked)
+        };
+        let checked = check().map_err(|error| Failure::Error(Exit::Failed, format!("{error:#}")))?;
         self.output.one(&checked, |checked| {
             format!(
                 "configuration {} is valid\n{}",

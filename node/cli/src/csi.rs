@@ -42,6 +42,9 @@ pub(crate) struct CsiArgs {
     /// The name that StorageClasses give as their provisioner.
     #[arg(long, value_name = "NAME", default_value = "csi.weft.io")]
     pub(crate) driver_name: String,
+    /// For the controller: the transport over which nodes connect the volumes that it publishes from now on.
+    #[arg(long, default_value = "tcp", value_parser = one_of(super::values::TRANSPORTS))]
+    pub(crate) transport: weft_proto::fabrics::TransportType,
     /// Serve Prometheus metrics at this address, without authentication. Default: no listener.
     #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
     pub(crate) metrics_listen: Option<SocketAddr>,
@@ -110,6 +113,7 @@ impl Session {
             .transpose()?;
         let driver = Driver {
             name: args.driver_name,
+            transport: args.transport,
             version: weft_common::version().to_owned(),
             controller: (args.services != Services::Node).then(|| self.client.clone()),
             node: host.map(|host| (args.node_name.unwrap_or_else(host_name), host)),

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use weft_client::{DriveDetails, DriveFlag, DriveSource, DriveSpec, DriveStatus, Target, format_bytes};
 use weft_proto::band::DriveClass;
+use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 
 use super::drain::DrainArgs;
@@ -71,9 +72,9 @@ pub(crate) enum DriveCommand {
 
 /// `weft drive add …`
 #[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("source").args(["path", "nvme_tcp"]).required(true)))]
+#[command(group(clap::ArgGroup::new("source").args(["path", "nvme_tcp", "nvme_rdma"]).required(true)))]
 pub(crate) struct DriveAddArgs {
-    /// Control address of the agent on the drive's server; required with --path. With --nvme-tcp, the agent that tests
+    /// Control address of the agent on the drive's server; required with --path. For an external drive, the agent that tests
     /// the drive, by default the first address of --cluster.
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     pub(crate) agent: Option<String>,
@@ -83,6 +84,9 @@ pub(crate) struct DriveAddArgs {
     /// Address of an external NVMe/TCP target. Requires --subnqn and --nsid.
     #[arg(long, value_name = "HOST:PORT", requires_all = ["subnqn", "nsid"], value_parser = parse_target)]
     pub(crate) nvme_tcp: Option<String>,
+    /// Address of an external target for NVMe over RDMA. Every agent must reach it. Requires --subnqn and --nsid.
+    #[arg(long, value_name = "HOST:PORT", requires_all = ["subnqn", "nsid"], value_parser = parse_target)]
+    pub(crate) nvme_rdma: Option<String>,
     /// Subsystem NQN on the external target.
     #[arg(long, value_name = "NQN", value_parser = weft_client::parse::nqn)]
     pub(crate) subnqn: Option<Nqn>,
@@ -198,14 +202,26 @@ impl Session {
 }
 
 fn spec(args: DriveAddArgs) -> Result<DriveSpec> {
-    let source = match (args.agent, args.path, args.nvme_tcp, args.subnqn, args.nsid) {
+    let transport = if args.nvme_rdma.is_some() {
+        TransportType::Rdma
+    } else {
+        TransportType::Tcp
+    };
+    let source = match (
+        args.agent,
+        args.path,
+        args.nvme_tcp.or(args.nvme_rdma),
+        args.subnqn,
+        args.nsid,
+    ) {
         (Some(agent), Some(path), ..) => DriveSource::Local { agent, path },
         (agent, None, Some(address), Some(subnqn), Some(nsid)) => {
             DriveSource::external(agent, address, subnqn, nsid, args.box_name)
         }
-        _ => unreachable!("clap requires --path and --agent, or all of --nvme-tcp, --subnqn and --nsid"),
+        _ => unreachable!("clap requires --path and --agent, or a target with --subnqn and --nsid"),
     };
     let mut spec = DriveSpec::new(source);
+    spec.transport = transport;
     spec.class = args.class.unwrap_or(spec.class);
     spec.detects_class = args.class.is_none();
     spec.indirection_unit = args.indirection_unit;

@@ -15,6 +15,7 @@ use weft_client::{HostAttachment, parse};
 use weft_host::format::{self, Finding};
 use weft_host::superblock::BLOCK_BYTES;
 use weft_host::{Host, Method, Target, check, filesystem, mounts};
+use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_state::Feature;
 use weft_state::secrets::{Holder, Kind, SecretSet};
@@ -22,7 +23,7 @@ use weft_state::secrets::{Holder, Kind, SecretSet};
 pub(crate) use self::helper::MountHelperCommand;
 use self::persistent::Saved;
 pub(crate) use self::unmount::UnmountArgs;
-use super::values::one_of;
+use super::values::{TRANSPORTS, one_of};
 use super::{Result, Session};
 
 /// How this machine connects volumes.
@@ -54,6 +55,10 @@ pub(crate) struct MountArgs {
     /// Mount it again at each boot, until `weft volume unmount`. Needs systemd and the kernel's NVMe/TCP host.
     #[arg(long)]
     pub(crate) persistent: bool,
+    /// The transport to the nodes. rdma needs the kernel's NVMe host and rdma-core. Default: the one that the volume
+    /// is mounted with, or tcp.
+    #[arg(long, value_parser = one_of(TRANSPORTS))]
+    pub(crate) transport: Option<TransportType>,
     #[command(flatten)]
     pub(crate) connection: ConnectionArgs,
 }
@@ -248,8 +253,15 @@ impl Session {
         let name = &args.name;
         let directory = &args.directory;
         let nqn = own_nqn(saved.as_ref())?;
+        let former = host
+            .transport(local)
+            .or(saved.as_ref().map(|saved| saved.target.transport));
+        let transport = args.transport.or(former).unwrap_or_default();
+        self.client.check_transport(name, &nqn, transport).await?;
         let attached = self.client.attach_sole_host(name, &nqn).await?;
-        let mounted = self.connect_and_mount(&host, local, attached, &args).await;
+        let mounted = self
+            .connect_and_mount(&host, local, attached, transport, &args)
+            .await;
         // The disconnect fails if an earlier mount is still there, which then keeps its access.
         if mounted.is_err() && host.disconnect(local).is_ok() && saved.is_none() {
             let _ = self.client.detach_host(name, &nqn).await;
@@ -314,9 +326,10 @@ impl Session {
         host: &Host,
         local: &str,
         attached: HostAttachment,
+        transport: TransportType,
         args: &MountArgs,
     ) -> Result<Mounted> {
-        let (target, tls_key) = self.target(attached).await?;
+        let (target, tls_key) = self.target(attached.over(transport), transport).await?;
         let device = connect(host, local, &target, tls_key.as_deref())?;
         let kind = self.find_or_create_filesystem(&device, args).await?;
         mount_if_needed(host, local, &device, &kind, &args.directory, &args.options)?;
@@ -360,7 +373,11 @@ impl Session {
     }
 
     /// Also returns the host's TLS key.
-    async fn target(&self, attached: HostAttachment) -> Result<(Target, Option<String>)> {
+    async fn target(
+        &self,
+        attached: HostAttachment,
+        transport: TransportType,
+    ) -> Result<(Target, Option<String>)> {
         let secrets = if attached.secrets.is_empty() {
             SecretSet::new()
         } else {
@@ -372,6 +389,7 @@ impl Session {
             subnqn: attached.subnqn,
             host: attached.host,
             addresses: attached.addresses,
+            transport,
             dhchap_secret: secret(Kind::Host),
             dhchap_ctrl_secret: secret(Kind::Controller),
         };

@@ -251,6 +251,12 @@ fn details_text(details: &NodeDetails) -> String {
             vec!["rack".into(), node.rack.clone().unwrap_or_default()],
             vec!["control".into(), node.control_address.clone()],
             vec!["nvme".into(), node.nvme_address.clone()],
+            vec![
+                "rdma".into(),
+                node.fabric
+                    .rdma
+                    .map_or_else(|| "-".to_owned(), |address| address.to_string()),
+            ],
         ],
     );
     let drives = details.drives.iter().map(|(name, drive)| {

@@ -6,6 +6,11 @@ use std::time::Duration;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 pub(super) use weft_client::parse::{duration as parse_duration, rate as parse_rate, size as parse_size};
 use weft_proto::band::Geometry;
+use weft_proto::fabrics::TransportType;
+
+/// The values of `--transport`.
+pub(crate) const TRANSPORTS: [(&str, TransportType); 2] =
+    [("tcp", TransportType::Tcp), ("rdma", TransportType::Rdma)];
 
 /// A parser that accepts the given names in any letter case, each for its value, and lists the names in the help.
 pub(super) fn one_of<T, const N: usize>(choices: [(&'static str, T); N]) -> impl TypedValueParser<Value = T>

@@ -118,7 +118,7 @@ pub(crate) enum VolumeCommand {
         /// Volume name.
         name: String,
     },
-    /// Attach a volume to an NVMe/TCP host and print the `nvme connect` commands, or to a virtual machine and
+    /// Attach a volume to an NVMe-oF host and print the `nvme connect` commands, or to a virtual machine and
     /// print the QEMU options.
     Attach(AttachArgs),
     /// Detach a volume from a host or a virtual machine, and close its connections.

@@ -96,6 +96,9 @@ struct NewDrive {
     path: Option<PathBuf>,
     /// The external target, as `HOST:PORT`.
     address: Option<String>,
+    /// Whether the external target is reached over RDMA instead of TCP.
+    #[serde(default)]
+    rdma: bool,
     /// The subsystem NQN.
     subnqn: Option<HostNqn>,
     /// The namespace ID.
@@ -138,6 +141,9 @@ async fn add(call: Call, new: NewDrive) -> Result<Created<DriveInfo>> {
         .indirection_unit_bytes
         .map(|bytes| IndirectionUnit::try_from(bytes.0));
     spec.indirection_unit = unit.transpose().map_err(Failure::conflict)?;
+    if new.rdma {
+        spec.transport = weft_proto::fabrics::TransportType::Rdma;
+    }
     spec.detects_class = new.class.is_none();
     spec.class = new.class.map_or(spec.class, |class| class.0);
     (spec.force, spec.secrets) = (

@@ -47,6 +47,8 @@ impl Session {
                 secrets: None,
                 error: None,
             };
+            // A TLS key would lock an attachment over RDMA out.
+            let tls = tls && attachment.transport.is_tcp();
             match self.secure_attachment(control, attachment, tls).await {
                 Ok(kinds) => row.secrets = Some(kinds),
                 Err(Failure::Error(exit, message)) if exit != Exit::Unreachable => {
