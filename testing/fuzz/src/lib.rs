@@ -27,6 +27,7 @@ pub mod pdu;
 pub mod psk;
 pub mod raft_log;
 pub mod raft_snapshot;
+pub mod rdma;
 pub mod reservation;
 pub mod services;
 pub mod stripe;
