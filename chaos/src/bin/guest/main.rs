@@ -22,6 +22,7 @@
 //! - `csi`: the node service of the CSI driver connects a volume with the kernel's NVMe/TCP host.
 //! - `iscsi`: agents in a guest use LUNs of LIO: reservations, an outage in mid-write, a new session and a forced move.
 //! - `zns`, `null-blk`: agents in a guest use zoned drives through a restart, a rebuild, `weft recover` and an erasure.
+//! - `rdma`: agents in a guest serve Linux's host over Soft-RoCE while an owner is killed, and use nvmet-rdma as a drive.
 //! - `smart`: an agent in a guest reports the SMART data of an NVMe drive.
 //!
 //! `guest PATH-OF-WEFT NAME…` runs those that are named.
@@ -36,6 +37,7 @@ mod iscsi;
 mod network;
 mod ocfs2;
 mod power;
+mod rdma;
 mod smart;
 mod tls;
 mod zoned;
@@ -63,9 +65,10 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// What takes longest comes first, so that nothing long is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 21] = [
+const TESTS: [(&str, &str, Test); 22] = [
     ("zns", "ZNS drives with zones of a real size", zoned::zns),
     ("null-blk", "small zones that fill up", zoned::null_blk),
+    ("rdma", "NVMe over Soft-RoCE", rdma::test),
     ("power", "mounts through a shutdown and a power cut", power::test),
     (
         "tls-keys",
@@ -524,4 +527,11 @@ fn agent_config(name: &str, address: &str, drives: &str) -> String {
     format!(
         r#"name = "{name}"\ndata_dir = "/tmp/{name}"\n{listeners}{drives}[fabric]\npolling_us = 0\nkeep_alive_ms = 10000\n"#
     )
+}
+
+/// Runs a command, which must print `text`.
+fn expect(guest: &mut guest::Shell, command: &str, text: &str) -> anyhow::Result<()> {
+    let said = guest.run(command)?;
+    ensure!(said.contains(text), "{command}: {said}");
+    Ok(())
 }

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use anyhow::ensure;
 use weft_chaos::guest::{Drives, Shell};
+
+use super::expect;
 
 const SETUP: [&str; 6] = [
     "for module in $(cat $TOOLS/lib/modules/order); do insmod $TOOLS/lib/modules/$module $(echo $module | grep -q null && echo nr_devices=0); done",
@@ -136,10 +137,4 @@ fn survive_faults(guest: &mut Shell, lost: &str) -> anyhow::Result<()> {
         "$TOOLS/bin/blkzone report /dev/{lost} > zones && ! grep -E 'zcond: *(2|3|4|14)' zones"
     ))?;
     guest.run("! dmesg | grep -iE 'i/o error|zone.*error' && ! grep -E 'drive is gone|too many zones' a.log b.log").map(drop)
-}
-
-fn expect(guest: &mut Shell, command: &str, text: &str) -> anyhow::Result<()> {
-    let said = guest.run(command)?;
-    ensure!(said.contains(text), "{command}: {said}");
-    Ok(())
 }
