@@ -335,7 +335,8 @@ class WeftDriver(driver.VolumeDriver):
         paths = attached.get("rdma_addresses" if transport == "rdma" else "addresses")
         if not paths:
             self._access.release(volume, host, None)
-            reason = f"no node serves {volume.name} to {host} over {transport}; set rdma_listen, or weft_transport = tcp"
+            way_out = "set rdma_listen, or weft_transport = tcp"
+            reason = f"no node serves {volume.name} to {host} over {transport}; {way_out}"
             raise exception.VolumeBackendAPIException(data=reason)
         addresses = (address.rpartition(":") for address in paths)
         data = {
