@@ -57,7 +57,7 @@ fn an_external_drive_has_a_location_and_no_node() {
         box_name: "shelf".into(),
     };
     let info = to_json(DriveInfo::new(&map(), &status(), &drive));
-    let location = json!({ "address": "shelf:4420", "subnqn": "nqn.a", "nsid": 2, "domain": "shelf" });
+    let location = json!({ "transport": "tcp", "address": "shelf:4420", "subnqn": "nqn.a", "nsid": 2, "domain": "shelf" });
     assert_eq!((&info["node"], &info["external"]), (&Value::Null, &location));
 }
 
