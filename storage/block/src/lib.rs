@@ -55,6 +55,7 @@ mod extended;
 pub mod faulty;
 pub mod huge;
 mod io;
+pub mod jobs;
 pub mod label;
 pub mod memory;
 pub mod metrics;

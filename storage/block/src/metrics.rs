@@ -14,6 +14,10 @@ weft_proto::metrics! {
         "Operations that a local drive completed with an error.";
     IN_FLIGHT = "weft_block_in_flight", Gauge, "operations", ["drive"],
         "Operations submitted to a local drive and not yet completed.";
+    pub(crate) JOBS = "weft_block_jobs_total", Counter, "jobs", ["kind", "thread"],
+        "Jobs that saturated data threads offered to the others, by kind: target (accepted connections), initiator \
+         (opened connections and local drives), data (compression, encryption, checksums, parity). \
+         `thread` is other if another thread ran the job, and own if none had time.";
     SECONDS = "weft_block_operation_seconds", Histogram, "seconds", ["drive", "op"],
         "Latency of operations on a local drive, from submission to completion, including queueing.";
     OPERATIONS = "weft_block_operations_total", Counter, "operations", ["drive", "op"],

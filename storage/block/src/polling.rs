@@ -21,6 +21,7 @@ use std::future::poll_fn;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
+pub(crate) use socket::receive_into;
 pub use socket::{look, receive};
 
 /// How long a data thread stays awake after the last activity, unless it is told otherwise. Some tens of microseconds:
@@ -59,6 +60,8 @@ struct Activity {
     /// The last source, and how often it was the last one before.
     last: Cell<(u64, u32)>,
     sources: Cell<u64>,
+    arrivals: Cell<u64>,
+    time_in_vain: Cell<Duration>,
     sleeper: RefCell<Option<Waker>>,
 }
 
@@ -87,12 +90,23 @@ fn note_source(source: u64) {
 /// An answer that this thread waited for arrived. That is no sign of another source.
 pub fn note_answer() {
     ACTIVITY.with(|activity| {
+        activity.arrivals.update(|count| count.wrapping_add(1));
         if !activity.fresh.replace(true)
             && let Some(waker) = activity.sleeper.take()
         {
             waker.wake();
         }
     });
+}
+
+/// Returns a number that changes with each arrival on this thread.
+pub(crate) fn arrivals() -> u64 {
+    ACTIVITY.with(|activity| activity.arrivals.get())
+}
+
+/// Returns the time that this thread has spent on polls that found nothing.
+pub(crate) fn time_in_vain() -> Duration {
+    ACTIVITY.with(|activity| activity.time_in_vain.get())
 }
 
 /// Whether this thread looks again and again at the moment. Whoever has a place of its own to look at, such as memory
@@ -150,9 +164,17 @@ pub async fn keep_awake(span: Duration) {
     let mut arrived: Option<Instant> = None;
     let mut in_vain = 0;
     let mut others = Others::default();
+    let mut looked_at: Option<Instant> = None;
     loop {
         let now = Instant::now();
         let fresh = ACTIVITY.with(|activity| activity.fresh.take());
+        // A longer one has run background work.
+        if let Some(took) = looked_at.take().map(|at| now - at)
+            && !fresh
+            && took <= TURN
+        {
+            ACTIVITY.with(|activity| activity.time_in_vain.update(|time| time + took));
+        }
         if fresh {
             let before = arrived.replace(now);
             if before.is_some_and(|before| now - before <= SILENCE) {
@@ -174,6 +196,7 @@ pub async fn keep_awake(span: Duration) {
             continue;
         }
         in_vain += 1;
+        looked_at = Some(now);
         if in_vain % LOOKS == 0 {
             let before = Instant::now();
             std::thread::yield_now();

@@ -19,12 +19,22 @@ pub fn receive(
     context: &mut Context<'_>,
     buffer: &mut BytesMut,
 ) -> Poll<io::Result<usize>> {
-    let mut spare = ReadBuf::new(buffer.spare());
-    debug_assert!(spare.remaining() > 0, "it would look like the end of the stream");
-    ready!(Pin::new(socket).poll_read(context, &mut spare))?;
-    let bytes = spare.filled().len();
+    let bytes = ready!(receive_into(socket, context, buffer.spare()))?;
     buffer.filled(bytes);
     Poll::Ready(Ok(bytes))
+}
+
+/// Does [`receive`] into the front of `spare`.
+#[inline]
+pub(crate) fn receive_into(
+    socket: &mut (impl AsyncRead + Unpin),
+    context: &mut Context<'_>,
+    spare: &mut [u8],
+) -> Poll<io::Result<usize>> {
+    debug_assert!(!spare.is_empty(), "it would look like the end of the stream");
+    let mut spare = ReadBuf::new(spare);
+    ready!(Pin::new(socket).poll_read(context, &mut spare))?;
+    Poll::Ready(Ok(spare.filled().len()))
 }
 
 /// Appends to `buffer`, within its capacity, what `socket` receives in so many attempts, and answers whether there was

@@ -1,0 +1,414 @@
+//! The threads that run each other's jobs.
+//!
+//! Each thread has a queue of the jobs that it has handed over. A thread that has nothing else to do takes the oldest job of
+//! another. A job's own thread runs it if a whole iteration of its event loop passes in which no other thread takes one.
+
+use std::cell::{Cell, OnceCell};
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use futures_util::task::AtomicWaker;
+use metrics::{Counter, counter};
+use tokio::task::{spawn_local, yield_now};
+
+use super::load::{self, Load};
+use super::loan::{Job, free_orphans};
+use super::{Kind, Policy};
+use crate::metrics::JOBS;
+use crate::{batch, polling};
+
+/// Under a policy that ignores the load, a thread takes its jobs back only when none was taken for this long.
+const PATIENCE: Duration = Duration::from_millis(2);
+
+/// A thread runs the jobs of others for this long before it polls its own event queue again.
+const HELP_SLICE: Duration = Duration::from_micros(50);
+
+/// How long a thread that has ended waits for the others.
+const LEAVE_WAIT: Duration = Duration::from_secs(1);
+
+/// What the other threads see of one. Aligned, so that no two share a cache line.
+#[derive(Default)]
+#[repr(align(128))]
+struct Member {
+    jobs: Mutex<VecDeque<(Kind, Job)>>,
+    /// The length of `jobs`.
+    waiting: AtomicUsize,
+    /// Jobs that other threads have taken.
+    taken: AtomicU64,
+    /// The time that they have spent on them.
+    helped_nanos: AtomicU64,
+    /// Wakes the task that runs the jobs of others.
+    helper: AtomicWaker,
+}
+
+impl Member {
+    /// Returns the number of waiting jobs.
+    fn push(&self, kind: Kind, job: Job) -> usize {
+        let mut jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        jobs.push_back((kind, job));
+        self.waiting.store(jobs.len(), SeqCst);
+        jobs.len()
+    }
+
+    fn has_jobs(&self) -> bool {
+        self.waiting.load(SeqCst) > 0
+    }
+
+    fn pop(&self) -> Option<(Kind, Job)> {
+        if !self.has_jobs() {
+            return None;
+        }
+        let mut jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        let job = jobs.pop_front();
+        self.waiting.store(jobs.len(), Relaxed);
+        job
+    }
+}
+
+/// The data threads of one process.
+pub struct Crew {
+    members: Box<[Member]>,
+    /// One bit for each thread that would run a job if it were woken.
+    sleeping: AtomicU32,
+    /// One bit for each thread that is running jobs of others, or looking for some.
+    helping: AtomicU32,
+    /// The threads that have joined and not left.
+    present: Mutex<usize>,
+    has_left: Condvar,
+}
+
+impl Crew {
+    /// # Panics
+    /// If there are more than 32 threads.
+    #[must_use]
+    pub fn new(threads: usize) -> Arc<Self> {
+        assert!(threads <= u32::BITS as usize, "each thread has a bit");
+        Arc::new(Self {
+            members: (0..threads).map(|_| Member::default()).collect(),
+            sleeping: AtomicU32::new(0),
+            helping: AtomicU32::new(0),
+            present: Mutex::new(0),
+            has_left: Condvar::new(),
+        })
+    }
+
+    /// Makes the calling thread the one with this index. It needs a `LocalRuntime`, and calls [`Self::leave`] when that has
+    /// ended. A crew of one thread hands nothing over.
+    ///
+    /// # Panics
+    /// If the thread has joined a crew before.
+    pub fn join(self: &Arc<Self>, index: usize, policy: Policy) {
+        *self.present.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        if self.members.len() == 1 {
+            return;
+        }
+        let counters = |by| Kind::ALL.map(|kind| counter!(JOBS, "kind" => kind.label(), "thread" => by));
+        let seat = Rc::new(Seat {
+            crew: Arc::clone(self),
+            index,
+            policy: Cell::new(policy),
+            load: Load::new(Instant::now(), load::cpu_time()),
+            spent_on_others: Cell::default(),
+            lender: Cell::default(),
+            run_for_others: counters("other"),
+            taken_back: counters("own"),
+        });
+        let is_first = SEAT.with(|own| own.set(Rc::clone(&seat)).is_ok());
+        assert!(is_first, "a thread joins one crew");
+        spawn_local(Rc::clone(&seat).take_back());
+        spawn_local(seat.help());
+    }
+
+    /// Waits a moment for the other threads to leave. The kernel cancels the I/O that a thread has submitted for them when
+    /// that thread exits.
+    pub fn leave(&self) {
+        let mut present = self.present.lock().unwrap_or_else(PoisonError::into_inner);
+        *present = present.saturating_sub(1);
+        self.has_left.notify_all();
+        drop(
+            self.has_left
+                .wait_timeout_while(present, LEAVE_WAIT, |present| *present > 0),
+        );
+    }
+
+    /// Takes the oldest job of a thread, to run it as another thread would.
+    #[cfg(any(test, feature = "testing"))]
+    #[must_use]
+    pub fn take_job(&self, index: usize) -> Option<Job> {
+        let member = &self.members[index];
+        member.taken.fetch_add(1, Relaxed);
+        member.pop().map(|(_, job)| job)
+    }
+}
+
+/// A thread's own part of its crew.
+struct Seat {
+    crew: Arc<Crew>,
+    index: usize,
+    policy: Cell<Policy>,
+    load: Load,
+    spent_on_others: Cell<Duration>,
+    /// Wakes the task that takes jobs back.
+    lender: Cell<Option<Waker>>,
+    /// By [`Kind`].
+    run_for_others: [Counter; 3],
+    taken_back: [Counter; 3],
+}
+
+thread_local! {
+    static SEAT: OnceCell<Rc<Seat>> = const { OnceCell::new() };
+}
+
+/// Whether this thread should hand over a job. `is_large` says that it takes much longer than handing it over does.
+#[inline]
+#[must_use]
+pub fn hands_over(kind: Kind, is_large: bool) -> bool {
+    SEAT.with(|seat| {
+        seat.get().is_some_and(|seat| match seat.policy.get() {
+            Policy::Never => false,
+            Policy::Saturated => is_large && seat.is_saturated(),
+            Policy::Large(kinds) => is_large && kinds.contains(&kind),
+            Policy::Always => true,
+        })
+    })
+}
+
+/// Has `job` run by a thread that has time for it, which may be this one. Without a crew it runs at once.
+pub fn hand_over(kind: Kind, job: Job) {
+    SEAT.with(|seat| match seat.get() {
+        Some(seat) => seat.hand_over(kind, job),
+        None => job.run(),
+    });
+}
+
+/// Changes the policy of this thread, if it is in a crew.
+pub fn set_policy(policy: Policy) {
+    SEAT.with(|seat| seat.get().into_iter().for_each(|seat| seat.policy.set(policy)));
+}
+
+impl Seat {
+    fn own(&self) -> &Member {
+        &self.crew.members[self.index]
+    }
+
+    fn bit(&self) -> u32 {
+        1 << self.index
+    }
+
+    /// Whether the policy holds whatever the load is.
+    fn ignores_load(&self) -> bool {
+        matches!(self.policy.get(), Policy::Large(_) | Policy::Always)
+    }
+
+    /// Counts the jobs that others run for it, or handing them over would end the saturation that caused it.
+    fn is_saturated(&self) -> bool {
+        self.load.is_saturated(batch::recent(), || {
+            let helped = Duration::from_nanos(self.own().helped_nanos.load(Relaxed));
+            (load::cpu_time() + helped).saturating_sub(polling::time_in_vain() + self.spent_on_others.get())
+        })
+    }
+
+    fn hand_over(&self, kind: Kind, job: Job) {
+        let waiting = self.own().push(kind, job);
+        self.lender.take().into_iter().for_each(Waker::wake);
+        let crew = &self.crew;
+        let sleeping = crew.sleeping.load(SeqCst) & !self.bit();
+        let helping = crew.helping.load(Relaxed) & !self.bit();
+        if sleeping != 0 && waiting > helping.count_ones() as usize {
+            let index = sleeping.trailing_zeros();
+            crew.sleeping.fetch_and(!(1 << index), SeqCst);
+            crew.helping.fetch_or(1 << index, Relaxed);
+            crew.members[index as usize].helper.wake();
+        }
+    }
+
+    /// Runs this thread's jobs while no other thread takes any, for up to half of its time.
+    async fn take_back(self: Rc<Self>) {
+        loop {
+            poll_fn(|cx| {
+                free_orphans(cx.waker());
+                if self.own().has_jobs() {
+                    return Poll::Ready(());
+                }
+                self.lender.set(Some(cx.waker().clone()));
+                Poll::Pending
+            })
+            .await;
+            let taken = self.own().taken.load(Relaxed);
+            let started = Instant::now();
+            if self.ignores_load() {
+                tokio::time::sleep(PATIENCE).await;
+            } else {
+                yield_now().await;
+            }
+            let until = Instant::now() + started.elapsed();
+            while self.own().taken.load(Relaxed) == taken
+                && let Some((kind, job)) = self.own().pop()
+            {
+                job.run();
+                self.taken_back[kind as usize].increment(1);
+                if Instant::now() >= until {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Returns the other threads, beginning with the one after `last`.
+    fn others(&self, last: usize) -> impl Iterator<Item = usize> {
+        let count = self.crew.members.len();
+        let all = (1..=count).map(move |step| (last + step) % count);
+        all.filter(|index| *index != self.index)
+    }
+
+    /// Runs the jobs of other threads, after iterations of the event loop in which nothing has arrived.
+    async fn help(self: Rc<Self>) {
+        let crew = &self.crew;
+        let mut last = self.index;
+        let mut polls_until = Instant::now();
+        loop {
+            if Instant::now() >= polls_until || !polling::is_polling() {
+                self.wait_for_jobs().await;
+            }
+            if !self.ignores_load() && self.is_saturated() {
+                crew.helping.fetch_and(!self.bit(), Relaxed);
+                tokio::time::sleep(load::WINDOW).await;
+                continue;
+            }
+            let arrivals = polling::arrivals();
+            yield_now().await;
+            if polling::arrivals() == arrivals && self.run_jobs_of_others(&mut last) {
+                polling::note_answer();
+                polls_until = Instant::now() + polling::SPAN_DEFAULT;
+                // The polling task starts in this iteration.
+                yield_now().await;
+            }
+        }
+    }
+
+    async fn wait_for_jobs(&self) {
+        let crew = &self.crew;
+        let has_jobs = || self.others(0).any(|index| crew.members[index].has_jobs());
+        poll_fn(|cx| {
+            if !has_jobs() {
+                self.own().helper.register(cx.waker());
+                crew.helping.fetch_and(!self.bit(), Relaxed);
+                crew.sleeping.fetch_or(self.bit(), SeqCst);
+                // Whoever has added one meanwhile may not have seen the bit.
+                if !has_jobs() {
+                    return Poll::Pending;
+                }
+            }
+            crew.sleeping.fetch_and(!self.bit(), SeqCst);
+            crew.helping.fetch_or(self.bit(), Relaxed);
+            Poll::Ready(())
+        })
+        .await;
+    }
+
+    /// Takes a job from each thread in turn, for one slice. Returns whether there was any.
+    fn run_jobs_of_others(&self, last: &mut usize) -> bool {
+        let members = &self.crew.members;
+        let started = Instant::now();
+        let mut spent = Duration::ZERO;
+        let mut has_run = false;
+        while spent < HELP_SLICE {
+            let next = self
+                .others(*last)
+                .find_map(|index| Some((index, members[index].pop()?)));
+            let Some((index, (kind, job))) = next else { break };
+            members[index].taken.fetch_add(1, Relaxed);
+            job.run();
+            self.run_for_others[kind as usize].increment(1);
+            let took = started.elapsed() - spent;
+            members[index]
+                .helped_nanos
+                .fetch_add(took.as_nanos() as u64, Relaxed);
+            spent += took;
+            *last = index;
+            has_run = true;
+        }
+        self.spent_on_others.update(|all| all + spent);
+        has_run
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread::{self, ThreadId};
+
+    use tokio::runtime::LocalRuntime;
+
+    use super::*;
+    use crate::jobs::lend;
+
+    /// Hands a job over, and returns the thread that has run it.
+    async fn runner() -> ThreadId {
+        let (job, loan) = lend(None, |runner| Box::new(|| *runner = Some(thread::current().id())));
+        hand_over(Kind::Data, job);
+        loan.await.unwrap()
+    }
+
+    /// Runs `test` as the first thread of a crew of two, on a thread that has never been in one.
+    fn as_first(policy: Policy, test: impl AsyncFnOnce(Arc<Crew>) + Send) {
+        let run = || {
+            LocalRuntime::new().unwrap().block_on(async {
+                let crew = Crew::new(2);
+                crew.join(0, policy);
+                test(crew).await;
+            });
+        };
+        thread::scope(|scope| scope.spawn(run).join().unwrap());
+    }
+
+    #[test]
+    fn a_job_that_no_other_thread_takes_is_taken_back() {
+        for policy in [Policy::Saturated, Policy::Always] {
+            as_first(policy, async |_| {
+                assert_eq!(runner().await, thread::current().id());
+            });
+        }
+    }
+
+    #[test]
+    fn a_sleeping_thread_is_woken_for_a_job() {
+        as_first(Policy::Always, async |crew| {
+            let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+            let other = thread::spawn(move || {
+                LocalRuntime::new().unwrap().block_on(async {
+                    crew.join(1, Policy::Saturated);
+                    stopped.await.unwrap_err();
+                });
+            });
+            // On a busy machine some are taken back.
+            for _ in 0..3 {
+                while runner().await != other.thread().id() {}
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            drop(stop);
+            other.join().unwrap();
+        });
+    }
+
+    #[test]
+    fn an_idle_thread_hands_nothing_over_and_none_hands_over_small_jobs() {
+        assert!(!hands_over(Kind::Data, true), "without a crew");
+        as_first(Policy::Saturated, async |_| {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            assert!(!hands_over(Kind::Data, true));
+            // Work that another thread has done counts, and does not depend on how busy the machine is.
+            let seat = SEAT.with(|seat| Rc::clone(seat.get().unwrap()));
+            seat.own().helped_nanos.store(u64::MAX / 2, Relaxed);
+            thread::sleep(load::WINDOW);
+            assert!(hands_over(Kind::Data, true) && !hands_over(Kind::Data, false));
+            set_policy(Policy::Large(&[Kind::Target]));
+            assert!(hands_over(Kind::Target, true) && !hands_over(Kind::Data, true));
+        });
+    }
+}
