@@ -20,7 +20,7 @@ pub use encoder::{DataAt, Encoder, Scattered, Slices, TransmitQueue};
 pub use error::{FatalErrorStatus, PduError, TermReason};
 pub use framer::{
     Aligned, C2HData, CapsuleCmd, DataDigestMismatch, Direction, Framer, FramerLimits, FromController,
-    FromHost, H2CData, PduData, Received, TermReq,
+    FromHost, H2CData, PduData, Received, TakenBuffer, TermReq,
 };
 pub use header::{DataPduHeader, IcReq, IcResp, PduFlags, PduType, R2T};
 

@@ -6,6 +6,7 @@
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, Read as _, Write as _};
+use std::os::fd::BorrowedFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -17,7 +18,7 @@ use rustls::{ClientConfig, Connection, ServerConfig};
 use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use weft_block::stream::{ByteStream, Detached, Stream, detach_layer};
+use weft_block::stream::{ByteStream, Detached, Portable, Stream, detach_layer};
 use weft_buffer::BytesMut;
 
 use crate::{ALPN_RDMA, ALPN_TCP, ALPN_TLS, PeerCertificates, REASON_BYTES_MAX, refused};
@@ -183,34 +184,53 @@ impl Records {
         self.plaintext_bytes > 0 || self.is_ended
     }
 
-    /// Returns how much ciphertext to read for `buffer`. At most the record that was begun earlier may be left over, since
+    /// Returns how much ciphertext to read for `spare`. At most the record that was begun earlier may be left over, since
     /// rustls holds no more. That record is read in one piece, however little room there is.
-    fn read_bytes(&self, buffer: &mut BytesMut) -> usize {
-        buffer.spare().len().max(self.position.missing).min(BATCH_BYTES)
+    fn read_bytes(&self, spare: &[u8]) -> usize {
+        spare.len().max(self.position.missing).min(BATCH_BYTES)
     }
 
-    /// Appends the plaintext of the records that `ciphertext` completes. The ciphertext must be no longer than
-    /// [`Self::read_bytes`].
-    fn decrypt(&mut self, mut ciphertext: &[u8], buffer: &mut BytesMut) -> io::Result<usize> {
+    /// Writes the plaintext of the records that `ciphertext` completes to `spare`, and returns its length. The ciphertext
+    /// must be no longer than [`Self::read_bytes`].
+    fn decrypt(&mut self, mut ciphertext: &[u8], spare: &mut [u8]) -> io::Result<usize> {
         self.position.advance(ciphertext);
-        let mut appended = 0;
+        let mut filled = 0;
         while !ciphertext.is_empty() && !self.is_ended {
             self.session.read_tls(&mut ciphertext)?;
             let state = self.session.process_new_packets();
             let state = state.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
             self.plaintext_bytes = state.plaintext_bytes_to_read();
             self.is_ended = state.peer_has_closed();
-            appended += self.take_plaintext(buffer)?;
+            filled += self.take_plaintext(&mut spare[filled..])?;
         }
-        Ok(appended)
+        Ok(filled)
     }
 
-    fn take_plaintext(&mut self, buffer: &mut BytesMut) -> io::Result<usize> {
-        let len = self.plaintext_bytes.min(buffer.spare().len());
-        self.session.reader().read_exact(&mut buffer.spare()[..len])?;
-        buffer.filled(len);
+    fn take_plaintext(&mut self, spare: &mut [u8]) -> io::Result<usize> {
+        let len = self.plaintext_bytes.min(spare.len());
+        self.session.reader().read_exact(&mut spare[..len])?;
         self.plaintext_bytes -= len;
         Ok(len)
+    }
+}
+
+impl Portable for TlsStream {
+    fn descriptor(&self) -> BorrowedFd<'_> {
+        self.socket.descriptor()
+    }
+
+    fn poll_receive_into(&mut self, cx: &mut Context<'_>, spare: &mut [u8]) -> Poll<io::Result<usize>> {
+        CIPHERTEXT.with_borrow_mut(|scratch| {
+            while !self.records.has_result() {
+                let mut ciphertext = ReadBuf::new(&mut scratch[..self.records.read_bytes(spare)]);
+                ready!(Pin::new(&mut self.socket).poll_read(cx, &mut ciphertext))?;
+                let filled = self.records.decrypt(ciphertext.filled(), spare)?;
+                if filled > 0 || ciphertext.filled().is_empty() {
+                    return Poll::Ready(Ok(filled));
+                }
+            }
+            Poll::Ready(self.records.take_plaintext(spare))
+        })
     }
 }
 
@@ -223,28 +243,22 @@ impl ByteStream for TlsStream {
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
-        CIPHERTEXT.with_borrow_mut(|scratch| {
-            while !self.records.has_result() {
-                let mut ciphertext = ReadBuf::new(&mut scratch[..self.records.read_bytes(buffer)]);
-                ready!(Pin::new(&mut self.socket).poll_read(cx, &mut ciphertext))?;
-                let appended = self.records.decrypt(ciphertext.filled(), buffer)?;
-                if appended > 0 || ciphertext.filled().is_empty() {
-                    return Poll::Ready(Ok(appended));
-                }
-            }
-            Poll::Ready(self.records.take_plaintext(buffer))
-        })
+        self.poll_append(cx, buffer)
     }
 
     fn try_receive(&mut self, buffer: &mut BytesMut, attempts: usize) -> io::Result<bool> {
         CIPHERTEXT.with_borrow_mut(|scratch| {
-            let scratch = &mut scratch[..self.records.read_bytes(buffer)];
+            let scratch = &mut scratch[..self.records.read_bytes(buffer.spare())];
             for _ in 0..attempts {
                 if self.records.has_result() {
                     break;
                 }
                 match recv(&self.socket, &mut *scratch, RecvFlags::DONTWAIT) {
-                    Ok((len, _)) => return Ok(self.records.decrypt(&scratch[..len], buffer)? > 0),
+                    Ok((len, _)) => {
+                        let bytes = self.records.decrypt(&scratch[..len], buffer.spare())?;
+                        buffer.filled(bytes);
+                        return Ok(bytes > 0);
+                    }
                     Err(Errno::AGAIN) => {}
                     Err(errno) => return Err(errno.into()),
                 }
@@ -289,6 +303,10 @@ impl ByteStream for TlsStream {
 
     fn detach(self: Box<Self>) -> Option<Detached> {
         Some(detach_layer(self, |stream| &mut stream.socket))
+    }
+
+    fn as_portable(&mut self) -> Option<&mut dyn Portable> {
+        Some(self)
     }
 }
 

@@ -1,6 +1,7 @@
 //! TLS 1.3 with an external PSK as a [`ByteStream`]. It uses s2n-tls, because rustls has no external PSKs.
 
 use std::io::{self, IoSlice};
+use std::os::fd::BorrowedFd;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -16,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use weft_auth::Hash;
 use weft_auth::psk::PskIdentity;
-use weft_block::stream::{ByteStream, Detached, detach_layer};
+use weft_block::stream::{ByteStream, Detached, Portable, detach_layer};
 use weft_buffer::BytesMut;
 
 /// Plaintext of a full record.
@@ -223,6 +224,32 @@ impl PskStream {
     }
 }
 
+impl Portable for PskStream {
+    fn descriptor(&self) -> BorrowedFd<'_> {
+        self.tls.get_ref().socket.descriptor()
+    }
+
+    fn poll_receive_into(&mut self, cx: &mut Context<'_>, spare: &mut [u8]) -> Poll<io::Result<usize>> {
+        let mut filled = 0;
+        self.may_hold_plaintext = true;
+        self.tls.get_mut().reads_left = READS_PER_RECEIVE;
+        while !self.has_ended && filled < spare.len() {
+            let end = spare.len().min(filled + RECORD_BYTES);
+            let mut plaintext = ReadBuf::new(&mut spare[filled..end]);
+            if self.poll_record(cx, &mut plaintext)?.is_pending() {
+                self.may_hold_plaintext = false;
+                break;
+            }
+            self.has_ended = plaintext.filled().is_empty();
+            filled += plaintext.filled().len();
+        }
+        match filled {
+            0 if !self.has_ended => Poll::Pending,
+            filled => Poll::Ready(Ok(filled)),
+        }
+    }
+}
+
 impl ByteStream for PskStream {
     fn poll_receive_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.may_hold_plaintext {
@@ -232,24 +259,7 @@ impl ByteStream for PskStream {
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
-        let before = buffer.len();
-        let mut record = [std::mem::MaybeUninit::uninit(); RECORD_BYTES];
-        self.may_hold_plaintext = true;
-        self.tls.get_mut().reads_left = READS_PER_RECEIVE;
-        while !self.has_ended && buffer.len() < buffer.capacity() {
-            let room = RECORD_BYTES.min(buffer.capacity() - buffer.len());
-            let mut plaintext = ReadBuf::uninit(&mut record[..room]);
-            if self.poll_record(cx, &mut plaintext)?.is_pending() {
-                self.may_hold_plaintext = false;
-                break;
-            }
-            self.has_ended = plaintext.filled().is_empty();
-            buffer.extend_from_slice(plaintext.filled());
-        }
-        match buffer.len() - before {
-            0 if !self.has_ended => Poll::Pending,
-            received => Poll::Ready(Ok(received)),
-        }
+        self.poll_append(cx, buffer)
     }
 
     fn is_drained(&mut self, cx: &mut Context<'_>) -> bool {
@@ -294,6 +304,10 @@ impl ByteStream for PskStream {
 
     fn detach(self: Box<Self>) -> Option<Detached> {
         Some(detach_layer(self, Self::socket))
+    }
+
+    fn as_portable(&mut self) -> Option<&mut dyn Portable> {
+        Some(self)
     }
 }
 

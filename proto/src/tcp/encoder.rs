@@ -47,6 +47,7 @@ pub struct TransmitQueue {
     /// Copied bytes that follow the last segment.
     tail: usize,
     bytes: usize,
+    pdus: usize,
 }
 
 /// Data that is not copied, and what goes before it.
@@ -77,22 +78,42 @@ impl TransmitQueue {
         self.bytes == 0
     }
 
+    /// Returns the number of PDUs that were added since it was last empty.
+    #[must_use]
+    pub fn pdus(&self) -> usize {
+        self.pdus
+    }
+
     /// Adds to `slices` what is to be written next, as much as they take.
     pub fn fill<'a>(&'a self, slices: &mut Slices<'a>) {
-        let mut copied = &self.copied[self.written..];
-        let segments = self
-            .segments
-            .iter()
-            .map(|segment| (segment.copied, &segment.data[..]));
-        for (before, data) in segments.chain([(self.tail, &[][..])]) {
-            let (head, rest) = copied.split_at(before);
-            copied = rest;
-            for piece in [head, data] {
+        for piece in self.pieces() {
+            for piece in piece {
                 if !piece.is_empty() && slices.try_push(IoSlice::new(piece)).is_err() {
                     return;
                 }
             }
         }
+    }
+
+    /// Returns all that is to be written.
+    pub fn slices(&self) -> impl Iterator<Item = IoSlice<'_>> {
+        let pieces = self.pieces().flatten();
+        pieces.filter(|piece| !piece.is_empty()).map(IoSlice::new)
+    }
+
+    /// Returns the data of each segment, behind the copied bytes that precede it.
+    #[inline]
+    fn pieces(&self) -> impl Iterator<Item = [&[u8]; 2]> {
+        let mut copied = &self.copied[self.written..];
+        let segments = self
+            .segments
+            .iter()
+            .map(|segment| (segment.copied, &segment.data[..]));
+        segments.chain([(self.tail, &[][..])]).map(move |(before, data)| {
+            let (head, rest) = copied.split_at(before);
+            copied = rest;
+            [head, data]
+        })
     }
 
     /// Forgets the first `bytes`, which have been written.
@@ -118,6 +139,7 @@ impl TransmitQueue {
         self.written += bytes;
         if self.written == self.copied.len() {
             self.written = 0;
+            self.pdus = 0;
             self.copied.clear();
             self.copied.shrink_to(KEPT_BYTES);
         }
@@ -304,6 +326,7 @@ impl Encoder {
                 pdo + bytes as usize + if data_digest { DIGEST_BYTES } else { 0 },
             )
         };
+        queue.pdus += 1;
         let flags = flags
             .with(PduFlags::HEADER_DIGEST, header_digest)
             .with(PduFlags::DATA_DIGEST, data_digest);

@@ -261,6 +261,14 @@ pub struct Framer<D> {
     direction: PhantomData<D>,
 }
 
+/// The buffer of a [`Framer`], while a receive elsewhere appends to it.
+#[derive(Debug)]
+pub struct TakenBuffer {
+    /// The beginning of a PDU, and room.
+    pub bytes: BytesMut,
+    is_private: bool,
+}
+
 impl<D: Direction> Default for Framer<D> {
     fn default() -> Self {
         Self::new()
@@ -314,6 +322,29 @@ impl<D: Direction> Framer<D> {
                 .align(usize::from(hlen) + digest, least.max(BUFFER_ALIGN));
         }
         &mut self.received
+    }
+
+    /// Takes the [`Self::socket_buffer`] away. Nothing else may be received until [`Self::restore_buffer`].
+    pub fn take_socket_buffer(&mut self, bytes: usize) -> TakenBuffer {
+        TakenBuffer {
+            bytes: std::mem::take(self.socket_buffer(bytes)),
+            is_private: self.is_private,
+        }
+    }
+
+    /// Goes on with a buffer that was taken.
+    ///
+    /// # Panics
+    /// If something was received meanwhile.
+    pub fn restore_buffer(&mut self, taken: TakenBuffer) {
+        assert!(self.received.is_empty(), "bytes would be out of order");
+        self.move_to(taken.bytes, taken.is_private);
+    }
+
+    /// Returns the last `bytes` that were received. None of them has been taken.
+    #[must_use]
+    pub fn last_received(&self, bytes: usize) -> &[u8] {
+        &self.received[self.received.len() - bytes..]
     }
 
     /// Goes on in another buffer, of so many bytes, or `least`.

@@ -3,9 +3,12 @@
 //! The rules against ghost writes (`docs/design/multipath.md`) ask whether anything is still unread and whether the peer
 //! has closed the connection. `AsyncRead` can answer neither for a layer that buffers, so [`ByteStream`] has both.
 
+mod lending;
+
 use std::io::{self, IoSlice};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use rustix::event::{self, PollFd, PollFlags, Timespec};
 use rustix::io::ioctl_fionread;
@@ -15,6 +18,8 @@ use tokio::net::TcpStream;
 use weft_buffer::BytesMut;
 
 use crate::polling;
+
+pub use lending::{LendingStream, send_queue};
 
 /// An ordered, reliable stream of bytes in both directions, driven by one task.
 pub trait ByteStream {
@@ -78,6 +83,39 @@ pub trait ByteStream {
     fn detach(self: Box<Self>) -> Option<Detached> {
         None
     }
+
+    /// Returns the stream as one that another thread may borrow, if it is such a one.
+    fn as_portable(&mut self) -> Option<&mut dyn Portable> {
+        None
+    }
+}
+
+/// A stream on a TCP socket of its own, on which any thread may send and receive.
+pub trait Portable: ByteStream + Send {
+    /// Returns its socket.
+    fn descriptor(&self) -> BorrowedFd<'_>;
+
+    /// Does [`ByteStream::poll_receive`] into the front of `spare`.
+    ///
+    /// # Errors
+    /// The stream is broken.
+    fn poll_receive_into(&mut self, cx: &mut Context<'_>, spare: &mut [u8]) -> Poll<io::Result<usize>>;
+
+    /// Implements [`ByteStream::poll_receive`].
+    ///
+    /// # Errors
+    /// The stream is broken.
+    fn poll_append(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
+        let bytes = ready!(self.poll_receive_into(cx, buffer.spare()))?;
+        buffer.filled(bytes);
+        Poll::Ready(Ok(bytes))
+    }
+}
+
+/// Asks the kernel whether the peer has closed the connection. After an error that is unknown, and the next read reports it.
+fn has_hung_up(socket: impl AsFd) -> bool {
+    let mut polled = [PollFd::new(&socket, PollFlags::RDHUP)];
+    event::poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
 
 /// Returns a stream that is driven by the runtime of the thread that calls it.
@@ -90,7 +128,7 @@ pub fn detach_layer<S: ByteStream + Send + 'static>(
 ) -> Detached {
     Box::new(move || {
         let socket = socket_of(&mut stream);
-        *socket = TcpStream::from_std(std::os::fd::AsFd::as_fd(socket).try_clone_to_owned()?.into())?;
+        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
         Ok(Stream::Layered(stream))
     })
 }
@@ -121,13 +159,7 @@ impl ByteStream for TcpStream {
         if matches!(ready, Poll::Ready(Ok(ready)) if ready.is_read_closed()) {
             return true;
         }
-        // After an error the state is unknown, and the next read reports it.
-        ask_kernel
-            && event::poll(
-                &mut [PollFd::new(&*self, PollFlags::RDHUP)],
-                Some(&Timespec::default()),
-            )
-            .is_ok_and(|ready| ready > 0)
+        ask_kernel && has_hung_up(&*self)
     }
 
     #[inline]
@@ -146,6 +178,20 @@ impl ByteStream for TcpStream {
     fn abort(&mut self) {
         // An error means that the kernel has no peer to deliver to.
         let _ = self.set_zero_linger();
+    }
+
+    fn as_portable(&mut self) -> Option<&mut dyn Portable> {
+        Some(self)
+    }
+}
+
+impl Portable for TcpStream {
+    fn descriptor(&self) -> BorrowedFd<'_> {
+        self.as_fd()
+    }
+
+    fn poll_receive_into(&mut self, cx: &mut Context<'_>, spare: &mut [u8]) -> Poll<io::Result<usize>> {
+        polling::receive_into(self, cx, spare)
     }
 }
 
@@ -231,5 +277,9 @@ impl ByteStream for Stream {
 
     fn abort(&mut self) {
         delegate!(self.abort());
+    }
+
+    fn as_portable(&mut self) -> Option<&mut dyn Portable> {
+        delegate!(self.as_portable())
     }
 }
