@@ -138,6 +138,8 @@ struct Connection<X: Transport> {
     is_drained: bool,
     /// When something was read last.
     read_at: Instant,
+    /// What is read may have arrived this early, since another thread has held the connection. Until it is read empty.
+    delayed_since: Option<Instant>,
     /// The host has closed the connection: what is still in it has been given up.
     is_deserted: bool,
     /// When a connection that is closing is given up.
@@ -184,6 +186,7 @@ pub(crate) async fn run<X: Transport>(
         read_closed: false,
         is_drained: false,
         read_at: Instant::now(),
+        delayed_since: None,
         is_deserted: false,
         closing: None,
         moving: None,
@@ -218,13 +221,19 @@ impl<X: Transport> Connection<X> {
     /// Gives the connection's ticket, if it has one, the data that the connection holds.
     #[inline]
     fn with_ticket<T>(&mut self, call: impl FnOnce(&mut Ticket, Usage) -> T) -> Option<T> {
+        let unsent = self.unsent_bytes();
         let ticket = self.ticket.as_mut()?;
         let usage = Usage {
-            active: self.qpair.wire.queued_bytes() + self.answer_bytes + self.data_bytes,
+            active: unsent + self.answer_bytes + self.data_bytes,
             incomplete: self.qpair.incomplete_bytes(),
             unparsed: self.transport.unparsed_bytes(),
         };
         Some(call(ticket, usage))
+    }
+
+    #[inline]
+    fn unsent_bytes(&self) -> usize {
+        self.qpair.wire.queued_bytes() + self.transport.unsent_bytes()
     }
 
     /// Ready when the connection is over and everything that could be written has been.
@@ -357,7 +366,9 @@ impl<X: Transport> Connection<X> {
                 self.take_held_back(cx);
                 continue;
             }
-            let received = match self.transport.poll_receive(cx, &mut self.qpair.wire)? {
+            let polled = self.transport.poll_receive(cx, &mut self.qpair.wire)?;
+            self.delayed_since = self.delayed_since.or(self.transport.take_delay());
+            let received = match polled {
                 Poll::Ready(received) => received,
                 Poll::Pending if !progress && self.looks_itself() && self.transport.try_receive()? => {
                     Received::Traffic
@@ -365,6 +376,8 @@ impl<X: Transport> Connection<X> {
                 Poll::Pending => {
                     self.is_drained = true;
                     self.transport.rest();
+                    self.delayed_since
+                        .take_if(|_| self.transport.is_drained(cx, &mut self.qpair));
                     if let Some(queue) = &mut self.queue {
                         let read_empty = queue.controller.read_empty();
                         // Something may have come since the last look at the event queue.
@@ -414,7 +427,7 @@ impl<X: Transport> Connection<X> {
 
     /// Whether there are as many answers as there may be, ready or not, or the peer has used up its share.
     fn is_full(&mut self) -> bool {
-        self.qpair.wire.queued_bytes() > TRANSMIT_BYTES_MAX
+        self.unsent_bytes() > TRANSMIT_BYTES_MAX
             || self.answer_bytes > ANSWER_BYTES_MAX
             || self.with_ticket(Ticket::must_wait) == Some(true)
     }
@@ -441,7 +454,8 @@ impl<X: Transport> Connection<X> {
         let Some(queue) = &mut self.queue else {
             return Heard::InTime;
         };
-        queue.heard = queue.controller.handle_traffic(now, queue.read_empty);
+        let arrived = self.delayed_since.unwrap_or(now);
+        queue.heard = queue.controller.handle_traffic(arrived, now, queue.read_empty);
         if queue.heard == Heard::InTime && is_closed {
             queue.heard = Heard::Late;
         }

@@ -301,14 +301,14 @@ impl Controller {
         }
     }
 
-    /// The host is heard, on a queue that has been read empty as `read_empty` says. Silence past its keep-alive timeout
-    /// ends the association, whatever came then.
-    pub(crate) fn handle_traffic(&self, now: Instant, read_empty: ReadEmpty) -> Heard {
+    /// The host is heard, on a queue that has been read empty as `read_empty` says, with traffic that has `arrived` no
+    /// earlier than that. Silence past its keep-alive timeout ends the association, whatever came then.
+    pub(crate) fn handle_traffic(&self, arrived: Instant, now: Instant, read_empty: ReadEmpty) -> Heard {
         if self.silence.duration(now) > TIMER_LAG_MAX {
             // The admin queue has the keep-alive timer, and moves it.
             self.wake_admin();
         }
-        let heard = self.silence.hear(now, read_empty);
+        let heard = self.silence.hear_delayed(arrived, now, read_empty);
         if heard == Heard::Expired {
             self.handle_timeout(now);
         }
@@ -602,7 +602,7 @@ mod tests {
         assert!(!controller.is_closed_for(0));
         let heard = start + Duration::from_secs(10);
         assert_eq!(
-            controller.handle_traffic(heard, controller.read_empty()),
+            controller.handle_traffic(heard, heard, controller.read_empty()),
             Heard::InTime
         );
         controller.handle_timeout(start + kato);

@@ -76,10 +76,20 @@ impl Silence {
 
     /// The host is heard, on a queue with `read_empty` (Traffic Based Keep Alive).
     pub fn hear(&self, now: Instant, read_empty: ReadEmpty) -> Heard {
+        self.hear_delayed(now, now, read_empty)
+    }
+
+    /// Does [`Self::hear`] for traffic that may have `arrived` earlier. It is no sign of the host's life after that.
+    pub(crate) fn hear_delayed(&self, arrived: Instant, now: Instant, read_empty: ReadEmpty) -> Heard {
         let heard = self.judge(now, read_empty);
-        if heard != Heard::Expired {
-            self.lapses.set(self.lapses.get() + u64::from(self.is_lapse(now)));
+        if heard == Heard::Expired {
+            return heard;
+        }
+        if self.is_lapse(now) {
+            self.lapses.set(self.lapses.get() + 1);
             self.heard.set(now);
+        } else {
+            self.heard.set(arrived.max(self.heard.get()));
         }
         heard
     }

@@ -8,11 +8,12 @@ use std::time::Instant;
 
 use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
-use weft_block::stream::{ByteStream as _, Detached, Stream};
+use weft_block::jobs::Kind;
+use weft_block::stream::{ByteStream as _, Detached, LendingStream, Stream};
 use weft_buffer::BytesMut;
 use weft_proto::fabrics::TransportType;
 use weft_proto::nvme::sqe::Sqe;
-use weft_proto::tcp::{Framer, FromHost, Slices};
+use weft_proto::tcp::{Framer, FromHost};
 
 use super::LINGER;
 use super::moving::{self, MovedConnection};
@@ -54,7 +55,7 @@ pub(crate) struct Moved {
 }
 
 pub(crate) struct Tcp {
-    stream: Stream,
+    stream: LendingStream,
     framer: Framer<FromHost>,
     /// The stream holds nothing that still needs this task to be sent.
     is_flushed: bool,
@@ -66,13 +67,17 @@ pub(crate) struct Tcp {
 
 impl Tcp {
     pub(crate) fn new(stream: Stream, may_move: bool) -> Self {
-        Self {
-            stream,
+        let mut tcp = Self {
+            stream: LendingStream::new(stream, Kind::Target),
             framer: Framer::new(),
             is_flushed: true,
-            prelude: may_move.then(Prelude::default),
+            prelude: Some(Prelude::default()),
             sent_elsewhere: 0,
+        };
+        if !may_move {
+            tcp.stay();
         }
+        tcp
     }
 
     /// Continues a connection on this thread.
@@ -95,16 +100,13 @@ impl Transport for Tcp {
         TcpWire::new()
     }
 
-    /// A buffer is taken only where there is something.
     #[inline]
     fn poll_receive(&mut self, cx: &mut Context<'_>, _: &mut TcpWire) -> Poll<io::Result<Received>> {
         // A read that does not fill the buffer says that there is no more: the next one asks only once there is.
         let received = poll_fn(|cx| {
-            ready!(self.stream.poll_receive_ready(cx))?;
-            let buffer = self.framer.socket_buffer(READ_BYTES);
-            let bytes = ready!(self.stream.poll_receive(cx, buffer))?;
+            let bytes = ready!(self.stream.poll_receive(cx, &mut self.framer, READ_BYTES))?;
             if let Some(prelude) = self.prelude.take() {
-                self.prelude = prelude.with_received(&buffer[buffer.len() - bytes..]);
+                self.prelude = prelude.with_received(self.framer.last_received(bytes));
             }
             Poll::Ready(Ok(if bytes > 0 {
                 Received::Traffic
@@ -117,8 +119,15 @@ impl Transport for Tcp {
     }
 
     fn try_receive(&mut self) -> io::Result<bool> {
-        self.stream
-            .try_receive(self.framer.socket_buffer(READ_BYTES), LOOKS)
+        match self.stream.idle() {
+            Some(stream) => stream.try_receive(self.framer.socket_buffer(READ_BYTES), LOOKS),
+            None => Ok(false),
+        }
+    }
+
+    #[inline]
+    fn take_delay(&mut self) -> Option<Instant> {
+        self.stream.take_delay()
     }
 
     fn rest(&mut self) {
@@ -152,27 +161,24 @@ impl Transport for Tcp {
     #[inline]
     fn poll_send(&mut self, cx: &mut Context<'_>, wire: &mut TcpWire) -> io::Result<bool> {
         let transmits = &mut wire.transmits;
-        let mut progress = false;
         if self.sent_elsewhere > 0 {
             let skipped = self.sent_elsewhere.min(transmits.len());
             transmits.advance(skipped);
             self.sent_elsewhere -= skipped;
         }
-        while !transmits.is_empty() {
-            let written = {
-                let mut slices = Slices::new();
-                transmits.fill(&mut slices);
-                self.stream.poll_send(cx, &slices)?
-            };
-            let Poll::Ready(written) = written else { break };
-            transmits.advance(written);
-            if let Some(prelude) = &mut self.prelude {
-                prelude.sent_bytes += written;
-            }
-            progress = true;
+        let unsent = transmits.len() + self.stream.unsent_bytes();
+        self.is_flushed = self.stream.poll_send(cx, transmits)?.is_ready();
+        let sent = unsent - transmits.len() - self.stream.unsent_bytes();
+        if let Some(prelude) = &mut self.prelude {
+            prelude.sent_bytes += sent;
         }
-        self.is_flushed = self.stream.poll_flush(cx)?.is_ready();
-        Ok(progress)
+        self.is_flushed &= !self.stream.hand_over(cx, transmits, &mut self.framer, READ_BYTES);
+        Ok(sent > 0)
+    }
+
+    #[inline]
+    fn unsent_bytes(&self) -> usize {
+        self.stream.unsent_bytes()
     }
 
     fn is_flushed(&self) -> bool {
@@ -200,21 +206,25 @@ impl Transport for Tcp {
 
     fn stay(&mut self) {
         self.prelude = None;
+        self.stream.allow_lending();
     }
 
     fn into_moved(self) -> Option<MovedConnection> {
         let moved = Moved {
-            stream: self.stream.into_detached()?,
+            stream: self.stream.into_stream()?.into_detached()?,
             prelude: self.prelude?,
         };
         Some(MovedConnection(moving::Moved::Tcp(moved)))
     }
 
-    async fn close(mut self, is_closed_by_peer: bool) {
-        self.stream.close_write();
+    async fn close(self, is_closed_by_peer: bool) {
+        let Some(mut stream) = self.stream.into_stream() else {
+            return;
+        };
+        stream.close_write();
         if !is_closed_by_peer {
             // Unread bytes would turn the close into a reset, and the host would lose the TermReq.
-            let _ = tokio::time::timeout(LINGER, discard(&mut self.stream)).await;
+            let _ = tokio::time::timeout(LINGER, discard(&mut stream)).await;
         }
     }
 }

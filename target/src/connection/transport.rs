@@ -49,6 +49,11 @@ pub(crate) trait Transport {
         Ok(false)
     }
 
+    /// Returns since when another thread has kept the connection from being read, if that took long. It does so once.
+    fn take_delay(&mut self) -> Option<Instant> {
+        None
+    }
+
     /// Nothing more has come, so buffers may be given back.
     fn rest(&mut self) {}
 
@@ -66,6 +71,11 @@ pub(crate) trait Transport {
 
     /// Sends as much of what `wire` has queued as is possible now, and returns whether that was anything.
     fn poll_send(&mut self, cx: &mut Context<'_>, wire: &mut Self::Wire) -> io::Result<bool>;
+
+    /// Returns the bytes that [`Self::poll_send`] has taken and still holds.
+    fn unsent_bytes(&self) -> usize {
+        0
+    }
 
     /// Whether all that [`Self::poll_send`] has taken would survive [`Self::close`].
     fn is_flushed(&self) -> bool;

@@ -6,13 +6,14 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use weft_block::faulty::{Fault, Faults, Faulty, Ops};
+use weft_block::jobs::{self, Job, Policy};
 use weft_block::memory::MemoryDrive;
 use weft_proto::nvme::log::AnaState;
 use weft_target::arrival::Arrival;
 use weft_target::{NamespaceConfig, Source};
 
 use crate::common::*;
-use crate::transports::{Host, on_each_transport, via};
+use crate::transports::{Host, lend_everything, on_each_transport, via};
 
 /// A host with this keep-alive timeout.
 async fn host(target: &Target, kato_ms: u32) -> Host {
@@ -118,6 +119,56 @@ fn what_was_held_back_when_its_host_closed_the_connection_is_not_begun_any_more(
         faults.clear();
         faults.release();
         assert_eq!(first_byte(&target).await, 0);
+    });
+}
+
+/// Connects a host and sends a write. Returns the job that is to read it, as another thread has taken it before its pause.
+async fn write_to_a_paused_thread(target: &Target, kato_ms: u32) -> (Host, Job) {
+    let mut host = host(target, kato_ms).await;
+    let crew = lend_everything();
+    send_write(&mut host).await;
+    loop {
+        tokio::task::yield_now().await;
+        if let Some(job) = crew.take_job(0) {
+            jobs::set_policy(Policy::Never);
+            return (host, job);
+        }
+    }
+}
+
+#[test]
+fn what_a_paused_thread_reads_after_its_host_has_retried_it_is_not_begun() {
+    run(async {
+        let (target, _) = memory_target().await;
+        let (former, job) = write_to_a_paused_thread(&target, 0).await;
+        drop(former.io);
+        let mut next = host(&target, 0).await;
+        let later = inline(write_sqe(2, 0, 1, false), 4096);
+        next.io.execute(later, &[8; 4096]).await.ok();
+        job.run();
+        assert_eq!(first_byte(&target).await, 8);
+    });
+}
+
+#[test]
+fn what_a_paused_thread_has_delayed_is_no_sign_of_the_host_s_life() {
+    run(async {
+        let (target, _) = memory_target().await;
+        let (mut host, job) = write_to_a_paused_thread(&target, 4000).await;
+        tokio::time::sleep(Duration::from_millis(1600)).await;
+        job.run();
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        // As if the network had held it since the first write.
+        let stale = inline(write_sqe(2, 0, 1, false), 4096);
+        host.io.command(stale, &[8; 4096]).await;
+        // On a machine that stood still, the association has ended, which is as good.
+        while let Some(answer) = host.io.answer_if_any().await {
+            if answer.cid == 2 {
+                assert_eq!(answer.status, ANA_TRANSITION);
+                break;
+            }
+        }
+        assert_ne!(first_byte(&target).await, 8);
     });
 }
 

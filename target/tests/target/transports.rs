@@ -7,12 +7,16 @@ use std::io::{self, IoSlice};
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_util::future::LocalBoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::LocalRuntime;
+use tokio::sync::oneshot;
 use tokio::task::spawn_local;
+use weft_block::jobs::{Crew, Policy};
 use weft_block::stream::{ByteStream as _, Stream};
 use weft_buffer::BytesMut;
 use weft_proto::id::{ClusterId, NodeId};
@@ -36,7 +40,8 @@ thread_local! {
 
 pub type Host = common::Host<Piped>;
 
-/// Runs `test` on one thread for each transport, which is named after it.
+/// Runs `test` on one thread for each transport, which is named after it. On two of them the thread hands every send and
+/// receive to a second one.
 pub fn on_each_transport(test: impl AsyncFn() + Sync) {
     let transports = [
         ("plain", None),
@@ -44,17 +49,42 @@ pub fn on_each_transport(test: impl AsyncFn() + Sync) {
         ("tls", Some(ALPN_TLS)),
         ("quic", Some(ALPN_QUIC)),
         ("rdma", Some(NO_ALPN_RDMA)),
+        ("plain, lent", None),
+        ("tls, lent", Some(ALPN_TLS)),
     ];
     std::thread::scope(|scope| {
         for (name, alpn) in transports {
             let (thread, test) = (std::thread::Builder::new().name(name.to_owned()), &test);
             let run = move || {
                 ALPN.set(alpn);
-                common::run(test());
+                common::run(async {
+                    let _helper = name.ends_with("lent").then(start_helper);
+                    test().await;
+                });
             };
             thread.spawn_scoped(scope, run).unwrap();
         }
     });
+}
+
+/// Has this thread hand over all its jobs, and returns their crew, in which it is the first of two.
+pub fn lend_everything() -> Arc<Crew> {
+    let crew = Crew::new(2);
+    crew.join(0, Policy::Always);
+    crew
+}
+
+/// Starts a thread that runs the jobs of this one, until the result is dropped.
+fn start_helper() -> oneshot::Sender<()> {
+    let crew = lend_everything();
+    let (stop, stopped) = oneshot::channel();
+    std::thread::spawn(move || {
+        LocalRuntime::new().unwrap().block_on(async {
+            crew.join(1, Policy::Never);
+            stopped.await.unwrap_err();
+        });
+    });
+    stop
 }
 
 /// Runs `test` on the model of RDMA alone.
