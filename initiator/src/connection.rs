@@ -15,10 +15,10 @@ use std::time::Instant;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
+use weft_block::jobs::Kind;
 use weft_block::polling::{note_answer, serves_one};
 use weft_block::reply::{self, Reply};
-use weft_block::stream::{ByteStream as _, Stream};
-use weft_proto::tcp::Slices;
+use weft_block::stream::{ByteStream as _, LendingStream, Stream, send_queue};
 
 use crate::qpair::commands::Commands;
 use crate::qpair::rdma::RdmaWire;
@@ -220,9 +220,10 @@ async fn drive_rdma(connection: Rc<Connection>) {
 
 async fn drive(connection: Rc<Connection>, stream: Stream) {
     let mut socket = Socket {
-        stream,
+        stream: LendingStream::new(stream, Kind::Initiator),
         look_is_due: false,
     };
+    socket.stream.allow_lending();
     let mut timer = Timer::new();
     let turn = |cx: &mut Context<'_>| {
         let mut has_more = false;
@@ -231,6 +232,9 @@ async fn drive(connection: Rc<Connection>, stream: Stream) {
             socket.write(cx, queue);
             has_more = socket.read(cx, queue);
             socket.write(cx, queue);
+            if queue.closed().is_none() {
+                queue.0.wire.hand_over(cx, &mut socket.stream);
+            }
             // Probably the one host of this thread waits for just this answer.
             socket.look_is_due = connection.is_urgent.get() && queue.outstanding() == 1 && serves_one();
         }
@@ -254,7 +258,7 @@ async fn drive(connection: Rc<Connection>, stream: Stream) {
 
 /// The stream of the task that drives it.
 struct Socket {
-    stream: Stream,
+    stream: LendingStream,
     /// The next read does not wait for the event queue to say that there is something.
     look_is_due: bool,
 }
@@ -263,24 +267,15 @@ impl Socket {
     /// Writes until there is nothing left or the socket is full. After the end, what is left (a TermReq) is
     /// offered once.
     fn write(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Reply<Outcome>>) {
-        while !queue.transmit().is_empty() {
-            let written = {
-                let mut slices = Slices::new();
-                queue.transmit().fill(&mut slices);
-                self.stream.poll_send(cx, &slices)
-            };
-            match written {
-                Poll::Ready(Ok(bytes)) => queue.handle_written(bytes),
-                Poll::Ready(Err(error)) => {
-                    queue.handle_closed(CloseReason::Socket(error.kind()));
-                    return;
-                }
-                Poll::Pending => return,
+        let is_open = queue.closed().is_none();
+        let sent = queue.0.wire.send_with(|transmit| {
+            if is_open {
+                return self.stream.poll_send(cx, transmit);
             }
-        }
-        if queue.closed().is_none()
-            && let Poll::Ready(Err(error)) = self.stream.poll_flush(cx)
-        {
+            let stream = self.stream.idle();
+            stream.map_or(Poll::Pending, |stream| send_queue(stream, cx, transmit))
+        });
+        if let Poll::Ready(Err(error)) = sent {
             queue.handle_closed(CloseReason::Socket(error.kind()));
         }
     }
@@ -307,17 +302,19 @@ impl Socket {
         true
     }
 
-    /// Receives what has come; `false` at the end of the stream. A buffer is taken only where there is something.
+    /// Receives what has come; `false` at the end of the stream.
     fn poll_receive(
         &mut self,
         cx: &mut Context<'_>,
         queue: &mut HostQueue<Reply<Outcome>>,
     ) -> Poll<io::Result<bool>> {
-        if self.stream.poll_receive_ready(cx)?.is_ready() {
-            let received = self.stream.poll_receive(cx, queue.socket_buffer());
-            return received.map_ok(|bytes| bytes > 0);
+        if let Poll::Ready(bytes) = queue.0.wire.poll_receive(cx, &mut self.stream)? {
+            return Poll::Ready(Ok(bytes > 0));
         }
-        if std::mem::take(&mut self.look_is_due) && self.stream.try_receive(queue.socket_buffer(), 1)? {
+        if std::mem::take(&mut self.look_is_due)
+            && let Some(stream) = self.stream.idle()
+            && stream.try_receive(queue.socket_buffer(), 1)?
+        {
             return Poll::Ready(Ok(true));
         }
         Poll::Pending

@@ -1,7 +1,10 @@
 //! The PDUs of NVMe/TCP, as inputs and outputs of [`Commands`].
 
+use std::io;
+use std::task::{Context, Poll};
 use std::time::Instant;
 
+use weft_block::stream::LendingStream;
 use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::fabrics::command::FabricsCommand;
 use weft_proto::nvme::cqe::Cqe;
@@ -96,14 +99,48 @@ impl TcpWire {
         self.framer.socket_buffer(RECEIVE_BYTES)
     }
 
+    /// Receives what has come, and returns how much: 0 at the end of the stream.
+    #[inline]
+    pub(crate) fn poll_receive(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: &mut LendingStream,
+    ) -> Poll<io::Result<usize>> {
+        stream.poll_receive(cx, &mut self.framer, RECEIVE_BYTES)
+    }
+
+    /// Lets `send` take bytes from the front of what is to be transmitted. They count as sent, even if it fails.
+    #[inline]
+    pub(crate) fn send_with<R>(&mut self, send: impl FnOnce(&mut TransmitQueue) -> R) -> R {
+        let queued = self.transmit.len();
+        let result = send(&mut self.transmit);
+        self.note_written(queued - self.transmit.len());
+        result
+    }
+
+    /// Ends a turn of `stream`.
+    #[inline]
+    pub(crate) fn hand_over(&mut self, cx: &mut Context<'_>, stream: &mut LendingStream) {
+        let queued = self.transmit.len();
+        stream.hand_over(cx, &mut self.transmit, &mut self.framer, RECEIVE_BYTES);
+        self.note_written(queued - self.transmit.len());
+    }
+
     pub(super) fn handle_silence(&mut self) {
         self.framer.rest();
     }
 
     pub(super) fn handle_written(&mut self, bytes: usize) {
         self.transmit.advance(bytes);
-        self.written += bytes as u64;
-        self.may_be_inside_pdu = !self.transmit.is_empty();
+        self.note_written(bytes);
+    }
+
+    #[inline]
+    fn note_written(&mut self, bytes: usize) {
+        if bytes > 0 {
+            self.written += bytes as u64;
+            self.may_be_inside_pdu = !self.transmit.is_empty();
+        }
     }
 }
 

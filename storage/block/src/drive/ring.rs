@@ -4,6 +4,8 @@
 //! task, then submits all of a turn with one. It sleeps in the runtime like any other task: the ring's
 //! file descriptor is readable when there are completions.
 //!
+//! A saturated thread hands that call to [another](crate::jobs). The operations stay its own until they complete.
+//!
 //! Promise: an operation, with its buffers and its file, stays here until its completion has been seen. When
 //! the runtime ends, what is in flight is waited for. If the process ends instead, the kernel does that.
 //!
@@ -22,6 +24,7 @@ use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 
+use futures_util::FutureExt as _;
 use io_uring::IoUring;
 use rustix::io::Errno;
 use tokio::io::Interest;
@@ -30,6 +33,7 @@ use tokio::io::unix::AsyncFd;
 use super::operation::{IoVec, Operation};
 use super::port::Ticket;
 use super::registered::Registered;
+use crate::jobs::{self, Job, Kind, Loan};
 use crate::polling::note_answer;
 
 /// Entries of the submission queue: what one turn submits with one system call. More are submitted with
@@ -38,6 +42,9 @@ const SUBMISSION_ENTRIES: u32 = 256;
 
 /// Entries of the completion queue. Overflow is kept by the kernel and costs only time.
 const COMPLETION_ENTRIES: u32 = 4096;
+
+/// Submitting so many entries takes much longer than handing that over. A guess.
+const LARGE_ENTRIES: usize = 4;
 
 /// See the module.
 pub(super) struct Ring {
@@ -118,6 +125,7 @@ impl Ring {
         tokio::task::spawn_local(Driver {
             events,
             ring: ring.clone(),
+            submission: None,
         });
         CURRENT.set(Rc::downgrade(&ring));
         Ok(ring)
@@ -178,6 +186,34 @@ impl Ring {
                 Err(_) => return false,
             }
         }
+    }
+
+    /// Returns a job that submits what is in the submission queue, if another thread should do that. Its result is whether
+    /// the kernel took anything.
+    fn lend_submission(self: &Rc<Self>) -> Option<(Job, Submission)> {
+        let entries = self.ring.borrow_mut().submission().len();
+        let is_wanted = entries > 0 && jobs::hands_over(Kind::Initiator, entries >= LARGE_ENTRIES);
+        (is_wanted && self.backlog.borrow().is_empty()).then(|| {
+            jobs::lend((Rc::clone(self), false), |(ring, is_done)| {
+                let ring = ring.ring.borrow().as_raw_fd();
+                Box::new(move || {
+                    // SAFETY: the loan keeps the descriptor open, and the kernel reads only entries that were pushed. It
+                    // serialises the threads that submit.
+                    let taken = unsafe {
+                        libc::syscall(
+                            libc::SYS_io_uring_enter,
+                            ring,
+                            SUBMISSION_ENTRIES,
+                            0,
+                            0,
+                            0usize,
+                            0usize,
+                        )
+                    };
+                    *is_done = taken > 0;
+                })
+            })
+        })
     }
 
     /// Whether there are entries to submit, or completions that the kernel could not put into the queue and
@@ -266,23 +302,46 @@ impl AsRawFd for RingFd {
     }
 }
 
+/// The loan of [`Ring::lend_submission`].
+type Submission = Loan<(Rc<Ring>, bool)>;
+
 /// The task that submits and reaps. Lives as long as the thread's runtime.
 struct Driver {
     /// Before `ring`: the descriptor is deregistered before it is closed.
     events: AsyncFd<RingFd>,
     ring: Rc<Ring>,
+    submission: Option<Submission>,
+}
+
+impl Driver {
+    /// Submits what has been started, or has another thread do so.
+    fn submit(&mut self, context: &mut Context<'_>) {
+        let mut may_lend = true;
+        if let Some(submission) = &mut self.submission {
+            let Poll::Ready((_, is_done)) = submission.poll_unpin(context) else {
+                return;
+            };
+            may_lend = is_done;
+            self.submission = None;
+        }
+        if may_lend && let Some((job, mut submission)) = self.ring.lend_submission() {
+            assert!(submission.poll_unpin(context).is_pending(), "the job has not run");
+            self.submission = Some(submission);
+            jobs::hand_over(Kind::Initiator, job);
+        } else if !self.ring.submit() {
+            // Tried again in the next turn, when completions have made room.
+            context.waker().wake_by_ref();
+        }
+    }
 }
 
 impl Future for Driver {
     type Output = ();
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let ring = &self.ring;
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         loop {
-            if !ring.submit() {
-                // Tried again in the next turn, when completions have made room.
-                context.waker().wake_by_ref();
-            }
+            self.submit(context);
+            let ring = &self.ring;
             // Some complete while they are submitted.
             ring.reap();
             match self.events.poll_read_ready(context) {
@@ -298,11 +357,9 @@ impl Future for Driver {
             }
         }
         // Finishing operations may have started others.
-        if !ring.submit() {
-            context.waker().wake_by_ref();
-        }
+        self.submit(context);
         // Only now: until here, whatever is started is submitted by this very poll.
-        *ring.driver.borrow_mut() = Some(context.waker().clone());
+        *self.ring.driver.borrow_mut() = Some(context.waker().clone());
         Poll::Pending
     }
 }
