@@ -138,6 +138,9 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
     world.trace_effects(trace);
     let plan = plan::Plan::draw(seed);
     world.note(|| format!("{plan:?}"));
+    if plan.hands_over {
+        world.hand_over_jobs();
+    }
     let cluster = Cluster::new(&world, plan);
     let hosts: Vec<Rc<Host>> = (0..cluster.plan.hosts)
         .map(|number| Host::start(&cluster, number))

@@ -18,6 +18,8 @@ pub(super) struct Plan {
     pub(super) nodes: u32,
     pub(super) shape: Shape,
     pub(super) geometry: Geometry,
+    /// Whether engines hand computations to other threads.
+    pub(super) hands_over: bool,
     pub(super) volumes: u16,
     /// Per volume.
     pub(super) blocks: u32,
@@ -182,6 +184,7 @@ impl Plan {
             fills: false,
             deallocates: false,
             tiers: None,
+            hands_over: false,
         };
         if plan.drains_hung_drive {
             (plan.volumes, plan.threads, plan.length) = (2, 2, Duration::from_secs(17));
@@ -195,6 +198,7 @@ impl Plan {
         }
         plan.deallocates = rng.chance(1, 2);
         plan.tiers = Tiers::draw(&plan, &mut rng);
+        plan.hands_over = plan.threads > 1 && rng.chance(2, 3);
         plan
     }
 

@@ -56,6 +56,14 @@ impl Cipher for VolumeCipher {
     fn decrypt(&self, sequence: Sequence, stored: &[u8], plain: &mut [u8]) {
         self.apply(Direction::Decrypt, sequence, stored, plain);
     }
+
+    fn duplicate(&self) -> Option<Box<dyn Cipher + Send>> {
+        Some(Box::new(Self {
+            volume: self.volume,
+            key: self.key.clone(),
+            derived: RefCell::default(),
+        }))
+    }
 }
 
 #[cfg(test)]
@@ -72,11 +80,12 @@ mod tests {
         let mut seen = BTreeSet::from([plain]);
         for (volume, key) in [(1, &keys[0]), (2, &keys[0]), (1, &keys[1])] {
             let cipher = VolumeCipher::new(VolumeId(volume), key);
+            let other = cipher.duplicate().unwrap();
             for (epoch, counter) in (0..200).flat_map(|epoch| [(epoch, 1), (epoch, 2), (epoch, 1 << 32 | 1)])
             {
                 let (epoch, mut stored, mut again) = (Epoch(epoch), [0; 4096], [0; 4096]);
                 cipher.encrypt(Sequence { epoch, counter }, &plain, &mut stored);
-                cipher.decrypt(Sequence { epoch, counter }, &stored, &mut again);
+                other.decrypt(Sequence { epoch, counter }, &stored, &mut again);
                 assert!(seen.insert(stored) && again == plain);
             }
         }

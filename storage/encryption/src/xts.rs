@@ -18,6 +18,9 @@ pub(crate) enum Direction {
 /// One key, expanded for one direction.
 pub(crate) struct Xts(NonNull<EVP_CIPHER_CTX>);
 
+// SAFETY: it alone has the context, which is bound to no thread.
+unsafe impl Send for Xts {}
+
 impl Xts {
     /// # Panics
     /// If the two halves of `key` are equal, or memory is exhausted.

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use weft_block::jobs::Job;
 use weft_block::{Device, Io};
 use weft_buffer::{Bytes, PooledFuture};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate};
@@ -56,6 +57,14 @@ pub trait Env {
     /// again anyway: nobody keeps it awake by this.
     fn look(&self) -> Option<PooledFuture<()>> {
         None
+    }
+    /// Whether a computation should go to [`Self::hand_over`]. `is_large` says that it takes much longer than that does.
+    fn hands_over(&self, _is_large: bool) -> bool {
+        false
+    }
+    /// Has a computation run on any thread, after any delay.
+    fn hand_over(&self, job: Job) {
+        job.run();
     }
     /// Runs a task on this thread until it ends.
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
@@ -213,6 +222,10 @@ pub trait Cipher {
     fn encrypt(&self, sequence: Sequence, plain: &[u8], stored: &mut [u8]);
     /// Undoes [`Self::encrypt`].
     fn decrypt(&self, sequence: Sequence, stored: &[u8], plain: &mut [u8]);
+    /// Returns a copy for another thread. Without one, the volume's blocks are encrypted on its own thread.
+    fn duplicate(&self) -> Option<Box<dyn Cipher + Send>> {
+        None
+    }
 }
 
 /// The snapshot that a clone was made from, wherever it is served. Its blocks have 4 KiB.

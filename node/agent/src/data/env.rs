@@ -8,6 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 use tokio::time::Instant;
+use weft_block::jobs::{self, Job, Kind};
 use weft_buffer::PooledFuture;
 use weft_volume::seams::{Env, Timestamp};
 
@@ -65,6 +66,14 @@ impl Env for TokioEnv {
 
     fn look(&self) -> Option<PooledFuture<()>> {
         weft_block::polling::is_polling().then(|| PooledFuture::new(tokio::task::yield_now()))
+    }
+
+    fn hands_over(&self, is_large: bool) -> bool {
+        jobs::hands_over(Kind::Data, is_large)
+    }
+
+    fn hand_over(&self, job: Job) {
+        jobs::hand_over(Kind::Data, job);
     }
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {

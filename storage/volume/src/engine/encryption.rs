@@ -3,7 +3,7 @@
 //! Checksums and parity cover the stored bytes, and a copy keeps its sequence. So recovery, compaction, rebuild and scrub
 //! need no key, and a volume without its key is *locked*: it heals, and refuses only host commands.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 
 use weft_buffer::{AlignedBuf, Bytes};
@@ -13,11 +13,18 @@ use weft_proto::units::BLOCK_BYTES;
 use super::{Engine, Opening};
 use crate::seams::Cipher;
 
+/// Copies of the cipher that are kept for later jobs. Each has expanded keys of its own.
+const SPARE_CIPHERS_MAX: usize = 32;
+
+/// The cipher of a job on another thread. `None` if the volume is not encrypted.
+pub(crate) type JobCipher = Option<Box<dyn Cipher + Send>>;
+
 /// Whether and how the volume is encrypted.
 #[derive(Default)]
 pub(crate) struct Encryption {
     pub(crate) is_on: Cell<bool>,
     cipher: OnceCell<Rc<dyn Cipher>>,
+    spare: RefCell<Vec<Box<dyn Cipher + Send>>>,
 }
 
 impl Encryption {
@@ -30,6 +37,26 @@ impl Encryption {
     fn cipher(&self) -> Option<&dyn Cipher> {
         let cipher = || &**self.cipher.get().expect("a locked volume takes no host command");
         self.is_on.get().then(cipher)
+    }
+
+    /// Returns the cipher for a job, or `None` if that cannot leave this thread.
+    pub(crate) fn for_job(&self) -> Option<JobCipher> {
+        let Some(cipher) = self.cipher() else {
+            return Some(None);
+        };
+        self.spare
+            .borrow_mut()
+            .pop()
+            .or_else(|| cipher.duplicate())
+            .map(Some)
+    }
+
+    /// Takes back what [`Self::for_job`] has returned.
+    pub(crate) fn end_job(&self, cipher: JobCipher) {
+        let mut spare = self.spare.borrow_mut();
+        if spare.len() < SPARE_CIPHERS_MAX {
+            spare.extend(cipher);
+        }
     }
 
     /// Returns the bytes to store for a host's block. The caller's buffer is left alone, since it may be sent again.

@@ -2,11 +2,13 @@
 //!
 //! [`single_block`], [`range`] and [`packed`] read blocks through the page map, and [`scan`] and [`headers`] find stripes by their headers. Background
 //! work reads through [`scattered`]. All of them address drives through [`mod@column`], and [`mod@reconstruct`] computes blocks from other columns. [`cached`] puts
-//! the read cache before rotating drives. This module completes host reads, and keeps the chunk addresses of the bands current.
+//! the read cache before rotating drives, and [`decoding`] hands computations to other threads.
+//! This module completes host reads, and keeps the chunk addresses of the bands current.
 
 mod cached;
 mod column;
 mod coverage;
+mod decoding;
 mod headers;
 mod packed;
 mod range;

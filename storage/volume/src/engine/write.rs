@@ -1,6 +1,6 @@
 //! The write path, from a queued block to a durable stripe.
 //!
-//! [`host`] queues host commands, and [`root`] writes a checkpoint's root. [`append`] forms stripes from the queues of
+//! [`host`] queues host commands after their [`preparation`], and [`root`] writes a checkpoint's root. [`append`] forms stripes from the queues of
 //! two [`stream`]s, at a time that [`group_commit`] chooses. Each goes to a [`head`], whose bands [`band_prefetch`]
 //! provides. [`encoding`] computes their shards, and [`in_flight`] writes them and enters their blocks into the map.
 //!
@@ -20,6 +20,7 @@ mod in_flight;
 mod lookahead;
 mod narrow;
 mod packing;
+mod preparation;
 mod reservation;
 mod root;
 mod segment;
@@ -49,6 +50,7 @@ use crate::sync::Notify;
 use band_prefetch::{next_band, request_band};
 use group_commit::GroupCommit;
 use head::{Head, HeadId};
+use preparation::Preparation;
 use segment::Segments;
 use stream::Stream;
 
@@ -73,6 +75,7 @@ pub(crate) struct WriteState {
     /// In the order of [`HeadId::ALL`].
     heads: [Head; HeadId::ALL.len()],
     group_commit: GroupCommit,
+    preparation: Preparation,
     /// Host work that waits for the end of a [`hold`].
     held: RefCell<Option<Vec<Work>>>,
     /// Host work that [`admission`] has not passed yet, in its order.
@@ -118,6 +121,7 @@ impl WriteState {
                 _ => Head::new(id, Tier::Capacity, geometry),
             }),
             group_commit: GroupCommit::default(),
+            preparation: Preparation::default(),
             held: RefCell::default(),
             unadmitted: RefCell::default(),
             overwrite_growth: Cell::new(0),
@@ -178,6 +182,7 @@ impl WriteState {
     /// Fails all queued work, for an engine that stops.
     pub(crate) fn fail_queued(&self) {
         self.streams().into_iter().for_each(Stream::fail_all);
+        self.preparation.fail_all();
         for work in self
             .held
             .take()
@@ -197,6 +202,7 @@ impl WriteState {
     /// Whether no work is queued or in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.streams().into_iter().all(Stream::is_idle)
+            && self.preparation.is_empty()
             && self.held.borrow().is_none()
             && self.unadmitted.borrow().is_empty()
     }
@@ -282,7 +288,7 @@ impl WriteState {
     }
 
     pub(crate) fn queued_host_parts(&self) -> usize {
-        self.host.queue.borrow().len() + self.unadmitted.borrow().len()
+        self.host.queue.borrow().len() + self.unadmitted.borrow().len() + self.preparation.len()
     }
 
     pub(crate) fn stripes_in_flight(&self) -> usize {

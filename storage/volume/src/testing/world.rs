@@ -133,6 +133,8 @@ pub struct World {
     violations: RefCell<Vec<String>>,
     landing: RefCell<Option<Landing>>,
     trace: Cell<bool>,
+    /// Draws which computations are handed to other threads, and their delays. `None` if none is.
+    jobs: RefCell<Option<Rng>>,
 }
 
 impl World {
@@ -167,6 +169,7 @@ impl World {
             violations: RefCell::default(),
             landing: RefCell::default(),
             trace: Cell::new(false),
+            jobs: RefCell::default(),
         })
     }
 

@@ -94,12 +94,15 @@ impl Owner {
 }
 
 impl Fabric {
-    /// Odd seeds compress, with each codec in turn.
+    /// Odd seeds compress, with each codec in turn. Two in five hand computations to other threads.
     pub fn new(seed: u64, mut spec: Spec) -> Self {
         if seed % 2 == 1 {
             spec.settings.compression = [Compression::Lz4, Compression::Zstd][seed as usize / 2 % 2];
         }
         let world = World::new(seed);
+        if seed % 5 >= 3 {
+            world.hand_over_jobs();
+        }
         world.trace_effects(std::env::var_os("WEFT_TRACE").is_some());
         add_drives(&world, spec.drives, &spec.drive);
         world.configure_metadata(spec.metadata.clone());

@@ -96,6 +96,10 @@ impl Cipher for Scrambler {
     fn decrypt(&self, sequence: Sequence, stored: &[u8], plain: &mut [u8]) {
         self.encrypt(sequence, stored, plain);
     }
+
+    fn duplicate(&self) -> Option<Box<dyn Cipher + Send>> {
+        Some(Box::new(Self))
+    }
 }
 
 /// What hosts and the metadata service know.

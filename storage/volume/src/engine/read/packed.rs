@@ -7,11 +7,10 @@ use std::rc::Rc;
 use weft_buffer::{AlignedBuf, Bytes, List, PooledFuture};
 use weft_proto::units::{BLOCK_BYTES, Lba};
 
-use super::cached;
 use super::column::{Column, read_column};
 use super::range::{Stored, matches_checksum, recover_block, reread_block};
 use super::reconstruct::compute_rows;
-use super::refresh_bands_soon;
+use super::{cached, decoding, refresh_bands_soon};
 use crate::engine::shared::Core;
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
@@ -38,19 +37,22 @@ pub(super) async fn read_packed(
         PooledFuture::new(async move { read_neighbours(&core, &group).await })
     });
     let read = all(reads.collect::<Vec<_>>().into_iter()).await;
-    let mut bytes = AlignedBuf::new(mappings.len() * BLOCK_BYTES);
-    for (block, mapping) in bytes.chunks_exact_mut(BLOCK_BYTES).zip(mappings) {
-        if mapping.entry().is_none() {
-            block.fill(0);
-        }
-    }
+    let mut verified: List<decoding::Verified> = mappings.iter().map(|_| None).collect();
     for group in read {
         for (lba, (stored, version)) in group? {
-            let block = &mut bytes[(lba.0 - start.0) as usize * BLOCK_BYTES..][..BLOCK_BYTES];
-            match version {
-                Some(version) => core.write_contents(lba, version, stored, block)?,
-                None => block.fill(0),
-            }
+            verified[(lba.0 - start.0) as usize] = version.map(|version| (stored, version));
+        }
+    }
+    if decoding::takes_compressed(core, blocks.len())
+        && let Some(contents) = decoding::expand_blocks(core, &verified).await
+    {
+        return Ok(contents);
+    }
+    let mut bytes = AlignedBuf::new(mappings.len() * BLOCK_BYTES);
+    for ((lba, block), verified) in (start.0..).zip(bytes.chunks_exact_mut(BLOCK_BYTES)).zip(verified) {
+        match verified {
+            Some((stored, version)) => core.write_contents(Lba(lba), version, stored, block)?,
+            None => block.fill(0),
         }
     }
     Ok(bytes.freeze())

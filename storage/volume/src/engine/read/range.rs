@@ -16,11 +16,10 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{Sequence, SnapshotId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
-use super::cached;
 use super::column::{Column, read_column, read_stored};
 use super::packed::read_packed;
 use super::reconstruct::{reconstruct, reconstruct_rows};
-use super::{refresh_bands, refresh_bands_soon};
+use super::{cached, decoding, refresh_bands, refresh_bands_soon};
 use crate::engine::shared::{Core, State, ZERO_BLOCK};
 use crate::engine::{base, compaction, lease};
 use crate::entry::MapEntry;
@@ -223,6 +222,19 @@ async fn read_extent(core: &Rc<Core>, extent: &Extent) -> Result<Bytes, VolumeEr
         }
         None => Column::Unreachable,
     };
+    if let Column::Read(stored) = &read
+        && extent.lba < HOST_LBA_END
+        && decoding::takes_extent(core, extent.entries.len())
+        && let Some(contents) = Box::pin(decoding::decode_extent(
+            core,
+            extent.lba,
+            &extent.entries,
+            stored.clone(),
+        ))
+        .await
+    {
+        return Ok(contents);
+    }
     match read {
         Column::Read(bytes) if is_whole(&bytes) => Ok(extent.reveal(core, bytes)),
         // Boxed, because this future is many times larger than that of a successful read.

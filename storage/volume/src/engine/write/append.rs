@@ -108,6 +108,9 @@ fn form_stripes(core: &Rc<Core>, purpose: BandPurpose, in_flight: &mut Vec<Poole
         if stream.queue.borrow().is_empty() {
             return;
         }
+        if purpose == BandPurpose::User && waits_for_preparation(core, stream) {
+            return;
+        }
         let may_bypass = purpose == BandPurpose::User && core.has_fast_tier();
         if may_bypass {
             match bypass::send_large_writes(core, in_flight) {
@@ -158,6 +161,20 @@ fn form_stripes(core: &Rc<Core>, purpose: BandPurpose, in_flight: &mut Vec<Poole
             }
         }
     }
+}
+
+/// Whether the hosts' next stripe waits for blocks that have arrived, and that other threads are preparing.
+fn waits_for_preparation(core: &Core, stream: &Stream) -> bool {
+    let preparation = &core.write.preparation;
+    let queue = stream.queue.borrow();
+    // Writes bypass a fast tier only if there are enough of them for a segment.
+    let waits = (queue.len() < BLOCKS_MAX || core.has_fast_tier())
+        && preparation.is_worth_waiting_for()
+        && !queue.front().is_some_and(Work::is_reappend);
+    if !waits {
+        preparation.stop_waiting();
+    }
+    waits
 }
 
 /// Wakes the append loop when the hosts' next stripe is due.

@@ -51,6 +51,7 @@ pub(crate) async fn wait_for_writes_below(core: &Core, cut: Sequence) -> Result<
         let is_queued = streams
             .iter()
             .any(|stream| stream.queue.borrow().iter().any(is_below))
+            || core.write.preparation.any(is_below)
             || core.write.unadmitted.borrow().iter().any(is_below)
             || core.write.held.borrow().iter().flatten().any(is_below);
         // All of them are in stripes then. One that is abandoned stays open until its work is written again.

@@ -12,11 +12,10 @@ use weft_proto::id::Sequence;
 use weft_proto::units::{Lba, LbaRange};
 
 use super::cut::enqueue_or_hold;
-use super::next_sequence;
 use super::work::{BlockWork, Op, Target, Work, ZeroWork};
+use super::{next_sequence, preparation};
 use crate::engine::lease;
 use crate::engine::shared::{Core, ZERO_BLOCK};
-use crate::format::checksum::block_crc;
 use crate::seams::Timestamp;
 
 /// One part of a host command.
@@ -64,6 +63,7 @@ where
     let arrived = core.deps.env.recent();
     core.write.group_commit.arrived();
     let op = Op::new(parts.len());
+    let is_prepared_later = preparation::takes(core, parts.len());
     for part in parts {
         let sequence = next_sequence(core);
         if planted(Bug::TrimInMemoryOnly)
@@ -76,7 +76,13 @@ where
         if matches!(part, Part::Zeroes(_)) {
             core.checkpoint.zero_record_queued(sequence);
         }
-        enqueue_or_hold(core, part_to_work(core, part, sequence, &op));
+        let mut work = part_to_work(part, sequence, &op);
+        if is_prepared_later {
+            preparation::add(core, work);
+        } else {
+            preparation::prepare(core, &mut work);
+            enqueue_or_hold(core, work);
+        }
     }
     Io::running(WriteCompletion::Waiting {
         core: Rc::clone(core),
@@ -86,19 +92,17 @@ where
     })
 }
 
-fn part_to_work(core: &Core, part: Part, sequence: Sequence, op: &Shared<Op>) -> Work {
+/// Returns work whose block is still to be [prepared](preparation).
+fn part_to_work(part: Part, sequence: Sequence, op: &Shared<Op>) -> Work {
     match part {
-        Part::Block(lba, plain) => {
-            let data = core.to_stored(sequence, plain);
-            Work::Block(BlockWork {
-                lba,
-                sequence,
-                crc: block_crc(core.volume, lba, sequence, &data),
-                data,
-                target: Target::Host(Shared::clone(op)),
-                abandoned_in: Vec::new(),
-            })
-        }
+        Part::Block(lba, data) => Work::Block(BlockWork {
+            lba,
+            sequence,
+            crc: 0,
+            data,
+            target: Target::Host(Shared::clone(op)),
+            abandoned_in: Vec::new(),
+        }),
         Part::Zeroes(range) => Work::Zeroes(ZeroWork {
             range,
             sequence,

@@ -76,6 +76,17 @@ pub(super) fn send_stripe(
     let mut writes = ShardWrites::with_capacity(usize::from(w + band.geometry.m));
     send_shards(core, &stripe, encoding.data(), &mut writes);
 
+    if encoding.computes_parity() && core.deps.env.hands_over(stripe.blocks.len() >= DATA_FIRST_BLOCKS) {
+        let (job, loan) = encoding.lend();
+        core.deps.env.hand_over(job);
+        let core = Rc::clone(core);
+        return Some(PooledFuture::new(async move {
+            let (encoding, parity) = loan.await;
+            send_parity(&core, &stripe, &encoding.shards_of(parity), &mut writes);
+            drop(encoding);
+            await_stripe(core, stripe, writes).await;
+        }));
+    }
     // With several stripes, all shards are submitted together: drives work on one stripe while this thread encodes the
     // next.
     let is_alone = stream.in_flight.get() == 1 && stream.queue.borrow().is_empty();
@@ -197,6 +208,14 @@ fn send_shards(core: &Core, stripe: &InFlightStripe, shards: &[Shard], writes: &
     }
 }
 
+/// Submits the parity shards of a stripe, later than its data. A stopped engine may already have reported which chunks it
+/// wrote to, so it must not submit more. The stripe then fails when it is finished.
+fn send_parity(core: &Core, stripe: &InFlightStripe, shards: &[Shard], writes: &mut ShardWrites) {
+    if !core.is_stopped() {
+        send_shards(core, stripe, shards, writes);
+    }
+}
+
 /// Drives a stripe of which only the data shards have been submitted. This thread computes parity while the drives
 /// write the data, and applies the previous stripe's deferred map inserts while they write the parity.
 async fn await_stripe_data_first(
@@ -207,11 +226,9 @@ async fn await_stripe_data_first(
 ) {
     // Let the tasks that transmit the submitted writes run first.
     yield_now().await;
-    // A stopped engine may already have reported which chunks it wrote to, so it must not submit more. The stripe fails
-    // below.
+    send_parity(&core, &stripe, &encoding.parity(), &mut writes);
+    drop(encoding);
     if !core.is_stopped() {
-        send_shards(&core, &stripe, &encoding.parity(), &mut writes);
-        drop(encoding);
         yield_now().await;
         core.map().catch_up();
     }

@@ -204,6 +204,13 @@ impl Work {
         }
     }
 
+    pub(super) fn sequence(&self) -> Sequence {
+        match self {
+            Self::Block(block) => block.sequence,
+            Self::Zeroes(zeroes) => zeroes.sequence,
+        }
+    }
+
     /// Whether the work is part of a large host command.
     pub(super) fn is_large(&self) -> bool {
         match self {

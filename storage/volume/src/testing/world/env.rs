@@ -2,20 +2,38 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::rc::Weak;
+use std::rc::{Rc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use weft_block::jobs::Job;
 use weft_buffer::PooledFuture;
 use weft_proto::id::IncarnationId;
 
 use super::World;
 use crate::seams::{Env, Timestamp};
 use crate::testing::answer::{Answer, answer};
+use crate::testing::rng::Rng;
 
 /// What a look at the event queue takes.
 const LOOK: Duration = Duration::from_micros(2);
+
+/// The usual and the longest delay of a job, in microseconds. One in [`JOBS_PER_PAUSE`] meets a paused thread.
+const JOB_MICROS: u64 = 300;
+const PAUSED_JOB_MICROS: u64 = 300_000;
+const JOBS_PER_PAUSE: u64 = 200;
+
+impl World {
+    /// Has engines hand most computations to other threads from now on, which run them late and in any order.
+    pub fn hand_over_jobs(&self) {
+        self.jobs.replace(Some(Rng::new(self.seed).fork(2)));
+    }
+
+    fn draw_for_job<T>(&self, draw: impl FnOnce(&mut Rng) -> T) -> Option<T> {
+        self.jobs.borrow_mut().as_mut().map(draw)
+    }
+}
 
 /// [`Env`] of one incarnation.
 pub struct SimEnv {
@@ -54,6 +72,24 @@ impl Env for SimEnv {
 
     fn look(&self) -> Option<PooledFuture<()>> {
         Some(self.sleep_until(self.now().after(LOOK)))
+    }
+
+    fn hands_over(&self, _: bool) -> bool {
+        let draw = |world: Rc<World>| world.draw_for_job(|rng| rng.chance(3, 4));
+        self.world.upgrade().and_then(draw) == Some(true)
+    }
+
+    fn hand_over(&self, job: Job) {
+        let micros = |rng: &mut Rng| {
+            let is_paused = rng.chance(1, JOBS_PER_PAUSE);
+            rng.below(if is_paused { PAUSED_JOB_MICROS } else { JOB_MICROS })
+        };
+        let micros = self.world.upgrade().and_then(|world| world.draw_for_job(micros));
+        let delay = self.sleep_until(self.now().after(Duration::from_micros(micros.unwrap_or(0))));
+        self.spawn(Box::pin(async {
+            delay.await;
+            job.run();
+        }));
     }
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
