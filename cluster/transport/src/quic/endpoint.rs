@@ -3,7 +3,10 @@
 //! quinn reads the UDP socket in one task and processes each connection's packets in another. After a pause of the
 //! process, a queue pair could therefore read commands while the close that follows them still waits in the socket. So
 //! quinn gets a runtime that keeps a handle to each of those tasks, and a socket that can be read without the event
-//! queue. [`Drivers::catch_up`] uses both.
+//! queue. [`Drivers::catch_up`] uses both, from any thread.
+//!
+//! A server's connection follows its streams to their thread ([`Drivers::move_here`]), which then decrypts and encrypts
+//! its packets. The socket is read by the listener's thread.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -11,6 +14,7 @@ use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
+use std::thread::ThreadId;
 use std::time::Instant;
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
@@ -99,14 +103,24 @@ pub(super) struct Drivers {
 impl Drivers {
     /// Processes every packet of the connection that was in the socket when this was called.
     pub(super) fn catch_up(&self) {
+        // The count changes only under this lock, so no other thread's read can end it early.
+        let mut endpoint = lock(&self.endpoint.0);
         self.socket.forced_bytes.store(self.socket.capacity, Relaxed);
-        while self.socket.forced_bytes.load(Relaxed) > 0 && self.endpoint.run_now() {}
-        self.connection.run_now();
+        while self.socket.forced_bytes.load(Relaxed) > 0 && endpoint.run_now() {}
+        drop(endpoint);
+        self.transmit();
+    }
+
+    /// Has the calling thread's runtime process the connection's packets from now on.
+    pub(super) fn move_here(&self) {
+        if lock(&self.connection.0).thread != std::thread::current().id() {
+            Driver::spawn(&self.connection);
+        }
     }
 
     /// Sends what the connection has queued, as far as congestion control allows.
     pub(super) fn transmit(&self) {
-        self.connection.run_now();
+        lock(&self.connection.0).run_now();
     }
 }
 
@@ -118,6 +132,8 @@ struct DriverState {
     future: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// Of the tokio task that polls it. `None` before the first poll.
     waker: Option<Waker>,
+    /// Where that task runs. One on another thread ends.
+    thread: ThreadId,
 }
 
 impl std::fmt::Debug for Driver {
@@ -127,19 +143,43 @@ impl std::fmt::Debug for Driver {
 }
 
 impl Driver {
-    fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let state = &mut *lock(&self.0);
-        state.waker.get_or_insert_with(|| cx.waker().clone());
-        if let Some(future) = &mut state.future {
+    /// Polls it in a new task of the current runtime, in place of any earlier one.
+    fn spawn(this: &Arc<Self>) {
+        let thread = std::thread::current().id();
+        let mut state = lock(&this.0);
+        state.thread = thread;
+        // It has to run once more to end.
+        state.waker.iter().for_each(Waker::wake_by_ref);
+        let driver = Arc::clone(this);
+        tokio::spawn(std::future::poll_fn(move |cx| {
+            let state = &mut *lock(&driver.0);
+            if state.thread != thread {
+                return Poll::Ready(());
+            }
+            if !state
+                .waker
+                .as_ref()
+                .is_some_and(|waker| waker.will_wake(cx.waker()))
+            {
+                state.waker = Some(cx.waker().clone());
+            }
+            state.poll(cx)
+        }));
+    }
+}
+
+impl DriverState {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some(future) = &mut self.future {
             ready!(future.as_mut().poll(cx));
-            state.future = None;
+            self.future = None;
         }
         Poll::Ready(())
     }
 
     /// Polls the future on behalf of its task. Returns whether it still runs.
-    fn run_now(&self) -> bool {
-        let Some(waker) = lock(&self.0).waker.clone() else {
+    fn run_now(&mut self) -> bool {
+        let Some(waker) = self.waker.clone() else {
             return false;
         };
         // The caller's budget must not cut short the queue of received packets.
@@ -172,9 +212,10 @@ impl Runtime for RecordingRuntime {
         let driver = Arc::new(Driver(Mutex::new(DriverState {
             future: Some(future),
             waker: None,
+            thread: std::thread::current().id(),
         })));
-        *lock(&self.0) = Some(Arc::clone(&driver));
-        tokio::spawn(std::future::poll_fn(move |cx| driver.poll(cx)));
+        Driver::spawn(&driver);
+        *lock(&self.0) = Some(driver);
     }
 
     fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {

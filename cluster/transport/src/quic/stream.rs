@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
 use quinn::{ConnectionError, ReadError, RecvStream, SendStream};
-use weft_block::stream::{ByteStream, Stream};
+use weft_block::stream::{ByteStream, Detached, Stream};
 use weft_buffer::BytesMut;
 
 use super::Connection;
@@ -113,6 +113,13 @@ impl ByteStream for QuicStream {
 
     fn abort(&mut self) {
         self.connection.close();
+    }
+
+    fn detach(self: Box<Self>) -> Option<Detached> {
+        Some(Box::new(move || {
+            self.connection.drivers.move_here();
+            Ok(Stream::Layered(self))
+        }))
     }
 }
 
