@@ -23,6 +23,7 @@ use weft_proto::media::Media;
 use weft_security::Identity;
 use weft_state::constants::Constants;
 
+use crate::config::fabric::HandOver;
 use crate::config::{ApiConfig, Config, DriveConfig, EncryptionConfig, EngineConfig, FabricConfig};
 pub use adapter::Adapter;
 
@@ -60,6 +61,7 @@ pub struct Agents {
     api: Option<ApiConfig>,
     /// The numbers of data threads that new agents get in turn.
     thread_counts: Vec<usize>,
+    hand_overs: Vec<HandOver>,
     /// The media of the first drives of new nodes. The others are TLC.
     media: Vec<Media>,
     /// Variables for all processes that are started.
@@ -129,6 +131,7 @@ impl Agents {
             encryption: EncryptionConfig::default(),
             api: None,
             thread_counts: Vec::new(),
+            hand_overs: Vec::new(),
             media: Vec::new(),
             environment: BTreeMap::new(),
         }
@@ -144,21 +147,26 @@ impl Agents {
         self.environment.insert(name.to_owned(), value.into());
     }
 
-    /// Gives the agents that are added from now on these numbers of data threads in turn, unless they use QUIC.
+    /// Gives the agents that are added from now on these numbers of data threads in turn.
     pub fn set_data_threads(&mut self, counts: &[usize]) {
         self.thread_counts = counts.to_vec();
     }
 
-    fn data_threads(&self, index: usize) -> usize {
-        let FabricConfig {
-            data_threads,
-            transport,
-            ..
-        } = self.options.fabric;
-        let chosen = self.thread_counts.iter().cycle().nth(index);
-        chosen
-            .filter(|_| transport != crate::config::fabric::Transport::Quic)
-            .map_or(data_threads, |count| *count)
+    /// Has the agents that are added from now on hand work to their other threads like this, in turn.
+    pub fn set_hand_overs(&mut self, hand_overs: &[HandOver]) {
+        self.hand_overs = hand_overs.to_vec();
+    }
+
+    fn fabric(&self, index: usize) -> FabricConfig {
+        fn in_turn<T: Copy>(choices: &[T], index: usize) -> Option<T> {
+            choices.iter().cycle().nth(index).copied()
+        }
+        let common = self.options.fabric.clone();
+        FabricConfig {
+            data_threads: in_turn(&self.thread_counts, index).unwrap_or(common.data_threads),
+            hand_over: in_turn(&self.hand_overs, index).unwrap_or(common.hand_over),
+            ..common
+        }
     }
 
     /// Starts the agent of one more node, and returns its index. Drive files and a data directory that exist are used
@@ -208,10 +216,7 @@ impl Agents {
             metrics_listen,
             drives,
             engine: self.options.engine.clone(),
-            fabric: FabricConfig {
-                data_threads: self.data_threads(index),
-                ..self.options.fabric.clone()
-            },
+            fabric: self.fabric(index),
             join: Default::default(),
             metrics_security: Default::default(),
             drive_directories: self.drive_directories.clone(),

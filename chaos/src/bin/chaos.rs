@@ -32,7 +32,7 @@ use weft_chaos::scenario::{self, LoadSettings, Scenario, existing};
 use weft_chaos::snapshots;
 use weft_chaos::upgrade::Upgrade;
 use weft_node::config::EngineConfig;
-use weft_node::config::fabric::Transport;
+use weft_node::config::fabric::{HandOver, Transport};
 use weft_node::local_cluster::{Agents, Options};
 
 /// Nodes of the cluster: one more than a 4+2 band needs, so that a lost drive can be replaced in new bands.
@@ -414,6 +414,9 @@ fn form(
     // The first release has one data thread, and no key for it.
     if !is_first_release {
         agents.set_data_threads(&[2, 1]);
+    }
+    if args.upgrade_from.is_none() {
+        agents.set_hand_overs(&[HandOver::Always, HandOver::Saturated, HandOver::Saturated]);
     }
     agents.set_transport(args.transport);
     for _ in 0..NODES {

@@ -13,6 +13,7 @@ use rand::seq::IndexedRandom as _;
 use serde_json::Value as Json;
 use weft_client::view;
 use weft_node::config::EngineConfig;
+use weft_node::config::fabric::HandOver;
 use weft_node::local_cluster::{Agents, Options};
 use weft_proto::id::{DriveId, IncarnationId};
 use weft_proto::units::MIB;
@@ -102,6 +103,7 @@ impl Cluster {
         };
         let mut agents = Agents::new(directory, options)?;
         agents.set_data_threads(&[2, 1]);
+        agents.set_hand_overs(&[HandOver::Always, HandOver::Saturated, HandOver::Saturated]);
         agents.set_secure(true);
         agents.add_drive_directory(directory);
         agents.set_transport(settings.transport);

@@ -27,6 +27,7 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tonic::service::Routes;
 use weft_common::config::Config;
+use weft_common::data_thread::{DataThread, ThreadOptions};
 use weft_common::process::raise_file_limit;
 use weft_common::signals::{SIGTERM, Signals};
 use weft_common::{supervisor, systemd};
@@ -45,7 +46,6 @@ use weft_state::command::{NewNode, Reply};
 use weft_state::map::member as member_number;
 
 use super::cluster_keys::ClusterKeys;
-use super::data::thread::DataThread;
 use super::data::{DataPlane, DataThreadState, persisted_guests};
 use super::drives::erasing::Erasures;
 use admin::{AdminError, AdminRequest, AdminService};
@@ -92,16 +92,20 @@ pub(crate) fn run(config: Config, exit_with_stdin: bool) -> anyhow::Result<ExitR
         .enable_all()
         .build()
         .context("start the control runtime")?;
-    let polling = Duration::from_micros(config.fabric.polling_us);
+    let options = ThreadOptions {
+        polling: Duration::from_micros(config.fabric.polling_us),
+        crew: weft_block::jobs::Crew::new(config.fabric.data_threads),
+        policy: config.fabric.hand_over.into(),
+    };
     let (mut others, mut threads) = (Vec::new(), Vec::new());
     for index in 1..config.fabric.data_threads {
-        let (other, thread) = DataThread::spawn(index, polling, || ()).context("start a data thread")?;
+        let (other, thread) = DataThread::spawn(index, &options, || ()).context("start a data thread")?;
         control.block_on(pin_thread(&other, &config, index))?;
         others.push(other);
         threads.push(thread);
     }
     let state = move || DataThreadState::new(others);
-    let (data, thread) = DataThread::spawn(0, polling, state).context("start the data thread")?;
+    let (data, thread) = DataThread::spawn(0, &options, state).context("start the data thread")?;
     control.block_on(pin_thread(&data, &config, 0))?;
     threads.insert(0, thread);
     let exit = control.block_on(ControlPlane::run(config, data_dir, data, exit_with_stdin));

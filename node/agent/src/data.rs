@@ -20,7 +20,6 @@ pub(crate) mod route;
 pub(crate) mod secrets;
 pub(super) mod shard;
 pub(super) mod shards;
-pub(super) mod thread;
 mod time_slice;
 mod timer_table;
 
@@ -34,6 +33,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::sync::watch;
 use weft_common::config::{EngineConfig, FabricConfig};
+use weft_common::data_thread::DataThread;
 use weft_common::supervisor;
 use weft_incarnation::base_cache::BaseCache;
 use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
@@ -58,7 +58,6 @@ pub(crate) use report::Sample;
 use report::Sampler;
 use shard::{Shard, ShardOptions};
 use shards::{DataThreads, Shards};
-use thread::DataThread;
 
 /// The state that the first data thread owns. Drives are opened before the data plane starts.
 #[derive(Default)]

@@ -246,6 +246,12 @@ pub struct FabricConfig {
     /// The threads that serve volumes and drives.
     #[serde(skip_serializing_if = "fabric::is_one")]
     pub data_threads: usize,
+    /// When a data thread hands work to the others.
+    #[serde(
+        deserialize_with = "in_any_case",
+        skip_serializing_if = "fabric::HandOver::is_default"
+    )]
+    pub hand_over: fabric::HandOver,
     /// The CPU to pin the first data thread to, by its Linux number. The others get the next ones. By default none is pinned.
     pub data_cpu: Option<usize>,
     /// How NVMe travels between the nodes of a secure cluster.
@@ -274,6 +280,7 @@ impl Default for FabricConfig {
             keep_alive_ms: 1000,
             polling_us: SPAN_DEFAULT.as_micros() as u64,
             data_threads: 1,
+            hand_over: fabric::HandOver::default(),
             data_cpu: None,
             transport: fabric::Transport::default(),
             listen: Vec::new(),
@@ -373,6 +380,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "keep_alive_ms",
             "polling_us",
             "data_threads",
+            "hand_over",
             "data_cpu",
             "transport",
             "listen",
@@ -649,8 +657,9 @@ mod tests {
         let (_, example) = page.split_once("```toml\n").unwrap();
         let (example, _) = example.split_once("```").unwrap();
         let mut config = Config::parse(example).unwrap();
-        // The example's QUIC allows only the default, which is not written.
+        // Defaults are not written.
         config.fabric.data_threads = 2;
+        config.fabric.hand_over = fabric::HandOver::Never;
         config.engine.base_cache_mib = 0;
         config.engine.cache_mib = 64;
         config.engine.defragment = false;

@@ -1,8 +1,9 @@
-//! What the agent, the adapter and the command line share: the configuration, listeners, the metrics recorder, signals,
-//! systemd, the supervision of tasks, state files, guests' sockets, and TLS with pre-shared keys.
+//! What the agent, the adapter and the command line share: the configuration, data threads, listeners, the metrics recorder,
+//! signals, systemd, the supervision of tasks, state files, guests' sockets, and TLS with pre-shared keys.
 
 pub mod affinity;
 pub mod config;
+pub mod data_thread;
 pub mod guest_socket;
 pub mod identify;
 pub mod listener;

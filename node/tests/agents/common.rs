@@ -10,6 +10,7 @@ use tempfile::TempDir;
 use weft_block::{BlockError, Device, Durability};
 use weft_buffer::Bytes;
 use weft_initiator::{ConnectOptions, HostIdentity, Multipath, MultipathOptions};
+use weft_node::config::fabric::HandOver;
 use weft_node::config::{EngineConfig, FabricConfig};
 use weft_node::local_cluster::{Agent, Agents, Options};
 use weft_proto::id::HostId;
@@ -72,6 +73,7 @@ fn agents_with(
     agents.set_secure(std::env::var_os("WEFT_TEST_SECURE").is_some());
     // So every test has connections, fences and takeovers between agents with one data thread and with several.
     agents.set_data_threads(&[2, 1, 3]);
+    agents.set_hand_overs(&[HandOver::Saturated, HandOver::Saturated, HandOver::Always]);
     for _ in 0..nodes {
         agents.add().unwrap();
     }

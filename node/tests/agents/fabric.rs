@@ -36,9 +36,6 @@ pub(crate) fn configured_agents(
         agents.kill(index).unwrap();
         let config = &mut agents.list[index].config;
         configure(index, config.nvme_listen, &mut config.fabric);
-        if config.fabric.transport == Transport::Quic {
-            config.fabric.data_threads = 1;
-        }
         let file = config.data_dir.with_file_name("agent.toml");
         fs::write(file, toml::to_string(config).unwrap()).unwrap();
         agents.start(index).unwrap();

@@ -3,7 +3,11 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
+use weft_block::Durability;
+use weft_buffer::Bytes;
+use weft_node::config::fabric::{HandOver, Transport};
 use weft_node::local_cluster::Agents;
+use weft_proto::units::{Lba, LbaRange};
 
 use crate::common::{
     CHUNK_BLOCKS, agents, attach, cluster_map, connect, expect_chunk, folder, metric, on_host, run,
@@ -112,4 +116,71 @@ fn clones_on_all_threads_read_their_base_once() {
     }
     let is_empty = |agents: &Agents| metric(agents, "weft_base_cache_bytes") == 0.0;
     agents.wait_until("the cache is empty", is_empty).unwrap();
+}
+
+/// Returns the 128 KiB that `round` writes to a place. They compress to about a half.
+fn contents(place: u64, round: u64) -> Bytes {
+    let word = |index: u64| (index ^ place << 20 ^ round << 40).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 36;
+    (0..16 << 10)
+        .flat_map(|index| word(index).to_le_bytes())
+        .collect()
+}
+
+/// Returns the jobs of a kind that the running agents have had done by another thread.
+fn jobs_run_by_others(agents: &Agents, kind: &str) -> f64 {
+    let labels = format!("kind=\"{kind}\",thread=\"other\"");
+    let of_node = |node| agents.metric(node, "weft_block_jobs_total", &labels);
+    (0..agents.list.len()).filter_map(of_node).sum()
+}
+
+#[test]
+fn one_volume_uses_all_threads_and_fails_over_under_load() {
+    const PLACES: u64 = 32;
+    for (transport, options) in [(Transport::Tls, "--compression zstd"), (Transport::Quic, "")] {
+        let folder = folder();
+        let mut agents = agents(folder.path(), 0, 512);
+        agents.set_data_threads(&[THREADS]);
+        agents.set_hand_overs(&[HandOver::Always]);
+        agents.set_transport(transport);
+        agents.set_secure(true);
+        (0..4).for_each(|_| _ = agents.add().unwrap());
+        agents.form(3).unwrap();
+        run(
+            &agents,
+            format!("volume create v --size 16MiB --ec 2+1 {options}").trim_end(),
+        );
+        let subnqn = attach(&agents, "v");
+        on_host(async {
+            let device = connect(&agents, &subnqn).await;
+            let round = async |round| {
+                let places = (0..PLACES).map(async |place| {
+                    let start = Lba(place * 32);
+                    let written = [contents(place, round)];
+                    device.write(start, &written, Durability::Durable).await.unwrap();
+                    let read = device.read(LbaRange { start, count: 32 }).await.unwrap();
+                    assert!(read == written[0], "place {place} in round {round}");
+                });
+                join_all(places).await;
+            };
+            // On a busy machine jobs are taken back.
+            let kinds = ["target", "initiator", "data"];
+            let mut rounds = 0;
+            while kinds.iter().any(|kind| jobs_run_by_others(&agents, kind) == 0.0) {
+                rounds += 1;
+                assert!(
+                    rounds < 500,
+                    "over {transport:?} some kind of job never left its thread"
+                );
+                round(rounds).await;
+            }
+            let owner = agents.owner("v").unwrap();
+            let kill = async {
+                tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+                agents.kill(owner).unwrap();
+            };
+            tokio::join!(round(rounds + 1), kill);
+            round(rounds + 2).await;
+        });
+        assert_eq!(agents.panics().unwrap(), [""; 0]);
+    }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::sync::watch;
+use weft_common::data_thread::DataThread;
 use weft_metadata::client::MetadataClient;
 use weft_metadata::service::Issuer;
 use weft_proto::id::NodeId;
@@ -15,7 +16,6 @@ use weft_state::{ClusterMap, Command};
 use super::inspector::Inspector;
 use super::key_store::KeyStore;
 use crate::data::DataThreadState;
-use crate::data::thread::DataThread;
 
 /// Interval of the checks that no change of the map announces.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 use weft_block::{BlockDevice as _, BlockError, Device, Durability};
+use weft_common::data_thread::DataThread;
 use weft_encryption::VolumeKey;
 use weft_metadata::access::Origin;
 use weft_proto::grpc::admin::data_server::Data;
@@ -24,7 +25,6 @@ use weft_volume::error::VolumeError;
 
 use crate::cluster_keys::ClusterKeys;
 use crate::data::DataThreadState;
-use crate::data::thread::DataThread;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use tokio::sync::{mpsc, watch};
+use weft_common::data_thread::DataThread;
 use weft_common::supervisor;
 use weft_incarnation::fabric::IncarnationIdentity;
 use weft_metadata::client::{ClientError, MetadataClient};
@@ -19,7 +20,6 @@ use weft_state::command::{NewNode, Refusal, Reply};
 use weft_state::map::{Cluster, ClusterMap, NodeState};
 
 use super::METADATA_DIR;
-use crate::data::thread::DataThread;
 use crate::data::{DataPlane, DataPlaneOptions, DataThreadState, random_reservation_key};
 
 /// Pause between two attempts at a step of the startup.

@@ -11,6 +11,7 @@ use std::time::Instant;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use weft_client::{IN_NO_CLUSTER, unix_now};
+use weft_common::data_thread::{DataThread, DataThreadStopped};
 use weft_common::supervisor;
 use weft_metadata::service::{MetadataService, Monitor};
 use weft_proto::id::{NodeId, PoolId};
@@ -19,7 +20,6 @@ use weft_state::health::assess_agent;
 use weft_state::report::REPORT_LIFETIME;
 use weft_state::{ClusterMap, Level};
 
-use crate::data::thread::{DataThread, DataThreadStopped};
 use crate::data::{DataThreadState, Sample, persisted_guests};
 use crate::metrics::Snapshot;
 

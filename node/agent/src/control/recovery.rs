@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
 use weft_block::BlockError;
+use weft_common::data_thread::DataThread;
 use weft_common::state_file;
 use weft_metadata::service::MetadataService;
 use weft_proto::grpc::admin::{RecoverReply, RecoverRequest};
@@ -22,7 +23,6 @@ use super::identity::{DataDir, NodeIdentity};
 use super::membership::FIRST_NODE;
 use super::{ControlPlane, METADATA_DIR, Membership, admin_error};
 use crate::data::DataThreadState;
-use crate::data::thread::DataThread;
 use crate::recover::protocol::{AgentReport, Progress, SCAN_MIB_MAX, Step};
 
 /// The file that keeps the agent out of service while a recovery is under way.

@@ -21,6 +21,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use weft_client::view;
 use weft_common::config::GuestsConfig;
+use weft_common::data_thread::DataThread;
 use weft_common::guest_socket::{self, SocketFile};
 use weft_proto::id::{ClusterId, HostId, NodeId};
 use weft_state::ClusterMap;
@@ -31,7 +32,6 @@ use weft_target::vfio_user::{Attachment, Doorbells, serve};
 use super::persisted_guests::{self, PersistedGuest, PersistedGuests};
 use super::shard::Shard;
 use super::shards::Shards;
-use super::thread::DataThread;
 
 /// How long an attach request waits for the volume and its guest to appear in this node's cluster map.
 const PRESENT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use dashmap::DashMap;
 use futures_util::future::join_all;
+use weft_common::data_thread::{DataThread, Inbox};
 use weft_incarnation::fabric::Fabric;
 use weft_incarnation::threads::Threads;
 use weft_proto::id::VolumeId;
@@ -13,7 +14,6 @@ use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
 
 use super::shard::Shard;
-use super::thread::{DataThread, Inbox};
 
 /// A thread counts as stuck when it has not responded for this many intervals in a row. They are counted, so that a pause
 /// of the whole process is not held against it.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use anyhow::ensure;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
+use weft_block::jobs::Policy;
 use weft_incarnation::threads::THREADS_MAX;
 use weft_state::endpoints::{FabricEndpoints, NETWORKS_MAX};
 
@@ -44,6 +45,36 @@ impl Transport {
     /// A file without the key can also be read by earlier releases.
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
+    }
+}
+
+/// When a data thread hands work to the others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HandOver {
+    /// While it is saturated.
+    #[default]
+    Saturated,
+    /// Each volume uses one thread.
+    Never,
+    /// Even what is not worth it, for tests.
+    Always,
+}
+
+impl HandOver {
+    /// A file without the key can also be read by earlier releases.
+    pub(super) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl From<HandOver> for Policy {
+    fn from(hand_over: HandOver) -> Self {
+        match hand_over {
+            HandOver::Saturated => Self::Saturated,
+            HandOver::Never => Self::Never,
+            HandOver::Always => Self::Always,
+        }
     }
 }
 
@@ -96,10 +127,6 @@ pub(super) fn check(config: &Config) -> anyhow::Result<()> {
     ensure!(
         (1..=THREADS_MAX).contains(data_threads),
         "fabric.data_threads is {data_threads}, expected 1 to {THREADS_MAX}"
-    );
-    ensure!(
-        *data_threads == 1 || *transport != Transport::Quic,
-        "fabric.data_threads is {data_threads}, but fabric.transport = \"quic\" runs on one thread; use \"tls\", or one thread"
     );
     ensure!(
         *transport != Transport::Rdma || config.rdma_listen.is_some(),
@@ -158,15 +185,17 @@ mod tests {
     }
 
     #[test]
-    fn data_threads_have_a_limit_and_exclude_quic() {
+    fn data_threads_have_a_limit_and_hand_over_when_saturated() {
+        assert_eq!(Policy::from(parse("").unwrap().hand_over), Policy::Saturated);
+        assert_eq!(parse("hand_over = 'Never'").unwrap().hand_over, HandOver::Never);
         assert_eq!(parse("").unwrap().data_threads, 1);
         assert_eq!(parse("data_threads = 16").unwrap().data_threads, 16);
         for (fabric, text) in [
             ("data_threads = 0", "is 0, expected 1 to 16"),
             ("data_threads = 17", "is 17, expected 1 to 16"),
             (
-                "data_threads = 2\ntransport = \"quic\"",
-                "use \"tls\", or one thread",
+                "hand_over = 'yes'",
+                "expected one of `saturated`, `never`, `always`",
             ),
         ] {
             assert!(parse(fabric).unwrap_err().contains(text), "{fabric}");

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::{self, sleep, sleep_until};
+use weft_common::data_thread::DataThreadStopped;
 use weft_common::supervisor;
 use weft_metadata::client::MetadataClient;
 use weft_state::report::{AgentStatus, REPORT_INTERVAL};
@@ -12,7 +13,6 @@ use weft_state::{ClusterMap, Level};
 
 use super::Inspector;
 use crate::control::links::{self, PROBE_INTERVAL, Prober};
-use crate::data::thread::DataThreadStopped;
 
 /// Interval at which the reporter checks whether the data plane has started. The leader misses its report until then.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
