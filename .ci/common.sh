@@ -12,7 +12,7 @@ unset CARGO_TARGET_DIR RUSTFLAGS
 # The tests on real agents that have their own parts in .ci/full.
 # shellcheck disable=SC2034
 SKIP_LONG_TESTS=(--skip a_live_prometheus --skip a_real_s3_server --skip a_small_pool_survives --skip a_cluster_of_48_agents
-  --skip the_space_of_a_deleted_volume)
+  --skip the_space_of_a_deleted_volume --skip an_adapter_runs_128_controllers)
 
 section() { printf '\n=== %s (%s s)\n' "$*" "$SECONDS"; }
 

@@ -79,7 +79,7 @@ pub(super) struct Attachment {
     multipath: Multipath,
     server: Server,
     listener: RefCell<Option<UnixListener>>,
-    record_changed: Rc<Notify>,
+    record_changed: Arc<Notify>,
     stopped: Notify,
     task: RefCell<Option<JoinHandle<()>>>,
 }
@@ -95,7 +95,7 @@ pub(super) async fn listen(
 
 impl Attachment {
     /// Returns one that has no paths yet, and does not serve.
-    pub(super) fn new(record: Record, record_changed: &Rc<Notify>) -> anyhow::Result<Rc<Self>> {
+    pub(super) fn new(record: Record, record_changed: &Arc<Notify>) -> anyhow::Result<Rc<Self>> {
         let Some(&first) = record.addresses.first() else {
             bail!("no node presents volume {}", record.volume)
         };
@@ -133,7 +133,7 @@ impl Attachment {
             multipath,
             server,
             listener: RefCell::default(),
-            record_changed: Rc::clone(record_changed),
+            record_changed: Arc::clone(record_changed),
             stopped: Notify::new(),
             task: RefCell::default(),
         }))
@@ -144,7 +144,7 @@ impl Attachment {
     pub(super) fn restart(
         record: Record,
         sockets: &GuestsConfig,
-        record_changed: &Rc<Notify>,
+        record_changed: &Arc<Notify>,
     ) -> anyhow::Result<Rc<Self>> {
         let attachment = Self::new(record, record_changed)?;
         attachment.start_listening(sockets, KATO * 3 / 4 + COMMAND_QUIESCE);
@@ -375,6 +375,7 @@ impl Attachment {
         }
     }
 
+    /// The caller knows the thread.
     pub(super) fn status(&self) -> AttachmentStatus {
         let Record {
             volume,
@@ -402,6 +403,7 @@ impl Attachment {
             protocol,
             host,
             transport,
+            thread: 0,
             listening: self.listener.borrow().is_some(),
             guest_connected: match &self.server {
                 Server::VfioUser(server, _) => server.has_client(),

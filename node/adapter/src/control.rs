@@ -68,6 +68,9 @@ pub struct Status {
     /// Whether it knows attachments over RDMA. Earlier releases would connect them over TCP.
     #[serde(default)]
     pub supports_rdma: bool,
+    /// The threads that serve attachments. Earlier releases report none, and have one.
+    #[serde(default)]
+    pub threads: usize,
     /// Why the last upgrade has failed.
     pub upgrade_error: Option<String>,
     /// The attachments, ordered by socket.
@@ -97,6 +100,9 @@ pub struct AttachmentStatus {
     /// The transport of its paths.
     #[serde(default)]
     pub transport: weft_proto::fabrics::TransportType,
+    /// The thread that serves it, counted from 0.
+    #[serde(default)]
+    pub thread: usize,
     /// Whether all its traffic with the nodes is encrypted.
     #[serde(default)]
     pub encrypted: bool,

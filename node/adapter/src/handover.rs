@@ -12,6 +12,7 @@
 //!
 //! Until it has sent Serve, the predecessor can go on as if nothing had happened. Without Serve the successor touches nothing.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
 use std::mem::MaybeUninit;
@@ -21,10 +22,11 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use rustix::cmsg_space;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
@@ -43,6 +45,7 @@ use super::Adapter;
 use super::attachment::{Attachment, Image};
 use super::control::{self, Request};
 use super::record::{Identity, State};
+use super::workers::{Frozen, Workers};
 
 /// The version of the images. A release reads those of all earlier ones.
 const VERSION: u32 = 1;
@@ -118,61 +121,85 @@ pub(super) fn start_successor(adapter: &Rc<Adapter>, binary: &Path) -> anyhow::R
 
 /// Passes the guests on and exits. Returns only if that has failed, and the guests go on here.
 pub(super) async fn give(adapter: &Adapter, stream: tokio::net::UnixStream, version: u32) -> anyhow::Error {
-    let attachments = adapter.all();
-    let given = try_to_give(adapter, &attachments, stream, version).await;
-    if let Ok(successor) = given {
+    let given = try_to_give(adapter, stream, version).await;
+    if let Ok((successor, _frozen)) = &given {
         tracing::info!(successor, "guests passed on; adapter exiting");
         // The service would otherwise end with this process.
         weft_common::systemd::notify(&format!("MAINPID={successor}"));
         // No destructor may run: the sockets are the successor's.
         std::process::exit(0);
     }
-    attachments
-        .iter()
-        .for_each(|attachment| attachment.set_paused(false));
-    given.expect_err("it has not exited")
+    let resumed = adapter
+        .workers
+        .each(|attachment| attachment.set_paused(false))
+        .await;
+    resumed.and(given).err().expect("it has not exited")
 }
 
-/// Returns the successor's process ID.
+/// The images of the attachments, by their sockets, and their descriptors.
+#[derive(Default)]
+struct Imaging {
+    files: Files,
+    /// `None` for an attachment that is not drained.
+    images: BTreeMap<PathBuf, Option<io::Result<Image>>>,
+}
+
+/// Waits until the paused attachments are drained, and returns their images with all threads standing still.
+async fn take_images(workers: &Workers) -> anyhow::Result<(Vec<Image>, Files, Frozen)> {
+    let began = Instant::now();
+    loop {
+        let busy = workers.each(|attachment| (!attachment.is_drained()).then(|| attachment.record().volume));
+        if let Some(volume) = busy.await?.into_iter().flatten().next() {
+            ensure!(
+                began.elapsed() < DRAIN_WAIT,
+                "volume {volume} does not complete its commands; try again when it does"
+            );
+        } else {
+            let visit = |imaging: &mut Imaging, attachment: &Attachment| {
+                let image = attachment
+                    .is_drained()
+                    .then(|| attachment.image(&mut imaging.files));
+                imaging.images.insert(attachment.record().socket, image);
+            };
+            let (Imaging { files, images }, frozen) = workers.freeze(Imaging::default(), visit).await?;
+            if let Some(images) = images.into_values().collect::<Option<io::Result<_>>>() {
+                return Ok((
+                    images.context("cannot duplicate the guests' descriptors")?,
+                    files,
+                    frozen,
+                ));
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Returns the successor's process ID. No thread may go on after that.
 async fn try_to_give(
     adapter: &Adapter,
-    attachments: &[Rc<Attachment>],
     mut stream: tokio::net::UnixStream,
     version: u32,
-) -> anyhow::Result<i32> {
+) -> anyhow::Result<(i32, Frozen)> {
     ensure!(
         version >= VERSION,
         "the new program is too old to read this one's guests"
     );
     let successor = stream.peer_cred()?.pid().unwrap_or(0);
+    let state = adapter.state().await?;
     let connected = async {
-        control::send(&mut stream, &adapter.state()).await?;
+        control::send(&mut stream, &state).await?;
         control::receive::<Step>(&mut stream).await
     };
     tokio::time::timeout(PATIENCE, connected)
         .await
         .context("the new program does not respond")?
         .context("the new program has given up")?;
-    attachments
-        .iter()
-        .for_each(|attachment| attachment.set_paused(true));
-    let began = Instant::now();
-    while let Some(busy) = attachments.iter().find(|attachment| !attachment.is_drained()) {
-        ensure!(
-            began.elapsed() < DRAIN_WAIT,
-            "volume {} does not complete its commands; try again when it does",
-            busy.record().volume
-        );
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-    let mut files = Files::default();
-    let (control, attachments) = (
-        files.add(&adapter.control)?,
-        attachments.iter().map(|attachment| attachment.image(&mut files)),
-    );
-    let attachments = attachments
-        .collect::<io::Result<_>>()
-        .context("cannot duplicate the guests' descriptors")?;
+    adapter
+        .workers
+        .each(|attachment| attachment.set_paused(true))
+        .await?;
+    let (attachments, mut files, frozen) = take_images(&adapter.workers).await?;
+    let control = files.add(&adapter.control)?;
     let images = Images {
         version: VERSION,
         files: files.0.len(),
@@ -190,15 +217,16 @@ async fn try_to_give(
         Ok(stream.write_all(&control::encode(&Step::Serve)?)?)
     };
     steps().context("the new program has not taken the guests")?;
-    Ok(successor)
+    Ok((successor, frozen))
 }
 
 /// Takes the guests of the adapter at the other end of `stream`, and serves them.
 pub(super) async fn take(
     mut stream: tokio::net::UnixStream,
+    workers: &Workers,
     sockets: &GuestsConfig,
-    changed: &Rc<Notify>,
-) -> anyhow::Result<(Identity, Vec<Rc<Attachment>>, UnixListener)> {
+    changed: &Arc<Notify>,
+) -> anyhow::Result<(Identity, UnixListener)> {
     let kept = |error: io::Error| anyhow!("the running adapter keeps its guests ({error}); its log says why");
     control::send(&mut stream, &Request::TakeOver { version: VERSION })
         .await
@@ -211,12 +239,16 @@ pub(super) async fn take(
     } = state
         .context("the running adapter does not respond")?
         .map_err(kept)?;
-    let attachments = attachments
-        .into_iter()
-        .map(|record| Attachment::new(record, changed));
-    let attachments = attachments.collect::<anyhow::Result<Vec<_>>>()?;
+    let paths = Vec::from_iter(attachments.iter().map(|record| record.socket.clone()));
+    for record in attachments {
+        let changed = Arc::clone(changed);
+        workers
+            .add(async move || Ok((Attachment::new(record, &changed)?, ())))
+            .await?;
+    }
     // One without a path is no worse off here.
-    join_all(attachments.iter().map(|attachment| attachment.connect(PATH_WAIT))).await;
+    let connect = async |attachment: Rc<Attachment>| attachment.connect(PATH_WAIT).await;
+    join_all(paths.iter().map(|path| workers.with(path, connect))).await;
     control::send(&mut stream, &Step::Connected).await.map_err(kept)?;
     // The paths are kept alive while the predecessor drains.
     let images = tokio::time::timeout(PATIENCE, control::receive::<Images>(&mut stream)).await;
@@ -224,21 +256,21 @@ pub(super) async fn take(
         .context("the running adapter does not respond")?
         .map_err(kept)?;
     ensure!(
-        images.attachments.len() == attachments.len(),
+        images.attachments.len() == paths.len(),
         "the running adapter has sent too few guests"
     );
     let mut stream = blocking(stream, PATIENCE)?;
     let files = receive_files(&stream, images.files).context("cannot receive the guests' descriptors")?;
-    let restore = |(attachment, image): (&Rc<Attachment>, _)| {
-        attachment
-            .restore(image, &files)
-            .with_context(|| format!("cannot take the guest of volume {}", attachment.record().volume))
-    };
-    let listeners = attachments
-        .iter()
-        .zip(&images.attachments)
-        .map(restore)
-        .collect::<anyhow::Result<Vec<_>>>()?;
+    let files = Arc::new(files);
+    let restored = paths.iter().zip(images.attachments).map(|(path, image)| {
+        let files = Arc::clone(&files);
+        workers.with(path, async move |attachment| {
+            let listener = attachment.restore(&image, &files);
+            listener
+                .with_context(|| format!("cannot take the guest of volume {}", attachment.record().volume))
+        })
+    });
+    let listeners = try_join_all(restored).await?;
     let control = UnixListener::from(files.get(images.control)?);
     stream
         .write_all(&control::encode(&Step::Restored)?)
@@ -246,14 +278,22 @@ pub(super) async fn take(
     if receive::<Step>(&mut stream).map_err(kept)? != Step::Serve {
         bail!("the running adapter is out of step");
     }
-    for (attachment, listener) in attachments.iter().zip(listeners) {
-        match listener {
-            Some(listener) => attachment.start(listener, SocketFile::adopt(&attachment.record().socket)),
-            None => attachment.start_listening(sockets, Duration::ZERO),
-        }
+    let started = paths.iter().zip(listeners).map(|(path, listener)| {
+        let sockets = sockets.clone();
+        workers.with(path, async move |attachment| {
+            match listener {
+                Some(listener) => attachment.start(listener, SocketFile::adopt(&attachment.record().socket)),
+                None => attachment.start_listening(&sockets, Duration::ZERO),
+            }
+            Ok(())
+        })
+    });
+    // The predecessor is gone, so one failure must not end the others.
+    for error in join_all(started).await.into_iter().filter_map(Result::err) {
+        tracing::error!("cannot serve a guest that was taken over: {error:#}");
     }
-    tracing::info!(attachments = attachments.len(), "guests taken over");
-    Ok((identity, attachments, control))
+    tracing::info!(attachments = paths.len(), "guests taken over");
+    Ok((identity, control))
 }
 
 fn blocking(stream: tokio::net::UnixStream, timeout: Duration) -> io::Result<UnixStream> {

@@ -5,7 +5,7 @@
 //! - `attachment`: one socket; `paths`: which nodes it connects to; `credentials`: its secrets and TLS;
 //! - `handover`: passing all guests on to another process; `recovery`: what follows a panic; `metrics`.
 //!
-//! Everything runs on one thread.
+//! The first thread takes requests and keeps the records. `workers` serve the attachments.
 
 mod attachment;
 pub mod control;
@@ -16,20 +16,20 @@ mod options;
 mod paths;
 pub mod record;
 mod recovery;
+mod workers;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures_util::future::LocalBoxFuture;
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
-use weft_block::polling::{SPAN_DEFAULT, keep_awake};
 use weft_common::config::{Account, GuestsConfig};
 use weft_common::guest_socket::{self, SocketFile};
 use weft_common::signals::Signals;
@@ -42,6 +42,8 @@ use control::{Request, Status};
 pub use metrics::METRICS;
 pub use options::Options;
 use record::{DataDir, Identity, Record, State};
+pub use workers::THREADS_MAX;
+use workers::Workers;
 
 /// Most attachments of an adapter. Each takes a few dozen file descriptors.
 const ATTACHMENTS_MAX: usize = 1024;
@@ -56,10 +58,9 @@ struct Adapter {
     identity: Identity,
     data_dir: DataDir,
     sockets: GuestsConfig,
-    /// By their sockets.
-    attachments: RefCell<BTreeMap<PathBuf, Rc<Attachment>>>,
+    workers: Workers,
     /// Notified when an attachment has changed its record.
-    changed: Rc<Notify>,
+    changed: Arc<Notify>,
     control: UnixListener,
     /// Where this program was when it started.
     program: PathBuf,
@@ -102,10 +103,17 @@ async fn run(options: Options) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     metrics::install();
     let program = handover::installed_binary().context("find the running program")?;
-    let (data_dir, changed) = (DataDir::open(&options.data_dir)?, Rc::default());
+    let data_dir = DataDir::open(&options.data_dir)?;
+    let changed = Arc::default();
+    let threads = options.threads;
+    ensure!(
+        (1..=THREADS_MAX).contains(&threads),
+        "--threads is {threads}, expected 1 to {THREADS_MAX}"
+    );
+    let workers = Workers::start(threads.into())?;
     let control_path = std::path::absolute(&options.control_socket)?;
     let running = UnixStream::connect(&control_path).await.ok();
-    let (identity, attachments, control, _control_file) = match running {
+    let (identity, control, _control_file) = match running {
         Some(_) if !options.take_over => {
             bail!(
                 "an adapter is running at {}; replace it with `weft adapter upgrade`, or with --take-over",
@@ -113,8 +121,8 @@ async fn run(options: Options) -> anyhow::Result<()> {
             )
         }
         Some(predecessor) => {
-            let (identity, attachments, control) = handover::take(predecessor, &sockets, &changed).await?;
-            (identity, attachments, control, SocketFile::adopt(&control_path))
+            let (identity, control) = handover::take(predecessor, &workers, &sockets, &changed).await?;
+            (identity, control, SocketFile::adopt(&control_path))
         }
         None => {
             let State {
@@ -123,35 +131,28 @@ async fn run(options: Options) -> anyhow::Result<()> {
                 ..
             } = data_dir.lock_and_read(options.name.as_deref())?;
             let (control, file) = listen_for_control(&control_path)?;
-            let restart = |record| Attachment::restart(record, &sockets, &changed);
-            (
-                identity,
-                attachments
-                    .into_iter()
-                    .map(restart)
-                    .collect::<anyhow::Result<_>>()?,
-                control,
-                Some(file),
-            )
+            for record in attachments {
+                let sockets = sockets.clone();
+                let changed = Arc::clone(&changed);
+                let restart = async move || Ok((Attachment::restart(record, &sockets, &changed)?, ()));
+                workers.add(restart).await?;
+            }
+            (identity, control, Some(file))
         }
     };
-    let attachments = attachments
-        .into_iter()
-        .map(|attachment: Rc<Attachment>| (attachment.record().socket, attachment));
     let adapter = Rc::new(Adapter {
         identity,
         data_dir,
         sockets,
-        attachments: RefCell::new(attachments.collect()),
+        workers,
         changed,
         control,
         program,
         upgrade_error: RefCell::default(),
     });
-    tokio::task::spawn_local(keep_awake(SPAN_DEFAULT));
     // An adapter that has taken guests over must not fail any more.
     if let Err(error) = adapter.data_dir.wait_for_lock().await.and(adapter.save().await) {
-        ensure!(!adapter.attachments.borrow().is_empty(), error);
+        ensure!(adapter.workers.attachments() > 0, error);
         tracing::error!("cannot store the attachments: {error:#}");
     }
     if let Some(address) = options.metrics_listen {
@@ -159,7 +160,10 @@ async fn run(options: Options) -> anyhow::Result<()> {
     }
     tracing::info!(name = adapter.identity.name, control = %control_path.display(), "adapter ready");
     weft_common::systemd::notify("READY=1");
-    supervisor::spawn("watchdog", weft_common::systemd::feed_watchdog(|| async { true }));
+    let watched = Rc::clone(&adapter);
+    supervisor::spawn_local("watchdog", async move {
+        weft_common::systemd::feed_watchdog(async || watched.workers.each(|_| ()).await.is_ok()).await;
+    });
     tokio::select! {
         failed = adapter.serve_control() => failed?,
         () = adapter.save_changes() => {}
@@ -187,19 +191,16 @@ async fn end_of_input() {
 }
 
 impl Adapter {
-    fn all(&self) -> Vec<Rc<Attachment>> {
-        self.attachments.borrow().values().cloned().collect()
+    async fn records(&self) -> anyhow::Result<Vec<Record>> {
+        self.workers.each(|attachment| attachment.record()).await
     }
 
-    fn state(&self) -> State {
-        State::new(
-            self.identity.clone(),
-            self.all().iter().map(|attachment| attachment.record()).collect(),
-        )
+    async fn state(&self) -> anyhow::Result<State> {
+        Ok(State::new(self.identity.clone(), self.records().await?))
     }
 
     async fn save(&self) -> anyhow::Result<()> {
-        self.data_dir.write(|| self.state()).await
+        self.data_dir.write(self.state()).await
     }
 
     async fn save_changes(&self) {
@@ -244,55 +245,73 @@ impl Adapter {
                     continue;
                 }
             };
-            let reply = done.map(|()| self.status()).map_err(|error| format!("{error:#}"));
+            let reply = async {
+                done?;
+                self.status().await
+            };
+            let reply = reply.await.map_err(|error| format!("{error:#}"));
             let _ = tokio::time::timeout(REQUEST_WAIT, control::send(&mut stream, &reply)).await;
         }
     }
 
-    fn status(&self) -> Status {
-        Status {
+    async fn status(&self) -> anyhow::Result<Status> {
+        let mut attachments = self.workers.each(|attachment| attachment.status()).await?;
+        for attachment in &mut attachments {
+            attachment.thread = self.workers.thread_of(&attachment.socket).unwrap_or_default();
+        }
+        Ok(Status {
             name: self.identity.name.clone(),
             id: self.identity.id,
             version: weft_common::version().to_owned(),
             process: std::process::id(),
             supports_tls: true,
             supports_rdma: true,
+            threads: self.workers.threads(),
             upgrade_error: self.upgrade_error.borrow().clone(),
-            attachments: self.all().iter().map(|attachment| attachment.status()).collect(),
-        }
+            attachments,
+        })
     }
 
     async fn attach(&self, record: Record) -> anyhow::Result<()> {
         let path = record.socket.clone();
-        let known = self.attachments.borrow().get(&path).cloned();
-        if let Some(known) = known {
-            // The cluster asks for these secrets even if the other settings are refused.
-            if known.record().host == record.host {
-                self.set_secrets(&record.host, record.secrets.clone(), record.secrets_are_pending)
-                    .await?;
-            }
-            known.update(record)?;
-            return self.save().await;
+        if self.workers.thread_of(&path).is_some() {
+            let update = async move |known: Rc<Attachment>| {
+                // The cluster asks for these secrets even if the other settings are refused.
+                if known.record().host == record.host {
+                    known.set_secrets(record.secrets.clone(), record.secrets_are_pending)?;
+                }
+                known.update(record)
+            };
+            let updated = self.workers.with(&path, update).await;
+            return updated.and(self.save().await);
         }
         ensure!(
-            self.attachments.borrow().len() < ATTACHMENTS_MAX,
+            self.workers.attachments() < ATTACHMENTS_MAX,
             "the adapter has {ATTACHMENTS_MAX} attachments, the most it can have; detach one"
         );
         if !record.transport.is_tcp() {
             weft_rdma::Verbs::check(None)?;
         }
-        let attachment = Attachment::new(record, &self.changed)?;
-        let listening = attachment::listen(&path, &self.sockets).await?;
-        attachment.connect(CONNECT_WAIT).await?;
-        self.attachments
-            .borrow_mut()
-            .insert(path.clone(), Rc::clone(&attachment));
+        let volume = record.volume.clone();
+        let sockets = self.sockets.clone();
+        let changed = Arc::clone(&self.changed);
+        let connect = async move || {
+            let attachment = Attachment::new(record, &changed)?;
+            let listening = attachment::listen(&attachment.record().socket, &sockets).await?;
+            attachment.connect(CONNECT_WAIT).await?;
+            Ok((attachment, listening))
+        };
+        let (listener, file) = self.workers.add(connect).await?;
         if let Err(error) = self.save().await {
-            self.attachments.borrow_mut().remove(&path);
+            self.workers.remove(&path).await?;
             return Err(error);
         }
-        attachment.start(listening.0, Some(listening.1));
-        tracing::info!(volume = attachment.record().volume, socket = %path.display(), "volume attached");
+        let start = async move |attachment: Rc<Attachment>| {
+            attachment.start(listener, Some(file));
+            Ok(())
+        };
+        self.workers.with(&path, start).await?;
+        tracing::info!(volume, socket = %path.display(), "volume attached");
         Ok(())
     }
 
@@ -302,17 +321,20 @@ impl Adapter {
         secrets: SecretSet,
         secrets_are_pending: bool,
     ) -> anyhow::Result<()> {
-        let known = self.all().into_iter().find(|known| known.record().host == *host);
+        let known = self
+            .records()
+            .await?
+            .into_iter()
+            .find(|known| known.host == *host);
         let known = known.with_context(|| format!("the adapter has no attachment {host}"))?;
-        known.set_secrets(secrets, secrets_are_pending)?;
+        let set = async move |known: Rc<Attachment>| known.set_secrets(secrets, secrets_are_pending);
+        self.workers.with(&known.socket, set).await?;
         self.save().await
     }
 
     async fn detach(&self, socket: &Path) -> anyhow::Result<()> {
-        let attachment = self.attachments.borrow_mut().remove(socket);
-        if let Some(attachment) = attachment {
-            attachment.stop().await;
-            tracing::info!(volume = attachment.record().volume, socket = %socket.display(), "volume detached");
+        if let Some(volume) = self.workers.remove(socket).await? {
+            tracing::info!(volume, socket = %socket.display(), "volume detached");
         }
         self.save().await
     }

@@ -10,6 +10,7 @@ use weft_common::listener::{BoundedListener, Limits};
 use weft_common::metrics::{Recorder, describe};
 
 use super::Adapter;
+use super::control::Status;
 
 weft_proto::metrics! {
     ATTACHMENTS = "weft_adapter_attachments", Gauge, "", [],
@@ -28,6 +29,7 @@ pub(super) fn install() {
     [
         METRICS,
         weft_common::metrics::METRICS,
+        weft_block::metrics::METRICS,
         weft_initiator::METRICS,
         weft_rdma::METRICS,
         weft_target::metrics::METRICS,
@@ -53,8 +55,7 @@ pub(super) async fn serve(address: SocketAddr, adapter: Rc<Adapter>) {
     };
     let routes = Router::new().fallback(async || Recorder::install().render());
     tokio::spawn(axum::serve(BoundedListener::new(listener, Limits::METRICS), routes).into_future());
-    loop {
-        let attachments = adapter.status().attachments;
+    while let Ok(Status { attachments, .. }) = adapter.status().await {
         let guests = attachments.iter().filter(|attachment| attachment.guest_connected);
         gauge!(ATTACHMENTS).set(attachments.len() as f64);
         gauge!(GUESTS).set(guests.clone().count() as f64);

@@ -20,6 +20,8 @@ pub struct Options {
     pub socket_group: Option<String>,
     /// The permissions of guests' sockets, in octal.
     pub socket_mode: String,
+    /// The threads that serve attachments, 1 to [`crate::THREADS_MAX`].
+    pub threads: u8,
     /// Where to serve Prometheus metrics.
     pub metrics_listen: Option<SocketAddr>,
     /// Whether to exit when standard input closes.

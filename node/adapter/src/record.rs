@@ -199,10 +199,13 @@ impl DataDir {
     }
 
     /// Stores what `state` returns when the earlier writes have ended.
-    pub(super) async fn write(&self, state: impl FnOnce() -> State) -> anyhow::Result<()> {
+    pub(super) async fn write(
+        &self,
+        state: impl Future<Output = anyhow::Result<State>>,
+    ) -> anyhow::Result<()> {
         let _writing = self.writing.lock().await;
         self.lock()?;
-        let (file, json) = (self.path.join(FILE), serde_json::to_vec_pretty(&state())?);
+        let (file, json) = (self.path.join(FILE), serde_json::to_vec_pretty(&state.await?)?);
         tokio::task::spawn_blocking(move || state_file::write(&file, &json)).await?
     }
 }

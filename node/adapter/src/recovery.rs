@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use tokio::time::sleep;
+use weft_common::config::GuestsConfig;
 use weft_common::process::running_binary;
 use weft_common::supervisor;
 
+use super::attachment::Attachment;
 use super::{Adapter, handover};
 
 /// Interval between two checks for attachments whose task has ended.
@@ -23,37 +25,48 @@ pub(super) async fn run(adapter: &Rc<Adapter>) -> anyhow::Error {
     loop {
         tokio::select! {
             error = &mut replaced => return error,
-            () = sleep(POLL_INTERVAL) => replace_failed_attachments(adapter),
+            () = sleep(POLL_INTERVAL) => {
+                let sockets = adapter.sockets.clone();
+                if let Err(error) = adapter.workers.each(move |one| replace_if_failed(one, &sockets)).await {
+                    return error;
+                }
+            }
         }
     }
 }
 
 /// The state of such an attachment's guest cannot be trusted, and its commands would never drain for a hand-over.
-fn replace_failed_attachments(adapter: &Adapter) {
-    let mut attachments = adapter.attachments.borrow_mut();
-    for attachment in attachments
-        .values_mut()
-        .filter(|attachment| attachment.has_failed())
-    {
-        let volume = attachment.record().volume;
-        match attachment.replacement(&adapter.sockets) {
-            Ok(replacement) => {
-                tracing::error!(volume, "attachment has failed; its guest has to connect again");
-                *attachment = replacement;
-            }
-            Err(error) => tracing::error!(volume, "cannot restart the attachment; will retry: {error:#}"),
-        }
+fn replace_if_failed(attachment: &mut Rc<Attachment>, sockets: &GuestsConfig) {
+    if !attachment.has_failed() {
+        return;
     }
+    let volume = attachment.record().volume;
+    match attachment.replacement(sockets) {
+        Ok(replacement) => {
+            tracing::error!(volume, "attachment has failed; its guest has to connect again");
+            *attachment = replacement;
+        }
+        Err(error) => tracing::error!(volume, "cannot restart the attachment; will retry: {error:#}"),
+    }
+}
+
+/// Whether `predicate` holds for an attachment, or a thread cannot say.
+async fn may_hold(adapter: &Adapter, predicate: fn(&Attachment) -> bool) -> bool {
+    let results = adapter
+        .workers
+        .each(move |attachment| predicate(attachment))
+        .await;
+    results.ok().is_none_or(|results| results.contains(&true))
 }
 
 async fn replace_process(adapter: &Rc<Adapter>) -> anyhow::Error {
     let failure = supervisor::restart_due().await;
     loop {
         // The hand-over would pause all guests, and then be refused.
-        while adapter
-            .all()
-            .iter()
-            .any(|attachment| attachment.has_failed() || attachment.is_restarting())
+        while may_hold(adapter, |attachment| {
+            attachment.has_failed() || attachment.is_restarting()
+        })
+        .await
         {
             sleep(POLL_INTERVAL).await;
         }
@@ -62,7 +75,7 @@ async fn replace_process(adapter: &Rc<Adapter>) -> anyhow::Error {
             Ok(successor) => drop(successor.await),
             Err(error) => tracing::error!("{error:#}"),
         }
-        if !adapter.all().iter().any(|attachment| attachment.has_nvme_guest()) {
+        if !may_hold(adapter, Attachment::has_nvme_guest).await {
             return anyhow!("a vital task has failed ({failure}); start the adapter again");
         }
         tracing::error!(failure, "cannot pass the guests on to a new process; will retry");

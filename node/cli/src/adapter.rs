@@ -49,6 +49,14 @@ pub(crate) struct AdapterArgs {
     /// The permissions of guests' sockets, in octal.
     #[arg(long, value_name = "MODE", default_value = "0600")]
     pub(crate) socket_mode: String,
+    /// The threads that serve the attachments, 1 to 16. Each can fill one core.
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u8).range(1..=i64::from(weft_adapter::THREADS_MAX))
+    )]
+    pub(crate) threads: u8,
     /// Serve Prometheus metrics at this address.
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) metrics_listen: Option<SocketAddr>,
@@ -169,6 +177,7 @@ impl AdapterArgs {
             socket_owner: self.socket_owner,
             socket_group: self.socket_group,
             socket_mode: self.socket_mode,
+            threads: self.threads,
             metrics_listen: self.metrics_listen,
             exit_with_stdin: self.exit_with_stdin,
         }

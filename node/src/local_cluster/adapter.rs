@@ -15,6 +15,8 @@ pub struct Adapter {
     /// The program that [`Self::start`] runs.
     pub program: PathBuf,
     name: String,
+    /// Further options of `weft adapter`.
+    options: Vec<String>,
     directory: PathBuf,
     /// Its standard input.
     input: (PipeReader, PipeWriter),
@@ -29,11 +31,26 @@ impl Adapter {
     /// # Errors
     /// It does not start.
     pub fn new(agents: &Agents, program: &Path, folder: &Path, name: &str) -> anyhow::Result<Self> {
+        Self::with_options(agents, program, folder, name, &[])
+    }
+
+    /// Does [`Self::new`] with further options of `weft adapter`.
+    ///
+    /// # Errors
+    /// It does not start.
+    pub fn with_options(
+        agents: &Agents,
+        program: &Path,
+        folder: &Path,
+        name: &str,
+        options: &[&str],
+    ) -> anyhow::Result<Self> {
         let (directory, input) = (folder.join(name), std::io::pipe()?);
         std::fs::create_dir_all(&directory)?;
         let mut adapter = Self {
             program: program.to_owned(),
             name: name.to_owned(),
+            options: options.iter().map(ToString::to_string).collect(),
             directory,
             input,
             child: None,
@@ -62,6 +79,7 @@ impl Adapter {
             "--adapter-socket",
             &self.path("control"),
         ]);
+        command.args(&self.options);
         let log = OpenOptions::new()
             .create(true)
             .append(true)

@@ -269,3 +269,73 @@ fn attachments_survive_a_restart_and_a_volume_has_one_guest() {
         serde_json::json!([])
     );
 }
+
+/// Waits for the progress of all guests.
+type Progress<'a> = &'a dyn Fn(&Agents, &str);
+
+/// Runs `test` while a guest reads and writes at each socket.
+fn with_guests(sockets: &[String], test: &mut dyn FnMut(Progress<'_>)) {
+    let Some((socket, others)) = sockets.split_first() else {
+        return test(&|_, _| ());
+    };
+    with_guest(socket, |goes_on| {
+        with_guests(others, &mut |others_go_on| {
+            test(&|agents, what| {
+                goes_on(agents, what);
+                others_go_on(agents, what);
+            });
+        });
+    });
+}
+
+fn guests_share_the_threads_of_an_adapter(guests: usize, threads: usize) {
+    let directory = folder();
+    let mut agents = cluster(directory.path(), 4, 8192);
+    let options = ["--threads", &threads.to_string()];
+    let mut adapter = Adapter::with_options(&agents, &binary(), directory.path(), "a", &options).unwrap();
+    let sockets = Vec::from_iter((0..guests).map(|index| {
+        let name = format!("v{index}");
+        run(&agents, &format!("volume create {name} --size 16MiB --ec 2+1"));
+        adapter.attach(&agents, &name, "--vfio-user", 0, &[]).unwrap()
+    }));
+    let connected_by_thread = |agents: &Agents, adapter: &Adapter| {
+        let mut counts = vec![0; threads];
+        for attachment in adapter.status(agents).unwrap()["attachments"].as_array().unwrap() {
+            counts[attachment["thread"].as_u64().unwrap() as usize] +=
+                usize::from(attachment["guest_connected"] == true);
+        }
+        counts
+    };
+    with_guests(&sockets, &mut |go_on| {
+        go_on(&agents, "all guests run");
+        assert_eq!(
+            connected_by_thread(&agents, &adapter),
+            vec![guests / threads; threads]
+        );
+        // On a busy machine the commands may take too long.
+        while let Err(refusal) = adapter.upgrade(&agents) {
+            assert!(refusal.to_string().contains("keeps its guests"), "{refusal}");
+        }
+        go_on(&agents, "after an upgrade");
+        assert_eq!(
+            connected_by_thread(&agents, &adapter),
+            vec![guests / threads; threads]
+        );
+        agents.kill(3).unwrap();
+        go_on(&agents, "after the death of an agent");
+    });
+    adapter.signal(Signal::TERM).unwrap();
+    let are_removed = |_: &Agents| sockets.iter().all(|socket| !Path::new(socket).exists());
+    agents.wait_until("the sockets are removed", are_removed).unwrap();
+}
+
+#[test]
+fn an_adapter_spreads_its_guests_over_its_threads() {
+    guests_share_the_threads_of_an_adapter(6, 3);
+}
+
+#[test]
+#[ignore = "takes minutes: .ci/full soak"]
+fn an_adapter_runs_128_controllers() {
+    guests_share_the_threads_of_an_adapter(128, 4);
+}
