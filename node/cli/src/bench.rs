@@ -59,7 +59,7 @@ pub struct BenchMapArgs {
 pub enum BenchStage {
     /// Six whole agents with a large volume, fresh and with 75 % of the raw space in use.
     Agents,
-    /// Two data threads with a volume each, beside one.
+    /// Two data threads with a volume each, and with one volume, beside one thread.
     Threads,
     /// The metadata of 1,000 servers and 10 million bands, beside a tenth of that. It takes 8 GiB and five minutes, and runs only by name.
     Scale,

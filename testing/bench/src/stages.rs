@@ -10,6 +10,7 @@ mod erasure;
 mod fabric;
 mod idle;
 mod memory;
+mod one_volume;
 mod scale;
 mod services;
 mod space;
@@ -52,7 +53,7 @@ pub enum Stage {
     Adapter,
     /// Six whole agents with a large volume, fresh and in a pool that is 75 % full.
     Agents,
-    /// Two data threads with a volume each, beside one.
+    /// Two data threads with a volume each, and with one volume, beside one thread.
     Threads,
     /// The metadata of a large cluster. It runs only by name.
     Scale,

@@ -20,3 +20,12 @@ pub(crate) fn noise_in_huge_pages(bytes: usize) -> HugeMemory {
     SmallRng::seed_from_u64(7).fill_bytes(&mut memory);
     memory
 }
+
+/// Returns pseudo-random words of a small vocabulary, which zstd compresses to about a half.
+pub(crate) fn text(bytes: usize) -> Vec<u8> {
+    let letters = Vec::from_iter(noise(4096).into_iter().map(|byte| b'a' + byte % 26));
+    let words = Vec::from_iter(letters.chunks(7).take(256));
+    let choices = noise(bytes).into_iter();
+    let text = choices.flat_map(|choice| words[usize::from(choice)].iter().copied().chain([b' ']));
+    text.take(bytes).collect()
+}

@@ -1,7 +1,7 @@
 //! `weft bench threads`: two data threads with a volume and its load each, beside one of them alone.
 //!
 //! They share what an agent's threads share on a command's path: the reservations of six drives, and the metrics. Each has
-//! its own chunks of those drives, which are memory.
+//! its own chunks of those drives, which are memory. [`super::one_volume`] has the other rows.
 
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
@@ -35,6 +35,11 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
         output.note(format!("threads: not measured, since it needs {THREADS} CPUs"));
         return Ok(());
     }
+    run_two_volumes(node, plan, &cpus, output)?;
+    super::one_volume::run(node, plan, cpus[cpus.len() - 1], output)
+}
+
+fn run_two_volumes(node: &Node, plan: &Plan, cpus: &[usize], output: &mut Output) -> anyhow::Result<()> {
     let drives = LocalRuntime::new()?.block_on(reserve_drives())?;
     std::thread::scope(|scope| {
         // From both ends, since neighbouring CPUs may share a core.
