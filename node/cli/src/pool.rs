@@ -216,7 +216,8 @@ impl Session {
                             room => format!(" rebuild-room {room}"),
                         };
                         let classes = match pool.drive_classes() {
-                            all if all.len() == CLASSES.len() => String::new(),
+                            // The default: every class that can share a pool.
+                            all if all.len() == CLASSES.len() - 1 => String::new(),
                             classes => format!(" class {}", format_classes(&classes)),
                         };
                         let fast = info
