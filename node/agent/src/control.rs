@@ -92,6 +92,8 @@ pub(crate) fn run(config: Config, exit_with_stdin: bool) -> anyhow::Result<ExitR
         .enable_all()
         .build()
         .context("start the control runtime")?;
+    // The data threads look their counters up when they start.
+    weft_common::metrics::Recorder::install();
     let options = ThreadOptions {
         polling: Duration::from_micros(config.fabric.polling_us),
         crew: weft_block::jobs::Crew::new(config.fabric.data_threads),
