@@ -51,6 +51,11 @@ impl<T> Decoding<T> {
     }
 }
 
+/// Returns the room for each block's contents.
+fn rooms_in(contents: &mut Option<AlignedBuf>) -> impl Iterator<Item = &mut [u8]> {
+    contents.iter_mut().flat_map(|all| all.chunks_mut(BLOCK_BYTES))
+}
+
 /// Whether an extent of so many uncompressed blocks should go to [`decode_extent`].
 #[inline]
 pub(super) fn takes_extent(core: &Core, blocks: usize) -> bool {
@@ -70,14 +75,10 @@ pub(super) async fn decode_extent(
     let versions = Vec::from_iter(entries.iter().map(|entry| (entry.sequence, entry.crc)));
     let (job, loan) = lend(Decoding::new(stored, cipher, contents), |this| {
         let stored = &this.input[..];
-        let Decoding {
-            cipher,
-            contents,
-            is_good,
-            ..
-        } = this;
+        let mut rooms = rooms_in(&mut this.contents);
+        let cipher = &mut this.cipher;
+        let is_good = &mut this.is_good;
         Box::new(move || {
-            let mut rooms = contents.iter_mut().flat_map(|all| all.chunks_mut(BLOCK_BYTES));
             let mut blocks = (start.0..).zip(versions).zip(stored.chunks(BLOCK_BYTES));
             *is_good = blocks.all(|((lba, (sequence, crc)), block)| {
                 let is_intact = block_crc(volume, Lba(lba), sequence, block) == crc;
@@ -122,14 +123,10 @@ fn hand_over_expansion(core: &Core, blocks: &[Verified]) -> Option<Loan<Decoding
         let blocks = this.input.iter().map(Option::as_ref);
         let blocks =
             Vec::from_iter(blocks.map(|block| block.map(|(stored, sequence)| (&stored[..], *sequence))));
-        let Decoding {
-            cipher,
-            contents,
-            is_good,
-            ..
-        } = this;
+        let cipher = &mut this.cipher;
+        let is_good = &mut this.is_good;
+        let rooms = rooms_in(&mut this.contents);
         Box::new(move || {
-            let rooms = contents.iter_mut().flat_map(|all| all.chunks_mut(BLOCK_BYTES));
             let mut scratch = [0; BLOCK_BYTES];
             *is_good = rooms.zip(blocks).all(|(room, block)| {
                 let Some((mut stored, sequence)) = block else {
