@@ -5,6 +5,7 @@
 //! and the drives. It has no time to spare there, so the rows of CPU time make the volume's thread hand its jobs over anyway.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 
@@ -79,6 +80,8 @@ pub(super) fn run(node: &Node, plan: &Plan, second_cpu: usize, output: &mut Outp
 
 fn measure_all(node: &Node, plan: &Plan, crew: &Arc<Crew>) -> anyhow::Result<Vec<Row>> {
     plan.cores.pin_to_subject()?;
+    // It outlives the runtime, which has its drives open.
+    let directory = tempfile::tempdir()?;
     let mut owner = Owner {
         node,
         plan,
@@ -87,7 +90,7 @@ fn measure_all(node: &Node, plan: &Plan, crew: &Arc<Crew>) -> anyhow::Result<Vec
     };
     owner.runtime.block_on(async { crew.join(0, Policy::Never) });
     owner.measure_large_commands()?;
-    owner.measure_local_drives()?;
+    owner.measure_local_drives(directory.path())?;
     owner.measure_over_tcp()?;
     Ok(owner.rows)
 }
@@ -159,11 +162,10 @@ impl Owner<'_> {
         Ok(())
     }
 
-    fn measure_local_drives(&mut self) -> anyhow::Result<()> {
-        let directory = tempfile::tempdir()?;
+    fn measure_local_drives(&mut self, directory: &Path) -> anyhow::Result<()> {
         let mut devices: Vec<Device> = Vec::new();
         for index in 0..GEOMETRY.n() {
-            let path = directory.path().join(index.to_string());
+            let path = directory.join(index.to_string());
             create_file(&path, DEVICE_BYTES)?;
             let drive = self
                 .runtime
