@@ -268,6 +268,7 @@ impl Socket {
     /// offered once.
     fn write(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Reply<Outcome>>) {
         let is_open = queue.closed().is_none();
+        self.stream.note_outstanding(queue.outstanding());
         let sent = queue.0.wire.send_with(|transmit| {
             if is_open {
                 return self.stream.poll_send(cx, transmit);

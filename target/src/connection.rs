@@ -253,6 +253,7 @@ impl<X: Transport> Connection<X> {
                 return Poll::Ready(Ok(()));
             }
             progress |= self.poll_running(cx);
+            self.transport.note_outstanding(self.running.len());
             progress |= self.transport.poll_send(cx, &mut self.qpair.wire)?;
             let idle = self.qpair.wire.queued_bytes() == 0 && self.transport.is_flushed();
             if self.qpair.is_closing() {

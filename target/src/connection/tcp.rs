@@ -159,6 +159,11 @@ impl Transport for Tcp {
     }
 
     #[inline]
+    fn note_outstanding(&mut self, commands: usize) {
+        self.stream.note_outstanding(commands);
+    }
+
+    #[inline]
     fn poll_send(&mut self, cx: &mut Context<'_>, wire: &mut TcpWire) -> io::Result<bool> {
         let transmits = &mut wire.transmits;
         if self.sent_elsewhere > 0 {

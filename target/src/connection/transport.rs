@@ -69,6 +69,9 @@ pub(crate) trait Transport {
     /// Returns the bytes that were received and not taken by [`Self::next`].
     fn unparsed_bytes(&self) -> usize;
 
+    /// Takes note of how many commands are in execution, before a send.
+    fn note_outstanding(&mut self, _commands: usize) {}
+
     /// Sends as much of what `wire` has queued as is possible now, and returns whether that was anything.
     fn poll_send(&mut self, cx: &mut Context<'_>, wire: &mut Self::Wire) -> io::Result<bool>;
 

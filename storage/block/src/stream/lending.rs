@@ -27,6 +27,12 @@ const LARGE_BYTES: usize = 16 << 10;
 /// So does any send, but one of fewer PDUs may be all that a host waits for, or a Keep Alive.
 const LARGE_PDUS: usize = 4;
 
+/// With this many commands outstanding it is neither.
+const DEEP_COMMANDS: usize = 8;
+
+/// A job receives once, where a turn would several times. So it gets this many times the room.
+const JOB_RECEIVES: usize = 3;
+
 /// After a job that took this long, the stream stays on its thread for [`REST`]. So the delays of a queue do not add up.
 const SLOW: Duration = Duration::from_millis(10);
 const REST: Duration = Duration::from_secs(1);
@@ -60,6 +66,8 @@ pub struct LendingStream {
     may_lend: bool,
     /// The length of the last receives. It halves with each shorter one.
     recent_bytes: usize,
+    /// Whether its queue has [`DEEP_COMMANDS`] outstanding.
+    is_deep: bool,
     /// From the first job on.
     lending: Option<Box<Lending>>,
 }
@@ -91,6 +99,7 @@ impl LendingStream {
             kind,
             may_lend: false,
             recent_bytes: 0,
+            is_deep: false,
             lending: None,
         }
     }
@@ -98,6 +107,12 @@ impl LendingStream {
     /// Lets other threads borrow the stream from now on.
     pub fn allow_lending(&mut self) {
         self.may_lend = true;
+    }
+
+    /// Takes note of how many commands of its queue have no completion yet.
+    #[inline]
+    pub fn note_outstanding(&mut self, commands: usize) {
+        self.is_deep = commands >= DEEP_COMMANDS;
     }
 
     /// Returns the stream, unless a job has it or has left something behind.
@@ -215,7 +230,8 @@ impl LendingStream {
             ready!(lending.poll_backlog(cx, &mut self.stream))?;
         }
         if !queue.is_empty()
-            && let Some(lending) = self.lends(queue.len() >= LARGE_BYTES || queue.pdus() >= LARGE_PDUS)
+            && let Some(lending) =
+                self.lends(self.is_deep || queue.len() >= LARGE_BYTES || queue.pdus() >= LARGE_PDUS)
         {
             lending.will_send = true;
             return Poll::Pending;
@@ -241,7 +257,8 @@ impl LendingStream {
         let stream = self.stream.take().expect("only a stream at hand is to be lent");
         let transmit = std::mem::take(&mut lending.will_send)
             .then(|| std::mem::replace(queue, std::mem::take(&mut lending.backlog)));
-        let buffer = std::mem::take(&mut lending.will_receive).then(|| framer.take_socket_buffer(bytes));
+        let buffer = std::mem::take(&mut lending.will_receive)
+            .then(|| framer.take_socket_buffer(bytes * JOB_RECEIVES));
         lending.lent_bytes = transmit.as_ref().map_or(0, TransmitQueue::len);
         let (job, mut loan) = Exchange::new(stream, transmit, buffer).lend(cx.waker().clone());
         assert!(loan.poll_unpin(cx).is_pending(), "the job has not run");
