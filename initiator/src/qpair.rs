@@ -93,7 +93,7 @@ impl<T> HostQueue<T> {
         self.0.wire.receive_buffer()
     }
 
-    /// The same for a caller that appends only what fits: see [`Framer::socket_buffer`].
+    /// The same for a caller that appends only what fits: see [`weft_proto::tcp::Framer::socket_buffer`].
     pub fn socket_buffer(&mut self) -> &mut BytesMut {
         self.0.wire.socket_buffer()
     }
