@@ -144,7 +144,7 @@ struct Imaging {
     images: BTreeMap<PathBuf, Option<io::Result<Image>>>,
 }
 
-/// Waits until the paused attachments are drained, and returns their images with all threads standing still.
+/// Waits until the paused attachments are drained, and returns their images with all threads blocked.
 async fn take_images(workers: &Workers) -> anyhow::Result<(Vec<Image>, Files, Frozen)> {
     let began = Instant::now();
     loop {

@@ -205,7 +205,8 @@ impl DataDir {
     ) -> anyhow::Result<()> {
         let _writing = self.writing.lock().await;
         self.lock()?;
-        let (file, json) = (self.path.join(FILE), serde_json::to_vec_pretty(&state.await?)?);
+        let file = self.path.join(FILE);
+        let json = serde_json::to_vec_pretty(&state.await?)?;
         tokio::task::spawn_blocking(move || state_file::write(&file, &json)).await?
     }
 }

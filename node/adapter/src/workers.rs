@@ -137,7 +137,7 @@ impl Workers {
         Ok(BTreeMap::from_iter(results).into_values().collect())
     }
 
-    /// Passes `state` through `visit` for every attachment, one thread after another. Each thread then stands still.
+    /// Passes `state` through `visit` for every attachment, one thread after another. Each thread then blocks.
     pub(super) async fn freeze<S: Send + 'static>(
         &self,
         mut state: S,

@@ -24,7 +24,7 @@ use crate::metrics::JOBS;
 use crate::{batch, polling};
 
 /// Under a policy that ignores the load, a thread takes its jobs back only when none was taken for this long.
-const PATIENCE: Duration = Duration::from_millis(2);
+const TAKE_BACK_DELAY: Duration = Duration::from_millis(2);
 
 /// A thread runs the jobs of others for this long before it polls its own event queue again.
 const HELP_SLICE: Duration = Duration::from_micros(50);
@@ -243,7 +243,7 @@ impl Seat {
             let taken = self.own().taken.load(Relaxed);
             let started = Instant::now();
             if self.ignores_load() {
-                tokio::time::sleep(PATIENCE).await;
+                tokio::time::sleep(TAKE_BACK_DELAY).await;
             } else {
                 yield_now().await;
             }
@@ -300,7 +300,7 @@ impl Seat {
                 self.own().helper.register(cx.waker());
                 crew.helping.fetch_and(!self.bit(), Relaxed);
                 crew.sleeping.fetch_or(self.bit(), SeqCst);
-                // Whoever has added one meanwhile may not have seen the bit.
+                // A thread that added a job meanwhile may not have seen the bit.
                 if !has_jobs() {
                     return Poll::Pending;
                 }

@@ -58,7 +58,7 @@ pub fn send_queue(
     Poll::Ready(Ok(()))
 }
 
-/// See the module.
+/// A stream that is lent to other threads while its own is saturated.
 pub struct LendingStream {
     /// `None` while it is lent.
     stream: Option<Stream>,
