@@ -36,11 +36,10 @@ use crate::node::Node;
 use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
-/// What is handed over in each row of CPU time.
-const STEPS: [(&str, &[Kind]); 4] = [
+/// What is handed over in each row of CPU time. Each row adds a step to the one before.
+const STEPS: [(&str, &[Kind]); 3] = [
     ("drives' I/O", &[Kind::Initiator]),
-    ("host's queue", &[Kind::Target]),
-    ("computations", &[Kind::Data]),
+    ("drives' and host's I/O", &[Kind::Initiator, Kind::Target]),
     ("all", &Kind::ALL),
 ];
 
