@@ -12,6 +12,7 @@
 
 pub mod band;
 pub mod compression;
+pub mod dedup;
 pub mod deliberate;
 pub mod fabrics;
 #[cfg(feature = "grpc")]

@@ -82,6 +82,13 @@ pub struct SpaceUsage {
     pub open_bytes: u64,
     /// The owner has added no data since, because the pool was closed.
     pub is_final: bool,
+    /// The size of its blocks that lie in its pool's store. The other fields leave them out.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub shared_bytes: u64,
+}
+
+fn is_zero(value: &u64) -> bool {
+    *value == 0
 }
 
 /// What volumes with a fast tier have written, in bytes.
