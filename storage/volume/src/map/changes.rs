@@ -7,12 +7,12 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use super::PageMap;
 use super::layers::Layer;
+use super::reference::Reference;
 use super::slot::Cell;
 use super::store::MapError;
 use super::sweep::{Extent, Sweep, SweepOptions};
 use super::tree::LayerNumber;
 use crate::entry::MapEntry;
-use crate::format::packing::UNIT_BYTES;
 
 /// A page of changes ends when one layer has given so many ranges, or has had so many records looked at.
 const PAGE_RANGES: usize = if cfg!(test) { 7 } else { 4096 };
@@ -91,12 +91,16 @@ impl Keys<'_> {
 
 impl PageMap {
     fn sweep_layer(&self, layer: &Rc<Layer>, blocks: u64, from: u64) -> Sweep<'_> {
+        self.sweep_layers(Rc::new([Rc::clone(layer)]), blocks, from)
+    }
+
+    pub(super) fn sweep_layers(&self, layers: Rc<[Rc<Layer>]>, blocks: u64, from: u64) -> Sweep<'_> {
         let options = SweepOptions {
             blocks,
             is_lost: &|_| false,
             predecessor: None,
         };
-        Sweep::new(self, Rc::new([Rc::clone(layer)]), options, from)
+        Sweep::new(self, layers, options, from)
     }
 
     /// Returns a page of the blocks within `within` that were written or trimmed between two states. A state is a
@@ -208,7 +212,9 @@ impl PageMap {
     pub async fn exclusive_blocks(&self, of: &Neighbours, blocks: u64) -> Result<Option<u64>, MapError> {
         let mut bytes = 0;
         let count = |_, entry: &MapEntry| {
-            bytes += BLOCK_BYTES as u64 - entry.packing.saved_units() * UNIT_BYTES as u64;
+            if Reference::of(entry).is_none() {
+                bytes += entry.packing.bytes().len() as u64;
+            }
             true
         };
         let is_valid = self.visit_exclusive(of, 0..blocks, count).await?;

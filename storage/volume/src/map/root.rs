@@ -83,6 +83,9 @@ impl Root {
     pub const ENCRYPTED: u16 = 21;
     /// The tag of an empty section which says that some bands have chunks of 1 GiB.
     pub const LARGE_CHUNKS: u16 = 25;
+    /// The tag of a section which says that the map may have [references](super::Reference), and names their snapshot.
+    pub const STORE: u16 = 27;
+
     /// The odd tags that this release knows.
     pub(crate) const REQUIRED_TAGS: &[u16] = &[
         crate::format::salvage::SALVAGE_TAG,
@@ -90,6 +93,7 @@ impl Root {
         Self::ENCRYPTED,
         super::SAVINGS_TAG,
         Self::LARGE_CHUNKS,
+        Self::STORE,
     ];
 
     /// What it says of a band.

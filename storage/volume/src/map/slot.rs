@@ -8,6 +8,7 @@
 use weft_proto::id::Sequence;
 use weft_proto::units::Lba;
 
+use super::reference::Reference;
 use crate::entry::MapEntry;
 
 /// What a source knows of an LBA.
@@ -37,6 +38,8 @@ pub enum Mapping {
     Zero(Sequence),
     /// Never written, or nothing is left of it: reads as zeroes.
     Unwritten,
+    /// The block lies in the pool's store.
+    Shared(Reference),
 }
 
 impl Mapping {
@@ -45,7 +48,15 @@ impl Mapping {
     pub fn entry(self) -> Option<MapEntry> {
         match self {
             Self::Data(entry) => Some(entry),
-            Self::Zero(_) | Self::Unwritten => None,
+            Self::Zero(_) | Self::Unwritten | Self::Shared(_) => None,
+        }
+    }
+
+    /// Does [`Self::entry`], but also returns the entry that stands for a reference.
+    pub(crate) fn record(self) -> Option<MapEntry> {
+        match self {
+            Self::Shared(reference) => Some(reference.entry()),
+            mapping => mapping.entry(),
         }
     }
 }
@@ -89,7 +100,7 @@ impl Slot {
     pub(crate) fn mapping(&self) -> Mapping {
         match self.best {
             None => Mapping::Unwritten,
-            Some(Cell::Data(entry)) => Mapping::Data(entry),
+            Some(Cell::Data(entry)) => Reference::of(&entry).map_or(Mapping::Data(entry), Mapping::Shared),
             Some(Cell::Zero(sequence)) => Mapping::Zero(sequence),
         }
     }
