@@ -9,7 +9,7 @@
 //!
 //! The engine runs on one thread, as tasks on [`crate::seams::Env::spawn`]. The tasks share a `Core`, which has the
 //! volume's identity, state, bands and map, and one state struct for each component: `write`, `read`, `checkpoint`,
-//! `compaction`, `recovery`, `rebuild`, `scrub`, `snapshots` and `base`, and the smaller `health`, `lease`, `space` and `tiers`. The fields of each
+//! `compaction`, `recovery`, `rebuild`, `scrub`, `snapshots`, `base` and `sharing`, and the smaller `health`, `lease`, `space` and `tiers`. The fields of each
 //! struct are private to its module. Other components use what that module's root exports.
 //!
 //! The engine does not fence other owners, monitor drives or assign volumes. `incarnation` does that, and opens an
@@ -30,6 +30,7 @@ mod recovery;
 mod salvage;
 mod scrub;
 mod shared;
+mod sharing;
 mod snapshots;
 mod space;
 mod stats;

@@ -125,6 +125,9 @@ pub enum VolumeError {
     /// The snapshot that a clone was made from is not served now.
     #[error("the clone's base does not respond; check the health of the volume that it was cloned from")]
     BaseUnavailable,
+    /// The snapshot that holds the volume's shared blocks is not served now.
+    #[error("the pool's store of shared blocks does not respond; see `weft dedup status`")]
+    StoreUnavailable,
     /// The volume is encrypted, and its key has not been given.
     #[error("the volume is encrypted, and its owner lacks the cluster key; see `weft key status`")]
     Locked,
@@ -171,6 +174,7 @@ impl VolumeError {
             | Self::UnknownStripeVersion { .. }
             | Self::NoSuchSnapshot { .. }
             | Self::BaseUnavailable
+            | Self::StoreUnavailable
             | Self::Locked
             | Self::Fenced
             | Self::Closed

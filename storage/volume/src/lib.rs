@@ -13,6 +13,8 @@
 
 mod band;
 #[cfg(not(fuzzing))]
+pub mod dedup;
+#[cfg(not(fuzzing))]
 pub mod engine;
 pub mod entry;
 pub mod error;

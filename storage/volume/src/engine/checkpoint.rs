@@ -292,6 +292,8 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     // First, because a frozen delta makes the counts look inexact.
     let accounted = accounting::Captured::now(core);
     let capture = capture_state(core, purpose);
+    // With the capture: the runs of this root may have references that a later snapshot of the store lacks.
+    let store = crate::engine::sharing::root_section(core);
     write_frozen(core, purpose).await?;
     core.space.set_trims_counted(trims);
     let floor = core.checkpoint.floor.get();
@@ -326,6 +328,7 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     extensions.extend(map.savings_section().map(|section| (SAVINGS_TAG, section)));
     extensions.extend(core.encryption.is_on.get().then(|| (Root::ENCRYPTED, Vec::new())));
     extensions.extend(accounting::root_section(core));
+    extensions.extend(store);
     let has_large_chunks = capture
         .bands
         .iter()

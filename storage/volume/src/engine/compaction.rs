@@ -4,6 +4,7 @@
 //! chooses the bands, and [`pacing`] keeps the work in step with hosts. [`relocation`] lists their blocks, [`liveness`] looks
 //! them up, and [`copier`] moves the live ones, which [`copies`] guards against concurrent overwrites. [`on_request`]
 //! relocates for healing and scrub, and [`scans`] for hosts that read sequentially. [`destage`] empties a fast tier.
+//! [`references`] moves blocks to and from the pool's store.
 
 mod copier;
 mod copies;
@@ -12,6 +13,7 @@ mod liveness;
 mod on_request;
 mod pacing;
 mod policy;
+mod references;
 mod relocation;
 mod scans;
 mod search;
@@ -36,6 +38,7 @@ pub(super) use on_request::{empty_band, relocate_readable, salvage};
 pub(super) use pacing::Pace;
 pub(super) use pacing::{charge, delays_hosts_until};
 pub(super) use policy::compaction_loop;
+pub(super) use references::{enter_references, replace_references};
 pub(super) use relocation::{blocks_outside, mark_emptied, repair};
 #[cfg(test)]
 pub(super) use relocation::{relocate_band, relocate_bands};

@@ -2,7 +2,8 @@
 //!
 //! [`single_block`], [`range`] and [`packed`] read blocks through the page map, and [`scan`] and [`headers`] find stripes by their headers. Background
 //! work reads through [`scattered`]. All of them address drives through [`mod@column`], and [`mod@reconstruct`] computes blocks from other columns. [`cached`] puts
-//! the read cache before rotating drives, and [`decoding`] hands computations to other threads.
+//! the read cache before rotating drives, and [`decoding`] hands computations to other threads. [`references`] reads
+//! shared blocks.
 //! This module completes host reads, and keeps the chunk addresses of the bands current.
 
 mod cached;
@@ -13,6 +14,7 @@ mod headers;
 mod packed;
 mod range;
 mod reconstruct;
+mod references;
 mod scan;
 mod scattered;
 mod single_block;
@@ -36,6 +38,7 @@ pub(super) use headers::{Headers, read_headers};
 pub(super) use range::{
     lookup_view, read_entry, read_mapped, read_range, read_segments, read_unmapped, read_view,
 };
+pub(super) use references::{read_references, read_store};
 pub(super) use scan::{ScanOptions, ScannedStripe, entry_of, parse_header, scan_band};
 pub(super) use scattered::read_scattered;
 pub(super) use single_block::BlockRead;

@@ -103,6 +103,7 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     if let Some(root) = &root {
         restore_band_order(core, root);
         crate::engine::space::accounting::read_root(core, root);
+        super::sharing::read_root(core, root)?;
         salvage::read_root(core, root, grant.recover)?;
     }
     core.spawn_with(write::append_loop);
@@ -337,6 +338,7 @@ async fn replay(
             }
             let known = match map.lookup_beside(record.lba, record.sequence).await? {
                 Some(Mapping::Data(entry)) => entry.sequence >= record.sequence,
+                Some(Mapping::Shared(known)) => known.sequence >= record.sequence,
                 Some(Mapping::Zero(sequence)) => sequence >= record.sequence,
                 Some(Mapping::Unwritten) => false,
                 // Its layer was discarded.

@@ -36,7 +36,7 @@ pub(super) use evacuation::start_evacuation;
 pub(super) use replay::{replay_damaged, take_damaged};
 
 /// The band of an entry that stands for a block whose header was found and whose data was not. No band has this number.
-const NO_BAND: BandId = BandId(0);
+const NO_BAND: BandId = BandId(u64::MAX);
 
 /// Time for which the rewrite of the map waits for other drives, in all. Failing costs the epoch. Guessed.
 const DRIVE_WAIT_MAX: Duration = Duration::from_secs(60);

@@ -21,6 +21,7 @@ use super::rebuild::RebuildState;
 use super::recovery::RecoveryState;
 use super::salvage::SalvageState;
 use super::scrub::ScrubState;
+use super::sharing::SharingState;
 use super::snapshots::SnapshotState;
 use super::space::Space;
 use super::tiers::Tiers;
@@ -82,6 +83,7 @@ pub(crate) struct Core {
     pub(crate) scrub: ScrubState,
     pub(crate) snapshots: SnapshotState,
     pub(crate) base: BaseState,
+    pub(crate) sharing: SharingState,
     pub(crate) encryption: Encryption,
     pub(crate) compression: Cell<Compression>,
     pub(crate) health: Health,
@@ -113,6 +115,7 @@ impl Core {
             scrub: ScrubState::default(),
             snapshots: SnapshotState::default(),
             base: BaseState::default(),
+            sharing: SharingState::default(),
             encryption: Encryption::default(),
             compression: Cell::new(settings.compression),
             health: Health::default(),

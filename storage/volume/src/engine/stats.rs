@@ -71,6 +71,8 @@ pub struct Stats {
     pub stored_bytes: u64,
     /// The same before compression. Without snapshots it is at most the volume's size.
     pub logical_bytes: u64,
+    /// Estimate of the data that lies in the pool's store. The other figures leave it out.
+    pub shared_bytes: u64,
     /// The drive space that the stored bytes take in full stripes.
     pub raw_bytes: u64,
     /// Parts of host commands that wait for a stripe.
@@ -208,6 +210,7 @@ pub(crate) fn collect(core: &Core) -> Stats {
         }),
         stored_bytes,
         logical_bytes,
+        shared_bytes: super::sharing::shared_bytes(core),
         raw_bytes,
         queued: core.write.queued_host_parts(),
         stripes_in_flight: core.write.stripes_in_flight(),

@@ -2,6 +2,7 @@
 
 mod aged;
 mod compression;
+mod dedup;
 mod degraded;
 mod group_commit;
 mod lifecycle;

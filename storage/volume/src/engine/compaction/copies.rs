@@ -106,7 +106,7 @@ impl Copies {
     }
 
     /// Removes a copy from the registry.
-    pub(super) fn unregister(&self, copy: &Rc<BlockCopy>) {
+    pub(crate) fn unregister(&self, copy: &Rc<BlockCopy>) {
         let mut copies = self.0.borrow_mut();
         if let Some(of_lba) = copies.get_mut(&copy.lba.0) {
             of_lba.retain(|other| !Rc::ptr_eq(other, copy));

@@ -90,8 +90,8 @@ async fn find_live_host_blocks(
     let versions = Vec::from_iter(candidates.iter().map(|(lba, entry)| (*lba, entry.sequence)));
     let mappings = map.lookup_all_beside(&versions).await?;
     for (block, mapping) in batch.blocks.drain(..).zip(mappings) {
-        match mapping {
-            Some(Mapping::Data(expected))
+        match mapping.and_then(Mapping::record) {
+            Some(expected)
                 if expected.same_place(&block.expected) && expected.sequence == block.expected.sequence =>
             {
                 live.blocks.push(LiveBlock { expected, ..block });

@@ -19,7 +19,7 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use super::column::{Column, read_column, read_stored};
 use super::packed::read_packed;
 use super::reconstruct::{reconstruct, reconstruct_rows};
-use super::{cached, decoding, refresh_bands, refresh_bands_soon};
+use super::{cached, decoding, references, refresh_bands, refresh_bands_soon};
 use crate::engine::shared::{Core, State, ZERO_BLOCK};
 use crate::engine::{base, compaction, lease};
 use crate::entry::MapEntry;
@@ -104,6 +104,21 @@ pub(crate) async fn read_mapped(
     start: Lba,
     mappings: &[Mapping],
 ) -> Result<Bytes, VolumeError> {
+    if mappings
+        .iter()
+        .any(|mapping| matches!(mapping, Mapping::Shared(_)))
+    {
+        return Box::pin(references::read_with_references(core, start, mappings)).await;
+    }
+    read_own(core, start, mappings).await
+}
+
+/// Does [`read_mapped`], but returns zeroes for shared blocks.
+pub(super) async fn read_own(
+    core: &Rc<Core>,
+    start: Lba,
+    mappings: &[Mapping],
+) -> Result<Bytes, VolumeError> {
     if let Some(index) = mappings.iter().position(|mapping| mapping.is_lost()) {
         return Err(given_up(Lba(start.0 + index as u64)));
     }
@@ -142,7 +157,7 @@ async fn read_extents(core: &Rc<Core>, extents: List<Extent>) -> List<(Lba, Resu
 }
 
 /// Returns the error for a block that has a lost record.
-fn given_up(lba: Lba) -> VolumeError {
+pub(super) fn given_up(lba: Lba) -> VolumeError {
     VolumeError::BlockLost {
         lba,
         present: 0,
@@ -178,7 +193,10 @@ where
     F: Future<Output = Result<T, MapError>>,
 {
     loop {
+        let switches = core.sharing.switches();
         match lookup().await.map_err(VolumeError::from) {
+            // Its references may be of the former snapshot of the store.
+            Ok(_) if core.sharing.switches() != switches => {}
             Err(error) if error.waits_for_drives() && core.state() != State::Opening => {
                 core.check_running()?;
                 core.sleep(core.settings.retry).await;
@@ -362,6 +380,10 @@ pub(super) async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) ->
                         return Ok((bytes, Some(found.sequence)));
                     }
                 }
+                Mapping::Shared(found) => match references::wait_for_store(core, &[(lba, found)]).await? {
+                    Some(mut blocks) => return Ok((blocks.remove(0), Some(found.sequence))),
+                    None => continue,
+                },
                 found if found.is_lost() => return Err(given_up(lba)),
                 Mapping::Zero(_) | Mapping::Unwritten => return Ok((Bytes::from_static(&ZERO_BLOCK), None)),
             }

@@ -61,6 +61,7 @@ pub(crate) async fn replay_damaged(
         let is_known = match map.lookup_beside(lba, entry.sequence).await {
             Ok(Some(Mapping::Data(known))) if known.sequence == entry.sequence => !dead.is_lost(&known),
             Ok(Some(Mapping::Data(known))) => known.sequence > entry.sequence,
+            Ok(Some(Mapping::Shared(known))) => known.sequence >= entry.sequence,
             Ok(Some(Mapping::Zero(sequence))) => sequence > entry.sequence,
             // Its layer was discarded.
             Ok(None) => true,

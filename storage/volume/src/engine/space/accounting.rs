@@ -83,6 +83,7 @@ impl Captured {
                 live_bytes: estimate.raw_bytes,
                 open_bytes: self.open_bytes,
                 is_final: self.is_final,
+                shared_bytes: crate::engine::sharing::shared_bytes(core),
             }
         })
     }

@@ -262,6 +262,9 @@ pub(super) fn fail_or_divert(core: &Rc<Core>, stream: &Stream) {
 
 /// Fails a write for lack of space. During a planned move the host is told to retry, since the next owner may find space.
 pub(super) fn refuse(core: &Core, block: &BlockWork) {
+    if let super::Target::Copy(live) = &block.target {
+        core.compaction.copies().unregister(&live.copy);
+    }
     if core.is_quiescing() {
         block.target.fail(BlockError::NotReady);
     } else {
