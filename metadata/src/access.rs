@@ -27,8 +27,8 @@ pub fn check_method(path: &str, access: &Access) -> Result<(), Denial> {
             |peer| matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         }
         ("/weft.admin.v1.Data", "ListChanges" | "CountSnapshots" | "ListKeys") => |_| true,
-        // The owner checks that a node runs the volume's backups.
-        ("/weft.admin.v1.Data", "Read") => |peer| {
+        // The owner checks that a node runs the volume's backups, or that the volume takes part in de-duplication.
+        ("/weft.admin.v1.Data", "Read" | "ListBlocks" | "HashBlocks" | "ReadBlocks") => |peer| {
             peer.node().is_some()
                 || matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         },

@@ -266,6 +266,7 @@ impl ClusterState {
             used_percent = used_percent.max(percent(data_bytes, pool.quota_bytes));
         }
         let total_bytes = data_bytes + free_bytes;
+        let of_users = self.volumes_of(pool).filter(|volume| !volume.is_store());
         let within_total = |bytes: Option<u64>| bytes.map(|bytes| bytes.min(total_bytes));
         PoolCapacity {
             geometry,
@@ -275,7 +276,7 @@ impl ClusterState {
                 .filter_map(|volume| footprints[&volume.id].stored)
                 .sum(),
             free_bytes,
-            provisioned_bytes: self.volumes_of(pool).map(|volume| volume.size_bytes).sum(),
+            provisioned_bytes: of_users.map(|volume| volume.size_bytes).sum(),
             used_percent,
             full,
             rebuildable_bytes: within_total(forecast.after_rebuild()),

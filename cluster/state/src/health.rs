@@ -4,6 +4,7 @@
 
 mod backups;
 mod check;
+mod dedup;
 mod drives;
 mod fitness;
 mod nodes;
@@ -32,6 +33,7 @@ use crate::{ClusterMap, ClusterState};
 
 use check::Findings;
 pub use check::{Check, Code, SUBJECTS_MAX, Severity};
+pub use dedup::Savings;
 pub use tiers::TierStatus;
 use tolerance::Margins;
 pub use tolerance::Tolerance;
@@ -101,6 +103,9 @@ pub struct ClusterHealth {
     /// The tiers of each pool that has a fast pool.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tiers: BTreeMap<PoolId, TierStatus>,
+    /// What de-duplication saves in each pool that has it turned on, or still has a store.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub savings: BTreeMap<PoolId, Savings>,
 }
 
 /// The health and the activity of one volume.
@@ -115,13 +120,16 @@ pub struct VolumeStatus {
     pub stored_bytes: Option<u64>,
     /// The same before compression.
     pub logical_bytes: Option<u64>,
+    /// Its data in the pool's store, which those two figures leave out.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub shared_bytes: u64,
     /// Host I/O.
     pub io: IoRates,
     /// The data that is left to move.
     pub recovery: Recovery,
     /// It is encrypted, and its owner lacks the key.
     pub is_locked: bool,
-    /// It is a clone, and its base is unavailable or lost.
+    /// Its base, or the store of its shared blocks, is unavailable or lost.
     pub lacks_base: bool,
     /// The servers and drives that may still fail. `None` without a leader, and under a leader of an older release.
     pub may_fail: Option<Tolerance>,
@@ -188,6 +196,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
         unix_now,
         &mut found,
     );
+    dedup::inherit(state, &mut volumes.volumes, &mut found);
     services::inherit(map, &mut volumes.volumes, &mut found);
     services::check_keys(map, reports, &mut found);
     services::check_schedules(map, unix_now, &mut found);
@@ -201,8 +210,10 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     secrets::check(map, &mut found);
     let pools = pools::assess_all(state, reports, &mut found);
     let tiers = tiers::assess_all(state, &volumes.volumes, &mut found);
+    let savings = dedup::assess_all(state, &volumes.volumes, &pools, &mut found);
     ClusterHealth {
         tiers,
+        savings,
         clock_offsets: clocks.offsets,
         ..ClusterHealth::new(found, volumes, pools)
     }
@@ -259,6 +270,7 @@ impl ClusterHealth {
             missing_drives,
             clock_offsets: BTreeMap::new(),
             tiers: BTreeMap::new(),
+            savings: BTreeMap::new(),
         }
     }
 }

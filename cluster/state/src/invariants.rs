@@ -40,6 +40,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         the_trust_list_is_usable,
         crate::secrets::the_map_describes_the_secrets,
         crate::services::services_are_consistent,
+        crate::services::stores_are_private,
         crate::services::selected_schedules_are_current,
         crate::admission::usage_counts_every_band,
         crate::tiers::spreads_are_current,

@@ -231,6 +231,8 @@ features! {
         Tiers,
         /// Nodes publish an address for RDMA, and external drives name their transport.
         Rdma,
+        /// The volumes of a pool can share equal blocks.
+        Dedup,
     }
 }
 
@@ -344,6 +346,7 @@ impl Command {
             Self::Stop(_) => Feature::StopReservations.level(),
             Self::Host(_) => Feature::HostAccess.level(),
             Self::Service(ServiceCommand::SetQosCeiling { .. }) => Feature::QosCeilings.level(),
+            Self::Service(ServiceCommand::Dedup(_)) => Feature::Dedup.level(),
             Self::Service(ServiceCommand::Hold(_)) => Feature::Holds.level(),
             Self::Service(ServiceCommand::Fill(_)) => Feature::UnfinishedVolumes.level(),
             Self::Service(ServiceCommand::Backup(_)) => Feature::BackupSchedules.level(),

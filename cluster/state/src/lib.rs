@@ -261,7 +261,10 @@ impl ClusterState {
             Command::CreateVolume(new) => self.create_volume(new),
             Command::ResizeVolume { volume, size_bytes } => self.resize_volume(volume, size_bytes),
             Command::RenameVolume { volume, name } => self.rename_volume(volume, name),
-            Command::DeleteVolume { volume } => self.delete_volume(volume),
+            Command::DeleteVolume { volume } => {
+                self.check_no_store(volume)?;
+                self.delete_volume(volume)
+            }
             Command::FinishDelete {
                 volume,
                 epoch,

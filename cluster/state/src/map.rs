@@ -534,6 +534,9 @@ pub struct Pool {
     /// The schedules of its volumes' backups, by repository. Level 7.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub backup_schedules: BTreeMap<String, BackupSchedule>,
+    /// Its volumes share equal blocks. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dedup: bool,
 }
 
 fn one() -> u8 {

@@ -31,6 +31,7 @@ impl Pool {
             quota_bytes: 0,
             backup_schedules: Default::default(),
             rebuild_room: Default::default(),
+            dedup: false,
         };
         if new.classes.iter().any(|class| *class != class.stored()) {
             pool.set_classes(&new.classes);
@@ -98,12 +99,15 @@ impl ClusterState {
                 .then_some(Reply::Unchanged)
                 .ok_or(Refusal::NoSuchPool(id));
         };
-        let volumes = self
-            .map
-            .volumes
-            .values()
-            .filter(|volume| volume.pool == id)
-            .count();
+        let in_pool = || self.map.volumes.values().filter(|volume| volume.pool == id);
+        let volumes = in_pool().filter(|volume| !volume.is_store()).count();
+        if volumes == 0 && in_pool().next().is_some() {
+            return Err(Refusal::Conflict(format!(
+                "pool {0} still has its store of shared blocks; run `weft pool set {0} --dedup off` and \
+                 `weft dedup status --wait`",
+                pool.name
+            )));
+        }
         if volumes > 0 {
             return Err(Refusal::PoolInUse {
                 pool: pool.name.clone(),

@@ -7,6 +7,7 @@
 mod backups;
 mod clones;
 mod compression;
+mod dedup;
 mod filling;
 mod holds;
 mod keys;
@@ -32,6 +33,8 @@ pub use backups::{
     BackupCommand, BackupOutcome, BackupSchedule, BackupScope, BackupStatus, RepositoryStatus, Retention,
 };
 pub use clones::{Base, CHAIN_FLATTENED_ABOVE};
+pub(crate) use dedup::stores_are_private;
+pub use dedup::{DedupCommand, Obstacle, PassResult, Sharing, Store};
 pub use filling::{FillCommand, Filling};
 pub(crate) use holds::held_snapshots_stay;
 pub use holds::{Hold, HoldCommand};
@@ -104,6 +107,12 @@ pub struct Services {
     /// The selectors with backups that it has matched and no longer does. Their retention still holds. Level 7.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub former_selectors: BTreeSet<Selector>,
+    /// It is the store of its pool's shared blocks. Level 7.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub store: Option<Store>,
+    /// Its part in de-duplication. Level 7.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub sharing: Sharing,
 }
 
 impl Services {
@@ -128,6 +137,13 @@ impl Services {
         // A root may lag behind the end of an import, and a recovered volume must not be deleted as a leftover.
         services.filling = None;
         services.backups.clear();
+        // A recovery starts with a new pass.
+        services.store = services.store.map(|_| Store::default());
+        services.sharing = Sharing {
+            store: services.sharing.store,
+            holds: services.sharing.holds,
+            ..Sharing::default()
+        };
         // The uptime starts again after a recovery.
         if let Some(trashed) = &mut services.trashed {
             trashed.uptime = None;
@@ -269,6 +285,8 @@ pub enum ServiceCommand {
     SetQosCeiling { volume: VolumeId, change: PartialQos },
     /// Changes labels, or the schedules that select by them. Level 7.
     Label(LabelCommand),
+    /// Changes de-duplication. Level 7.
+    Dedup(DedupCommand),
 }
 
 impl From<ServiceCommand> for Command {
@@ -312,6 +330,7 @@ impl ServiceCommand {
             Self::Hold(command) => command.acts(),
             Self::Fill(command) => command.acts(),
             Self::Label(command) => command.acts(),
+            Self::Dedup(command) => command.acts(),
             Self::SetTrashPeriod { .. }
             | Self::SetQosCeiling { .. }
             | Self::Backup(_)
@@ -334,6 +353,7 @@ impl ServiceCommand {
             Self::AbortSnapshot { .. } | Self::ConfirmFlatten { .. } => Some(Sender::Cluster),
             Self::Hold(command) => command.sender(),
             Self::Fill(command) => command.sender(),
+            Self::Dedup(command) => command.sender(),
             Self::Backup(
                 BackupCommand::Track { .. } | BackupCommand::Assign { .. } | BackupCommand::Record { .. },
             ) => None,
@@ -345,8 +365,10 @@ impl ServiceCommand {
 impl ClusterState {
     pub(crate) fn change_services(&mut self, command: ServiceCommand) -> Result<Reply, Refusal> {
         use ServiceCommand as C;
-        if let Acts::AsOwner(volume, epoch) = command.acts() {
-            self.owner_at(volume, epoch)?;
+        match command.acts() {
+            Acts::AsOwner(volume, epoch) => _ = self.owner_at(volume, epoch)?,
+            Acts::OnVolumes(volumes) => volumes.iter().try_for_each(|id| self.check_no_store(*id))?,
+            Acts::AsAdministrator => {}
         }
         match command {
             C::CreateSnapshot(new) => self.create_snapshot(&new, false),
@@ -406,7 +428,10 @@ impl ClusterState {
                 };
                 self.set_qos(volume, change.applied_to(self.volume(volume)?.services.qos))
             }
-            C::SetQosCeiling { volume, change } => self.set_qos_ceiling(volume, change),
+            C::SetQosCeiling { volume, change } => {
+                self.check_no_store(volume)?;
+                self.set_qos_ceiling(volume, change)
+            }
             C::SetReservations {
                 volume,
                 serial,
@@ -422,6 +447,7 @@ impl ClusterState {
             C::Fill(command) => self.change_filling(command),
             C::Backup(command) => self.change_backups(command),
             C::Label(command) => self.change_labels(command),
+            C::Dedup(command) => self.change_dedup(command),
         }
     }
 
@@ -452,7 +478,8 @@ impl ClusterState {
 }
 
 impl ClusterMap {
-    /// Returns what the leader has to do at `unix_now`: scheduled snapshots, their retention, and the purge of the trash.
+    /// Returns what the leader has to do at `unix_now`: scheduled snapshots, their retention, the purge of the trash,
+    /// and de-duplication.
     /// A command that does not take effect is returned again by the next call.
     #[must_use]
     pub fn due_services(&self, unix_now: u64) -> Vec<Command> {
@@ -473,7 +500,13 @@ impl ClusterMap {
         let track = self
             .has_untracked_backups()
             .then(|| BackupCommand::Track { time: unix_now }.into());
-        commands.map(Command::from).chain(unused).chain(track).collect()
+        let dedup = self.due_dedup(unix_now).into_iter().map(Command::from);
+        commands
+            .map(Command::from)
+            .chain(unused)
+            .chain(track)
+            .chain(dedup)
+            .collect()
     }
 
     /// Whether a period that ends at the uptime `end` is over.
@@ -545,11 +578,11 @@ pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
     violations
 }
 
-/// A clone never loses its base. Only a recovery can bring one back without it.
+/// A volume never loses its base, or a snapshot of a store that it holds. Only a recovery can bring one back without it.
 #[must_use]
 pub fn bases_outlive_their_clones(before: &ClusterState, after: &ClusterState) -> Vec<Violation> {
     let clones = after.map.existing_volumes();
-    let bases = clones.filter_map(|clone| Some((clone.id, clone.services.base?)));
+    let bases = clones.flat_map(|clone| clone.services.bases().map(|base| (clone.id, *base)));
     bases
         .filter(|(_, base)| before.map.base(base).is_some() && after.map.base(base).is_none())
         .map(|(clone, _)| format!("{clone} has lost its base"))

@@ -70,8 +70,14 @@ fn role_of(drive: &Drive) -> DriveRole {
 
 impl Shares {
     fn of(volume: &Volume, layout: Option<&VolumeLayout>, constants: &Constants) -> Self {
+        // The size of a store says nothing of its data.
+        let size_bytes = if volume.is_store() {
+            layout.map_or(0, |layout| layout.held_mib() << 20)
+        } else {
+            volume.size_bytes
+        };
         let chunk_mib = |geometry| {
-            ChunkSize::filling(constants.volume_bands_min, volume.size_bytes, geometry)
+            ChunkSize::filling(constants.volume_bands_min, size_bytes, geometry)
                 .mib()
                 .into()
         };

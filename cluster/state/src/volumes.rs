@@ -149,6 +149,7 @@ impl ClusterState {
 
     pub(super) fn resize_volume(&mut self, id: VolumeId, size_bytes: u64) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
+        volume.check_not_a_store()?;
         for geometry in [volume.geometry].into_iter().chain(volume.next_geometry) {
             self.check_size(size_bytes, geometry)?;
         }
@@ -193,6 +194,7 @@ impl ClusterState {
                 snapshot.check_not_held(&volume.name)?;
             }
             self.abort_snapshots_of(id);
+            self.hasten_pass(id);
         }
         let Some(volume) = self.any_volume_mut(id) else {
             return self.absent_volume(id);
@@ -278,12 +280,18 @@ impl ClusterState {
         let to = volume.next_placement().pool;
         let to = self.map.pools.get(&to).ok_or(Refusal::NoSuchPool(to))?;
         self.map.check_fast_parity(to, geometry)?;
-        if volume.tiers.next_pool.is_some() {
+        if volume.is_store() {
+            self.check_store_parity(volume, geometry)?;
+            self.check_reencoding_fits(volume, geometry)?;
+        } else if volume.tiers.next_pool.is_some() {
             self.check_size(volume.size_bytes, geometry)?;
             self.check_move_fits(volume, to, geometry)?;
         } else if next.is_some() {
             self.check_size(volume.size_bytes, geometry)?;
             self.check_reencoding_fits(volume, geometry)?;
+        }
+        if geometry.m > volume.geometry.m {
+            self.hasten_pass(id);
         }
         self.volume_mut(id)?.next_geometry = next;
         Ok(self.reply_to_change(true))

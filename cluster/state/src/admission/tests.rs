@@ -76,6 +76,7 @@ impl Pool {
             live_bytes,
             open_bytes: 0,
             is_final: self.admission().is_closed(),
+            shared_bytes: 0,
         });
         self.0
             .state

@@ -59,6 +59,7 @@ impl VolumeLayout {
             ] {
                 *bytes = most.min(*bytes);
             }
+            published.shared_bytes = published.shared_bytes.min(weft_proto::dedup::STORE_BYTES);
             VolumeUsage { held_mib, published }
         });
     }

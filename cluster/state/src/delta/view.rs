@@ -1,5 +1,5 @@
 //! One node's part of the map, in a cluster whose volumes name their presenting nodes: all nodes and drives, and only the
-//! volumes that the node presents or owns, with their bases and the clones of those that it owns.
+//! volumes that the node presents or owns, with their bases and stores, and the clones and members of those that it owns.
 
 use std::collections::BTreeSet;
 
@@ -57,17 +57,15 @@ impl NodeView {
     /// Adds `volume` and its base if it concerns the node, and returns those that are new to it.
     fn include(&mut self, map: &ClusterMap, volume: &Volume) -> Vec<VolumeId> {
         // An owner serves a snapshot to other nodes only if it knows of a clone.
-        let base = volume
+        let mut sources = volume
             .services
-            .base
-            .and_then(|base| map.volumes.get(&base.volume));
-        let is_own = self.owns(volume) || base.is_some_and(|base| self.owns(base));
+            .sources()
+            .filter_map(|source| map.volumes.get(&source));
+        let is_own = self.owns(volume) || sources.any(|source| self.owns(source));
         if !is_own && !volume.presentation.includes(self.node) {
             return Vec::new();
         }
-        let ids = [volume.id]
-            .into_iter()
-            .chain(volume.services.base.map(|base| base.volume));
+        let ids = [volume.id].into_iter().chain(volume.services.sources());
         ids.filter(|id| self.volumes.insert(*id)).collect()
     }
 
@@ -101,7 +99,8 @@ impl NodeView {
                 }
                 None => volumes.extend(self.volumes.take(id)),
             }
-            match volume.is_some_and(|volume| self.owns(volume) && !volume.services.snapshots.is_empty()) {
+            let is_source = |volume: &Volume| !volume.services.snapshots.is_empty() || volume.is_store();
+            match volume.is_some_and(|volume| self.owns(volume) && is_source(volume)) {
                 true => has_new_base |= self.bases.insert(*id),
                 false => _ = self.bases.remove(id),
             }

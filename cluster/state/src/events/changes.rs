@@ -363,6 +363,8 @@ impl Changes<'_> {
                     old.rebuild_room,
                     new.rebuild_room,
                 );
+                let [from, to] = [old, new].map(|pool| if pool.dedup { "on" } else { "off" });
+                pool.compare("pool_changed", "its de-duplication", from, to);
                 let [from, to] = [old, new].map(|pool| format_interval(pool.trash_seconds));
                 pool.compare("pool_changed", "its trash period", from, to);
                 for (kind, predicate) in

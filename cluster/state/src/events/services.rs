@@ -8,7 +8,8 @@ use crate::services::{BackupSchedule, Services, Snapshot, format_interval};
 /// Returns the kind and the predicate of each event that leads from `old` to `new`.
 pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(&'static str, String)> {
     let mut events = Vec::new();
-    let is_recorded = |snapshot: &Snapshot| snapshot.schedule.is_none() && !snapshot.is_temporary;
+    let is_recorded =
+        |snapshot: &Snapshot| snapshot.schedule.is_none() && !snapshot.is_temporary && new.store.is_none();
     for (id, snapshot) in &new.snapshots {
         let name = &snapshot.name;
         let Some(before) = old.snapshots.get(id) else {

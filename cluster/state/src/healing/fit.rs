@@ -163,7 +163,8 @@ impl ClusterState {
         let mut stored_bytes = self.volume_sums(pool).usage.stored_bytes;
         let mut needed_mib = self.data_mib(pool);
         for (volume, geometry) in coming.filter(|(volume, _)| volume.pool != pool.id) {
-            let (bytes, present_mib) = self.data_to_move(volume, pool);
+            let (own_bytes, present_mib) = self.data_to_move(volume, pool);
+            let bytes = own_bytes + self.unshared_bytes(volume);
             stored_bytes += bytes;
             needed_mib +=
                 (geometry.raw_bytes(bytes) / MIB * 100 / FILL_BY_COPIES).saturating_sub(present_mib);
@@ -178,6 +179,44 @@ impl ClusterState {
             )));
         }
         self.check_room(pool, &capacities, geometry, needed_mib)
+    }
+
+    /// Checks that `pool` has the room and the quota for copies of all shared blocks, beside its store.
+    pub(crate) fn check_shared_blocks_fit(&self, pool: &Pool) -> Result<(), Refusal> {
+        let copies = self
+            .volumes_of(pool)
+            .map(|volume| (volume.geometry, self.unshared_bytes(volume)));
+        let copies = Vec::from_iter(copies.filter(|(_, bytes)| *bytes > 0));
+        let Some(geometry) = copies
+            .iter()
+            .map(|(geometry, _)| *geometry)
+            .max_by_key(|one| one.n())
+        else {
+            return Ok(());
+        };
+        let bytes: u64 = copies.iter().map(|(_, bytes)| bytes).sum();
+        let raw_bytes: u64 = copies
+            .iter()
+            .map(|(geometry, bytes)| geometry.raw_bytes(*bytes))
+            .sum();
+        let limit = self.map.rule(pool).limit(geometry);
+        let capacities = self.map.column_capacities(limit, self.map.staying_drives(pool));
+        let needed_mib = self.data_mib(pool) + raw_bytes / MIB * 100 / FILL_BY_COPIES;
+        let exceeds_quota =
+            (1..self.volume_sums(pool).usage.stored_bytes + bytes).contains(&pool.quota_bytes);
+        if exceeds_quota || self.check_room(pool, &capacities, geometry, needed_mib).is_err() {
+            return Err(Refusal::Conflict(format!(
+                "the volumes of pool {} share {}, and the pool has no room for their own copies; {} first",
+                pool.name,
+                format_bytes(bytes),
+                if exceeds_quota {
+                    "raise its quota or delete data"
+                } else {
+                    "add drives or delete data"
+                }
+            )));
+        }
+        Ok(())
     }
 
     /// Returns the data of `volume`, and the space for it that [`Self::data_mib`] of `pool` includes already.

@@ -18,7 +18,7 @@ use crate::{ClusterMap, ClusterState};
 /// From here on a pool is nearly full, and compaction gets expensive.
 const NEARLY_FULL_PERCENT: u8 = 85;
 /// Thin provisioning is normal. It earns a warning once the pool is this full.
-const OVERCOMMITTED_WARNING_PERCENT: u8 = 70;
+pub(super) const OVERCOMMITTED_WARNING_PERCENT: u8 = 70;
 /// Quarantine is large above this share of the raw capacity, and above [`QUARANTINE_LARGE_MIB`]. Guessed.
 const QUARANTINE_LARGE_PERCENT: u64 = 5;
 const QUARANTINE_LARGE_MIB: u64 = 64;
@@ -96,7 +96,7 @@ fn advice(state: &ClusterState, pool: &Pool, reports: &Reports) -> String {
         "add drives (`weft drive add`) or nodes, bring back any that are down, or delete or trim data"
             .to_owned()
     };
-    let mut volumes = Vec::from_iter(state.volumes_of(pool));
+    let mut volumes = Vec::from_iter(state.volumes_of(pool).filter(|volume| !volume.is_store()));
     volumes.sort_by_cached_key(|volume| Reverse(stored(volume)));
     let (trashed, others): (Vec<&Volume>, Vec<&Volume>) = volumes
         .iter()

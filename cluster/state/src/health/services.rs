@@ -14,6 +14,28 @@ use crate::services::format_interval;
 /// A schedule may be late by its interval and this much, which covers a failover.
 const SCHEDULE_GRACE_SECONDS: u64 = 60;
 
+/// Makes `volume` as weak as a `source` that it reads from, which is `None` if a recovery has not found it. Returns whether
+/// that cannot be read.
+pub(super) fn depend_on(
+    volumes: &mut BTreeMap<VolumeId, VolumeStatus>,
+    volume: VolumeId,
+    source: Option<VolumeId>,
+) -> bool {
+    let (health, spare, may_fail) = match source.map(|source| volumes.get(&source)) {
+        Some(Some(status)) => (status.health, status.failures_to_spare, status.may_fail),
+        Some(None) => return false,
+        None => (VolumeHealth::Lost, 0, Some(Tolerance::default())),
+    };
+    let is_unreadable = health >= VolumeHealth::Unavailable;
+    if let Some(status) = volumes.get_mut(&volume) {
+        status.health = status.health.max(health);
+        status.lacks_base |= is_unreadable;
+        status.failures_to_spare = status.failures_to_spare.min(spare);
+        status.may_fail = status.may_fail.zip(may_fail).map(|(own, base)| own.least(base));
+    }
+    is_unreadable
+}
+
 /// Makes each clone as weak as the weakest of its bases, and names those that cannot read one.
 pub(super) fn inherit(
     map: &ClusterMap,
@@ -24,18 +46,7 @@ pub(super) fn inherit(
     for clone in map.existing_volumes() {
         let Some(base) = clone.services.base else { continue };
         let source = map.base(&base).map(|(source, _)| source);
-        let (health, spare, may_fail) = match source.map(|source| volumes.get(&source.id)) {
-            Some(Some(status)) => (status.health, status.failures_to_spare, status.may_fail),
-            Some(None) => continue,
-            None => (VolumeHealth::Lost, 0, Some(Tolerance::default())),
-        };
-        if let Some(status) = volumes.get_mut(&clone.id) {
-            status.health = status.health.max(health);
-            status.lacks_base = health >= VolumeHealth::Unavailable;
-            status.failures_to_spare = status.failures_to_spare.min(spare);
-            status.may_fail = status.may_fail.zip(may_fail).map(|(own, base)| own.least(base));
-        }
-        if health >= VolumeHealth::Unavailable {
+        if depend_on(volumes, clone.id, source.map(|source| source.id)) {
             let detail = source.map_or("its base was not recovered".to_owned(), |source| {
                 format!("needs {}", source.name)
             });

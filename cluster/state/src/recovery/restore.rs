@@ -58,8 +58,13 @@ pub struct RestoredVolume {
 }
 
 impl ClusterState {
+    /// Whether `weft recover` has begun a generation, and no agent serves in it yet.
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.generation() > 0 && self.next.incarnation <= NextIds::default().incarnation
+    }
+
     fn require_restoring(&self) -> Result<(), Refusal> {
-        if self.generation() == 0 || self.next.incarnation > NextIds::default().incarnation {
+        if !self.is_restoring() {
             return Err(invalid(
                 "cluster",
                 "one that `weft recover` has just begun, but this one is in use",

@@ -240,7 +240,7 @@ impl ClusterMap {
     pub fn backup_schedules<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a String, BackupSchedule> {
         let services = &volume.services;
         let mut all: BTreeMap<&String, BackupSchedule> = BTreeMap::new();
-        if services.trashed.is_some() || services.filling.is_some() {
+        if services.trashed.is_some() || services.filling.is_some() || volume.is_store() {
             return all;
         }
         let of_pool = self.pools.get(&volume.pool).map(|pool| &pool.backup_schedules);

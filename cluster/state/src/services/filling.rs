@@ -79,7 +79,9 @@ impl FillCommand {
 }
 
 impl Volume {
+    /// Checks that it is neither unfinished nor a store.
     pub(crate) fn check_finished(&self) -> Result<(), Refusal> {
+        self.check_not_a_store()?;
         self.services.filling.as_ref().map_or(Ok(()), |filling| {
             let work = if filling.source.is_some() { "restore" } else { "import" };
             Err(conflict(format!(

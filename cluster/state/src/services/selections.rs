@@ -80,6 +80,9 @@ impl ClusterMap {
     /// Returns `services` with the schedules of snapshots that its labels select. A volume's own schedule goes first, and of
     /// the others with one interval that which keeps most.
     pub(crate) fn with_selected_schedules(&self, mut services: Services) -> Services {
+        if services.store.is_some() {
+            return services;
+        }
         let mut wanted: BTreeMap<u64, u32> = BTreeMap::new();
         for (every, keep) in self
             .selections_of(&services.labels)

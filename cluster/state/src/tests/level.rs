@@ -254,6 +254,7 @@ fn each_feature_keeps_its_released_level() {
                 Labels,
                 Tiers,
                 Rdma,
+                Dedup,
             ],
         ),
     ];

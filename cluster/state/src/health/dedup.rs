@@ -1,0 +1,154 @@
+//! The savings and the checks of de-duplication.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{PoolId, VolumeId};
+use weft_proto::units::format_bytes;
+
+use super::VolumeStatus;
+use super::check::{Code, Findings, Severity};
+use super::pools::OVERCOMMITTED_WARNING_PERCENT;
+use super::services::depend_on;
+use crate::ClusterState;
+use crate::capacity::PoolCapacity;
+use crate::map::{Pool, Volume};
+use crate::services::Obstacle;
+
+/// What de-duplication saves in one pool. All sizes are without parity.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Savings {
+    /// The space that the shared blocks would take in their volumes. Hosts need it again if they overwrite them all.
+    pub shared_bytes: u64,
+    /// The space that the store takes for them, and for its lists.
+    pub store_bytes: u64,
+    /// The difference.
+    pub saved_bytes: u64,
+}
+
+/// Makes each volume that shares blocks as weak as its store.
+pub(super) fn inherit(
+    state: &ClusterState,
+    volumes: &mut BTreeMap<VolumeId, VolumeStatus>,
+    found: &mut Findings,
+) {
+    let map = &state.map;
+    for member in map.existing_volumes() {
+        let sharing = &member.services.sharing;
+        let usage = state.layouts.get(&member.id).and_then(|layout| layout.usage);
+        let shared_bytes = usage.map(|usage| usage.published.shared_bytes);
+        volumes
+            .entry(member.id)
+            .and_modify(|status| status.shared_bytes = shared_bytes.unwrap_or(0));
+        if let Some(obstacle) = sharing.obstacle {
+            let action = match obstacle {
+                Obstacle::NoRoom => "add drives (`weft drive add`), or delete or trim data",
+                Obstacle::LostBlocks => {
+                    "restore the volume from a backup, or overwrite the blocks that cannot be read"
+                }
+            };
+            found.add(
+                Code::DedupStalled,
+                Severity::Warning,
+                &member.name,
+                obstacle.describe(),
+                action,
+            );
+        }
+        let Some(hold) = sharing.holds.first().filter(|_| shared_bytes != Some(0)) else {
+            continue;
+        };
+        let store = map.base(hold).map(|(store, _)| store);
+        if depend_on(volumes, member.id, store.map(|store| store.id)) {
+            let detail = store.map_or("its store was not recovered".to_owned(), |store| {
+                format!("needs {}", store.name)
+            });
+            let action = "bring back the store's drives and nodes; reads of shared blocks wait until then";
+            found.add(
+                Code::StoreUnavailable,
+                Severity::Error,
+                &member.name,
+                &detail,
+                action,
+            );
+        }
+        let has_lost = |store: &&Volume| {
+            store
+                .salvage
+                .loss
+                .as_ref()
+                .is_some_and(|loss| loss.lost_bytes > 0)
+        };
+        if let Some(store) = store.filter(has_lost) {
+            let detail = format!("may share blocks that {} has lost", store.name);
+            let action = "read the whole volume, and rewrite the blocks that fail from a backup";
+            found.add(Code::BlocksLost, Severity::Warning, &member.name, &detail, action);
+        }
+    }
+}
+
+pub(super) fn assess_all(
+    state: &ClusterState,
+    volumes: &BTreeMap<VolumeId, VolumeStatus>,
+    capacities: &BTreeMap<PoolId, PoolCapacity>,
+    found: &mut Findings,
+) -> BTreeMap<PoolId, Savings> {
+    let mut all = BTreeMap::new();
+    for pool in state.map.pools.values() {
+        let stores = Vec::from_iter(state.volumes_of(pool).filter(|volume| volume.is_store()));
+        if !pool.dedup && stores.is_empty() {
+            continue;
+        }
+        let stored_bytes = |store: &&Volume| {
+            let published = || Some(state.layouts.get(&store.id)?.usage?.published.stored_bytes);
+            volumes
+                .get(&store.id)
+                .and_then(|status| status.stored_bytes)
+                .or_else(published)
+        };
+        let shared_bytes: u64 = state
+            .volumes_of(pool)
+            .map(|volume| state.unshared_bytes(volume))
+            .sum();
+        let store_bytes = stores.iter().filter_map(stored_bytes).sum();
+        let savings = Savings {
+            shared_bytes,
+            store_bytes,
+            saved_bytes: shared_bytes.saturating_sub(store_bytes),
+        };
+        check_room(pool, savings, &capacities[&pool.id], found);
+        let mut passes = stores
+            .iter()
+            .filter_map(|store| store.services.store.as_ref()?.last);
+        if pool.dedup && passes.any(|pass| pass.lacked_room) {
+            let detail = "the last pass had no room to copy duplicates into the store";
+            let action = "add drives (`weft drive add`), or delete or trim data; then run `weft dedup start`";
+            found.add(Code::DedupStalled, Severity::Note, &pool.name, detail, action);
+        }
+        all.insert(pool.id, savings);
+    }
+    all
+}
+
+/// A full pool takes overwrites, but not those of shared blocks.
+fn check_room(pool: &Pool, savings: Savings, capacity: &PoolCapacity, found: &mut Findings) {
+    // With too few domains in service there is no capacity to compare with.
+    let is_writable = capacity.free_bytes > 0 || capacity.used_percent > 0;
+    if is_writable && savings.shared_bytes > capacity.free_bytes {
+        let severity = if capacity.used_percent >= OVERCOMMITTED_WARNING_PERCENT {
+            Severity::Warning
+        } else {
+            Severity::Note
+        };
+        let detail = format!(
+            "{} shared, room for {}",
+            format_bytes(savings.shared_bytes),
+            format_bytes(capacity.free_bytes)
+        );
+        let action =
+            "add drives (`weft drive add`) before hosts rewrite their data, as when they encrypt their disks";
+        found.add(Code::SharedOvercommitted, severity, &pool.name, &detail, action);
+    }
+}

@@ -1,0 +1,212 @@
+//! De-duplication: a pool's store, its passes, and the holds of its members. Level 7 (`docs/design/dedup.md`).
+//!
+//! The store is a volume that only this module changes. A snapshot of it is deleted only when no volume holds it, and a
+//! hold ends only by the word of its volume's owner, or with the volume.
+
+mod commands;
+mod due;
+#[cfg(test)]
+mod tests;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{PoolId, VolumeId};
+
+use super::{Base, Services};
+use crate::invariants::Violation;
+use crate::map::Volume;
+use crate::{ClusterMap, ClusterState};
+
+pub use commands::DedupCommand;
+
+/// What makes a volume the store of its pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Store {
+    /// The number of the last pass that was asked for.
+    pub requested: u64,
+    /// When that was, in seconds since 1970.
+    pub requested_at: u64,
+    /// The number of the last pass that has finished.
+    pub finished: u64,
+    /// The bytes that the running pass has listed and copied.
+    pub done_bytes: u64,
+    /// The result of the last pass.
+    pub last: Option<PassResult>,
+    /// A member was deleted or has got more parity, so the next pass should not wait for its period.
+    pub is_due: bool,
+}
+
+impl Store {
+    /// Whether a pass is running or waits for the store's owner.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.requested > self.finished
+    }
+}
+
+/// The result of a pass.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PassResult {
+    /// When it was asked for, in seconds since 1970.
+    pub started_at: u64,
+    /// How long it took.
+    pub seconds: u64,
+    /// The shared data in the store afterwards, before compression.
+    pub data_bytes: u64,
+    /// The data that it has read for fingerprints. Those of the rest were known.
+    pub hashed_bytes: u64,
+    /// The volumes that did not respond.
+    pub absent_volumes: u32,
+    /// The pool had no room for some of the duplicates.
+    pub lacked_room: bool,
+}
+
+/// A volume's part in de-duplication.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sharing {
+    /// Counts its owners' changes of the other fields, so that a delayed one changes nothing.
+    pub serial: u64,
+    /// The store that it has joined.
+    pub store: Option<VolumeId>,
+    /// The snapshots of stores that it keeps from being deleted. Its root names one of them, or none.
+    pub holds: Vec<Base>,
+    /// The UUID of the last snapshot whose matches it has gone through.
+    pub matched: Option<[u8; 16]>,
+    /// Why its owner cannot copy shared blocks back.
+    pub obstacle: Option<Obstacle>,
+}
+
+/// Why shared blocks cannot be copied back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Obstacle {
+    /// The pool has no room for them.
+    NoRoom,
+    /// The store has lost some.
+    LostBlocks,
+}
+
+impl Obstacle {
+    /// Describes it for an operator.
+    #[must_use]
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::NoRoom => "the pool has no room for copies of its shared blocks",
+            Self::LostBlocks => "some of its shared blocks are lost",
+        }
+    }
+}
+
+impl Services {
+    /// Returns the snapshots of other volumes that the volume reads: its base, and those of a store.
+    pub fn bases(&self) -> impl Iterator<Item = &Base> {
+        self.base.iter().chain(&self.sharing.holds)
+    }
+
+    /// Returns the volumes that its owner has to know.
+    pub(crate) fn sources(&self) -> impl Iterator<Item = VolumeId> {
+        self.bases().map(|base| base.volume).chain(self.sharing.store)
+    }
+}
+
+impl Volume {
+    /// Whether it is a pool's store of shared blocks, and not a user's volume.
+    #[must_use]
+    pub fn is_store(&self) -> bool {
+        self.services.store.is_some()
+    }
+
+    /// Returns the last snapshot of this store, if that is ready.
+    fn newest_snapshot(&self) -> Option<Base> {
+        let (id, snapshot) = self.services.snapshots.last_key_value()?;
+        snapshot.is_ready().then_some(Base {
+            volume: self.id,
+            snapshot: *id,
+            uuid: snapshot.uuid,
+            size_bytes: snapshot.size_bytes,
+            is_flattening: false,
+        })
+    }
+}
+
+impl ClusterMap {
+    /// Returns the volumes that are neither stores nor being deleted.
+    pub fn user_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.existing_volumes().filter(|volume| !volume.is_store())
+    }
+
+    /// Returns the store of `pool`, if it has one.
+    #[must_use]
+    pub fn store_of_pool(&self, pool: PoolId) -> Option<&Volume> {
+        let stores = self.existing_volumes().filter(|volume| volume.is_store());
+        stores.filter(|store| store.pool == pool).last()
+    }
+
+    /// Whether `volume` takes part in the passes of its pool.
+    #[must_use]
+    pub fn may_share(&self, volume: &Volume) -> bool {
+        let services = &volume.services;
+        self.pools.get(&volume.pool).is_some_and(|pool| pool.dedup)
+            && !volume.is_store()
+            && services.key.is_none()
+            && services.filling.is_none()
+            && volume.tiers.next_pool.is_none()
+    }
+
+    /// Returns the store that `volume` has joined and does not have to leave.
+    #[must_use]
+    pub fn joined_store(&self, volume: &Volume) -> Option<&Volume> {
+        let store = self.volumes.get(&volume.services.sharing.store?)?;
+        let exists = !matches!(store.phase, crate::map::Phase::Deleting { .. });
+        (exists && store.pool == volume.pool && self.may_share(volume)).then_some(store)
+    }
+
+    /// Returns the volumes that have joined `store`, and do not have to leave it.
+    pub fn members_of(&self, store: VolumeId) -> impl Iterator<Item = &Volume> {
+        self.existing_volumes()
+            .filter(move |volume| self.joined_store(volume).is_some_and(|joined| joined.id == store))
+    }
+
+    /// Returns the snapshot from which `volume` should read its shared blocks, once there is one.
+    #[must_use]
+    pub fn wanted_store_snapshot(&self, volume: &Volume) -> Option<Base> {
+        self.joined_store(volume)?.newest_snapshot()
+    }
+
+    /// Whether the owner of `volume` has to follow a pass, or to leave a store.
+    #[must_use]
+    pub fn has_sharing_work(&self, volume: &Volume) -> bool {
+        let sharing = &volume.services.sharing;
+        let Some(store) = self.joined_store(volume) else {
+            return sharing.store.is_some() || !sharing.holds.is_empty();
+        };
+        let newest = store.services.snapshots.values().next_back();
+        newest.is_some_and(|newest| sharing.matched != Some(newest.uuid)) || sharing.holds.len() > 1
+    }
+
+    fn holds_on(&self, store: VolumeId) -> impl Iterator<Item = &Base> {
+        let holds = self
+            .existing_volumes()
+            .flat_map(|volume| &volume.services.sharing.holds);
+        holds.filter(move |hold| hold.volume == store)
+    }
+}
+
+/// Nothing but members uses a store, and no encrypted volume is one of them.
+pub(crate) fn stores_are_private(state: &ClusterState) -> Vec<Violation> {
+    let is_wrong = |volume: &&Volume| {
+        let services = &volume.services;
+        let shares = services.sharing.store.is_some() || !services.sharing.holds.is_empty();
+        let is_used = volume.all_hosts().next().is_some()
+            || services.trashed.is_some()
+            || services.revert.is_some()
+            || !services.schedules.is_empty();
+        volume.is_store() && (is_used || shares) || shares && services.key.is_some()
+    };
+    let wrong = state.map.volumes.values().filter(is_wrong);
+    wrong
+        .map(|volume| format!("{} misuses de-duplication", volume.id))
+        .collect()
+}

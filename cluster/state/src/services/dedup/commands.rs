@@ -1,0 +1,424 @@
+//! The commands of de-duplication.
+
+use serde::{Deserialize, Serialize};
+use weft_proto::band::Geometry;
+use weft_proto::dedup::STORE_BYTES;
+use weft_proto::id::{Epoch, PoolId, SnapshotId, VolumeId};
+use weft_proto::units::BLOCK_BYTES;
+
+use super::{Obstacle, PassResult, Sharing, Store};
+use crate::command::NewVolume;
+use crate::events::Sender;
+use crate::map::{Presentation, Volume};
+use crate::services::{Acts, Base, ServiceCommand, Snapshot, SnapshotState, conflict};
+use crate::working_set::mix;
+use crate::{ClusterState, Command, Refusal, Reply, invalid};
+
+/// Bytes of a pool's name that are part of its store's.
+const STEM_BYTES: usize = 80;
+
+/// A change of de-duplication.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(
+    missing_docs,
+    reason = "fields are documented where their names do not say it all"
+)]
+#[non_exhaustive]
+pub enum DedupCommand {
+    /// Turns it on for a pool, or off if the pool has room for the copies.
+    SetPool { pool: PoolId, is_on: bool },
+    /// Asks for a pass, unless the pool's store has got a request with this number. The pool's volumes join the store, which
+    /// is created if necessary.
+    Start {
+        pool: PoolId,
+        pass: u64,
+        /// The proposer's clock, in seconds since 1970.
+        at: u64,
+    },
+    /// The store's owner is this far with a pass.
+    Progress {
+        volume: VolumeId,
+        epoch: Epoch,
+        done_bytes: u64,
+    },
+    /// The store's owner has finished a pass, and asks for a snapshot of the store.
+    Finish {
+        volume: VolumeId,
+        epoch: Epoch,
+        pass: u64,
+        result: PassResult,
+        /// Of the snapshot. Drawn by the owner.
+        uuid: [u8; 16],
+    },
+    /// A member's owner holds one more snapshot. `serial` is one above that of the [`Sharing`] that it has seen.
+    Hold {
+        volume: VolumeId,
+        epoch: Epoch,
+        serial: u64,
+        snapshot: Base,
+    },
+    /// A member's owner has published a root that needs at most the snapshots with these UUIDs.
+    Release {
+        volume: VolumeId,
+        epoch: Epoch,
+        serial: u64,
+        keep: Vec<[u8; 16]>,
+    },
+    /// A member's owner has gone through the matches of the snapshot with this UUID.
+    Matched {
+        volume: VolumeId,
+        epoch: Epoch,
+        serial: u64,
+        uuid: [u8; 16],
+    },
+    /// A member's owner cannot copy its shared blocks back.
+    Stalled {
+        volume: VolumeId,
+        epoch: Epoch,
+        serial: u64,
+        obstacle: Obstacle,
+    },
+    /// Deletes the snapshots of a store that are no longer needed, or the store itself. The leader proposes it.
+    Collect { store: VolumeId },
+}
+
+impl From<DedupCommand> for Command {
+    fn from(command: DedupCommand) -> Self {
+        ServiceCommand::Dedup(command).into()
+    }
+}
+
+impl DedupCommand {
+    pub(in crate::services) fn acts(&self) -> Acts {
+        match *self {
+            Self::SetPool { .. } | Self::Start { .. } | Self::Collect { .. } => Acts::AsAdministrator,
+            Self::Progress { volume, epoch, .. }
+            | Self::Finish { volume, epoch, .. }
+            | Self::Hold { volume, epoch, .. }
+            | Self::Release { volume, epoch, .. }
+            | Self::Matched { volume, epoch, .. }
+            | Self::Stalled { volume, epoch, .. } => Acts::AsOwner(volume, epoch),
+        }
+    }
+
+    /// Periodic passes would push other events out of the history.
+    pub(in crate::services) fn sender(&self) -> Option<Sender> {
+        matches!(self, Self::SetPool { .. }).then_some(Sender::Operator)
+    }
+}
+
+impl Volume {
+    /// Refuses a user's command for a store.
+    ///
+    /// # Errors
+    /// It is one.
+    pub fn check_not_a_store(&self) -> Result<(), Refusal> {
+        if self.is_store() {
+            return Err(conflict(format!(
+                "{} holds the shared blocks of its pool's volumes, and only Weft changes it; it goes after \
+                 `weft pool set POOL --dedup off`",
+                self.name
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl ClusterState {
+    pub(in crate::services) fn change_dedup(&mut self, command: DedupCommand) -> Result<Reply, Refusal> {
+        match command {
+            DedupCommand::SetPool { pool, is_on } => self.set_pool_dedup(pool, is_on),
+            DedupCommand::Start { pool, pass, at } => self.start_pass(pool, pass, at),
+            DedupCommand::Progress {
+                volume, done_bytes, ..
+            } => {
+                let store = self.store_mut(volume)?;
+                let has_changed =
+                    store.is_running() && std::mem::replace(&mut store.done_bytes, done_bytes) != done_bytes;
+                Ok(self.reply_to_change(has_changed))
+            }
+            DedupCommand::Finish {
+                volume,
+                pass,
+                result,
+                uuid,
+                ..
+            } => self.finish_pass(volume, pass, result, uuid),
+            DedupCommand::Hold {
+                volume,
+                serial,
+                snapshot,
+                ..
+            } => {
+                let is_wanted = self.map.wanted_store_snapshot(self.volume(volume)?) == Some(snapshot);
+                self.change_sharing(volume, serial, |sharing| {
+                    sharing.holds.extend(is_wanted.then_some(snapshot));
+                })
+            }
+            DedupCommand::Release {
+                volume, serial, keep, ..
+            } => {
+                let stays = self.map.joined_store(self.volume(volume)?).is_some();
+                self.change_sharing(volume, serial, |sharing| {
+                    sharing.holds.retain(|hold| keep.contains(&hold.uuid));
+                    sharing.matched.take_if(|uuid| !keep.contains(uuid));
+                    sharing.store.take_if(|_| !stays);
+                })
+            }
+            DedupCommand::Matched {
+                volume, serial, uuid, ..
+            } => self.change_sharing(volume, serial, |sharing| sharing.matched = Some(uuid)),
+            DedupCommand::Stalled {
+                volume,
+                serial,
+                obstacle,
+                ..
+            } => self.change_sharing(volume, serial, |sharing| sharing.obstacle = Some(obstacle)),
+            DedupCommand::Collect { store } => self.collect_store(store),
+        }
+    }
+
+    /// Refuses a user's command if it names a store.
+    pub(crate) fn check_no_store(&self, id: VolumeId) -> Result<(), Refusal> {
+        self.volume(id).map_or(Ok(()), Volume::check_not_a_store)
+    }
+
+    fn store_mut(&mut self, id: VolumeId) -> Result<&mut Store, Refusal> {
+        let store = self.volume_mut(id)?.services.store.as_mut();
+        store.ok_or_else(|| invalid("volume", "the store of a pool"))
+    }
+
+    /// Each change that is not a repetition counts, so its owner can tell from the map that it has been applied.
+    fn change_sharing(
+        &mut self,
+        id: VolumeId,
+        serial: u64,
+        change: impl FnOnce(&mut Sharing),
+    ) -> Result<Reply, Refusal> {
+        if serial != self.volume(id)?.services.sharing.serial + 1 {
+            return Ok(Reply::Unchanged);
+        }
+        let sharing = &mut self.volume_mut(id)?.services.sharing;
+        sharing.serial = serial;
+        sharing.obstacle = None;
+        change(sharing);
+        Ok(self.reply_to_change(true))
+    }
+
+    fn set_pool_dedup(&mut self, id: PoolId, is_on: bool) -> Result<Reply, Refusal> {
+        let pool = self.map.pools.get(&id).ok_or(Refusal::NoSuchPool(id))?;
+        if pool.dedup == is_on {
+            return Ok(Reply::Unchanged);
+        }
+        if !is_on {
+            self.check_shared_blocks_fit(pool)?;
+        }
+        self.map.pools.entry(id).and_modify(|pool| pool.dedup = is_on);
+        if let Some(store) = self.map.store_of_pool(id).map(|store| store.id) {
+            let store = self.store_mut(store)?;
+            store.is_due = is_on;
+            store.finished = store.requested;
+        }
+        Ok(self.reply_to_change(true))
+    }
+
+    fn start_pass(&mut self, pool: PoolId, pass: u64, at: u64) -> Result<Reply, Refusal> {
+        let found = self.map.pools.get(&pool).ok_or(Refusal::NoSuchPool(pool))?;
+        let name = &found.name;
+        if !found.dedup {
+            return Err(conflict(format!(
+                "de-duplication is off in pool {name}; run `weft pool set {name} --dedup on` first"
+            )));
+        }
+        if self.is_restoring() {
+            return Err(conflict(
+                "`weft recover` has not finished; try again afterwards".to_owned(),
+            ));
+        }
+        let volumes = self
+            .map
+            .existing_volumes()
+            .filter(|volume| volume.pool == pool && self.map.may_share(volume));
+        let volumes = Vec::from_iter(volumes.map(|volume| {
+            (
+                volume.id,
+                volume.next_placement().geometry,
+                volume.services.compression,
+            )
+        }));
+        let geometries = volumes.iter().map(|(_, geometry, _)| *geometry);
+        let Some(strongest) = geometries.max_by_key(|geometry| (geometry.m, geometry.k)) else {
+            return Ok(Reply::Unchanged);
+        };
+        let id = match self.map.store_of_pool(pool) {
+            Some(store)
+                if store
+                    .services
+                    .store
+                    .as_ref()
+                    .is_some_and(|store| store.requested >= pass) =>
+            {
+                return Ok(Reply::Unchanged);
+            }
+            Some(store) => store.id,
+            None => self.create_store(pool, strongest)?,
+        };
+        if self.volume(id)?.next_placement().geometry.m < strongest.m {
+            // If that does not fit, the volumes with more parity stay out.
+            _ = self.set_geometry(id, strongest);
+        }
+        let parity = self.volume(id)?.next_placement().geometry.m;
+        for (member, ..) in volumes.iter().filter(|(_, geometry, _)| geometry.m <= parity) {
+            if self.volume(*member)?.services.sharing.store != Some(id) {
+                self.volume_mut(*member)?.services.sharing.store = Some(id);
+            }
+        }
+        // Otherwise a shared block could take more space than its compressed copies.
+        let compression = volumes
+            .iter()
+            .map(|(.., compression)| *compression)
+            .find(|codec| !codec.is_off());
+        self.volume_mut(id)?
+            .services
+            .set_compression(compression.unwrap_or_default());
+        let store = self.store_mut(id)?;
+        store.requested += 1;
+        store.requested_at = at;
+        store.is_due = false;
+        Ok(self.reply_to_change(true))
+    }
+
+    fn create_store(&mut self, pool: PoolId, geometry: Geometry) -> Result<VolumeId, Refusal> {
+        let cluster = self.map.cluster.as_ref().ok_or(Refusal::NotInitialised)?.id;
+        let id = VolumeId(self.next.volume);
+        let pool_name = &self.map.pools[&pool].name;
+        let stem = format!("dedup-store.{}", pool_name.get(..STEM_BYTES).unwrap_or(pool_name));
+        let mut names = (1_u32..).map(|attempt| match attempt {
+            1 => stem.clone(),
+            _ => format!("{stem}.{attempt}"),
+        });
+        let name = names.find(|name| self.map.volume_named(name).is_none());
+        let subnqn = format!("nqn.2026-11.io.weft:{cluster}:store:{}", id.0);
+        let unique = u128::from(mix(self.generation(), id.0)) << 64 | u128::from(id.0);
+        self.create_volume(NewVolume {
+            name: name.expect("there are fewer volumes than names"),
+            pool,
+            size_bytes: BLOCK_BYTES as u64,
+            block_bytes: BLOCK_BYTES as u32,
+            geometry: Some(geometry),
+            uuid: (u128::from_be_bytes(cluster.0) ^ unique).to_be_bytes(),
+            subnqn: subnqn.parse().expect("a UUID and a number make a short NQN"),
+            allowed_hosts: Default::default(),
+            presentation: Presentation::All,
+            preferred: None,
+            compression: None,
+            labels: Default::default(),
+        })?;
+        let store = self.volume_mut(id)?;
+        store.size_bytes = STORE_BYTES;
+        store.services = crate::services::Services {
+            store: Some(Store::default()),
+            ..Default::default()
+        };
+        Ok(id)
+    }
+
+    fn finish_pass(
+        &mut self,
+        id: VolumeId,
+        pass: u64,
+        result: PassResult,
+        uuid: [u8; 16],
+    ) -> Result<Reply, Refusal> {
+        let store = self.store_mut(id)?;
+        if !(store.finished + 1..=store.requested).contains(&pass) {
+            return Ok(Reply::Unchanged);
+        }
+        store.finished = pass;
+        store.done_bytes = 0;
+        store.last = Some(result);
+        let services = &mut self.volume_mut(id)?.services;
+        services.last_snapshot += 1;
+        let snapshot = Snapshot {
+            name: format!("pass-{}", services.last_snapshot),
+            uuid,
+            created_at: result.started_at.saturating_add(result.seconds),
+            size_bytes: STORE_BYTES,
+            state: SnapshotState::Requested,
+            group: None,
+            schedule: None,
+            allowed_hosts: Default::default(),
+            uptime: None,
+            holds: Default::default(),
+            is_temporary: false,
+        };
+        services
+            .snapshots
+            .insert(SnapshotId(services.last_snapshot), snapshot);
+        Ok(self.reply_to_change(true))
+    }
+
+    /// While a recovery restores volumes one by one, a store's members may still be missing.
+    fn collect_store(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
+        let Some(store) = self
+            .volume(id)
+            .ok()
+            .filter(|store| store.is_store() && !self.is_restoring())
+        else {
+            return Ok(Reply::Unchanged);
+        };
+        if self.map.is_unused_store(store) {
+            return self.delete_volume(id);
+        }
+        let unused = Vec::from_iter(self.map.unused_store_snapshots(store));
+        for snapshot in &unused {
+            self.volume_mut(id)?.services.snapshots.remove(snapshot);
+        }
+        Ok(self.reply_to_change(!unused.is_empty()))
+    }
+
+    /// Has the next pass of the store that `member` has joined come soon.
+    pub(crate) fn hasten_pass(&mut self, member: VolumeId) {
+        let store = self
+            .volume(member)
+            .ok()
+            .and_then(|member| member.services.sharing.store);
+        if let Some(store) = store.and_then(|store| self.store_mut(store).ok()) {
+            store.is_due = true;
+        }
+    }
+
+    /// Checks that a store with `geometry` is as safe as each of its members.
+    pub(crate) fn check_store_parity(&self, store: &Volume, geometry: Geometry) -> Result<(), Refusal> {
+        let mut members = self.map.members_of(store.id);
+        match members.find(|member| member.next_placement().geometry.m > geometry.m) {
+            Some(member) => Err(conflict(format!(
+                "{} holds blocks of volume {}, which has more parity than {geometry}; change that volume first",
+                store.name, member.name
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the space that the shared blocks of `volume` would take in its own bands, without parity.
+    pub(crate) fn unshared_bytes(&self, volume: &Volume) -> u64 {
+        let usage = |id| Some(self.layouts.get(&id)?.usage?.published);
+        let shared_bytes = usage(volume.id).map_or(0, |usage| usage.shared_bytes);
+        let compressed = |hold: &Base| {
+            let data_bytes = self
+                .volume(hold.volume)
+                .ok()?
+                .services
+                .store
+                .as_ref()?
+                .last?
+                .data_bytes;
+            let stored_bytes = usage(hold.volume)?.stored_bytes.min(data_bytes);
+            (u128::from(shared_bytes) * u128::from(stored_bytes)).checked_div(data_bytes.into())
+        };
+        let hold = volume.services.sharing.holds.first();
+        let hold = hold.filter(|_| !volume.services.compression.is_off());
+        hold.and_then(compressed)
+            .map_or(shared_bytes, |bytes| bytes as u64)
+    }
+}

@@ -1,0 +1,101 @@
+//! What the leader has to do for de-duplication: start passes, and delete what no volume needs.
+
+use std::collections::BTreeSet;
+
+use weft_proto::id::SnapshotId;
+use weft_proto::space::Admission;
+
+use super::{DedupCommand, Store};
+use crate::ClusterMap;
+use crate::map::{Pool, Volume};
+
+/// The time between two passes.
+const PERIOD_SECONDS: u64 = 6 * 3600;
+
+/// The least pause after a pass that has left work, and after one when a volume has been deleted since.
+const RETRY_SECONDS: u64 = 300;
+const HASTENED_SECONDS: u64 = 5;
+
+/// Passes that come early take at most the time divided by this.
+const DUTY_DIVISOR: u64 = 10;
+
+impl Store {
+    fn is_pass_due(&self, unix_now: u64) -> bool {
+        let Some(last) = self.last else {
+            return !self.is_running();
+        };
+        let pause = if self.is_due {
+            HASTENED_SECONDS
+        } else if last.absent_volumes > 0 || last.lacked_room {
+            RETRY_SECONDS
+        } else {
+            PERIOD_SECONDS
+        };
+        let pause = pause.max(last.seconds.saturating_mul(DUTY_DIVISOR).min(PERIOD_SECONDS));
+        // Also after the clock was set back.
+        !self.is_running() && unix_now.abs_diff(last.started_at.saturating_add(last.seconds)) >= pause
+    }
+}
+
+impl ClusterMap {
+    pub(in crate::services) fn due_dedup(&self, unix_now: u64) -> Vec<DedupCommand> {
+        // A recovery is restoring volumes.
+        if self.incarnations.is_empty() {
+            return Vec::new();
+        }
+        let stores = self.existing_volumes().filter(|volume| volume.is_store());
+        let has_garbage = |store: &&Volume| {
+            self.is_unused_store(store) || self.unused_store_snapshots(store).next().is_some()
+        };
+        let collections = stores
+            .filter(has_garbage)
+            .map(|store| DedupCommand::Collect { store: store.id });
+        let pools = self.pools.values().filter(|pool| pool.dedup);
+        let passes = pools.filter_map(|pool| {
+            Some(DedupCommand::Start {
+                pool: pool.id,
+                pass: self.due_pass(pool, unix_now)?,
+                at: unix_now,
+            })
+        });
+        collections.chain(passes).collect()
+    }
+
+    /// Returns the number of the pass that is due in `pool`.
+    fn due_pass(&self, pool: &Pool, unix_now: u64) -> Option<u64> {
+        let mut volumes = self
+            .existing_volumes()
+            .filter(|volume| volume.pool == pool.id && self.may_share(volume));
+        let Some(store) = self.store_of_pool(pool.id) else {
+            let geometry = volumes
+                .map(|volume| volume.next_placement().geometry)
+                .max_by_key(|one| (one.m, one.k))?;
+            let fits = self.widest_new_volume(pool, geometry) == usize::from(geometry.n());
+            // A refusal would be repeated in each round.
+            return (fits && pool.pressure.admission == Admission::Open && !pool.tight).then_some(1);
+        };
+        let store = store.services.store.as_ref()?;
+        (store.is_pass_due(unix_now) && volumes.next().is_some()).then_some(store.requested + 1)
+    }
+
+    pub(super) fn is_unused_store(&self, store: &Volume) -> bool {
+        self.holds_on(store.id).next().is_none() && self.members_of(store.id).next().is_none()
+    }
+
+    /// Returns the snapshots of `store` that no volume holds, and that a newer one has replaced.
+    pub(super) fn unused_store_snapshots(&self, store: &Volume) -> impl Iterator<Item = SnapshotId> {
+        let ready = store
+            .services
+            .snapshots
+            .iter()
+            .filter(|(_, snapshot)| snapshot.is_ready());
+        let mut older = BTreeSet::from_iter(ready.map(|(id, _)| *id));
+        older.pop_last();
+        if !older.is_empty() {
+            for hold in self.holds_on(store.id) {
+                older.remove(&hold.snapshot);
+            }
+        }
+        older.into_iter()
+    }
+}
