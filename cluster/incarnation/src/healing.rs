@@ -169,7 +169,7 @@ impl Ownership {
             .retain(|writer| !writer.has_stopped_writing());
         let engines = self.engines();
         let mut observed = healer.observed.borrow_mut();
-        observed.update(now, map, &self.parts().fabric, engines.values());
+        observed.update(now, map, &self.parts().fabric, &engines);
         let missing = observed.missing(map);
         let slow = map
             .drives

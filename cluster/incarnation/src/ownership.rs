@@ -145,6 +145,8 @@ pub struct Ownership {
     salvages: salvage::Salvages,
     admission: admission::Admission,
     batcher: Rc<Batcher>,
+    /// Held by the one volume that has a store's changes in memory.
+    adoptions: futures_util::lock::Mutex<()>,
 }
 
 impl Ownership {
@@ -160,6 +162,7 @@ impl Ownership {
             tasks: RefCell::default(),
             engines: RefCell::default(),
             salvages: salvage::Salvages::default(),
+            adoptions: Default::default(),
         })
     }
 

@@ -161,6 +161,9 @@ pub struct EngineConfig {
     /// An empty flash drive, or a file, that caches what this node's volumes read from rotating drives.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_cache: Option<PathBuf>,
+    /// Memory in which a pass of de-duplication sorts its fingerprints, in MiB. The rest goes to the pool.
+    #[serde(skip_serializing_if = "is_default_dedup_memory")]
+    pub dedup_memory_mib: u32,
 }
 
 impl Default for EngineConfig {
@@ -174,6 +177,7 @@ impl Default for EngineConfig {
             defragment: true,
             base_cache_mib: BASE_CACHE_MIB,
             read_cache: None,
+            dedup_memory_mib: DEDUP_MEMORY_MIB,
         }
     }
 }
@@ -188,7 +192,22 @@ fn is_default_base_cache(mib: &u32) -> bool {
     *mib == BASE_CACHE_MIB
 }
 
+/// Calculated: it sorts the fingerprints of 2 TiB with one merge.
+const DEDUP_MEMORY_MIB: u32 = 256;
+/// With less, a merge would have too few inputs.
+const DEDUP_MEMORY_MIB_MIN: u32 = 4;
+
+fn is_default_dedup_memory(mib: &u32) -> bool {
+    *mib == DEDUP_MEMORY_MIB
+}
+
 impl EngineConfig {
+    /// The memory for the lists of one pass of de-duplication.
+    #[must_use]
+    pub fn dedup_memory_bytes(&self) -> usize {
+        bytes(self.dedup_memory_mib)
+    }
+
     /// The settings for each engine of this node.
     #[must_use]
     pub fn settings(&self) -> Settings {
@@ -371,6 +390,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "stall_ms",
             "defragment",
             "base_cache_mib",
+            "dedup_memory_mib",
             "read_cache",
         ],
     ),
@@ -551,6 +571,11 @@ impl Config {
             self.engine.base_cache_mib <= BASE_CACHE_MIB_MAX,
             "engine.base_cache_mib is {}, expected 0 to {BASE_CACHE_MIB_MAX}",
             self.engine.base_cache_mib
+        );
+        ensure!(
+            self.engine.dedup_memory_mib >= DEDUP_MEMORY_MIB_MIN,
+            "engine.dedup_memory_mib is {}, expected at least {DEDUP_MEMORY_MIB_MIN}",
+            self.engine.dedup_memory_mib
         );
         ensure!(
             (200..=60_000).contains(&self.fabric.keep_alive_ms),

@@ -181,3 +181,19 @@ impl Pace for Budget {
         self.step_ended.notify_waiters();
     }
 }
+
+/// Paces steps that may wait for another volume. As in [`Budget::run`], they take no slot from rebuilds.
+#[derive(Clone)]
+pub(crate) struct Unslotted(pub(crate) Rc<Budget>);
+
+impl Pace for Unslotted {
+    fn start_step(&self) -> LocalBoxFuture<'_, Timestamp> {
+        self.0.wait_for_turn().boxed_local()
+    }
+
+    fn end_step(&self, started: Timestamp, bytes: u64) {
+        // A long step has waited, and has not kept the drives busy.
+        let earliest = self.0.env.now().0.saturating_sub(STEP_TIME_MAX.as_nanos() as u64);
+        self.0.charge(started.max(Timestamp(earliest)), bytes);
+    }
+}

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weft_proto::id::DriveId;
+use weft_proto::id::{DriveId, VolumeId};
 use weft_state::ClusterMap;
-use weft_state::map::DriveState;
+use weft_state::map::{DriveState, Volume};
 use weft_state::redundancy::MissingDrives;
 use weft_state::report::{AgentReport, DriveObservations, VolumeReport};
 use weft_volume::engine::Engine;
@@ -41,12 +41,12 @@ pub(super) struct Observations {
 }
 
 impl Observations {
-    pub(super) fn update<'a>(
+    pub(super) fn update(
         &mut self,
         now: Timestamp,
         map: &ClusterMap,
         fabric: &Fabric,
-        engines: impl Iterator<Item = &'a Engine> + Clone,
+        engines: &BTreeMap<VolumeId, Engine>,
     ) {
         let drives = map
             .drives
@@ -76,7 +76,7 @@ impl Observations {
             .collect();
 
         let excluded = engines
-            .clone()
+            .values()
             .flat_map(|engine| engine.failing_drives(drives.clone()));
         self.excluded_since = excluded.map(|drive| since(&self.excluded_since, drive)).collect();
         let has_lasted = |(_, since): &(&DriveId, &Timestamp)| now.since(**since) >= FAILING_AFTER;
@@ -89,7 +89,11 @@ impl Observations {
 
         let (counted_at, before) = self.host_bytes.unwrap_or((Timestamp(0), u64::MAX));
         if self.host_bytes.is_none() || now.since(counted_at) >= RATE_INTERVAL {
-            let bytes: u64 = engines.map(Engine::host_bytes).sum();
+            // A store's traffic is that of passes, or counts at its members.
+            let of_hosts = engines
+                .iter()
+                .filter(|(id, _)| !map.volumes.get(id).is_some_and(Volume::is_store));
+            let bytes: u64 = of_hosts.map(|(_, engine)| engine.host_bytes()).sum();
             let seconds = now.since(counted_at).as_secs_f64();
             self.hosts_active = bytes.saturating_sub(before) as f64 > BUSY_BYTES_PER_SECOND * seconds;
             self.host_bytes = Some((now, bytes));

@@ -1,6 +1,10 @@
-//! Carries out what the map asks of a served volume: snapshots, flattening, its codec and its key (`docs/design/snapshots.md`).
+//! Carries out what the map asks of a served volume: snapshots, flattening, its codec and its key (`docs/design/snapshots.md`),
+//! and de-duplication.
 //!
 //! Each duty is a task that lives as long as the engine serves. None is ever cancelled, since it may be in a checkpoint.
+
+mod sharing;
+mod store;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -17,6 +21,7 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use weft_state::ClusterMap;
 use weft_state::map::{Owner, Volume};
 use weft_state::services::{self, ServiceCommand, Snapshot, SnapshotState, WrappedKey};
+use weft_volume::dedup::Blocks;
 use weft_volume::engine::{Engine, Opening};
 use weft_volume::map::Changes;
 use weft_volume::seams::{Base, Cipher};
@@ -41,6 +46,26 @@ pub trait Resources {
     fn cipher(&self, volume: &Volume) -> Option<Rc<dyn Cipher>>;
     /// Wraps a volume's key with another cluster key, if both are at hand.
     fn rewrap(&self, volume: &Volume, cluster_key: &str) -> Option<WrappedKey>;
+    /// Returns the way to the blocks of a volume that is served anywhere, if this node has one.
+    fn blocks(&self, _volume: VolumeId) -> Option<Rc<dyn Blocks>> {
+        None
+    }
+
+    /// Returns a page of the blocks in which two snapshots of a store may differ, or `None` if it does not respond.
+    fn store_changes(
+        &self,
+        _since: &services::Base,
+        _until: &services::Base,
+        _from: Lba,
+    ) -> LocalBoxFuture<'static, Option<Changes>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    /// Returns the memory for the lists of one pass of de-duplication.
+    fn dedup_memory_bytes(&self) -> usize {
+        0
+    }
+
     /// Returns this thread's part of the node's read cache, if it has one.
     fn read_cache(&self) -> Option<Rc<weft_volume::read_cache::ReadCache>> {
         None
@@ -82,10 +107,13 @@ impl Ownership {
         };
         if let Some(found) = served.found(&self.map()) {
             served.unlock(found);
+            served.connect_store(found);
             engine.set_compression(found.services.compression);
         }
         self.spawn(served.clone().follow_snapshots());
         self.spawn(served.clone().follow_base());
+        self.spawn(served.clone().follow_sharing());
+        self.spawn(served.clone().run_passes());
         self.spawn(served.clone().follow_compression());
         self.spawn(served.follow_key());
     }

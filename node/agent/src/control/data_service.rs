@@ -1,5 +1,6 @@
 //! The gRPC service for the contents of the volumes that this agent serves, and for its cluster keys.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,18 +9,22 @@ use tonic::{Request, Response, Status};
 use weft_block::{BlockDevice as _, BlockError, Device, Durability};
 use weft_common::data_thread::DataThread;
 use weft_encryption::VolumeKey;
+use weft_incarnation::ownership::Ownership;
 use weft_metadata::access::Origin;
+use weft_proto::dedup::{CONTENTS_MAX, FINGERPRINTS_MAX};
 use weft_proto::grpc::admin::data_server::Data;
 use weft_proto::grpc::admin::{
-    CountSnapshotsReply, CountSnapshotsRequest, ListChangesReply, ListChangesRequest, ListKeysReply,
-    ListKeysRequest, NewVolumeKeyReply, NewVolumeKeyRequest, Range, ReadReply, ReadRequest, WriteReply,
-    WriteRequest,
+    BlockVersion, BlocksRequest, CountSnapshotsReply, CountSnapshotsRequest, HashBlocksReply,
+    ListBlocksReply, ListBlocksRequest, ListChangesReply, ListChangesRequest, ListKeysReply, ListKeysRequest,
+    ListedBlock, NewVolumeKeyReply, NewVolumeKeyRequest, Range, ReadBlocksReply, ReadReply, ReadRequest,
+    WriteReply, WriteRequest,
 };
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, format_bytes};
 use weft_security::Access;
 use weft_state::map::Volume;
 use weft_state::security::Role;
+use weft_volume::dedup::{self, Blocks, Place, Version};
 use weft_volume::engine::{Engine, TRANSFER_BYTES_MAX};
 use weft_volume::error::VolumeError;
 
@@ -61,6 +66,44 @@ impl DataService {
         volume: u64,
         work: impl FnOnce(Engine, &Volume) -> Result<F, Status> + Send + 'static,
     ) -> Result<Response<T>, Status> {
+        self.on_shard(origin, volume, |_, engine, volume| work(engine, volume))
+            .await
+    }
+
+    /// Does [`Self::on_volume`] for the blocks that de-duplication works on. A node gets only those of a store and its members.
+    async fn on_blocks<T: Send + 'static>(
+        &self,
+        origin: Origin,
+        volume: u64,
+        work: impl AsyncFnOnce(Rc<dyn Blocks>) -> Option<T> + Send + 'static,
+    ) -> Result<Response<T>, Status> {
+        let is_node = matches!(&origin.access, Access::Peer(peer) if peer.node().is_some());
+        let start = move |ownership: &Ownership, _, volume: &Volume| {
+            let name = volume.name.clone();
+            if volume.services.key.is_some() {
+                return Err(Status::failed_precondition(format!(
+                    "volume {name} is encrypted, and shares no blocks"
+                )));
+            }
+            let takes_part = volume.is_store() || volume.services.sharing.store.is_some();
+            let blocks = ownership.blocks(volume.id).filter(|_| takes_part || !is_node);
+            Ok(async move {
+                let unavailable =
+                    || Status::unavailable(format!("the blocks of volume {name} cannot be read now"));
+                work(blocks.ok_or_else(unavailable)?)
+                    .await
+                    .ok_or_else(unavailable)
+            })
+        };
+        self.on_shard(origin, volume, start).await
+    }
+
+    async fn on_shard<T: Send + 'static, F: Future<Output = Result<T, Status>> + 'static>(
+        &self,
+        origin: Origin,
+        volume: u64,
+        work: impl FnOnce(&Ownership, Engine, &Volume) -> Result<F, Status> + Send + 'static,
+    ) -> Result<Response<T>, Status> {
         let (permit, id) = (self.admit()?, VolumeId(volume));
         let not_here = move || Status::unavailable(format!("volume {id} is not served here"));
         let shards = self
@@ -78,7 +121,7 @@ impl DataService {
                 if let Some(Role::VolumeOperator(pools)) = origin.access.role() {
                     origin.require(|_| pools.contains(&volume.pool), "use a volume outside its pools")?;
                 }
-                work(engine, volume)?.await
+                work(&shard.ownership, engine, volume)?.await
             });
         done.await
             .map_err(|stopped| Status::unavailable(stopped.to_string()))?
@@ -135,6 +178,36 @@ fn blocks(offset: u64, length: u64) -> Result<LbaRange, Status> {
         start: Lba(offset / BLOCK),
         count: length / BLOCK,
     })
+}
+
+fn versions(request: &BlocksRequest, most: usize) -> Result<Vec<Version>, Status> {
+    if request.blocks.len() > most {
+        return Err(Status::invalid_argument(format!(
+            "{} blocks: name at most {most}",
+            request.blocks.len()
+        )));
+    }
+    let versions = request.blocks.iter();
+    Ok(versions
+        .map(|one| Version::from_numbers([one.block, one.epoch, one.counter]))
+        .collect())
+}
+
+fn listed(listed: &dedup::ListedBlock) -> ListedBlock {
+    let [block, epoch, counter] = listed.version.numbers();
+    let (store_block, stored_bytes) = match listed.place {
+        Place::Own { stored_bytes } => (None, stored_bytes),
+        Place::Store(lba) => (Some(lba.0), 0),
+    };
+    ListedBlock {
+        version: Some(BlockVersion {
+            block,
+            epoch,
+            counter,
+        }),
+        store_block,
+        stored_bytes,
+    }
 }
 
 /// Checks that the engine has its key, and the contents that the map gives the volume.
@@ -227,7 +300,7 @@ impl Data for DataService {
         let read = move |engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
             let device: Device = match snapshot(request.snapshot) {
-                None => std::rc::Rc::new(engine),
+                None => Rc::new(engine),
                 Some(id) => {
                     let found = volume.services.snapshots.get(&id);
                     let found = found
@@ -248,6 +321,12 @@ impl Data for DataService {
         let range = blocks(request.offset, request.data.len() as u64)?;
         let write = move |engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
+            if volume.is_store() {
+                return Err(Status::failed_precondition(format!(
+                    "only Weft writes to {}",
+                    volume.name
+                )));
+            }
             // So a write that was delayed on its way cannot land on a host's data.
             if !volume.allowed_hosts.is_empty() {
                 return Err(Status::failed_precondition(format!(
@@ -278,6 +357,55 @@ impl Data for DataService {
             })
         };
         self.on_volume(origin, request.volume_id, write).await
+    }
+
+    async fn list_blocks(
+        &self,
+        request: Request<ListBlocksRequest>,
+    ) -> Result<Response<ListBlocksReply>, Status> {
+        let ListBlocksRequest {
+            volume_id,
+            first_block,
+        } = *request.get_ref();
+        let list = async move |blocks: Rc<dyn Blocks>| {
+            let page = blocks.list(Lba(first_block)).await?;
+            Some(ListBlocksReply {
+                blocks: page.blocks.iter().map(listed).collect(),
+                next_block: page.next.map(|next| next.0),
+            })
+        };
+        self.on_blocks(Origin::of(&request), volume_id, list).await
+    }
+
+    async fn hash_blocks(
+        &self,
+        request: Request<BlocksRequest>,
+    ) -> Result<Response<HashBlocksReply>, Status> {
+        let versions = versions(request.get_ref(), FINGERPRINTS_MAX)?;
+        let hash = async move |blocks: Rc<dyn Blocks>| {
+            let fingerprints = blocks.fingerprints(versions).await?;
+            Some(HashBlocksReply { fingerprints })
+        };
+        self.on_blocks(Origin::of(&request), request.get_ref().volume_id, hash)
+            .await
+    }
+
+    async fn read_blocks(
+        &self,
+        request: Request<BlocksRequest>,
+    ) -> Result<Response<ReadBlocksReply>, Status> {
+        let versions = versions(request.get_ref(), CONTENTS_MAX)?;
+        let read = async move |blocks: Rc<dyn Blocks>| {
+            let contents = blocks
+                .read(versions)
+                .await?
+                .iter()
+                .map(|block| block.to_vec())
+                .collect();
+            Some(ReadBlocksReply { contents })
+        };
+        self.on_blocks(Origin::of(&request), request.get_ref().volume_id, read)
+            .await
     }
 
     async fn list_keys(&self, _: Request<ListKeysRequest>) -> Result<Response<ListKeysReply>, Status> {

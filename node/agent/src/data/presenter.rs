@@ -321,7 +321,7 @@ impl Presenter {
                 .map(|id| [former, map].map(|map| map.volumes.get(id)))
         };
         let mut services = versions().flatten().flatten().map(|volume| &volume.services);
-        if services.any(|services| services.base.is_some() || !services.snapshots.is_empty()) {
+        if services.any(|services| services.bases().next().is_some() || !services.snapshots.is_empty()) {
             self.follow_snapshots(map);
         }
         if versions().any(|[old, new]| old.and_then(listed) != new.and_then(listed)) {

@@ -86,6 +86,16 @@ impl Shard {
             let io = engine.host_io();
             history.update_rates(now, io, volume);
             history.update_usage(now, &engine, volume);
+            if self
+                .followed
+                .borrow()
+                .volumes
+                .get(id)
+                .is_some_and(|found| found.is_store())
+            {
+                // Hosts' reads of shared blocks count at their own volumes.
+                volume.io = Default::default();
+            }
             sampler.0.insert(key, history);
             host_io.insert(*id, io);
             true

@@ -1,40 +1,38 @@
-//! Gives this node's volumes their bases and their ciphers.
+//! Gives this node's volumes their bases, their ciphers, and the blocks of other volumes.
+
+mod remote;
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use tonic::transport::Endpoint;
 use weft_block::{Device, Io};
 use weft_buffer::Bytes;
 use weft_encryption::{VolumeCipher, VolumeKey};
 use weft_incarnation::base_cache::BaseCache;
 use weft_incarnation::ownership::Resources;
 use weft_incarnation::published::Published;
-use weft_proto::grpc::admin::ListChangesRequest;
-use weft_proto::grpc::admin::data_client::DataClient;
+use weft_proto::id::VolumeId;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
-use weft_security::Identity;
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::services::{self, WrappedKey};
+use weft_volume::dedup::Blocks;
 use weft_volume::map::Changes;
 use weft_volume::read_cache::ReadCache;
 use weft_volume::seams::{Base, Cipher, Env};
 
 use super::presenter::Presenter;
 use crate::cluster_keys::ClusterKeys;
-
-/// Time for the base's owner to list one page.
-const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) use remote::Owners;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
 pub(super) struct NodeResources {
     pub(super) presenter: Rc<Presenter>,
     pub(super) map: Rc<Published<Arc<ClusterMap>>>,
-    pub(super) security: Identity,
+    pub(super) owners: Rc<Owners>,
+    pub(super) dedup_memory_bytes: usize,
     pub(super) keys: Arc<ClusterKeys>,
     pub(super) base_cache: Arc<BaseCache>,
     pub(super) read_cache: Option<Rc<ReadCache>>,
@@ -56,14 +54,30 @@ impl Resources for NodeResources {
         let source = Rc::new(RoutedBase {
             base: *base,
             device: self.presenter.base_device(base)?,
-            map: Rc::clone(&self.map),
-            security: self.security.clone(),
+            owners: Rc::clone(&self.owners),
         });
         Some(self.base_cache.open(base, source, Rc::clone(&self.env)))
     }
 
     fn cipher(&self, volume: &Volume) -> Option<Rc<dyn Cipher>> {
         Some(Rc::new(VolumeCipher::new(volume.id, &self.unwrap(volume)?)))
+    }
+
+    fn blocks(&self, volume: VolumeId) -> Option<Rc<dyn Blocks>> {
+        Some(self.owners.blocks(volume))
+    }
+
+    fn store_changes(
+        &self,
+        since: &services::Base,
+        until: &services::Base,
+        from: Lba,
+    ) -> LocalBoxFuture<'static, Option<Changes>> {
+        self.owners.changes(Some(since), until, from)
+    }
+
+    fn dedup_memory_bytes(&self) -> usize {
+        self.dedup_memory_bytes
     }
 
     fn read_cache(&self) -> Option<Rc<ReadCache>> {
@@ -83,8 +97,7 @@ impl Resources for NodeResources {
 struct RoutedBase {
     base: services::Base,
     device: Device,
-    map: Rc<Published<Arc<ClusterMap>>>,
-    security: Identity,
+    owners: Rc<Owners>,
 }
 
 impl Base for RoutedBase {
@@ -101,34 +114,6 @@ impl Base for RoutedBase {
     }
 
     fn allocated(&self, from: Lba) -> LocalBoxFuture<'static, Option<Changes>> {
-        let (map, security) = (self.map.borrow().clone(), self.security.clone());
-        let request = ListChangesRequest {
-            volume_id: self.base.volume.0,
-            since: 0,
-            until: self.base.snapshot.0,
-            offset: from.0 * BLOCK,
-        };
-        let owner = map.base(&self.base).and_then(|(volume, _)| volume.phase.owner());
-        let list = async move {
-            let endpoint =
-                Endpoint::from_shared(format!("http://{}", map.nodes.get(&owner?.node)?.control_address));
-            let channel = weft_metadata::transport::connect(&endpoint.ok()?, &security)
-                .await
-                .ok()?;
-            let reply = DataClient::new(channel).list_changes(request).await;
-            let reply = reply
-                .inspect_err(|error| tracing::debug!(%error, "cannot list the base's blocks"))
-                .ok()?
-                .into_inner();
-            let ranges = reply.ranges.iter().map(|range| LbaRange {
-                start: Lba(range.offset / BLOCK),
-                count: range.length / BLOCK,
-            });
-            Some(Changes {
-                ranges: ranges.collect(),
-                next: reply.next_offset.map(|offset| Lba(offset / BLOCK)),
-            })
-        };
-        Box::pin(async move { tokio::time::timeout(LIST_TIMEOUT, list).await.ok()? })
+        self.owners.changes(None, &self.base, from)
     }
 }

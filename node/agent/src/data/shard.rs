@@ -31,7 +31,7 @@ use super::metadata::GrpcMetadata;
 use super::network::Gate;
 use super::presenter::{Presenter, PresenterParts, cntlids};
 use super::report::VolumeSampler;
-use super::resources::NodeResources;
+use super::resources::{NodeResources, Owners};
 use super::secrets::SecretCache;
 use super::shards::Shards;
 use crate::cluster_keys::ClusterKeys;
@@ -66,7 +66,7 @@ pub(crate) struct Shard {
     pub(super) gate: Rc<Gate>,
     pub(crate) fabric: Rc<Fabric>,
     pub(crate) presenter: Rc<Presenter>,
-    pub(super) ownership: Rc<Ownership>,
+    pub(crate) ownership: Rc<Ownership>,
     /// The map version that it has applied.
     pub(super) followed: Rc<Published<Arc<ClusterMap>>>,
     has_followed: Cell<bool>,
@@ -128,7 +128,8 @@ impl Shard {
             resources: Rc::new(NodeResources {
                 presenter: presenter.clone(),
                 map: followed.clone(),
-                security,
+                owners: Owners::new(followed.clone(), security),
+                dedup_memory_bytes: options.engine.dedup_memory_bytes(),
                 keys: options.cluster_keys,
                 base_cache: options.base_cache,
                 read_cache: options

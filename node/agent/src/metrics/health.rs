@@ -58,6 +58,11 @@ weft_proto::metrics! {
     POOL_TIER_FILL = "weft_pool_tier_fill_ratio", Gauge, "", ["pool", "tier"],
         "Share of the drives that is allocated, for a pool with a fast pool, by tier: fast or capacity. Only the leader \
          exports it.";
+    POOL_SHARED = "weft_pool_shared_bytes", Gauge, "bytes", ["pool"],
+        "Space that a pool's shared blocks would take in their volumes, without parity. Overwriting them needs it again. \
+         Only the leader exports it, for pools with de-duplication.";
+    POOL_SAVED = "weft_pool_dedup_saved_bytes", Gauge, "bytes", ["pool"],
+        "Space that de-duplication saves in a pool, without parity. Only the leader exports it.";
     VOLUME_HEALTH = "weft_volume_health", Gauge, "", ["volume"],
         "Health of a volume: 0 healthy, 1 degraded, 2 critical, 3 unavailable, 4 lost. The leader exports it \
          for up to 1,000 volumes, the least healthy first.";
@@ -265,6 +270,12 @@ impl Snapshot {
                 for (tier, percent) in [("fast", tiers.fast_percent), ("capacity", tiers.capacity_percent)] {
                     series.add(POOL_TIER_FILL, &[&pool.name, tier], f64::from(percent) / 100.0);
                 }
+            }
+        }
+        for (id, savings) in &health.savings {
+            if let Some(pool) = self.map.pools.get(id) {
+                series.add(POOL_SHARED, &[&pool.name], savings.shared_bytes);
+                series.add(POOL_SAVED, &[&pool.name], savings.saved_bytes);
             }
         }
         for (id, capacity) in &health.pools {

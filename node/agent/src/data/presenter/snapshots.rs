@@ -37,7 +37,7 @@ pub(super) struct PresentedSnapshot {
 impl Presenter {
     /// Applies a cluster map to the snapshots' subsystems.
     pub(super) fn follow_snapshots(&self, map: &ClusterMap) {
-        let bases = map.existing_volumes().filter_map(|clone| clone.services.base);
+        let bases = map.existing_volumes().flat_map(|volume| volume.services.bases());
         let bases: BTreeSet<_> = bases.map(|base| (base.volume, base.snapshot)).collect();
         let wanted: BTreeMap<_, _> = map
             .snapshots()
