@@ -42,6 +42,7 @@ mod clones;
 mod cluster;
 mod command;
 mod connection;
+mod dedup;
 mod drive;
 mod filling;
 mod host;
@@ -131,6 +132,12 @@ pub fn has_zones(seed: u64) -> bool {
     plan::Plan::draw(seed).media() == weft_proto::media::Media::ZONED
 }
 
+/// Whether `seed` de-duplicates its pool.
+#[must_use]
+pub fn dedups(seed: u64) -> bool {
+    plan::Plan::draw(seed).dedups
+}
+
 /// Runs one seed to its end.
 #[must_use]
 pub fn run(seed: u64, trace: bool) -> Outcome {
@@ -161,6 +168,7 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
     }
     Nemesis::new(&cluster).schedule(&hosts[0]);
     snapshots::schedule(&cluster);
+    dedup::schedule(&cluster);
     let sharing = sharing::schedule(&cluster);
     let length = cluster.plan.length + Duration::from_millis(200);
     let backup = recovery::Backup::schedule(&cluster, length);
@@ -192,6 +200,10 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
             }
             Err(failure) => failures.push(failure),
         }
+    }
+    if cluster.plan.dedups && seed.is_multiple_of(2) && failures.is_empty() {
+        failures.extend(dedup::turn_off(&cluster).err());
+        settle(&cluster, &hosts[0], &mut failures);
     }
     if failures.is_empty() {
         failures.extend(snapshots::verify(&cluster));

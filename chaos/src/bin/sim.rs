@@ -41,6 +41,9 @@ struct Arguments {
     /// Runs only the seeds that have zoned drives.
     #[arg(long)]
     zones: bool,
+    /// Runs only the seeds that de-duplicate their pool.
+    #[arg(long)]
+    dedup: bool,
     /// Prints everything that happens.
     #[arg(long)]
     trace: bool,
@@ -83,7 +86,9 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments, seeds: std::ops::Range<u64>) -> Total {
     let seeds = seeds.filter(|seed| !arguments.full_pools || sim::fills_pool(*seed));
     let seeds = seeds.filter(|seed| {
-        (!arguments.tiers || sim::has_tiers(*seed)) && (!arguments.zones || sim::has_zones(*seed))
+        (!arguments.tiers || sim::has_tiers(*seed))
+            && (!arguments.zones || sim::has_zones(*seed))
+            && (!arguments.dedup || sim::dedups(*seed))
     });
     let seeds = Mutex::new(seeds.filter(|seed| !arguments.small_clusters || sim::is_small_cluster(*seed)));
     let total = Mutex::new(Total::default());

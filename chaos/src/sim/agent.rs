@@ -168,6 +168,13 @@ impl Agent {
     }
 
     /// What it would report to the leader now, once it may own volumes.
+    /// Returns the blocks of a volume that one of its threads serves.
+    pub(super) fn blocks(&self, volume: VolumeId) -> Option<Rc<dyn weft_volume::dedup::Blocks>> {
+        self.shards()
+            .iter()
+            .find_map(|shard| shard.ownership.blocks(volume))
+    }
+
     pub(super) fn report(&self) -> Option<AgentReport> {
         let reports = self.shards().iter().map(|shard| shard.ownership.report());
         reports.reduce(|mut all, report| {

@@ -51,7 +51,7 @@ impl Agent {
         let (mut written, device) = (None, gate.device(Caller::new(TRUSTED)));
         let io = match &command.operation {
             Operation::Read | Operation::ReadSnapshot(_) => {
-                let size_bytes = cluster.plan.total_blocks() * BLOCK_BYTES as u64;
+                let size_bytes = weft_block::BlockDevice::info(&engine).blocks * BLOCK_BYTES as u64;
                 let read = match command.operation {
                     Operation::ReadSnapshot(id) => engine.snapshot_device(id, size_bytes).read(range),
                     _ => device.read(range),

@@ -20,6 +20,8 @@ pub(super) struct Plan {
     pub(super) geometry: Geometry,
     /// Whether engines hand computations to other threads.
     pub(super) hands_over: bool,
+    /// The pool is de-duplicated, by a wrong job.
+    pub(super) dedups: bool,
     pub(super) volumes: u16,
     /// Per volume.
     pub(super) blocks: u32,
@@ -185,6 +187,7 @@ impl Plan {
             deallocates: false,
             tiers: None,
             hands_over: false,
+            dedups: false,
         };
         if plan.drains_hung_drive {
             (plan.volumes, plan.threads, plan.length) = (2, 2, Duration::from_secs(17));
@@ -199,6 +202,9 @@ impl Plan {
         plan.deallocates = rng.chance(1, 2);
         plan.tiers = Tiers::draw(&plan, &mut rng);
         plan.hands_over = plan.threads > 1 && rng.chance(2, 3);
+        // The store is one more volume, for which the smallest drives and few open zones have no room.
+        let has_room = plan.drive_mib > 40 && !plan.fills && plan.media() != Media::ZONED;
+        plan.dedups = has_room && !plan.encrypts && !plan.drains_hung_drive && rng.chance(1, 2);
         plan
     }
 

@@ -8,16 +8,18 @@ use futures_util::future::LocalBoxFuture;
 use weft_block::{BlockError, Io};
 use weft_buffer::Bytes;
 use weft_incarnation::ownership::Resources;
-use weft_proto::id::Sequence;
+use weft_proto::id::{Sequence, SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use weft_state::map::Volume;
 use weft_state::services::{self, WrappedKey};
+use weft_volume::dedup::Blocks;
 use weft_volume::map::Changes;
 use weft_volume::read_cache::ReadCache;
 use weft_volume::seams::{Base, Cipher, Timestamp};
 
 use super::agent::Agent;
 use super::command::{HostCommand, Operation};
+use super::dedup::WrongBlocks;
 
 /// Time for the base's owner to list one page.
 const LIST_LIMIT: Duration = Duration::from_secs(2);
@@ -83,6 +85,20 @@ impl Resources for AgentResources {
         Some(agent.base_cache.open(base, source, agent.process.env()))
     }
 
+    fn blocks(&self, volume: VolumeId) -> Option<Rc<dyn Blocks>> {
+        let agent = Weak::clone(&self.agent);
+        Some(Rc::new(WrongBlocks { agent, volume }))
+    }
+
+    fn store_changes(
+        &self,
+        since: &services::Base,
+        until: &services::Base,
+        from: Lba,
+    ) -> LocalBoxFuture<'static, Option<Changes>> {
+        changes(Weak::clone(&self.agent), Some(since.snapshot), *until, from)
+    }
+
     fn read_cache(&self) -> Option<Rc<ReadCache>> {
         self.read_cache.clone()
     }
@@ -121,27 +137,36 @@ impl Base for RoutedBase {
     }
 
     fn allocated(&self, from: Lba) -> LocalBoxFuture<'static, Option<Changes>> {
-        let (agent, base) = (Weak::clone(&self.agent), self.base);
-        let list = move |owner: Rc<Agent>| {
-            let serving = owner.engines.borrow().get(&base.volume).cloned();
-            async move {
-                serving?
-                    .engine
-                    .changes(None, Some(base.snapshot), from)
-                    .await
-                    .ok()
-            }
-            .boxed_local()
-        };
-        let ask = async move {
-            let agent = agent.upgrade()?;
-            let owner = agent.map.borrow().base(&base)?.0.phase.owner()?;
-            agent
-                .cluster
-                .call(&agent.process, owner.node, LIST_LIMIT, list)
-                .await
-                .ok()?
-        };
-        ask.boxed_local()
+        changes(Weak::clone(&self.agent), None, self.base, from)
     }
+}
+
+/// Asks the owner of `base` for a page of its changes.
+fn changes(
+    agent: Weak<Agent>,
+    since: Option<SnapshotId>,
+    base: services::Base,
+    from: Lba,
+) -> LocalBoxFuture<'static, Option<Changes>> {
+    let list = move |owner: Rc<Agent>| {
+        let serving = owner.engines.borrow().get(&base.volume).cloned();
+        async move {
+            serving?
+                .engine
+                .changes(since, Some(base.snapshot), from)
+                .await
+                .ok()
+        }
+        .boxed_local()
+    };
+    let ask = async move {
+        let agent = agent.upgrade()?;
+        let owner = agent.map.borrow().base(&base)?.0.phase.owner()?;
+        agent
+            .cluster
+            .call(&agent.process, owner.node, LIST_LIMIT, list)
+            .await
+            .ok()?
+    };
+    ask.boxed_local()
 }

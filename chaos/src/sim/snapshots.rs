@@ -67,7 +67,7 @@ pub(super) struct Operator {
 }
 
 impl Operator {
-    fn start(cluster: &Rc<Cluster>, number: u16) -> Self {
+    pub(super) fn start(cluster: &Rc<Cluster>, number: u16) -> Self {
         let host = Host::start(cluster, FIRST_OPERATOR + number);
         Self {
             client: Client::new(cluster, &host.process),
