@@ -25,7 +25,9 @@ fn source_id(volume: &Volume) -> &str {
 /// Returns the snapshots that Kubernetes may know.
 pub(crate) fn all(map: &ClusterMap) -> impl Iterator<Item = Found<'_>> {
     map.snapshots().filter(|(volume, _, snapshot)| {
-        volume.services.trashed.is_none() && !snapshot.name.starts_with(names::BASE_PREFIX)
+        volume.services.trashed.is_none()
+            && !volume.is_store()
+            && !snapshot.name.starts_with(names::BASE_PREFIX)
     })
 }
 

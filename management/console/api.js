@@ -7,7 +7,8 @@
  * @typedef {{status: string, checks: Check[]}} Health
  * @typedef {{name: string | null, ec: string, usable_bytes: number, stored_bytes: number | null,
  *   outage_bytes: number | null, rebuild_room_bytes: number | null,
- *   free_for_hosts_bytes: number, too_few_domains: string | null, tiers?: Tiers}} Capacity
+ *   free_for_hosts_bytes: number, too_few_domains: string | null, tiers?: Tiers,
+ *   dedup?: {shared_bytes: number, store_bytes: number, saved_bytes: number}}} Capacity
  * @typedef {{fast_pool: string, fast_percent: number, host_written_bytes: number, fast_written_bytes: number,
  *   capacity_written_bytes: number}} Tiers
  * @typedef {{done: boolean, remaining_bytes: number, done_bytes: number, bytes_per_second: number,
@@ -35,7 +36,7 @@
  * @typedef {{selector: string, every_seconds: number, keep: number, volumes: number}} SelectorSchedule
  * @typedef {{name: string, ec: string, automatic_ec: boolean, domain: string, shards_per_domain: number, volumes: number,
  *   compression: string, trash_seconds: number, quota_bytes: number, rebuild_room: string, classes: string[],
- *   fast_pool: string | null}} Pool
+ *   fast_pool: string | null, dedup: boolean}} Pool
  * @typedef {{name: string, entry: string, pool: string, size_bytes: number, deleted_at: number, purge_at: number,
  *   clones: string[], held: boolean}} Trashed
  * @typedef {{keep: number, keep_within_seconds: number, keep_daily: number, keep_weekly: number, keep_monthly: number}} Retention

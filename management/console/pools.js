@@ -28,7 +28,8 @@ export function capacity(pool) {
     fill(pool),
     muted(`${bytes(pool.stored_bytes)} stored of ${bytes(pool.usable_bytes)}`),
     muted(`With a server down: ${bytes(pool.outage_bytes)}. Rebuild room: ${bytes(pool.rebuild_room_bytes)}`),
-    pool.tiers && muted(describeTiers(pool.tiers)));
+    pool.tiers && muted(describeTiers(pool.tiers)),
+    pool.dedup && muted(`De-duplication saves ${bytes(pool.dedup.saved_bytes)}: ${bytes(pool.dedup.shared_bytes)} of shared blocks take ${bytes(pool.dedup.store_bytes)}`));
 }
 
 /** @param {import("./api.js").Tiers} tiers */
@@ -62,6 +63,7 @@ function change(pool) {
     { name: "quota_bytes", label: "Quota", value: pool.quota_bytes ? bytes(pool.quota_bytes) : "", help: "Such as 10TiB. Empty for none.", parse: orNone(parseSize) },
     { name: "trash_seconds", label: "Keep deleted volumes for", value: pool.trash_seconds ? interval(pool.trash_seconds) : "", help: "Such as 7d. Empty for no trash.", parse: orNone(parseInterval) },
     { name: "compression", label: "Compression of new volumes", value: pool.compression, choices: CODECS },
+    { name: "dedup", label: "De-duplication", value: pool.dedup ? "on" : "off", choices: [["off", "Off"], ["on", "On, except for encrypted volumes"]], parse: (text) => text === "on" },
     ...placement(pool),
     { name: "rebuild_room", label: "Room for the rebuild of", value: pool.rebuild_room, choices: [["domain", "A failure domain"], ["drive", "A drive"], ["none", "Nothing"]] },
   ], (changed) => call("PATCH", path`/pools/${pool.name}`, changed));
@@ -120,6 +122,7 @@ export async function poolPage({ caller, status, name }) {
         ["Drive classes", pool.classes.join(", ")],
         ["Fast pool", pool.fast_pool && link("pool", pool.fast_pool)],
         ["Compression", pool.compression],
+        ["De-duplication", pool.dedup ? "on" : "off"],
         ["Quota", pool.quota_bytes ? bytes(pool.quota_bytes) : "none"],
         ["Trash", pool.trash_seconds ? h("a", { href: href("trash", "", { q: pool.name }) }, interval(pool.trash_seconds)) : "none"],
         ["Rebuild room", pool.rebuild_room],

@@ -107,3 +107,39 @@ tests:
           - exp_labels: { subject: s, severity: warning }
             exp_annotations: { summary: "volume s has damaged backups", runbook: "docs/operating/alerts.md#weftbackupdamaged" }
       - { alertname: WeftBackupDamaged, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="store_unavailable", severity="error", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - { alertname: WeftStoreUnavailable, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftStoreUnavailable
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: critical }
+            exp_annotations: { summary: "volume s cannot read its shared blocks", runbook: "docs/operating/alerts.md#weftstoreunavailable" }
+      - { alertname: WeftStoreUnavailable, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="shared_overcommitted", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - { alertname: WeftSharedOvercommitted, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftSharedOvercommitted
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "pool s has no room for overwrites of its shared blocks", runbook: "docs/operating/alerts.md#weftsharedovercommitted" }
+      - { alertname: WeftSharedOvercommitted, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="dedup_stalled", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - { alertname: WeftDedupStalled, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftDedupStalled
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "the de-duplication of s makes no progress", runbook: "docs/operating/alerts.md#weftdedupstalled" }
+      - { alertname: WeftDedupStalled, eval_time: 20m, exp_alerts: [] }

@@ -37,7 +37,7 @@ pub(crate) enum TaskState {
 pub(crate) struct Task {
     /// Names it under `/tasks`.
     pub(crate) id: String,
-    /// `drain-node`, `drain-drive`, `flatten`, `reencode`, `pool-move`, `scrub` or `rotate-key`, which any agent reports; or `erase`,
+    /// `drain-node`, `drain-drive`, `flatten`, `reencode`, `pool-move`, `scrub`, `dedup` or `rotate-key`, which any agent reports; or `erase`, `dedup-estimate`,
     /// `salvage`, `backup`, `restore`, `verify` or `prune`, which only the agent that runs it knows.
     kind: String,
     /// The name of what it works on.
@@ -63,10 +63,11 @@ pub(crate) enum Work {
     PoolMove,
     Scrub,
     RotateKey,
+    Dedup,
 }
 
 impl Work {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::DrainNode,
         Self::DrainDrive,
         Self::Flatten,
@@ -74,6 +75,7 @@ impl Work {
         Self::PoolMove,
         Self::Scrub,
         Self::RotateKey,
+        Self::Dedup,
     ];
 
     fn kind(self) -> &'static str {
@@ -85,6 +87,7 @@ impl Work {
             Self::PoolMove => "pool-move",
             Self::Scrub => "scrub",
             Self::RotateKey => "rotate-key",
+            Self::Dedup => "dedup",
         }
     }
 
@@ -143,6 +146,11 @@ impl Work {
                     None,
                 )
             }
+            Self::Dedup => {
+                let status = client.dedup_status(Some(subject)).await?.remove(0);
+                task.result = status.is_done().then(|| serde_json::json!(status));
+                (status.is_done(), Some(status.remaining_bytes), status.blocked)
+            }
             Self::RotateKey => (client.key_rotation().await?.rotation_done, None, None),
         };
         task.state = if is_done {
@@ -178,6 +186,14 @@ impl Work {
                     .into_iter()
                     .filter(|(_, applies)| *applies)
                     .map(|(work, _)| (work, volume.name.clone())),
+            );
+        }
+        if map.existing_volumes().any(|volume| volume.is_store()) {
+            let pools = client.dedup_status(None).await?.into_iter();
+            all.extend(
+                pools
+                    .filter(|pool| !pool.is_done())
+                    .map(|pool| (Self::Dedup, pool.pool)),
             );
         }
         if !client.key_rotation().await?.rotation_done {

@@ -100,7 +100,7 @@ impl Client {
             health
                 .volumes
                 .get(&volume.id)
-                .and_then(|status| status.logical_bytes)
+                .and_then(|status| Some(status.logical_bytes? + status.shared_bytes))
         };
         let contents = self
             .contents(&format!("{}@{}", source.name, snapshot.name))

@@ -132,6 +132,9 @@ pub struct PoolStatus {
     /// Its two tiers, if it has a fast pool.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tiers: Option<PoolTiers>,
+    /// What de-duplication saves, if the pool uses it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dedup: Option<weft_state::health::Savings>,
 }
 
 /// How full the two tiers of a pool are, and what its volumes have written to them, each since its owner opened it.
@@ -390,11 +393,12 @@ impl ClusterStatus {
             drives: online.len() + offline.len(),
             drives_online: online.len(),
             drives_down: offline.into_iter().map(|drive| drive.name.clone()).collect(),
-            volumes: map.volumes.len(),
+            volumes: map.volumes.values().filter(|volume| !volume.is_store()).count(),
             volumes_waiting: waiting.map(|volume| volume.name.clone()).collect(),
             pools: pools
-                .map(|(id, space)| {
-                    PoolStatus::new(
+                .map(|(id, space)| PoolStatus {
+                    dedup: health.savings.get(id).copied(),
+                    ..PoolStatus::new(
                         map,
                         map.pools.get(id),
                         space,
@@ -403,7 +407,10 @@ impl ClusterStatus {
                     )
                 })
                 .collect(),
-            volumes_by_health: count_by_health(health),
+            // Stores are left out, since their members have their health.
+            volumes_by_health: count_by_health(health, |id| {
+                !map.volumes.get(id).is_some_and(|volume| volume.is_store())
+            }),
             health: HealthReport::of(health),
             recovery: RebuildStatus::new(map, status, health),
             io: knows_io.then_some(health.io),
@@ -443,6 +450,7 @@ impl PoolStatus {
             too_few_domains: pool
                 .and_then(|pool| refusal::unusable_default(map, pool))
                 .map(|error| error.to_string()),
+            dedup: None,
             tiers: pool
                 .zip(tiers)
                 .and_then(|(pool, status)| PoolTiers::new(map, pool, status)),

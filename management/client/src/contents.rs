@@ -227,7 +227,7 @@ impl Contents {
     }
 
     /// Makes a call to the owner, and repeats it while that is unreachable or does not serve.
-    async fn call<T, F>(&self, call: impl Fn(DataClient<Channel>) -> F) -> Result<T>
+    pub(crate) async fn call<T, F>(&self, call: impl Fn(DataClient<Channel>) -> F) -> Result<T>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {

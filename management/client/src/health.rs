@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_metadata::ClientError;
+use weft_proto::id::VolumeId;
 use weft_state::health::{Check, ClusterHealth, Code, HealthStatus, Severity, Tolerance};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::{ClusterMap, Refusal};
@@ -256,15 +257,21 @@ impl AgentHealth {
             state: agent
                 .map_or("unreachable", |agent| agent.state().unwrap_or("running"))
                 .to_owned(),
-            volumes_by_health: health.as_ref().map(count_by_health).unwrap_or_default(),
+            volumes_by_health: health
+                .as_ref()
+                .map(|health| count_by_health(health, |_| true))
+                .unwrap_or_default(),
             checks: health.map(|health| health.checks).unwrap_or_default(),
         }
     }
 }
 
-pub(crate) fn count_by_health(health: &ClusterHealth) -> BTreeMap<VolumeHealth, usize> {
+pub(crate) fn count_by_health(
+    health: &ClusterHealth,
+    is_counted: impl Fn(&VolumeId) -> bool,
+) -> BTreeMap<VolumeHealth, usize> {
     let mut counts = BTreeMap::new();
-    for volume in health.volumes.values() {
+    for (_, volume) in health.volumes.iter().filter(|(id, _)| is_counted(id)) {
         *counts.entry(volume.health).or_default() += 1;
     }
     counts

@@ -252,6 +252,8 @@ pub struct PoolInfo {
     pub quota_bytes: u64,
     /// The loss after which its data should still fit.
     pub rebuild_room: weft_state::admission::RebuildRoom,
+    /// Whether its volumes share equal blocks.
+    pub dedup: bool,
 }
 
 impl PoolInfo {
@@ -270,10 +272,11 @@ impl PoolInfo {
             trash_seconds: pool.trash_seconds,
             quota_bytes: pool.quota_bytes,
             rebuild_room: pool.rebuild_room,
+            dedup: pool.dedup,
             volumes: map
                 .volumes
                 .values()
-                .filter(|volume| volume.pool == pool.id)
+                .filter(|volume| volume.pool == pool.id && !volume.is_store())
                 .count(),
         }
     }
@@ -320,6 +323,8 @@ pub struct VolumeInfo {
     pub stored_bytes: Option<u64>,
     /// The same before compression.
     pub logical_bytes: Option<u64>,
+    /// Its data in the pool's store of shared blocks, which those two figures leave out.
+    pub shared_bytes: u64,
     /// Space on drives, with parity and garbage; `None` if the owner did not report it.
     pub allocated_bytes: Option<u64>,
     /// The name of the owner's node.
@@ -410,6 +415,7 @@ impl VolumeInfo {
             registrants: table.registrants().iter().map(registrant).collect(),
             io: status.and_then(|status| status.stored_bytes.map(|_| status.io)),
             logical_bytes: status.and_then(|status| status.logical_bytes),
+            shared_bytes: status.map_or(0, |status| status.shared_bytes),
             stored_bytes: status.and_then(|status| status.stored_bytes),
             allocated_bytes: owners.report(volume).allocated_bytes,
             owner: owner.map(|node| node.name.clone()),

@@ -11,7 +11,7 @@ use weft_state::admission::{RebuildRoom, SpaceCommand};
 use weft_state::command::NewPool;
 use weft_state::map::{DomainLevel, DriveClass, Pool};
 use weft_state::rule::PlacementCommand;
-use weft_state::services::ServiceCommand;
+use weft_state::services::{DedupCommand, ServiceCommand};
 use weft_state::tiers::{FastPool, TierCommand};
 use weft_state::{ClusterMap, Command};
 
@@ -123,6 +123,8 @@ pub struct PoolChange {
     pub classes: Option<BTreeSet<DriveClass>>,
     /// Its fast pool, or `Some(None)` to remove that. The data there moves into the pool.
     pub fast_pool: Option<Option<FastPoolSpec>>,
+    /// Whether its volumes share equal blocks. Turning that off copies them back.
+    pub dedup: Option<bool>,
 }
 
 impl PoolChange {
@@ -161,6 +163,9 @@ impl PoolChange {
         }
         if let Some(bytes) = self.quota_bytes {
             plan.add("quota", SpaceCommand::SetQuota { pool, bytes });
+        }
+        if let Some(is_on) = self.dedup {
+            plan.add("de-duplication", DedupCommand::SetPool { pool, is_on });
         }
         if let Some(room) = self.rebuild_room {
             plan.add("rebuild room", SpaceCommand::SetRebuildRoom { pool, room });
@@ -363,7 +368,10 @@ impl Client {
         pool.shards_per_domain = change.shards_per_domain.unwrap_or(pool.shards_per_domain);
         let geometry = change.geometry.unwrap_or(pool.geometry);
         pool.geometry = geometry;
-        let volumes = map.volumes.values().filter(|volume| volume.pool == pool.id);
+        let volumes = map
+            .volumes
+            .values()
+            .filter(|volume| volume.pool == pool.id && !volume.is_store());
         Ok(ChangedPool {
             ec: geometry,
             volumes_unchanged: volumes.filter(|volume| volume.geometry != geometry).count(),

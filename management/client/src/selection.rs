@@ -107,7 +107,7 @@ impl Client {
 }
 
 fn selected<'a>(map: &'a ClusterMap, selector: &'a Selector) -> impl Iterator<Item = &'a Volume> {
-    map.existing_volumes().filter(|volume| {
+    map.user_volumes().filter(|volume| {
         let services = &volume.services;
         services.trashed.is_none() && services.filling.is_none() && selector.matches(&services.labels)
     })

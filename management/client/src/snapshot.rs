@@ -230,7 +230,7 @@ impl Client {
             .unwrap_or_default();
         let listed = map
             .snapshots()
-            .filter(|(volume, ..)| named.is_none_or(|named| named.id == volume.id));
+            .filter(|(volume, ..)| named.map_or(!volume.is_store(), |named| named.id == volume.id));
         let info = |(volume, id, snapshot): (&Volume, SnapshotId, &Snapshot)| SnapshotInfo {
             exclusive_bytes: counted.exclusive_bytes.get(&id.0).copied(),
             ..SnapshotInfo::new(&map, volume, id, snapshot)

@@ -280,7 +280,7 @@ impl Client {
         let volumes: Vec<_> = map
             .volumes
             .values()
-            .filter(|volume| volume.services.trashed.is_none())
+            .filter(|volume| volume.services.trashed.is_none() && !volume.is_store())
             .collect();
         let owners = Owners::query_all(self, &map).await;
         let health = self.assessment(&map).await?;
@@ -458,6 +458,7 @@ impl Client {
     pub async fn delete_volume(&self, name: &str, force: bool) -> Result<DeletedVolume> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
+        volume.check_not_a_store()?;
         if !force && !volume.allowed_hosts.is_empty() {
             let users = users(self, &map, volume).await.join(", ");
             return Err(Error::refused(format!("volume {name} is in use by {users}"))

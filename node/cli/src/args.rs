@@ -196,6 +196,9 @@ pub(crate) enum Command {
     /// Verify stored data, and repair what is damaged.
     #[command(subcommand)]
     Scrub(ScrubCommand),
+    /// Store equal blocks of a pool's volumes once.
+    #[command(subcommand)]
+    Dedup(crate::dedup::DedupCommand),
     /// Show the hosts that have access to volumes, and manage their secrets.
     #[command(subcommand)]
     Host(HostCommand),

@@ -13,6 +13,7 @@ mod cluster;
 mod config;
 mod credential;
 mod csi;
+mod dedup;
 mod drain;
 mod drive;
 mod events;
@@ -202,6 +203,7 @@ impl Session {
             Command::Rebuild(command) => self.rebuild(command).await,
             Command::Cluster(command) => self.cluster(command).await,
             Command::Scrub(command) => self.scrub(command).await,
+            Command::Dedup(command) => self.dedup(command).await,
             Command::Node(command) => self.node(command).await,
             Command::Drive(command) => self.drive(command).await,
             Command::Pool(command) => self.pool(command).await,

@@ -80,8 +80,8 @@ pub(crate) enum PoolCommand {
         /// Pool name.
         pool: String,
     },
-    /// Change a pool's defaults for new volumes, its drives, its fast pool, its placement rule, its quota, or its trash. Its volumes keep their settings.
-    #[command(group(clap::ArgGroup::new("change").args(["ec", "trash", "compression", "domain", "shards_per_domain", "quota", "rebuild_room", "class", "fast_pool", "no_fast_pool"]).required(true).multiple(true)))]
+    /// Change a pool's defaults for new volumes, its drives, its fast pool, its placement rule, its quota, its trash, or its de-duplication. Its volumes keep their settings.
+    #[command(group(clap::ArgGroup::new("change").args(["ec", "trash", "compression", "domain", "shards_per_domain", "quota", "rebuild_room", "class", "fast_pool", "no_fast_pool", "dedup"]).required(true).multiple(true)))]
     Set {
         /// Pool name.
         pool: String,
@@ -111,6 +111,9 @@ pub(crate) enum PoolCommand {
         /// Remove its fast pool. The data there moves into this pool.
         #[arg(long, conflicts_with = "fast_pool")]
         no_fast_pool: bool,
+        /// Whether its volumes share equal blocks, existing data included. With off they copy them back, if the pool has room.
+        #[arg(long, value_name = "SWITCH", value_parser = one_of([("on", true), ("off", false)]))]
+        dedup: Option<bool>,
     },
     /// Delete a pool that has no volumes.
     Delete {
@@ -169,8 +172,10 @@ impl Session {
                 rebuild_room,
                 tiers,
                 no_fast_pool,
+                dedup,
             } => {
                 let mut change = PoolChange::default();
+                change.dedup = dedup;
                 change.fast_pool = tiers.fast_pool().map(Some).or(no_fast_pool.then_some(None));
                 change.classes = (!tiers.class.is_empty()).then(|| tiers.class.into_iter().collect());
                 change.quota_bytes = quota;
@@ -225,8 +230,9 @@ impl Session {
                             .as_ref()
                             .map(|fast| format!(" fast-pool {fast}"))
                             .unwrap_or_default();
+                        let dedup = if pool.dedup { " dedup on" } else { "" };
                         format!(
-                            "{} {} domain {}{shards}{trash}{compression}{quota}{room}{classes}{fast}\n",
+                            "{} {} domain {}{shards}{trash}{compression}{quota}{room}{classes}{fast}{dedup}\n",
                             pool.name, pool.geometry, pool.domain
                         )
                     },
@@ -313,6 +319,15 @@ impl Session {
                 ),
             };
             result["fast_pool"] = json!(fast.as_ref().map(|fast| &fast.name));
+        }
+        if let Some(is_on) = change.dedup {
+            let effect = if is_on {
+                "share equal blocks, except those that are encrypted"
+            } else {
+                "copy their shared blocks back"
+            };
+            text += &format!("the volumes of pool {pool} {effect}; `weft dedup status` shows the progress\n");
+            result["dedup"] = json!(is_on);
         }
         self.output.one(&result, |_| text.clone());
         Ok(())

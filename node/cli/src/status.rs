@@ -144,6 +144,14 @@ fn pool_lines(pool: &PoolStatus) -> String {
         text += &format!("         {}\n", limits.join(", "));
     }
     text.extend(pool.tiers.as_ref().map(tier_lines));
+    text.extend(pool.dedup.map(|savings| {
+        format!(
+            "         de-duplication saves {}: {} of shared blocks take {}\n",
+            format_bytes(savings.saved_bytes),
+            format_bytes(savings.shared_bytes),
+            format_bytes(savings.store_bytes)
+        )
+    }));
     text.extend(
         pool.too_few_domains
             .iter()

@@ -563,6 +563,7 @@ impl Driver {
                 live_bytes,
                 open_bytes: 0,
                 is_final: live_bytes > 0,
+                shared_bytes: 0,
             }),
             coverage: Coverage {
                 earlier_epochs: false,

@@ -16,6 +16,7 @@ mod confinement;
 mod control_plane;
 mod csi;
 mod dashboards;
+mod dedup;
 mod drive_faults;
 mod drive_transport;
 mod encryption;

@@ -4,10 +4,12 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_client::{FastPoolSpec, PoolChange, PoolInfo, PoolSpec};
 use weft_proto::band::{Geometry, PARITY_SHARDS_MAX};
+use weft_transfer::Observer as _;
 
 use crate::failure::{Failure, Result};
 use crate::operation::{Call, Created, Json, Nothing, Operation};
 use crate::paging::Paging;
+use crate::tasks::{Task, Work};
 use crate::values::{Bounded, Class, Codec, Domain, ErasureCode, INTEGER_MAX, Name, Room};
 
 type Shards = Bounded<1, { PARITY_SHARDS_MAX as u64 }>;
@@ -42,8 +44,36 @@ pub(super) fn operations() -> Vec<Operation> {
             "PATCH /pools/{pool}",
             "changePool",
             &["pool set"],
-            "Change a pool's defaults, its drives, its fast pool, its placement rule, its quota, or its trash",
+            "Change a pool's defaults, its drives, its fast pool, its placement rule, its quota, its trash, or its de-duplication",
             change,
+        ),
+        Operation::new(
+            "GET /pools/{pool}/dedup",
+            "getDedup",
+            &["dedup status"],
+            "What de-duplication saves in a pool, and what it is doing",
+            async |call, _: Nothing| {
+                Ok(Json(
+                    call.client().dedup_status(Some(&call["pool"])).await?.remove(0),
+                ))
+            },
+        ),
+        Operation::new(
+            "POST /pools/{pool}/dedup",
+            "startDedup",
+            &["dedup start"],
+            "Run a pass of de-duplication now",
+            async |call, _: Nothing| {
+                call.client().start_dedup(Some(&call["pool"])).await?;
+                Work::Dedup.task(call.client(), &call["pool"]).await
+            },
+        ),
+        Operation::new(
+            "POST /pools/{pool}/dedup/estimate",
+            "estimateDedup",
+            &["dedup estimate"],
+            "Read all data of a pool, and say what de-duplication would save",
+            estimate,
         ),
         Operation::new(
             "DELETE /pools/{pool}",
@@ -118,6 +148,8 @@ struct Change {
     /// Remove its fast pool. The data there moves into this pool.
     #[serde(default)]
     no_fast_pool: bool,
+    /// Whether its volumes share equal blocks. If that is turned off, they copy them back.
+    dedup: Option<bool>,
 }
 
 async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
@@ -132,6 +164,7 @@ async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
     change.classes = given
         .classes
         .map(|classes| classes.iter().map(|class| class.0).collect());
+    change.dedup = given.dedup;
     change.geometry = given.ec.map(|ec| ec.0);
     change.trash_period = given.trash_seconds.map(Bounded::seconds);
     change.compression = given.compression.map(|codec| codec.0);
@@ -141,4 +174,16 @@ async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
     change.rebuild_room = given.rebuild_room.map(|room| room.0);
     let changed = call.client().change_pool(&call["pool"], &change).await?;
     Ok(Json(call.client().pool_after(&changed).await?.info))
+}
+
+async fn estimate(call: Call, _: Nothing) -> Result<Task> {
+    let pool = call.client().pool(&call["pool"]).await?.info.name;
+    let subject = ("dedup-estimate", &call["pool"]);
+    call.service
+        .jobs
+        .start(&call, subject, &(), async move |client, progress| {
+            Ok(client
+                .estimate_dedup(&pool, |done, total| progress.progress(done, total))
+                .await?)
+        })
 }

@@ -137,7 +137,8 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
         "CountSnapshots",
         "ListKeys",
     ];
-    let contents = ["Read", "Write", "NewVolumeKey"];
+    let blocks = ["ListBlocks", "HashBlocks", "ReadBlocks"];
+    let contents = [&["Read", "Write", "NewVolumeKey"][..], &blocks].concat();
     let admin = [
         "Init",
         "Join",
@@ -179,7 +180,7 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
             "a node",
             node.clone(),
             "wrong_name",
-            [&public[..], &members].concat(),
+            [&public[..], &members, &blocks].concat(),
         ),
         (
             "an administrator",
