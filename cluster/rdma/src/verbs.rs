@@ -28,7 +28,7 @@ use self::endpoint::VerbsEndpoint;
 use self::listener::VerbsListener;
 use crate::endpoint::{Endpoint, Fabric, Listener};
 
-/// The least limit of locked memory that is accepted: enough for about 150 queues.
+/// The least limit of locked memory that is accepted: enough for about 80 queues of hosts, and as much for nodes.
 const LOCKED_BYTES_MIN: u64 = 256 << 20;
 
 /// Why RDMA cannot be used on this machine, and what to do about it.
@@ -54,6 +54,13 @@ pub enum Unavailable {
         LOCKED_BYTES_MIN >> 20
     )]
     LockedMemory(u64),
+    /// More than half of this limit of locked memory is in use.
+    #[error(
+        "half of the {} MiB of locked memory are in use, so hosts get no more RDMA queues; set LimitMEMLOCK=infinity in \
+         the unit, or connect with fewer queues",
+        .0 >> 20
+    )]
+    HalfLocked(u64),
 }
 
 /// The machine's RDMA devices. The library is loaded at the first use.
@@ -83,12 +90,30 @@ impl Verbs {
         {
             return Err(Unavailable::Address(address));
         }
-        let is_exempt = capabilities(None).is_ok_and(|own| own.effective.contains(CapabilitySet::IPC_LOCK));
-        match getrlimit(Resource::Memlock).current {
-            Some(limit) if limit < LOCKED_BYTES_MIN && !is_exempt => Err(Unavailable::LockedMemory(limit)),
+        match locked_bytes_max() {
+            Some(limit) if limit < LOCKED_BYTES_MIN => Err(Unavailable::LockedMemory(limit)),
             _ => Ok(()),
         }
     }
+
+    /// Checks that a host may have another queue. Half of a finite limit of locked memory is kept for the queues between
+    /// nodes, which register more as their load grows.
+    ///
+    /// # Errors
+    /// [`Unavailable::HalfLocked`].
+    pub fn check_room_for_hosts() -> Result<(), Unavailable> {
+        room_for_hosts(memory::registered_bytes(), locked_bytes_max())
+    }
+}
+
+fn locked_bytes_max() -> Option<u64> {
+    let is_exempt = capabilities(None).is_ok_and(|own| own.effective.contains(CapabilitySet::IPC_LOCK));
+    getrlimit(Resource::Memlock).current.filter(|_| !is_exempt)
+}
+
+fn room_for_hosts(registered_bytes: u64, limit: Option<u64>) -> Result<(), Unavailable> {
+    let exceeded = limit.filter(|limit| registered_bytes > limit / 2);
+    exceeded.map_or(Ok(()), |limit| Err(Unavailable::HalfLocked(limit)))
 }
 
 impl Fabric for Verbs {
@@ -109,5 +134,17 @@ impl Fabric for Verbs {
             Ok(endpoint)
         }
         .boxed_local()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_get_half_of_a_finite_limit() {
+        assert_eq!(room_for_hosts(u64::MAX, None), Ok(()));
+        assert_eq!(room_for_hosts(128, Some(256)), Ok(()));
+        assert_eq!(room_for_hosts(129, Some(256)), Err(Unavailable::HalfLocked(256)));
     }
 }

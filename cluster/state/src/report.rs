@@ -96,6 +96,9 @@ pub struct AgentStatus {
     pub data_dir_free_bytes: Option<u64>,
     /// Why its Raft member has stopped, if it has.
     pub raft_error: Option<String>,
+    /// What keeps it from using RDMA, if its configuration or an external drive needs that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rdma_error: Option<String>,
     /// The vital task that has failed and the reason, while the agent waits to restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_task: Option<String>,

@@ -143,3 +143,15 @@ tests:
           - exp_labels: { subject: s, severity: warning }
             exp_annotations: { summary: "the de-duplication of s makes no progress", runbook: "docs/operating/alerts.md#weftdedupstalled" }
       - { alertname: WeftDedupStalled, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="rdma_fault", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - { alertname: WeftRdmaFault, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftRdmaFault
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "node s cannot use RDMA fully", runbook: "docs/operating/alerts.md#weftrdmafault" }
+      - { alertname: WeftRdmaFault, eval_time: 20m, exp_alerts: [] }

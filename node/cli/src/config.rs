@@ -62,6 +62,11 @@ fn checked_text(checked: &Checked) -> String {
             .api_listen
             .map(|address| vec!["api".into(), address.to_string()]),
     );
+    rows.extend(
+        config
+            .rdma_listen
+            .map(|address| vec!["rdma".into(), address.to_string()]),
+    );
     rows.push(vec!["transport".into(), config.fabric.transport.label().into()]);
     rows.extend((config.fabric.listen.iter()).map(|address| vec!["fabric".into(), address.to_string()]));
     for repository in &config.api.repositories {

@@ -1,6 +1,7 @@
 //! Memory that is registered with a card.
 
 use std::ffi::{c_int, c_void};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::{io, ptr};
 
 use metrics::{counter, gauge};
@@ -11,6 +12,13 @@ use super::abi::{
 };
 use crate::endpoint::{Access, Remote, Span};
 use crate::metrics::{REGISTERED_BYTES, REGISTRATIONS};
+
+static REGISTERED: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the size of all that this process has registered.
+pub(super) fn registered_bytes() -> u64 {
+    REGISTERED.load(Relaxed)
+}
 
 /// A mapping and its registration. No reference to its bytes is ever made, since the card may change them at any time.
 pub(super) struct Memory {
@@ -53,6 +61,7 @@ impl Memory {
         };
         counter!(REGISTRATIONS).increment(1);
         gauge!(REGISTERED_BYTES).increment(bytes);
+        REGISTERED.fetch_add(bytes.into(), Relaxed);
         Ok(Self {
             library,
             start: start.cast(),
@@ -113,5 +122,6 @@ impl Drop for Memory {
             let _ = munmap(self.start.cast(), self.bytes as usize);
         }
         gauge!(REGISTERED_BYTES).decrement(self.bytes);
+        REGISTERED.fetch_sub(self.bytes.into(), Relaxed);
     }
 }

@@ -179,6 +179,7 @@ codes! {
     FastPoolDown = "fast_pool_down", "fast pools that take no writes";
     FastPoolSmall = "fast_pool_small", "fast pools that are too small for the pools behind them";
     ZonesShort = "zones_short", "zoned pools whose drives allow too few open zones for their volumes";
+    RdmaFault = "rdma_fault", "nodes that need RDMA and cannot use it fully";
     StoreUnavailable = "store_unavailable", "volumes that cannot read their shared blocks";
     SharedOvercommitted = "shared_overcommitted", "pools that have no room for overwrites of all shared blocks";
     DedupStalled = "dedup_stalled", "volumes and pools whose de-duplication makes no progress";

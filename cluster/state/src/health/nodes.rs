@@ -87,6 +87,11 @@ pub(super) fn check_agents(map: &ClusterMap, reports: &Reports, found: &mut Find
             );
             found.add(Code::TaskFailed, Severity::Warning, name, failure, &action);
         }
+        if let Some(error) = &agent.rdma_error {
+            let action =
+                "correct that first: an agent that cannot serve its rdma_listen does not start again";
+            found.add(Code::RdmaFault, Severity::Warning, name, error, action);
+        }
         if let Some(error) = &agent.raft_error {
             let action = format!(
                 "free space in the data directory of {name} or repair its disk; the agent retries by itself"

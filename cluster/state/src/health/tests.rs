@@ -68,6 +68,7 @@ impl Cluster {
                 data_dir_free_bytes: Some(10 << 30),
                 raft_error: None,
                 failed_task: None,
+                rdma_error: None,
                 clock: Some(NOW),
             };
             report.missing_drives = missing.missing.clone();

@@ -44,6 +44,7 @@ struct ControlState {
     /// The local metadata service, unless it has never started.
     monitor: Option<Monitor>,
     data_dir_free_bytes: Option<u64>,
+    rdma_error: Option<String>,
     /// What keeps the agent from its certificate, or from confirming the security phase.
     security_obstacle: Option<String>,
     /// The latest probes of other nodes, and the map that they were made with.

@@ -5,6 +5,7 @@
 mod dial;
 mod gate;
 mod listen;
+mod locked_memory;
 mod plan;
 mod tickets;
 

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::{self, sleep, sleep_until};
+use weft_client::view;
 use weft_common::data_thread::DataThreadStopped;
 use weft_common::supervisor;
 use weft_metadata::client::MetadataClient;
+use weft_rdma::Verbs;
 use weft_state::report::{AgentStatus, REPORT_INTERVAL};
 use weft_state::{ClusterMap, Level};
 
@@ -19,6 +21,9 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Interval between two readings of the data directory's free space.
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Interval between two checks of the RDMA device, its address and the locked memory.
+const RDMA_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How much the time of a heartbeat round may vary between two replies of the leader. Guessed.
 const ROUND_JITTER: Duration = Duration::from_millis(10);
@@ -33,6 +38,7 @@ impl Inspector {
     pub(super) async fn report_periodically(self) -> Result<(), DataThreadStopped> {
         let (client, data_dir) = self.wait_for_data_plane().await?;
         supervisor::spawn("free-space-watcher", self.clone().watch_free_space(data_dir));
+        supervisor::spawn("rdma-watcher", self.clone().watch_rdma());
         supervisor::spawn("link-prober", self.clone().probe_links(client.clone()));
         let mut due = time::Instant::now();
         loop {
@@ -80,6 +86,7 @@ impl Inspector {
             max_level: Level::MAX,
             repositories: self.repositories.clone(),
             clock: Some(weft_security::clock::system_time()),
+            rdma_error: control.rdma_error.clone(),
             data_dir_free_bytes: control.data_dir_free_bytes,
             failed_task: supervisor::failure().map(str::to_owned),
             raft_error: match &control.monitor {
@@ -104,6 +111,34 @@ impl Inspector {
                     ..ClusterMap::default()
                 }),
             );
+        }
+    }
+
+    /// A listener gets no event when its address is removed, so this asks.
+    async fn watch_rdma(self) {
+        loop {
+            sleep(RDMA_CHECK_INTERVAL).await;
+            let Some(sample) = self.control().current_sample() else {
+                continue;
+            };
+            let address = sample
+                .map
+                .nodes
+                .get(&sample.node)
+                .and_then(|node| node.fabric.rdma);
+            let has_rdma_drive = view::drives(&sample.map).any(|drive| !drive.home.transport().is_tcp());
+            let mut error = None;
+            if address.is_some() || has_rdma_drive && !sample.map.is_witness(sample.node) {
+                let check = move || {
+                    Verbs::check(address.map(|address| address.ip())).and(Verbs::check_room_for_hosts())
+                };
+                let checked = tokio::task::spawn_blocking(check).await;
+                error = checked.ok().and_then(Result::err).map(|error| error.to_string());
+            }
+            let former = std::mem::replace(&mut self.control().rdma_error, error.clone());
+            if let Some(error) = error.filter(|error| former.as_ref() != Some(error)) {
+                tracing::warn!("RDMA is impaired: {error}");
+            }
         }
     }
 

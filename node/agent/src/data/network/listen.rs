@@ -19,6 +19,7 @@ use weft_transport::{ALPN_QUIC, ALPN_RDMA, ALPN_TCP, ALPN_TLS, hello, quic, tls}
 
 use super::Network;
 use super::gate::{Gate, Party, deny};
+use super::locked_memory::WithinLockedMemory;
 use crate::data::host_tls::HostAcceptor;
 use crate::data::shard::Shard;
 
@@ -115,7 +116,7 @@ impl Network {
             let redeemed = token.and_then(|token| network.tickets.borrow_mut().redeem(token, Instant::now()));
             let (member, proof) = redeemed.unzip();
             let party = member.unwrap_or_else(|| Party::Host(Arc::new(hosts.without_tls(from))));
-            let authorizer = Some(gate.authorizer(from, party));
+            let authorizer = Some(WithinLockedMemory::around(gate.authorizer(from, party)));
             RdmaAccepted { authorizer, proof }
         };
         let serving = serve_rdma(
