@@ -15,6 +15,7 @@ pub mod compression;
 pub mod dedup;
 pub mod deliberate;
 pub mod fabrics;
+pub mod filter;
 #[cfg(feature = "grpc")]
 pub mod grpc;
 pub mod id;
