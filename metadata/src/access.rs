@@ -26,13 +26,16 @@ pub fn check_method(path: &str, access: &Access) -> Result<(), Denial> {
         ("/weft.admin.v1.Admin", "AttachGuest" | "DetachGuest") => {
             |peer| matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         }
-        ("/weft.admin.v1.Data", "ListChanges" | "CountSnapshots" | "ListKeys") => |_| true,
+        (
+            "/weft.admin.v1.Data",
+            "ListChanges" | "CountSnapshots" | "ListKeys" | "ShowFilters" | "HashProgram",
+        ) => |_| true,
         // The owner checks that a node runs the volume's backups, or that the volume takes part in de-duplication.
         ("/weft.admin.v1.Data", "Read" | "ListBlocks" | "HashBlocks" | "ReadBlocks") => |peer| {
             peer.node().is_some()
                 || matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         },
-        ("/weft.admin.v1.Data", "Write" | "NewVolumeKey") => {
+        ("/weft.admin.v1.Data", "Write" | "NewVolumeKey" | "CheckFilter") => {
             |peer| matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         }
         ("/weft.admin.v1.Admin", _) => is_administrator,

@@ -257,6 +257,7 @@ impl Cluster {
             preferred: None,
             compression: Some(self.plan.compression),
             labels: Default::default(),
+            filters: Default::default(),
         }
     }
 

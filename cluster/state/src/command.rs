@@ -455,6 +455,9 @@ pub struct NewVolume {
     /// Its labels. Level 7.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: crate::labels::Labels,
+    /// Its filters, each with a version. A clone gets those of its source too. Level 7.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filters: Vec<weft_proto::filter::FilterSpec>,
 }
 
 /// Where one band should lie.

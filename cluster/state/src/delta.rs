@@ -89,7 +89,7 @@ fn patched<K: Ord + Clone, V: Clone>(mut table: BTreeMap<K, V>, entries: &Entrie
 }
 
 impl ClusterMap {
-    /// Copies the map without its large tables: nodes, incarnations, drives, volumes and secrets.
+    /// Copies the map without its large tables: nodes, incarnations, drives, volumes, secrets and adapters.
     #[must_use]
     pub fn head(&self) -> Self {
         Self {
@@ -106,6 +106,7 @@ impl ClusterMap {
             outdated: self.outdated.clone(),
             security: self.security,
             secrets: BTreeMap::new(),
+            adapters: BTreeMap::new(),
             cluster_key: self.cluster_key.clone(),
             former_cluster_key: self.former_cluster_key.clone(),
             repositories: self.repositories.clone(),
@@ -127,6 +128,7 @@ impl ClusterMap {
             incarnations: self.incarnations.clone(),
             drives: self.drives.clone(),
             secrets: self.secrets.clone(),
+            adapters: self.adapters.clone(),
             ..self.head()
         }
     }
@@ -163,6 +165,8 @@ pub struct MapDelta {
     drives: Entries<DriveId, Drive>,
     volumes: Entries<VolumeId, Volume>,
     secrets: Entries<Holder, SecretStatus>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    adapters: Entries<String, crate::adapters::ManagedAdapter>,
 }
 
 impl MapDelta {
@@ -177,6 +181,7 @@ impl MapDelta {
             drives: entries(&changed.drives, &new.drives),
             volumes: entries(&changed.volumes, &new.volumes),
             secrets: entries(differing(&old.secrets, &new.secrets), &new.secrets),
+            adapters: entries(differing(&old.adapters, &new.adapters), &new.adapters),
         }
     }
 
@@ -207,6 +212,7 @@ impl MapDelta {
             drives: patched(old.drives, &self.drives),
             volumes: patched(old.volumes, &self.volumes),
             secrets: patched(old.secrets, &self.secrets),
+            adapters: patched(old.adapters, &self.adapters),
             ..self.head.head()
         };
     }

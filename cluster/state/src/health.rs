@@ -129,6 +129,9 @@ pub struct VolumeStatus {
     pub recovery: Recovery,
     /// It is encrypted, and its owner lacks the key.
     pub is_locked: bool,
+    /// Its owner cannot run its filters.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_filter: bool,
     /// Its base, or the store of its shared blocks, is unavailable or lost.
     pub lacks_base: bool,
     /// The servers and drives that may still fail. `None` without a leader, and under a leader of an older release.
@@ -199,6 +202,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     dedup::inherit(state, &mut volumes.volumes, &mut found);
     services::inherit(map, &mut volumes.volumes, &mut found);
     services::check_keys(map, reports, &mut found);
+    services::check_filters(map, &mut found);
     services::check_schedules(map, unix_now, &mut found);
     backups::check(map, reports, unix_now, &mut found);
     drives::check(map, reports, |drive| Some(state.used_mib(drive)), &mut found);

@@ -314,7 +314,8 @@ impl LeaderCore {
         let mut candidates = candidates(map, |_, incarnation| alive.contains(&incarnation));
         let mut takeovers: BTreeMap<NodeId, Vec<(VolumeId, Epoch)>> = BTreeMap::new();
         for volume in orphans {
-            let near = is_large.then(|| choose(volume, map, &in_service, presenting(volume, &candidates)));
+            let near =
+                is_large.then(|| choose(volume, map, &in_service, presenting(volume, map, &candidates)));
             let anywhere = || choose(volume, map, &in_service, candidates.iter());
             let Some(node) = near.flatten().or_else(anywhere) else {
                 continue;
@@ -386,7 +387,7 @@ pub fn plan_moves(
         if owner.node != leaving || volume.move_to.is_some_and(|to| candidates.contains_key(&to)) {
             continue;
         }
-        let near = choose(volume, map, &in_service, presenting(volume, &candidates));
+        let near = choose(volume, map, &in_service, presenting(volume, map, &candidates));
         if let Some(node) = near.or_else(|| choose(volume, map, &in_service, candidates.iter())) {
             candidates
                 .entry(node)
@@ -397,14 +398,16 @@ pub fn plan_moves(
     moves
 }
 
-/// Returns the candidates that present the volume or have it pinned, and are not to be avoided.
+/// Returns the candidates that present the volume or have it pinned, have its filters, and are not to be avoided.
 fn presenting<'a>(
     volume: &Volume,
+    map: &ClusterMap,
     candidates: &'a BTreeMap<NodeId, Candidate>,
 ) -> impl Iterator<Item = (&'a NodeId, &'a Candidate)> + use<'a> {
     let mut found = presenting_among(volume, candidates);
     found.extend(volume.pinned.and_then(|node| candidates.get_key_value(&node)));
-    found.into_iter().filter(|(_, candidate)| !candidate.is_avoided())
+    found.retain(|(node, candidate)| !candidate.is_avoided() && map.has_filters_of(**node, volume));
+    found.into_iter()
 }
 
 /// Returns the entries of the nodes that present `volume`.
@@ -526,6 +529,7 @@ fn choose<'a>(
             let wished = volume.move_to == Some(**node);
             let preferred = volume.phase == Phase::Unowned && volume.preferred == Some(**node);
             (
+                !map.has_filters_of(**node, volume),
                 candidate.fitness.is_unreachable,
                 Reverse(count(&candidate.reached).min(enough)),
                 // A node in maintenance may stop at any moment, while a draining one goes on serving.

@@ -233,6 +233,10 @@ features! {
         Rdma,
         /// The volumes of a pool can share equal blocks.
         Dedup,
+        /// Volumes have filters, and the map says which nodes have them.
+        Filters,
+        /// The map lists the adapters that are managed over the network.
+        ManagedAdapters,
     }
 }
 
@@ -265,6 +269,11 @@ impl Command {
     fn own_level(&self) -> Level {
         // No `_` arm: each new command has to state its level.
         match self {
+            Self::Service(ServiceCommand::SetNodeFilters { .. }) => Feature::Filters.level(),
+            Self::CreateVolume(new) if !new.filters.is_empty() => Feature::Filters.level(),
+            Self::Service(ServiceCommand::Clone { new, .. } | ServiceCommand::CreateEncrypted { new, .. })
+                if !new.filters.is_empty() => Feature::Filters.level(),
+            Self::Service(ServiceCommand::SetAdapter { .. }) => Feature::ManagedAdapters.level(),
             Self::Service(ServiceCommand::Label(_)) => Feature::Labels.level(),
             Self::CreateVolume(new) if !new.labels.is_empty() => Feature::Labels.level(),
             Self::Service(ServiceCommand::Clone { new, .. } | ServiceCommand::CreateEncrypted { new, .. })

@@ -28,6 +28,7 @@
 //!
 //! The reasons are in `docs/design/metadata.md`; what must always hold is in `docs/design/overview.md`.
 
+pub mod adapters;
 pub mod admission;
 pub mod capacity;
 pub mod classes;

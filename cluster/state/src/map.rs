@@ -100,6 +100,9 @@ pub struct ClusterMap {
     /// The schedules that select volumes by their labels. Level 7.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub selections: BTreeMap<Selector, Selection>,
+    /// The adapters that are managed over the network, by name. Level 7.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub adapters: BTreeMap<String, crate::adapters::ManagedAdapter>,
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -122,6 +125,7 @@ impl Default for ClusterMap {
             outdated: None,
             security: Summary::default(),
             secrets: BTreeMap::new(),
+            adapters: BTreeMap::new(),
             cluster_key: None,
             is_partial: false,
             uptime: 0,
@@ -241,6 +245,9 @@ pub struct Node {
     /// What speaks against it as an owner. Level 7.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fitness: Fitness,
+    /// The filters that its agent has last reported. Level 7.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub filters: BTreeSet<weft_proto::filter::FilterId>,
 }
 
 impl Node {

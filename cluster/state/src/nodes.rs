@@ -109,6 +109,7 @@ impl ClusterState {
                 fabric: Default::default(),
                 witness: false,
                 fitness: Default::default(),
+                filters: Default::default(),
             },
         );
         self.map_changed();

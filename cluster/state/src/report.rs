@@ -107,6 +107,9 @@ pub struct AgentStatus {
     /// The names of the backup repositories in its configuration.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub repositories: BTreeSet<String>,
+    /// The filters of its program.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub filters: BTreeSet<weft_proto::filter::FilterId>,
 }
 
 impl AgentReport {
@@ -214,6 +217,9 @@ pub struct VolumeReport {
     pub out_of_space: bool,
     /// It is encrypted, and the owner lacks its key.
     pub is_locked: bool,
+    /// Why the owner cannot run its filters, and so refuses its commands.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filter_error: Option<String>,
     /// Commands that have waited for a limit or for their share, in this epoch.
     pub delayed_commands: u64,
     /// What it has written to its two tiers in this epoch, if it has two.

@@ -9,6 +9,7 @@ mod clones;
 mod compression;
 mod dedup;
 mod filling;
+mod filters;
 mod holds;
 mod keys;
 mod lease;
@@ -25,7 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weft_proto::compression::Compression;
-use weft_proto::id::{Epoch, PoolId, SnapshotId, VolumeId};
+use weft_proto::filter::{FilterId, FilterSpec};
+use weft_proto::id::{Epoch, NodeId, PoolId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::reservation::table::{Notice, ReservationTable};
 
@@ -36,6 +38,7 @@ pub use clones::{Base, CHAIN_FLATTENED_ABOVE};
 pub(crate) use dedup::stores_are_private;
 pub use dedup::{DedupCommand, Obstacle, PassResult, Sharing, Store};
 pub use filling::{FillCommand, Filling};
+pub(crate) use filters::check_new_filters;
 pub(crate) use holds::held_snapshots_stay;
 pub use holds::{Hold, HoldCommand};
 pub use keys::WrappedKey;
@@ -113,6 +116,9 @@ pub struct Services {
     /// Its part in de-duplication. Level 7.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub sharing: Sharing,
+    /// Its filters, from the host's side down. They never change. Level 7.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub filters: Vec<FilterSpec>,
 }
 
 impl Services {
@@ -287,6 +293,16 @@ pub enum ServiceCommand {
     Label(LabelCommand),
     /// Changes de-duplication. Level 7.
     Dedup(DedupCommand),
+    /// The leader records the filters that a node's agent reports. Level 7.
+    SetNodeFilters {
+        node: NodeId,
+        filters: BTreeSet<FilterId>,
+    },
+    /// Adds, changes or removes an adapter that is managed over the network. Level 7.
+    SetAdapter {
+        name: String,
+        adapter: Option<crate::adapters::ManagedAdapter>,
+    },
 }
 
 impl From<ServiceCommand> for Command {
@@ -333,6 +349,8 @@ impl ServiceCommand {
             Self::Dedup(command) => command.acts(),
             Self::SetTrashPeriod { .. }
             | Self::SetQosCeiling { .. }
+            | Self::SetNodeFilters { .. }
+            | Self::SetAdapter { .. }
             | Self::Backup(_)
             | Self::SetPoolCompression { .. }
             | Self::SetClusterKey { .. }
@@ -348,6 +366,7 @@ impl ServiceCommand {
             | Self::ConfirmRevert { .. }
             | Self::Rewrap { .. }
             | Self::SetReservations { .. }
+            | Self::SetNodeFilters { .. }
             | Self::ConfirmKey { .. } => None,
             Self::CreateSnapshot(new) if new.schedule.is_some() => None,
             Self::AbortSnapshot { .. } | Self::ConfirmFlatten { .. } => Some(Sender::Cluster),
@@ -447,6 +466,8 @@ impl ClusterState {
             C::Fill(command) => self.change_filling(command),
             C::Backup(command) => self.change_backups(command),
             C::Label(command) => self.change_labels(command),
+            C::SetNodeFilters { node, filters } => self.set_node_filters(node, filters),
+            C::SetAdapter { name, adapter } => self.set_adapter(name, adapter),
             C::Dedup(command) => self.change_dedup(command),
         }
     }
@@ -569,6 +590,10 @@ pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
         let is_exposed =
             source.is_some_and(|(source, _)| source.services.key.is_some()) && services.key.is_none();
         check(!is_exposed, "is a plain clone of an encrypted volume");
+        check(
+            source.is_none_or(|(source, _)| services.filters.ends_with(&source.services.filters)),
+            "is a clone without the filters of its base",
+        );
         let is_known = |revert: Revert| services.snapshots.contains_key(&revert.snapshot);
         check(
             services.pending_revert().is_none_or(is_known),

@@ -250,6 +250,7 @@ pub(crate) fn new_volume(name: &str) -> NewVolume {
         preferred: None,
         compression: Default::default(),
         labels: Default::default(),
+        filters: Default::default(),
     }
 }
 

@@ -71,6 +71,8 @@ impl ClusterState {
         services.set_compression(new.compression.unwrap_or(pool.compression));
         crate::labels::check(&new.labels).map_err(Refusal::Conflict)?;
         services.labels.clone_from(&new.labels);
+        crate::services::check_new_filters(&new.filters)?;
+        services.filters.clone_from(&new.filters);
         let services = self.map.with_selected_schedules(services);
         self.check_geometry(geometry)?;
         self.check_size(new.size_bytes, geometry)?;
@@ -110,6 +112,7 @@ impl ClusterState {
             preferred,
             compression: _,
             labels: _,
+            filters: _,
         } = new;
         self.will_change_volume(id);
         self.map.volumes.insert(

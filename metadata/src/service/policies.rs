@@ -80,6 +80,7 @@ impl Driver {
                 state.observations(leader, policies.term, voters, &reports),
             )
         });
+        commands.extend(map.filter_updates(&reports));
         commands.truncate(BATCH_MAX);
         observations.truncate(BATCH_MAX);
         // Moves go first: they are decided on a map that an operator may change at any moment.

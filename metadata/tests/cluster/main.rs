@@ -321,6 +321,7 @@ fn volume(pool: PoolId, name: &str) -> Command {
         preferred: None,
         compression: Default::default(),
         labels: Default::default(),
+        filters: Default::default(),
     })
 }
 

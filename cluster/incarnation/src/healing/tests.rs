@@ -91,6 +91,7 @@ fn map(nodes: u32) -> ClusterMap {
         preferred: None,
         compression: Default::default(),
         labels: Default::default(),
+        filters: Default::default(),
     }));
     state.map
 }

@@ -42,6 +42,10 @@ const KEY_RETRY: Duration = Duration::from_millis(100);
 pub trait Resources {
     /// Returns the way to a clone's base, unless that does not exist.
     fn base(&self, base: &services::Base) -> Option<Rc<dyn Base>>;
+    /// Returns the base of `clone` in the form in which the clone's filters store blocks.
+    fn below_filters(&self, _clone: &Volume, base: Rc<dyn Base>) -> Rc<dyn Base> {
+        base
+    }
     /// Returns the cipher of an encrypted volume, if its cluster key is at hand.
     fn cipher(&self, volume: &Volume) -> Option<Rc<dyn Cipher>>;
     /// Wraps a volume's key with another cluster key, if both are at hand.
@@ -86,7 +90,10 @@ impl Ownership {
     pub(super) fn prepare_services(&self, opening: &Opening, volume: &Volume) {
         let services = &volume.services;
         if let Some(base) = &services.base {
-            let reached = self.parts.resources.base(base);
+            let resources = &self.parts.resources;
+            let reached = resources
+                .base(base)
+                .map(|base| resources.below_filters(volume, base));
             opening.set_base(reached.unwrap_or_else(|| Rc::new(Missing(base.size_bytes))));
         }
         if services.key.is_some() {

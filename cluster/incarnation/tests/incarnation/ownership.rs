@@ -246,6 +246,7 @@ fn add_pool_with_volume(service: &Service, volume: VolumeId, class: DriveClass) 
         preferred: None,
         compression: Default::default(),
         labels: Default::default(),
+        filters: Default::default(),
     }));
 }
 

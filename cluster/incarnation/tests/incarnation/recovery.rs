@@ -165,6 +165,7 @@ impl Scene {
             preferred: None,
             compression: Default::default(),
             labels: Default::default(),
+            filters: Default::default(),
         }));
         for command in commands {
             service.apply(command).unwrap();

@@ -116,8 +116,13 @@ impl NodeView {
             drives: entries(keys(&deltas, |delta| &delta.drives), &map.drives),
             volumes: entries(&volumes, &map.volumes),
             secrets: entries(keys(&deltas, |delta| &delta.secrets), &map.secrets),
+            adapters: entries(keys(&deltas, |delta| &delta.adapters), &map.adapters),
         };
-        let entries = delta.nodes.len() + delta.incarnations.len() + delta.drives.len() + delta.secrets.len();
+        let entries = delta.nodes.len()
+            + delta.incarnations.len()
+            + delta.drives.len()
+            + delta.secrets.len()
+            + delta.adapters.len();
         let former_head = ClusterMap {
             version: map.version,
             ..self.head.head()

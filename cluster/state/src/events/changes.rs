@@ -178,6 +178,21 @@ impl Changes<'_> {
             (true, false) => cluster.add("settings_changed", "no longer requires a secret of every host"),
             _ => {}
         }
+        for (name, adapter) in &after.adapters {
+            if before.adapters.get(name) != Some(adapter) {
+                cluster.add(
+                    "adapter_added",
+                    format!("manages adapter {name} at {}", adapter.address),
+                );
+            }
+        }
+        for name in before
+            .adapters
+            .keys()
+            .filter(|name| !after.adapters.contains_key(*name))
+        {
+            cluster.add("adapter_removed", format!("no longer manages adapter {name}"));
+        }
         for (kind, predicate) in super::services::selection_changes(before, after) {
             cluster.add(kind, predicate);
         }

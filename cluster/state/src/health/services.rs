@@ -99,6 +99,28 @@ pub(super) fn check_keys(map: &ClusterMap, reports: &Reports, found: &mut Findin
     }
 }
 
+/// Names the nodes to which a volume with filters cannot fail over.
+pub(super) fn check_filters(map: &ClusterMap, found: &mut Findings) {
+    let filters = map.existing_volumes().flat_map(|volume| &volume.services.filters);
+    let needed: BTreeMap<_, _> = filters
+        .map(|filter| ((&filter.name, filter.version), filter))
+        .collect();
+    for node in map.nodes.values().filter(|node| !node.witness) {
+        let missing = needed.values().filter(|filter| !node.has_filter(filter));
+        let missing = Vec::from_iter(missing.map(|filter| filter.title()));
+        if !missing.is_empty() {
+            let action = "run the program that has the filter on every node; see `weft filter list`";
+            found.add(
+                Code::FilterMissing,
+                Severity::Warning,
+                &node.name,
+                &missing.join(", "),
+                action,
+            );
+        }
+    }
+}
+
 /// Names the volumes whose schedule has stopped taking snapshots.
 pub(super) fn check_schedules(map: &ClusterMap, unix_now: u64, found: &mut Findings) {
     for volume in map

@@ -70,6 +70,7 @@ impl Cluster {
                 failed_task: None,
                 rdma_error: None,
                 clock: Some(NOW),
+                filters: Default::default(),
             };
             report.missing_drives = missing.missing.clone();
             for volume in map.owned_by(report.incarnation) {

@@ -180,6 +180,7 @@ impl Assessed<'_> {
             health: self.redundancy.health,
             failures_to_spare: self.redundancy.failures_to_spare,
             is_locked: self.report.is_some_and(|report| report.is_locked),
+            lacks_filter: self.filter_error().is_some(),
             may_fail: self.tolerance,
             ..VolumeStatus::default()
         };
@@ -188,6 +189,7 @@ impl Assessed<'_> {
             status.failures_to_spare = 0;
         }
         if self.is_unserved
+            || status.lacks_filter
             || self
                 .report
                 .is_some_and(|report| !report.leased || report.is_locked)
@@ -218,6 +220,10 @@ impl Assessed<'_> {
             *rebuild_bytes = self.redundancy.missing_bytes.max(*rebuild_bytes);
         }
         status
+    }
+
+    fn filter_error(&self) -> Option<&str> {
+        self.report?.filter_error.as_deref()
     }
 
     /// Whether shards that are still to be separated make the data depend on one server.
@@ -277,6 +283,12 @@ impl Assessed<'_> {
                 detail = format!("needs key {key}");
                 let action = "add that key to the owner's key file or key service; `weft key status` says what it found";
                 (Code::VolumeLocked, Severity::Error, action.to_owned())
+            }
+            VolumeHealth::Unavailable if let Some(error) = self.filter_error() => {
+                error.clone_into(&mut detail);
+                let action = "run a program with that filter on the nodes, and give it what it needs there; \
+                              `weft filter list` shows which nodes have it";
+                (Code::FilterFailed, Severity::Error, action.to_owned())
             }
             VolumeHealth::Unavailable => {
                 let owner = self.volume.phase.owner();

@@ -155,7 +155,10 @@ fn has_handicap(report: &AgentReport) -> bool {
 
 fn is_served(volume: &Volume, reports: &Reports) -> bool {
     owner_report(volume, reports).is_some_and(|(_, report)| {
-        report.leased && !report.is_locked && report.redundancy.health < VolumeHealth::Unavailable
+        report.leased
+            && !report.is_locked
+            && report.filter_error.is_none()
+            && report.redundancy.health < VolumeHealth::Unavailable
     })
 }
 
@@ -274,7 +277,7 @@ impl<'a> Agent<'a> {
         }
     }
 
-    /// Whether it has the volume's key, could be granted a band in the next epoch, and can read every band.
+    /// Whether it has the volume's key and filters, could be granted a band in the next epoch, and can read every band.
     fn can_serve(&self, state: &ClusterState, volume: &Volume) -> bool {
         let map = &state.map;
         let key = volume.services.key.as_ref();
@@ -293,6 +296,7 @@ impl<'a> Agent<'a> {
             .into_iter()
             .flat_map(|layout| layout.bands.values());
         has_key
+            && self.node.missing_filter(volume).is_none()
             && can_write
             && records.all(|record| {
                 let readable = record

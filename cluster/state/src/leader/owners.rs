@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use weft_proto::filter::FilterSpec;
 use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
 
 use crate::events::MoveCause;
@@ -78,6 +79,8 @@ struct Movable<'a> {
     health: VolumeHealth,
     /// Its owner lacks its key.
     is_locked: bool,
+    /// Its owner cannot run its filters.
+    lacks_filter: bool,
     tracked: &'a Tracked,
 }
 
@@ -209,6 +212,7 @@ impl OwnerPolicy {
                 owner: owner.node,
                 health,
                 is_locked: report.is_locked,
+                lacks_filter: report.filter_error.is_some(),
                 tracked,
             })
         };
@@ -234,6 +238,11 @@ fn next_move(now: Duration, map: &ClusterMap, agents: &Agents, movable: &[Movabl
     let mut draining = movable.iter().filter(is_draining);
     draining
         .find_map(|movable| movable.leave(now, agents))
+        .or_else(|| {
+            movable
+                .iter()
+                .find_map(|movable| movable.find_filters(now, agents))
+        })
         .or_else(|| settled().find_map(|movable| movable.to(agents, movable.volume.pinned?, MoveCause::Pin)))
         .or_else(|| {
             optional().find_map(|movable| {
@@ -299,18 +308,19 @@ fn spread<'a>(
 }
 
 impl Movable<'_> {
-    /// Returns the move to `to`, if that agent has settled, has the key, and can use every drive that the owner can.
+    /// Returns the move to `to`, if that agent has settled, has the key and the filters, and can use every drive that the owner can.
     fn to(&self, agents: &Agents, to: NodeId, cause: MoveCause) -> Option<Move> {
         let (owner, target) = (agents.get(&self.owner)?, agents.get(&to)?);
         let settle_time = match cause {
-            MoveCause::Drain => DRAIN_SETTLE_TIME,
+            MoveCause::Drain | MoveCause::UnfitOwner => DRAIN_SETTLE_TIME,
             _ => SETTLE_TIME,
         };
         // A locked volume loses nothing by the move, and must not hold up a drain.
         let needs_key = !(self.is_locked && cause == MoveCause::Drain);
         let is_fit = target.steady_for >= Some(settle_time)
             && target.unusable.is_subset(&owner.unusable)
-            && !(needs_key && self.lacks_key(target));
+            && !(needs_key && self.lacks_key(target))
+            && (self.has_filters(target) || self.lacks_filter && cause == MoveCause::Drain);
         let volume = self.volume.id;
         (is_fit && to != self.owner).then_some(Move { volume, to, cause })
     }
@@ -318,6 +328,29 @@ impl Movable<'_> {
     fn lacks_key(&self, agent: &Agent) -> bool {
         let key = self.volume.services.key.as_ref();
         key.is_some_and(|key| agent.report.missing_keys.contains(&key.cluster_key))
+    }
+
+    fn has_filters(&self, agent: &Agent) -> bool {
+        let has = |filter: &FilterSpec| {
+            agent
+                .report
+                .agent
+                .filters
+                .iter()
+                .any(|id| filter.is_served_by(id))
+        };
+        self.volume.services.filters.iter().all(has)
+    }
+
+    /// Returns the move of a volume whose owner cannot run its filters. A filter may fail on the next node too, for lack of
+    /// a file there, so the nodes are tried in turn, each for the settling time.
+    fn find_filters(&self, now: Duration, agents: &Agents) -> Option<Move> {
+        let owner = agents.get(&self.owner).filter(|_| self.lacks_filter)?;
+        if self.has_filters(owner) && !self.tracked.is_settled(now) {
+            return None;
+        }
+        let mut in_turn = agents.range(self.owner..).chain(agents.range(..self.owner));
+        in_turn.find_map(|(node, _)| self.to(agents, *node, MoveCause::UnfitOwner))
     }
 
     /// Returns the best move off a draining node.
@@ -328,7 +361,7 @@ impl Movable<'_> {
             .filter_map(|node| self.to(agents, *node, MoveCause::Drain));
         moves.min_by_key(|Move { to, .. }| {
             (
-                self.lacks_key(&agents[to]),
+                self.lacks_key(&agents[to]) || !self.has_filters(&agents[to]),
                 volume.pinned != Some(*to),
                 !volume.presentation.includes(*to),
                 self.tracked.node_to_follow(now) != Some(*to),

@@ -36,6 +36,7 @@ fn map(nodes: u32) -> ClusterMap {
                 fitness: Default::default(),
                 state: NodeState::Up,
                 incarnation: Some(incarnation),
+                filters: Default::default(),
             },
         );
         map.incarnations.insert(

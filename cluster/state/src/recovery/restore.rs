@@ -99,6 +99,7 @@ impl ClusterState {
                 fabric: Default::default(),
                 witness: false,
                 fitness: Default::default(),
+                filters: Default::default(),
             });
             restored.witness = node.witness;
         }

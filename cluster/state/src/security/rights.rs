@@ -198,6 +198,7 @@ impl ClusterMap {
         if let Role::VolumeOperator(pools) = role {
             // Their errors may name any volume.
             self.repositories.clear();
+            self.adapters.clear();
             self.pools.retain(|pool, _| pools.contains(pool));
             self.volumes.retain(|_, volume| pools.contains(&volume.pool));
             let labels = self.volumes.values().map(|volume| &volume.services.labels);

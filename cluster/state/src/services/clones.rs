@@ -91,7 +91,7 @@ impl ClusterState {
         &mut self,
         source: VolumeId,
         snapshot: SnapshotId,
-        new: NewVolume,
+        mut new: NewVolume,
         key: Option<WrappedKey>,
     ) -> Result<Reply, Refusal> {
         if let Some(known) = self.created_by(&new) {
@@ -113,6 +113,8 @@ impl ClusterState {
         if volume.services.key.is_some() && key.is_none() {
             return Err(invalid("key", "a clone of an encrypted volume needs one"));
         }
+        new.filters.retain(|own| !volume.services.filters.contains(own));
+        new.filters.extend_from_slice(&volume.services.filters);
         if let (Reply::Volume(id), true) = self.create_with_key(new.clone(), key)? {
             self.volume_mut(id)?.services.base = Some(Base {
                 volume: source,

@@ -384,7 +384,7 @@ fn owners_confirm_and_operators_keep_to_their_pools() {
         epoch: Epoch(1),
     });
     let may = |command: &Command| {
-        let nodes = [1, 2].map(|node| map.node_may(weft_proto::id::NodeId(node), command));
+        let nodes = [1, 2].map(|node| map.node_may(NodeId(node), command));
         let roles =
             [&Role::Administrator, &operator, &Role::ReadOnly].map(|role| map.role_may(role, command));
         (nodes, roles)

@@ -255,6 +255,8 @@ fn each_feature_keeps_its_released_level() {
                 Tiers,
                 Rdma,
                 Dedup,
+                Filters,
+                ManagedAdapters,
             ],
         ),
     ];

@@ -313,6 +313,7 @@ impl ClusterState {
             preferred: None,
             compression: None,
             labels: Default::default(),
+            filters: Default::default(),
         })?;
         let store = self.volume_mut(id)?;
         store.size_bytes = STORE_BYTES;

@@ -1,0 +1,61 @@
+//! The adapters that administrators manage over the network (`docs/design/adapter.md`). Level 7.
+//!
+//! The map only says where they are. Their attachments are in their own data directories.
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::HostId;
+
+use crate::{ClusterState, Refusal, Reply, invalid, names};
+
+/// Most managed adapters of a cluster.
+pub const ADAPTERS_MAX: usize = 4096;
+
+/// Longest address: a DNS name and a port.
+const ADDRESS_BYTES_MAX: usize = 260;
+
+/// How to reach an adapter, and how to recognise it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManagedAdapter {
+    /// Its `--manage-listen`, as `HOST:PORT`.
+    pub address: String,
+    /// Drawn at its first start.
+    pub id: HostId,
+    /// The name of the credential that it presents, in a secure cluster.
+    pub credential: Option<String>,
+}
+
+impl ClusterState {
+    pub(crate) fn set_adapter(
+        &mut self,
+        name: String,
+        adapter: Option<ManagedAdapter>,
+    ) -> Result<Reply, Refusal> {
+        let Some(adapter) = adapter else {
+            let was_known = self.map.adapters.remove(&name).is_some();
+            return Ok(self.reply_to_change(was_known));
+        };
+        for name in std::iter::once(&name).chain(&adapter.credential) {
+            names::check(self.map.level, "name", name)?;
+        }
+        if adapter.address.len() > ADDRESS_BYTES_MAX
+            || !adapter.address.bytes().all(|byte| byte.is_ascii_graphic())
+        {
+            return Err(invalid("address", "HOST:PORT"));
+        }
+        let conflict = match self.map.adapters.get(&name) {
+            Some(known) if known.id != adapter.id => format!(
+                "another adapter is named {name}, at {}; if that one is gone, run `weft adapter remove {name}` first",
+                known.address
+            ),
+            None if self.map.adapters.len() >= ADAPTERS_MAX => {
+                format!("the cluster has {ADAPTERS_MAX} managed adapters, the most it can have; remove one")
+            }
+            known => {
+                let has_changed = known != Some(&adapter);
+                self.map.adapters.insert(name, adapter);
+                return Ok(self.reply_to_change(has_changed));
+            }
+        };
+        Err(Refusal::Conflict(conflict))
+    }
+}
