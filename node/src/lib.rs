@@ -13,6 +13,9 @@ mod logging;
 
 use std::process::ExitCode;
 
+/// The global allocator of a program that calls [`main`]. Compaction takes and returns memory by the hundred, which the C
+/// library's allocator has no quick way for (`docs/design/data-thread.md`).
+pub use mimalloc::MiMalloc as Allocator;
 pub use weft_cli::metrics;
 use weft_cli::{Exit, Invocation};
 pub use weft_common::config;
@@ -23,6 +26,20 @@ pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("WEFT_CO
 /// The `weft` binary: parses the command line, runs the command and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
+    main_with_filters(&[])
+}
+
+/// Does the same as [`main`], for a program whose agent has these filters (`docs/operating/filters.md`).
+#[must_use]
+pub fn main_with_filters(filters: &[weft_filter::Factory]) -> ExitCode {
+    // The allocator's feature `no_thp` keeps the heap from asking for huge pages: an idle agent would take 50 MB more, and
+    // a command may wait while the kernel finds one. It also denies them to the whole process, which guests' memory and
+    // memory drives need. If this fails they are only slower.
+    let _ = rustix::thread::disable_transparent_huge_pages(false);
+    if let Err(message) = weft_agent::filters::install(filters) {
+        eprintln!("weft: {message}");
+        return ExitCode::from(Exit::Failed.code());
+    }
     weft_common::set_version(VERSION);
     weft_common::process::restore_name();
     let invocation = Invocation::parse();

@@ -56,7 +56,8 @@ use metadata::GrpcMetadata;
 use network::Network;
 pub(crate) use report::Sample;
 use report::Sampler;
-use shard::{Shard, ShardOptions};
+pub(crate) use shard::Shard;
+use shard::ShardOptions;
 use shards::{DataThreads, Shards};
 
 /// The state that the first data thread owns. Drives are opened before the data plane starts.

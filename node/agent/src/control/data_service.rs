@@ -6,18 +6,19 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
-use weft_block::{BlockDevice as _, BlockError, Device, Durability};
+use weft_block::{BlockError, Device, Durability};
 use weft_common::data_thread::DataThread;
 use weft_encryption::VolumeKey;
-use weft_incarnation::ownership::Ownership;
 use weft_metadata::access::Origin;
 use weft_proto::dedup::{CONTENTS_MAX, FINGERPRINTS_MAX};
+use weft_proto::filter::FilterSpec;
 use weft_proto::grpc::admin::data_server::Data;
 use weft_proto::grpc::admin::{
-    BlockVersion, BlocksRequest, CountSnapshotsReply, CountSnapshotsRequest, HashBlocksReply,
-    ListBlocksReply, ListBlocksRequest, ListChangesReply, ListChangesRequest, ListKeysReply, ListKeysRequest,
-    ListedBlock, NewVolumeKeyReply, NewVolumeKeyRequest, Range, ReadBlocksReply, ReadReply, ReadRequest,
-    WriteReply, WriteRequest,
+    BlockVersion, BlocksRequest, CheckFilterReply, CheckFilterRequest, CountSnapshotsReply,
+    CountSnapshotsRequest, HashBlocksReply, HashProgramReply, HashProgramRequest, ListBlocksReply,
+    ListBlocksRequest, ListChangesReply, ListChangesRequest, ListKeysReply, ListKeysRequest, ListedBlock,
+    NewVolumeKeyReply, NewVolumeKeyRequest, Range, ReadBlocksReply, ReadReply, ReadRequest, ShowFiltersReply,
+    ShowFiltersRequest, WriteReply, WriteRequest,
 };
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, format_bytes};
@@ -29,7 +30,8 @@ use weft_volume::engine::{Engine, TRANSFER_BYTES_MAX};
 use weft_volume::error::VolumeError;
 
 use crate::cluster_keys::ClusterKeys;
-use crate::data::DataThreadState;
+use crate::data::{DataThreadState, Shard};
+use crate::filters::{self, VolumeFilters};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -78,7 +80,7 @@ impl DataService {
         work: impl AsyncFnOnce(Rc<dyn Blocks>) -> Option<T> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let is_node = matches!(&origin.access, Access::Peer(peer) if peer.node().is_some());
-        let start = move |ownership: &Ownership, _, volume: &Volume| {
+        let start = move |shard: &Shard, _, volume: &Volume| {
             let name = volume.name.clone();
             if volume.services.key.is_some() {
                 return Err(Status::failed_precondition(format!(
@@ -86,7 +88,10 @@ impl DataService {
                 )));
             }
             let takes_part = volume.is_store() || volume.services.sharing.store.is_some();
-            let blocks = ownership.blocks(volume.id).filter(|_| takes_part || !is_node);
+            let blocks = shard
+                .ownership
+                .blocks(volume.id)
+                .filter(|_| takes_part || !is_node);
             Ok(async move {
                 let unavailable =
                     || Status::unavailable(format!("the blocks of volume {name} cannot be read now"));
@@ -102,7 +107,7 @@ impl DataService {
         &self,
         origin: Origin,
         volume: u64,
-        work: impl FnOnce(&Ownership, Engine, &Volume) -> Result<F, Status> + Send + 'static,
+        work: impl FnOnce(&Shard, Engine, &Volume) -> Result<F, Status> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let (permit, id) = (self.admit()?, VolumeId(volume));
         let not_here = move || Status::unavailable(format!("volume {id} is not served here"));
@@ -121,7 +126,7 @@ impl DataService {
                 if let Some(Role::VolumeOperator(pools)) = origin.access.role() {
                     origin.require(|_| pools.contains(&volume.pool), "use a volume outside its pools")?;
                 }
-                work(&shard.ownership, engine, volume)?.await
+                work(&shard, engine, volume)?.await
             });
         done.await
             .map_err(|stopped| Status::unavailable(stopped.to_string()))?
@@ -228,12 +233,25 @@ fn check_readable(engine: &Engine, volume: &Volume) -> Result<(), Status> {
     }
 }
 
+/// Returns the volume's filters, if it has any. Fails unless they run.
+fn running_filters(shard: &Shard, volume: &Volume) -> Result<Option<Rc<VolumeFilters>>, Status> {
+    let filters = shard.filters(volume.id);
+    match filters.as_ref().and_then(|filters| filters.retry()) {
+        Some(error) => Err(Status::unavailable(format!(
+            "volume {} is not served: {error}",
+            volume.name
+        ))),
+        None => Ok(filters),
+    }
+}
+
 fn of_block_error(error: BlockError) -> Status {
     match error {
         BlockError::Unrecovered { start } => Status::data_loss(format!(
             "the data at {} is lost; see `weft health`",
             format_bytes(start.0 * BLOCK)
         )),
+        BlockError::WriteProtected => Status::failed_precondition("a filter of the volume refuses the write"),
         BlockError::CapacityExceeded => Status::failed_precondition(VolumeError::PoolFull.to_string()),
         // Also a range beyond the end: this agent may not know of a resize yet.
         error => Status::unavailable(error.to_string()),
@@ -297,7 +315,7 @@ impl Data for DataService {
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let range = blocks(request.offset, request.length)?;
         self.check_runner(&origin, VolumeId(request.volume_id)).await?;
-        let read = move |engine: Engine, volume: &Volume| {
+        let read = move |shard: &Shard, engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
             let device: Device = match snapshot(request.snapshot) {
                 None => Rc::new(engine),
@@ -308,18 +326,23 @@ impl Data for DataService {
                     engine.snapshot_device(id, found.size_bytes)
                 }
             };
+            let device = filters::above(
+                running_filters(shard, volume)?.as_ref(),
+                device,
+                request.snapshot != 0,
+            );
             Ok(async move {
                 let data = device.read(range).await.map_err(of_block_error)?.to_vec();
                 Ok(ReadReply { data })
             })
         };
-        self.on_volume(origin, request.volume_id, read).await
+        self.on_shard(origin, request.volume_id, read).await
     }
 
     async fn write(&self, request: Request<WriteRequest>) -> Result<Response<WriteReply>, Status> {
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let range = blocks(request.offset, request.data.len() as u64)?;
-        let write = move |engine: Engine, volume: &Volume| {
+        let write = move |shard: &Shard, engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
             if volume.is_store() {
                 return Err(Status::failed_precondition(format!(
@@ -346,7 +369,12 @@ impl Data for DataService {
             engine
                 .check_room_for_copy()
                 .map_err(|error| Status::failed_precondition(error.to_string()))?;
-            let written = engine.write(range.start, &[request.data.into()], Durability::Durable);
+            let device = filters::above(
+                running_filters(shard, volume)?.as_ref(),
+                Rc::new(engine.clone()),
+                false,
+            );
+            let written = device.write(range.start, &[request.data.into()], Durability::Durable);
             Ok(async move {
                 written.await.map_err(of_block_error)?;
                 engine
@@ -356,7 +384,7 @@ impl Data for DataService {
                 Ok(WriteReply {})
             })
         };
-        self.on_volume(origin, request.volume_id, write).await
+        self.on_shard(origin, request.volume_id, write).await
     }
 
     async fn list_blocks(
@@ -406,6 +434,55 @@ impl Data for DataService {
         };
         self.on_blocks(Origin::of(&request), request.get_ref().volume_id, read)
             .await
+    }
+
+    async fn check_filter(
+        &self,
+        request: Request<CheckFilterRequest>,
+    ) -> Result<Response<CheckFilterReply>, Status> {
+        let request = request.into_inner();
+        let mut spec: FilterSpec = request.filter.parse().map_err(Status::invalid_argument)?;
+        spec.version = Some(request.version);
+        let permit = self.admit()?;
+        // A filter that panics on these parameters fails only this call.
+        let created = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            filters::create(&request.volume, &spec).map(drop)
+        });
+        let created = created
+            .await
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
+        created.map_err(Status::failed_precondition)?;
+        Ok(Response::new(CheckFilterReply {}))
+    }
+
+    async fn show_filters(
+        &self,
+        request: Request<ShowFiltersRequest>,
+    ) -> Result<Response<ShowFiltersReply>, Status> {
+        let show = |shard: &Shard, _, volume: &Volume| {
+            let values = running_filters(shard, volume)?
+                .map(|filters| filters.status())
+                .unwrap_or_default();
+            Ok(async move { Ok(ShowFiltersReply { values }) })
+        };
+        self.on_shard(Origin::of(&request), request.get_ref().volume_id, show)
+            .await
+    }
+
+    async fn hash_program(
+        &self,
+        _: Request<HashProgramRequest>,
+    ) -> Result<Response<HashProgramReply>, Status> {
+        let permit = self.admit()?;
+        let hashed = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            weft_common::process::running_digest()
+        });
+        let sha256 = hashed
+            .await
+            .map_err(|error| Status::internal(error.to_string()))??;
+        Ok(Response::new(HashProgramReply { sha256 }))
     }
 
     async fn list_keys(&self, _: Request<ListKeysRequest>) -> Result<Response<ListKeysReply>, Status> {

@@ -43,6 +43,7 @@ use weft_volume::sub_block::{self, SUB_BLOCK_BYTES, SubBlock};
 
 use crate::data::route::{Served, Slot};
 use crate::data::shards::Shards;
+use crate::filters::{self, VolumeFilters};
 use crate::metrics::{OPENING_VOLUMES, SILENCED_VOLUMES};
 pub(super) use drives::drive_subnqn_for;
 
@@ -96,6 +97,7 @@ struct Presented {
 /// A volume engine that runs on this node.
 struct Engine {
     engine: weft_volume::engine::Engine,
+    filters: Option<Rc<VolumeFilters>>,
     block_bytes: u32,
     throttle: Throttle,
     /// In front of the throttle.
@@ -209,6 +211,11 @@ impl Presenter {
         engines
             .get(&volume)
             .map(|found| (found.engine.clone(), !found.lease_lost))
+    }
+
+    /// Returns the filters of a volume that has any, and an engine here.
+    pub(super) fn filters(&self, volume: VolumeId) -> Option<Rc<VolumeFilters>> {
+        self.engines.borrow().get(&volume)?.filters.clone()
     }
 
     /// Returns the number of commands that have waited at the volume's throttle.
@@ -545,17 +552,22 @@ impl Presenter {
 }
 
 impl Observer for Presenter {
-    /// Routes the volume to its new local engine, through its gate and its throttle.
+    /// Routes the volume to its new local engine, through its gate, its throttle and its filters.
     fn serves(&self, volume: VolumeId, _owner: Owner, engine: &weft_volume::engine::Engine) {
         let map = self.map.borrow();
-        let found = map.volumes.get(&volume);
-        let block_bytes = found.map_or(BLOCK_BYTES as u32, |found| found.block_bytes);
-        let qos = found.map(|found| found.services.qos).unwrap_or_default();
-        let device = self.with_block_size(Rc::new(engine.clone()), block_bytes);
-        let throttle = self.scheduler.throttle(device, limits(qos));
+        // It has been deleted, and nothing tells which filters it had.
+        let Some(found) = map.volumes.get(&volume) else {
+            return;
+        };
+        let block_bytes = found.block_bytes;
+        let filters = VolumeFilters::of(found);
+        let device = filters::above(filters.as_ref(), Rc::new(engine.clone()), false);
+        let device = self.with_block_size(device, block_bytes);
+        let throttle = self.scheduler.throttle(device, limits(found.services.qos));
         let (metadata, env) = (Rc::clone(&self.metadata), Rc::clone(&self.env));
         let engine = Engine {
             engine: engine.clone(),
+            filters,
             block_bytes,
             gate: reservations::gate(&map, volume, engine, Rc::new(throttle.clone()), metadata, env),
             throttle,

@@ -80,6 +80,7 @@ impl Shard {
             // The engine's own lease lapses for a moment whenever it seals a band.
             volume.leased = has_lease;
             volume.is_locked = engine.is_locked();
+            volume.filter_error = self.presenter.filters(*id).and_then(|filters| filters.retry());
             volume.delayed_commands = self.presenter.delayed_commands(*id);
             let key = (*id, volume.epoch);
             let mut history = before.remove(&key).unwrap_or_default();

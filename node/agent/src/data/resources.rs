@@ -24,6 +24,7 @@ use weft_volume::seams::{Base, Cipher, Env};
 
 use super::presenter::Presenter;
 use crate::cluster_keys::ClusterKeys;
+use crate::filters::VolumeFilters;
 pub(super) use remote::Owners;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -57,6 +58,13 @@ impl Resources for NodeResources {
             owners: Rc::clone(&self.owners),
         });
         Some(self.base_cache.open(base, source, Rc::clone(&self.env)))
+    }
+
+    fn below_filters(&self, clone: &Volume, base: Rc<dyn Base>) -> Rc<dyn Base> {
+        match VolumeFilters::of(clone) {
+            Some(filters) => filters.below(base),
+            None => base,
+        }
     }
 
     fn cipher(&self, volume: &Volume) -> Option<Rc<dyn Cipher>> {

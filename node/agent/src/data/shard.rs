@@ -201,6 +201,11 @@ impl Shard {
         Some((self.presenter.engine(volume)?.0, self.followed.borrow().clone()))
     }
 
+    /// Returns the filters of a volume that has any, and is served here.
+    pub(crate) fn filters(&self, volume: VolumeId) -> Option<Rc<crate::filters::VolumeFilters>> {
+        self.presenter.filters(volume)
+    }
+
     /// Returns the live state of its volumes, and their connected hosts, as JSON objects by volume.
     pub(super) fn inspect(&self) -> [serde_json::Value; 2] {
         let mut volumes = self.ownership.inspect();

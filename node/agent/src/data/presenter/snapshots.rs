@@ -139,6 +139,7 @@ impl Presenter {
             Some(local) => match local.path(&presented.slot) {
                 (Served::Here(_), state) => {
                     let device = local.engine.snapshot_device(id, presented.size_bytes);
+                    let device = crate::filters::above(local.filters.as_ref(), device, true);
                     (
                         Served::Here(self.with_block_size(device, local.block_bytes)),
                         state,
