@@ -12,7 +12,15 @@ use crate::request::{Result, invalid};
 
 /// Those that can be changed later.
 const MUTABLE: [&str; 5] = ["compression", "maxIops", "maxBandwidth", "burstMs", "weight"];
-const FIXED: [&str; 6] = ["pool", "ec", "noRedundancy", "blockSize", "encrypt", "labels"];
+const FIXED: [&str; 7] = [
+    "pool",
+    "ec",
+    "noRedundancy",
+    "blockSize",
+    "encrypt",
+    "labels",
+    "filters",
+];
 
 /// What the provisioner adds with `--extra-create-metadata`, and the label for each.
 const CLAIM_LABELS: [(&str, &str); 2] = [
@@ -85,6 +93,12 @@ impl Parameters {
                 let labels = value.split(',').filter(|label| !label.trim().is_empty());
                 options.labels = labels
                     .map(labels::parse_label)
+                    .collect::<std::result::Result<_, _>>()?;
+            }
+            "filters" => {
+                options.filters = value
+                    .split_whitespace()
+                    .map(str::parse)
                     .collect::<std::result::Result<_, _>>()?;
             }
             "blockSize" if matches!(value, "512" | "4096") => self.block_bytes = value.parse().ok(),

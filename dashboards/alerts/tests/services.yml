@@ -155,3 +155,27 @@ tests:
           - exp_labels: { subject: s, severity: warning }
             exp_annotations: { summary: "node s cannot use RDMA fully", runbook: "docs/operating/alerts.md#weftrdmafault" }
       - { alertname: WeftRdmaFault, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="filter_failed", severity="error", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - { alertname: WeftFilterFailed, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftFilterFailed
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: critical }
+            exp_annotations: { summary: "the owner of volume s cannot run its filters", runbook: "docs/operating/alerts.md#weftfilterfailed" }
+      - { alertname: WeftFilterFailed, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="filter_missing", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - { alertname: WeftFilterMissing, eval_time: 0m, exp_alerts: [] }
+      - alertname: WeftFilterMissing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "node s lacks a filter", runbook: "docs/operating/alerts.md#weftfiltermissing" }
+      - { alertname: WeftFilterMissing, eval_time: 20m, exp_alerts: [] }

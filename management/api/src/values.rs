@@ -246,6 +246,9 @@ impl<T: JsonSchema> JsonSchema for ByLabel<T> {
 value!(Name(String), String::deserialize, |text: String| validate::name("name", &text).map(|()| text), {
     "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]*$", "minLength": 1, "maxLength": validate::NAME_BYTES_MAX
 });
+value!(Filter(weft_proto::filter::FilterSpec), String::deserialize, |text: String| text.parse::<weft_proto::filter::FilterSpec>(), {
+    "type": "string", "pattern": "^[a-z0-9-]{1,32}(:[a-z0-9-]{1,32}=[!-+.-~-]{0,128}(,[a-z0-9-]{1,32}=[!-+.-~-]{0,128}){0,7})?$"
+});
 value!(LabelValue(String), String::deserialize, |text: String| labels::check_value(&text).map(|()| text), {
     "type": "string", "pattern": "^[A-Za-z0-9._/:@+-]*$", "maxLength": labels::VALUE_BYTES_MAX
 });

@@ -67,6 +67,9 @@ pub struct Description {
     pub encrypted: bool,
     /// The volume's compression.
     pub compression: Compression,
+    /// The volume's filters. The backup holds the blocks as hosts saw them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filters: Vec<weft_proto::filter::FilterSpec>,
 }
 
 /// The cluster that a backup comes from.

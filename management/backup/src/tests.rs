@@ -61,6 +61,7 @@ impl Volume {
             geometry: Geometry { k: 2, m: 1 },
             encrypted: false,
             compression: Default::default(),
+            filters: Default::default(),
         };
         repository.create(description, self, full).await
     }

@@ -36,6 +36,7 @@ impl Client {
         spec.block_bytes = source.block_bytes;
         spec.encrypt = source.services.key.is_some();
         spec.compression = Some(source.services.compression);
+        spec.filters.clone_from(&source.services.filters);
         Ok(spec)
     }
 
@@ -52,7 +53,8 @@ impl Client {
     ) -> Result<crate::SizedVolume> {
         let map = self.map().await?;
         let source = volume_named(&map, volume)?;
-        let (snapshot, new) = (snapshot_named(source, snapshot)?.0, Box::new(spec.resolve(&map)?));
+        let snapshot = snapshot_named(source, snapshot)?.0;
+        let new = Box::new(self.new_volume(&map, spec).await?);
         let key = match spec.encrypt {
             true => Some(self.new_volume_key(&map, new.uuid).await?),
             false => None,

@@ -172,13 +172,34 @@ impl Client {
                     || status.stored_bytes.is_none()
                     || progress.volumes.contains(&volume.name)
             })
-            .or_else(|| progress.missing_key(&map, &health));
+            .or_else(|| progress.missing_key(&map, &health))
+            .or_else(|| progress.missing_filter(&map));
         }
         Ok(progress)
     }
 }
 
 impl DrainProgress {
+    /// Explains why a volume stays whose filters no other node has.
+    fn missing_filter(&self, map: &ClusterMap) -> Option<String> {
+        let others = || {
+            map.nodes
+                .values()
+                .filter(|node| view::node_is_up(node) && !node.draining && !node.witness)
+        };
+        let mut owned = map
+            .volumes
+            .values()
+            .filter(|volume| self.volumes.contains(&volume.name));
+        let volume = owned.find(|volume| {
+            !volume.services.filters.is_empty() && others().all(|node| node.missing_filter(volume).is_some())
+        })?;
+        Some(format!(
+            "volume {} needs a new owner that has its filters; see `weft filter list`",
+            volume.name
+        ))
+    }
+
     /// Explains why an encrypted volume may stay: it moves only to a node that has its key.
     fn missing_key(&self, map: &ClusterMap, health: &ClusterHealth) -> Option<String> {
         let mut owned = map

@@ -145,6 +145,11 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
             compression,
             spec.compression.unwrap_or(compression),
         ),
+        difference(
+            "list of filters",
+            weft_proto::filter::format(&volume.services.filters),
+            weft_proto::filter::format(&spec.filters),
+        ),
         difference("block size", volume.block_bytes, spec.block_bytes),
     ];
     let missing = wanted.allowed_hosts.difference(&volume.allowed_hosts);

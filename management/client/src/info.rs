@@ -351,6 +351,8 @@ pub struct VolumeInfo {
     pub qos: weft_state::services::Qos,
     /// Its labels.
     pub labels: weft_state::labels::Labels,
+    /// Its filters, from the host's side down, each as `NAME[:KEY=VALUE,…]`.
+    pub filters: Vec<String>,
     /// The type of the NVMe reservation that is held.
     pub reservation: Option<&'static str>,
     /// The hosts that have registered for reservations.
@@ -411,6 +413,7 @@ impl VolumeInfo {
             compression: volume.services.compression,
             qos: volume.services.qos,
             labels: volume.services.labels.clone(),
+            filters: volume.services.filters.iter().map(ToString::to_string).collect(),
             reservation: table.held().map(|held| held.rtype.name()),
             registrants: table.registrants().iter().map(registrant).collect(),
             io: status.and_then(|status| status.stored_bytes.map(|_| status.io)),

@@ -169,7 +169,9 @@ pub(crate) fn blocked(
         let code = match (status.health, status.recovery.progress.blocked) {
             (VolumeHealth::Lost, _) => Code::VolumeLost,
             // Data moves without its key.
-            (VolumeHealth::Unavailable, _) if !status.is_locked => Code::VolumeUnavailable,
+            (VolumeHealth::Unavailable, _) if !status.is_locked && !status.lacks_filter => {
+                Code::VolumeUnavailable
+            }
             (_, Some(Blocked::TooManyMissing)) => Code::VolumeUnavailable,
             (_, Some(Blocked::Damaged)) => Code::DataDamaged,
             (_, Some(Blocked::NoSpace | Blocked::NoSpareDomain)) => Code::HealingBlocked,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use weft_proto::filter;
 use weft_state::map::{Phase, Volume};
 use weft_state::services::{FillCommand, Filling, Lease};
 use weft_state::{ClusterMap, Command, Feature};
@@ -156,7 +157,7 @@ impl Client {
                 .await
                 .map(drop);
         }
-        let new = Box::new(spec.resolve(&map)?);
+        let new = Box::new(self.new_volume(&map, spec).await?);
         let key = if spec.encrypt {
             Some(self.new_volume_key(&map, new.uuid).await?)
         } else {
@@ -190,6 +191,8 @@ fn check_same_options(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> R
             "the labels `{}`",
             weft_state::labels::format(&volume.services.labels)
         )
+    } else if filter::format(&volume.services.filters) != filter::format(&spec.filters) {
+        format!("the filters `{}`", filter::format(&volume.services.filters))
     } else if volume.services.key.is_some() != spec.encrypt {
         if spec.encrypt {
             "no encryption"

@@ -8,6 +8,7 @@ use serde::Serialize;
 use weft_metadata::client::ClientError;
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
+use weft_proto::filter::FilterSpec;
 use weft_proto::nqn::Nqn;
 use weft_state::command::{NewVolume, Refusal};
 use weft_state::health::ClusterHealth;
@@ -52,6 +53,8 @@ pub struct VolumeSpec {
     pub compression: Option<Compression>,
     /// Its labels.
     pub labels: Labels,
+    /// Its filters, from the host's side down.
+    pub filters: Vec<FilterSpec>,
 }
 
 /// What a user may choose for a volume that has a source: a snapshot, an image or a backup. The fields are described at
@@ -73,6 +76,8 @@ pub struct VolumeOptions {
     pub compression: Option<Compression>,
     /// Its labels. It gets none from its source.
     pub labels: Labels,
+    /// Filters above those of its source.
+    pub filters: Vec<FilterSpec>,
 }
 
 impl VolumeSpec {
@@ -90,6 +95,7 @@ impl VolumeSpec {
             encrypt: false,
             compression: None,
             labels: Labels::new(),
+            filters: Vec::new(),
         }
     }
 
@@ -105,6 +111,9 @@ impl VolumeSpec {
         self.encrypt |= options.encrypt;
         self.compression = options.compression.or(self.compression);
         self.labels.extend(options.labels.clone());
+        let is_new = |new: &&FilterSpec| self.filters.iter().all(|own| own.to_string() != new.to_string());
+        let added = Vec::from_iter(options.filters.iter().filter(is_new).cloned());
+        self.filters.splice(..0, added);
     }
 
     /// Builds the argument of [`Command::CreateVolume`], with a random UUID, for callers that propose it themselves.
@@ -139,6 +148,7 @@ impl VolumeSpec {
                 .compression
                 .filter(|wanted| !wanted.is_off() || map.supports(Feature::Compression)),
             labels: self.labels.clone(),
+            filters: crate::filters::resolve(map, &self.filters)?,
         })
     }
 }
@@ -164,6 +174,8 @@ pub enum VolumeState {
     WaitingForBase,
     /// An import or a restore has not finished the volume, so no host can use it.
     Unfinished,
+    /// The volume has a filter that its owner cannot run.
+    WaitingForFilter,
 }
 
 impl fmt::Display for VolumeState {
@@ -177,6 +189,7 @@ impl fmt::Display for VolumeState {
             Self::Locked => "locked",
             Self::WaitingForBase => "waiting for its base",
             Self::Unfinished => "unfinished",
+            Self::WaitingForFilter => "waiting for a filter",
         })
     }
 }
@@ -313,7 +326,7 @@ impl Client {
     /// failure domains for its erasure code.
     pub async fn create_volume(&self, spec: &VolumeSpec) -> Result<SizedVolume> {
         let map = self.map_without_volumes().await?;
-        let mut new = spec.resolve(&map)?;
+        let mut new = self.new_volume(&map, spec).await?;
         // The pool's default may change when a server joins, and the result names the code that the volume has.
         let geometry = *new.geometry.get_or_insert(pool_named(&map, &spec.pool)?.geometry);
         let command = match spec.encrypt {
@@ -368,6 +381,13 @@ impl Client {
                     "choose another node, or run `weft node drain {to} --cancel`"
                 )),
             );
+        }
+        if let Some(filter) = map.nodes[&node].missing_filter(&map.volumes[&volume]) {
+            let message = format!(
+                "node {to} lacks filter {}, which volume {name} has",
+                filter.title()
+            );
+            return Err(Error::refused(message).with_hint("choose a node that `weft filter list` names"));
         }
         let pinned = map.supports(Feature::Pins);
         let target = Some(node);
@@ -536,6 +556,7 @@ impl VolumeState {
             Phase::Unowned => Self::Unowned,
             Phase::Recovering { .. } => Self::Recovering,
             Phase::Serving { .. } if status.is_locked => Self::Locked,
+            Phase::Serving { .. } if status.lacks_filter => Self::WaitingForFilter,
             Phase::Serving { .. } if status.lacks_base => Self::WaitingForBase,
             Phase::Serving { .. } if !owners.is_readable(volume, health) => Self::WaitingForDrives,
             Phase::Serving { .. } if volume.services.filling.is_some() => Self::Unfinished,

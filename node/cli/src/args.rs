@@ -199,6 +199,9 @@ pub(crate) enum Command {
     /// Store equal blocks of a pool's volumes once.
     #[command(subcommand)]
     Dedup(crate::dedup::DedupCommand),
+    /// Show the filters that nodes and volumes have.
+    #[command(subcommand)]
+    Filter(crate::filter::FilterCommand),
     /// Show the hosts that have access to volumes, and manage their secrets.
     #[command(subcommand)]
     Host(HostCommand),

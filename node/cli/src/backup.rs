@@ -80,6 +80,9 @@ pub(crate) enum BackupCommand {
         /// Store the data of a volume that was encrypted as plaintext.
         #[arg(long, conflicts_with = "encrypt")]
         no_encrypt: bool,
+        /// Leave out the filters that the volume had.
+        #[arg(long)]
+        no_filters: bool,
         /// Restore the rest of a damaged backup. If any part becomes zeroes, it is listed and the exit code is 1.
         #[arg(long)]
         skip_damaged: bool,
@@ -225,6 +228,7 @@ impl Session {
                 name,
                 new,
                 no_encrypt,
+                no_filters,
                 skip_damaged,
                 origin,
                 place,
@@ -234,6 +238,7 @@ impl Session {
                 let choice = origin.choose(Some(&source))?;
                 let how = RestoreOptions {
                     no_encrypt,
+                    no_filters,
                     skip_damaged,
                 };
                 let restored = watch(async |meter| {

@@ -18,6 +18,7 @@ mod drain;
 mod drive;
 mod events;
 mod exit;
+mod filter;
 mod health;
 mod invocation;
 mod key;
@@ -204,6 +205,7 @@ impl Session {
             Command::Cluster(command) => self.cluster(command).await,
             Command::Scrub(command) => self.scrub(command).await,
             Command::Dedup(command) => self.dedup(command).await,
+            Command::Filter(command) => self.filter(command).await,
             Command::Node(command) => self.node(command).await,
             Command::Drive(command) => self.drive(command).await,
             Command::Pool(command) => self.pool(command).await,

@@ -115,6 +115,8 @@ pub(crate) struct NewVolumeArgs {
     pub(crate) compression: Option<Compression>,
     #[command(flatten)]
     pub(crate) labels: LabelArgs,
+    #[command(flatten)]
+    pub(crate) filters: crate::filter::FilterArgs,
 }
 
 /// `weft volume clone …`
@@ -150,6 +152,7 @@ impl NewVolumeArgs {
         (options.geometry, options.no_redundancy) = (self.ec, self.no_redundancy);
         options.compression = self.compression;
         options.labels.extend(self.labels.label);
+        options.filters = self.filters.filter;
         options
     }
 }

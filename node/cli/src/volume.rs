@@ -93,7 +93,9 @@ pub(crate) enum VolumeCommand {
         compression: Option<Compression>,
         #[command(flatten)]
         labels: LabelArgs,
-        /// Succeed if the volume exists with this size, pool, block size and encryption, and with the erasure code, compression and labels if they are given.
+        #[command(flatten)]
+        filters: crate::filter::FilterArgs,
+        /// Succeed if the volume exists with this size, pool, block size, encryption and filters, and with the erasure code, compression and labels if they are given.
         #[arg(long)]
         if_not_exists: bool,
     },
@@ -219,6 +221,7 @@ impl Session {
                 encrypt,
                 compression,
                 labels,
+                filters,
                 if_not_exists,
             } => {
                 let mut spec = VolumeSpec::new(&name, size);
@@ -229,6 +232,7 @@ impl Session {
                 spec.encrypt = encrypt;
                 spec.compression = compression;
                 spec.labels.extend(labels.label);
+                spec.filters = filters.filter;
                 self.create_volume(&spec, if_not_exists).await?;
             }
             VolumeCommand::Clone(args) => self.clone_volume(args).await?,
@@ -592,6 +596,10 @@ fn details_text(details: &VolumeDetails) -> String {
         ""
     };
     let used = [
+        (
+            "shared blocks",
+            (info.shared_bytes > 0).then(|| format_bytes(info.shared_bytes)),
+        ),
         ("fast pool", info.fast_pool.clone()),
         (
             "moving",
@@ -621,6 +629,10 @@ fn details_text(details: &VolumeDetails) -> String {
             (info.qos != Default::default()).then(|| info.qos.to_string()),
         ),
         ("labels", labels_text(&info.labels)),
+        (
+            "filters",
+            (!info.filters.is_empty()).then(|| info.filters.join(" ")),
+        ),
         ("reservation", info.reservation.map(str::to_owned)),
     ];
     rows.extend(

@@ -135,6 +135,9 @@ with_volume_options!(
         /// Do not encrypt it, even if the original was encrypted.
         #[serde(default)]
         no_encrypt: bool,
+        /// Leave out the filters that the volume had.
+        #[serde(default)]
+        no_filters: bool,
         /// Restore the rest of a damaged backup. The result lists under `skipped` the ranges that became zeroes.
         #[serde(default)]
         skip_damaged: bool,
@@ -148,6 +151,7 @@ async fn restore(call: Call, given: Restore) -> Result<Task> {
     let name = given.name.0.clone();
     let how = RestoreOptions {
         no_encrypt: given.no_encrypt,
+        no_filters: given.no_filters,
         skip_damaged: given.skip_damaged,
     };
     call.service.jobs.start(

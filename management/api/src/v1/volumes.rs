@@ -157,6 +157,24 @@ pub(super) fn operations() -> Vec<Operation> {
             },
         ),
         Operation::new(
+            "GET /volumes/{volume}/filters",
+            "listVolumeFilters",
+            &["filter show"],
+            "The filters of a volume, and what they report",
+            async |call, _: Nothing| Ok(Json(call.client().volume_filters(&call["volume"]).await?)),
+        ),
+        Operation::new(
+            "GET /filters",
+            "listFilters",
+            &["filter list"],
+            "List the filters that nodes and volumes have",
+            async |call, paging: Paging| {
+                Ok(paging.of(call.client().filters().await?, |filter| {
+                    format!("{}/{}", filter.name, filter.version)
+                }))
+            },
+        ),
+        Operation::new(
             "GET /scrubs",
             "listScrubs",
             &["scrub status"],
@@ -247,6 +265,9 @@ macro_rules! with_volume_options {
             encrypt: bool,
             /// Its compression. Default: that of its source, otherwise the pool's.
             compression: Option<$crate::values::Codec>,
+            /// Its filters, above those of its source; the first is nearest to the host.
+            #[serde(default)]
+            filters: Vec<$crate::values::Filter>,
         }
 
         impl $name {
@@ -256,6 +277,7 @@ macro_rules! with_volume_options {
                 options.pool = self.pool.clone().map(|pool| pool.0);
                 (options.geometry, options.no_redundancy) = (self.ec.as_ref().map(|ec| ec.0), self.no_redundancy);
                 (options.encrypt, options.compression) = (self.encrypt, self.compression.as_ref().map(|codec| codec.0));
+                options.filters.extend(self.filters.iter().map(|filter| filter.0.clone()));
                 options
             }
         }

@@ -299,6 +299,7 @@ impl<'a> Job<'a> {
                 geometry: volume.geometry,
                 encrypted: volume.services.key.is_some(),
                 compression: volume.services.compression,
+                filters: volume.services.filters.clone(),
             };
             let source = HeldSnapshot {
                 job: self,

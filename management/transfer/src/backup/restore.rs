@@ -9,6 +9,7 @@ use weft_client::{
     ByteRange, Client, Error, Reference, Result, UnfinishedVolume, VolumeOptions, VolumeSpec, format_bytes,
     validate,
 };
+use weft_proto::filter::FilterSpec;
 
 use super::{Backups, Choice, of_repository, of_volume};
 use crate::{Observer, unless_interrupted};
@@ -32,6 +33,8 @@ pub struct Restored {
 pub struct RestoreOptions {
     /// The volume is not encrypted even if the original was.
     pub no_encrypt: bool,
+    /// Leave out the filters that the volume had.
+    pub no_filters: bool,
     /// Damaged parts of the backup become zeroes, and the rest is restored.
     pub skip_damaged: bool,
 }
@@ -197,6 +200,23 @@ impl Backups {
         let mut spec = VolumeSpec::new(name, backup.size_bytes);
         (spec.block_bytes, spec.encrypt) = (backup.block_bytes, backup.encrypted && !how.no_encrypt);
         spec.compression = Some(backup.compression).filter(|codec| !codec.is_off());
+        // A new volume can have any version of them.
+        let inherited = backup.filters.iter().filter(|_| !how.no_filters).cloned();
+        spec.filters.extend(inherited.map(|filter| FilterSpec {
+            version: None,
+            ..filter
+        }));
+        let map = client.map().await?;
+        if let Some(filter) = spec
+            .filters
+            .iter()
+            .find(|filter| !map.nodes.values().any(|node| node.has_filter(filter)))
+        {
+            return refused(format!(
+                "the volume had filter {}, which no node has; run a program with it, or restore with --no-filters",
+                filter.name
+            ));
+        }
         spec.apply(options);
         if spec.size_bytes < backup.size_bytes {
             return refused(format!(
