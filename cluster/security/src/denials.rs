@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 weft_proto::metrics! {
     ACCESS_DENIED = "weft_access_denied_total", Counter, "", ["port", "reason"],
-        "Connections and calls that were refused, by port (control, fabric, nvme, metrics, api) and reason: \
+        "Connections and calls that were refused, by port (control, fabric, nvme, metrics, api, adapter) and reason: \
          no_certificate, unknown_authority, expired, revoked, not_known_yet, wrong_name, forbidden, wrong_secret, \
          handshake.";
 }

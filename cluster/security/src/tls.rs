@@ -14,8 +14,9 @@ use rustls::{
     SignatureScheme,
 };
 use weft_proto::id::NodeId;
+use weft_state::security::PublicKey;
 
-use crate::{Identity, certificate};
+use crate::{Denial, Identity, certificate};
 
 /// The DNS name in every node's certificate, for clients that have to check one.
 pub(crate) const SERVER_NAME: &str = "weft";
@@ -52,11 +53,21 @@ impl Identity {
     /// Returns the settings of a client that accepts only nodes of its cluster, and only `expected` if that is given.
     #[must_use]
     pub fn client_config(&self, alpn: &[&[u8]], expected: Option<NodeId>) -> Arc<ClientConfig> {
+        self.client_config_for(alpn, Server::Member(self.clone(), expected))
+    }
+
+    /// Returns the settings of a client that accepts only the holder of `key`, which it has from the current trust list.
+    #[must_use]
+    pub fn client_config_for_holder(&self, alpn: &[&[u8]], key: PublicKey) -> Arc<ClientConfig> {
+        self.client_config_for(alpn, Server::Holder(key))
+    }
+
+    fn client_config_for(&self, alpn: &[&[u8]], server: Server) -> Arc<ClientConfig> {
         let mut config = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider has TLS 1.3")
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Member(self.clone(), expected)))
+            .with_custom_certificate_verifier(Arc::new(server))
             .with_client_cert_resolver(Arc::new(self.clone()));
         config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
         config.resumption = Resumption::disabled();
@@ -163,10 +174,14 @@ impl ClientCertVerifier for AnyClient {
     signatures!();
 }
 
+/// The server that a client expects.
 #[derive(Debug)]
-struct Member(Identity, Option<NodeId>);
+enum Server {
+    Member(Identity, Option<NodeId>),
+    Holder(PublicKey),
+}
 
-impl ServerCertVerifier for Member {
+impl ServerCertVerifier for Server {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,
@@ -176,7 +191,12 @@ impl ServerCertVerifier for Member {
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let chain: Vec<_> = [own].into_iter().chain(intermediates).cloned().collect();
-        match self.0.verify_server(&chain, self.1) {
+        let verified = match self {
+            Self::Member(identity, expected) => identity.verify_server(&chain, *expected),
+            Self::Holder(key) if certificate::public_key(own).as_ref() == Some(key) => Ok(()),
+            Self::Holder(_) => Err(Denial::WrongName("the server has another credential".to_owned())),
+        };
+        match verified {
             Ok(()) => Ok(ServerCertVerified::assertion()),
             Err(denial) => Err(CertificateError::Other(OtherError(Arc::new(denial))).into()),
         }
@@ -185,7 +205,7 @@ impl ServerCertVerifier for Member {
     signatures!();
 }
 
-impl crate::Denial {
+impl Denial {
     /// Returns why a client has refused a server's certificate, if that is what ended its handshake.
     #[must_use]
     pub fn of_handshake(error: &std::io::Error) -> Option<&Self> {

@@ -1,5 +1,8 @@
 //! Access to volumes for the guests of a `weft adapter`. Each attachment is a host of its own.
 
+mod attach;
+mod handle;
+mod registry;
 mod secrets;
 
 use std::net::{SocketAddr, UdpSocket};
@@ -17,6 +20,9 @@ use crate::guest::{check_no_other_guest, node_at};
 use crate::owners::Owners;
 use crate::volume::volume_named;
 use crate::{Client, Error, Result, validate};
+pub use attach::{AdapterAttachment, AdapterDetachment, AdapterSocket};
+pub use handle::AdapterHandle;
+pub use registry::{AdapterInfo, AdapterSocketInfo, RemovedAdapter};
 
 /// One socket of one adapter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +40,8 @@ pub struct AdapterSpec {
     pub tls: bool,
     /// The transport of the adapter's paths. RDMA has no TLS.
     pub transport: TransportType,
+    /// The adapter is on another machine than this client, so without `agent` no node is preferred.
+    pub is_remote: bool,
 }
 
 impl AdapterSpec {
@@ -47,6 +55,7 @@ impl AdapterSpec {
             agent: None,
             tls: false,
             transport: TransportType::Tcp,
+            is_remote: false,
         }
     }
 
@@ -107,12 +116,8 @@ impl Client {
                 };
                 Some(node_at(self, &map, agent).await.ok_or_else(unknown)?)
             }
-            None => {
-                let local = only_local(&Vec::from_iter(map.nodes.values().filter_map(address)));
-                map.nodes
-                    .values()
-                    .find(|node| local.is_some() && address(node) == local)
-            }
+            None if spec.is_remote => None,
+            None => local_node(&map),
         };
         let volume = &match own {
             Some(own) => self.present(&map, volume, own.id).await?,
@@ -228,10 +233,13 @@ impl Client {
     }
 }
 
-/// Returns the address that belongs to this machine, if exactly one does.
-fn only_local(addresses: &[SocketAddr]) -> Option<SocketAddr> {
-    let mut local = addresses
-        .iter()
-        .filter(|address| UdpSocket::bind((address.ip(), 0)).is_ok());
-    local.next().copied().filter(|_| local.next().is_none())
+/// Returns the node whose NVMe/TCP address belongs to this machine, if exactly one does.
+#[must_use]
+pub fn local_node(map: &ClusterMap) -> Option<&Node> {
+    let is_local = |address: SocketAddr| UdpSocket::bind((address.ip(), 0)).is_ok();
+    let mut local = map
+        .nodes
+        .values()
+        .filter(|node| node.nvme_address.parse().is_ok_and(is_local));
+    local.next().filter(|_| local.next().is_none())
 }

@@ -80,6 +80,15 @@ impl Client {
         }
     }
 
+    /// Returns the map without its volumes, and the trust list if the cluster is secure. An adapter checks its callers by them.
+    pub async fn map_and_trust(&self) -> Result<(ClusterMap, Option<TrustList>)> {
+        let map = self.map_without_volumes().await?;
+        if map.security.is_open() {
+            return Ok((map, None));
+        }
+        Ok((map, Some(self.explain(self.metadata.trust_list().await).await?)))
+    }
+
     pub(crate) async fn trust_list(&self) -> Result<(ClusterMap, TrustList)> {
         let map = self.secure_map().await?;
         Ok((map, self.explain(self.metadata.trust_list().await).await?))

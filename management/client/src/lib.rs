@@ -24,6 +24,7 @@
 //! once; another operation reads its progress, for the caller to poll. All share `client` (calls to the metadata service) and `agent` (calls to one agent).
 
 mod adapter;
+pub mod adapter_protocol;
 mod agent;
 mod backup_schedule;
 mod below_level;
@@ -41,6 +42,7 @@ mod erase;
 mod error;
 mod events;
 mod existing;
+mod filters;
 mod guest;
 mod health;
 mod holds;
@@ -80,7 +82,10 @@ pub mod view;
 mod volume;
 mod volume_change;
 
-pub use adapter::{AdapterAccess, AdapterSpec};
+pub use adapter::{
+    AdapterAccess, AdapterAttachment, AdapterDetachment, AdapterHandle, AdapterInfo, AdapterSocket,
+    AdapterSocketInfo, AdapterSpec, RemovedAdapter, local_node,
+};
 pub use agent::{AgentState, DriveConnection, IN_NO_CLUSTER, OwnedVolume};
 pub use backup_schedule::{BackupScheduleInfo, BackupSubject};
 pub use client::Client;
@@ -97,6 +102,7 @@ pub use erase::{Erasure, RemovedDrive};
 pub use error::{Error, ErrorKind, Result};
 pub use events::{EventPage, EventQuery};
 pub use existing::EnsuredVolume;
+pub use filters::{FilterInfo, FilterValue, VolumeFilter};
 pub use guest::{GuestAttachment, GuestSpec};
 pub use health::{ACCESS_DENIED, AgentHealth, HealthReport, NO_AGENT, NoLeader};
 pub use holds::SnapshotReader;

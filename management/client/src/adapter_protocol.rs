@@ -1,0 +1,289 @@
+//! The requests that an adapter takes, on its control socket and over the network. A message is its length as 32 bits,
+//! little-endian, and then JSON.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Component, Path, PathBuf};
+
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use weft_proto::fabrics::TransportType;
+use weft_proto::id::{ClusterId, HostId};
+use weft_proto::nqn::Nqn;
+use weft_state::secrets::SecretSet;
+
+/// Longest message: the images of all guests.
+const MESSAGE_BYTES_MAX: u32 = 256 << 20;
+
+/// The ALPN names of the management port.
+pub const ALPN: &[&[u8]] = &[b"weft-adapter/1"];
+
+/// The only message on a connection to the management port. The reply is a [`Reply`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ManagementRequest {
+    /// The caller's cluster.
+    pub cluster: ClusterId,
+    /// The adapter that it is meant for, unless that is being added.
+    pub adapter: Option<HostId>,
+    /// [`Request::Status`], [`Request::Attach`] or [`Request::Detach`].
+    pub request: Request,
+}
+
+/// The first message on a connection. The reply is a [`Reply`], except to [`Self::TakeOver`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// Changes nothing.
+    Status,
+    /// For a socket that has this volume already, it renews the secrets and the addresses.
+    Attach(Box<Record>),
+    /// Replaces the secrets of an attachment. Its guest notices nothing.
+    SetSecrets {
+        /// The attachment's host NQN.
+        host: Nqn,
+        /// As in [`Record::secrets`].
+        secrets: SecretSet,
+        /// As in [`Record::secrets_are_pending`].
+        secrets_are_pending: bool,
+    },
+    /// Removes an attachment.
+    Detach {
+        /// The attachment's socket.
+        socket: PathBuf,
+    },
+    /// Starts a successor.
+    Upgrade,
+    /// From a successor that reads images up to this version.
+    TakeOver {
+        /// The newest version of images that the successor reads.
+        version: u32,
+    },
+}
+
+/// The state after a request, or why it was refused.
+pub type Reply = Result<Status, String>;
+
+/// What `weft adapter status` prints.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Status {
+    /// The adapter's name in host NQNs and messages.
+    pub name: String,
+    /// The adapter's identifier.
+    pub id: HostId,
+    /// The release and commit of the running process.
+    pub version: String,
+    /// The process ID.
+    pub process: u32,
+    /// Whether it uses TLS for attachments that have a key. Earlier releases do not.
+    #[serde(default)]
+    pub supports_tls: bool,
+    /// Whether it knows attachments over RDMA. Earlier releases would connect them over TCP.
+    #[serde(default)]
+    pub supports_rdma: bool,
+    /// The threads that serve attachments. Earlier releases report none, and have one.
+    #[serde(default)]
+    pub threads: usize,
+    /// Why the last upgrade has failed.
+    pub upgrade_error: Option<String>,
+    /// Its management over the network, if that is configured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub management: Option<Management>,
+    /// The attachments, ordered by socket.
+    pub attachments: Vec<AttachmentStatus>,
+}
+
+/// The state of an adapter's management over the network.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Management {
+    /// Where it listens.
+    pub address: SocketAddr,
+    /// The directories under which it creates sockets for such requests.
+    pub socket_directories: Vec<PathBuf>,
+    /// The control address of the agent on its server.
+    pub agent: Option<String>,
+    /// Why it cannot listen, or cannot check its callers.
+    pub error: Option<String>,
+}
+
+impl Management {
+    /// Checks, by its text, that `socket` lies under one of the directories.
+    ///
+    /// # Errors
+    /// A message for the user.
+    pub fn check_socket(&self, socket: &Path) -> Result<(), String> {
+        let is_under = |directory: &PathBuf| {
+            socket
+                .parent()
+                .is_some_and(|parent| parent.starts_with(directory))
+        };
+        if self.socket_directories.iter().any(is_under)
+            && socket.components().all(|part| part != Component::ParentDir)
+        {
+            return Ok(());
+        }
+        Err(self.outside(socket))
+    }
+
+    /// Returns the message for a socket that is not under the directories.
+    #[must_use]
+    pub fn outside(&self, socket: &Path) -> String {
+        let directories = Vec::from_iter(
+            self.socket_directories
+                .iter()
+                .map(|directory| directory.display().to_string()),
+        );
+        format!(
+            "socket {} is not under its --socket-directory {}; choose a path there",
+            socket.display(),
+            directories.join(" or ")
+        )
+    }
+}
+
+/// The state of one attachment.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct AttachmentStatus {
+    /// The volume's name.
+    pub volume: String,
+    /// The volume's UUID.
+    pub uuid: [u8; 16],
+    /// The socket to which the guest connects.
+    pub socket: PathBuf,
+    /// The protocol on that socket.
+    pub protocol: Protocol,
+    /// The host NQN with which the adapter connects.
+    pub host: Nqn,
+    /// The socket exists.
+    pub listening: bool,
+    /// Whether a virtual machine is connected.
+    pub guest_connected: bool,
+    /// Whether its monitor has stopped the virtio disk, and waits for the commands in flight.
+    #[serde(default)]
+    pub monitor_waits: bool,
+    /// The transport of its paths.
+    #[serde(default)]
+    pub transport: TransportType,
+    /// The thread that serves it, counted from 0.
+    #[serde(default)]
+    pub thread: usize,
+    /// Whether all its traffic with the nodes is encrypted.
+    #[serde(default)]
+    pub encrypted: bool,
+    /// Commands that have no answer yet.
+    pub outstanding: usize,
+    /// Commands that were sent again, since the adapter started.
+    pub retries: u64,
+    /// The paths to the volume.
+    pub paths: Vec<PathStatus>,
+}
+
+/// The state of one path to a volume.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PathStatus {
+    /// The agent's NVMe/TCP address.
+    pub address: SocketAddr,
+    /// Whether the path takes commands.
+    pub usable: bool,
+    /// Its access state, or why it is not connected.
+    pub state: String,
+}
+
+/// How a guest finds its volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Protocol {
+    /// An emulated NVMe controller.
+    VfioUser,
+    /// A virtio disk.
+    VhostUser,
+}
+
+impl Protocol {
+    /// Returns the protocol's name for messages.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::VfioUser => "vfio-user",
+            Self::VhostUser => "vhost-user",
+        }
+    }
+}
+
+/// One attachment. It is all that the adapter knows of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// The socket to which the guest connects.
+    pub socket: PathBuf,
+    /// The protocol on that socket.
+    pub protocol: Protocol,
+    /// Whether an NVMe guest gets its doorbells as shared memory.
+    pub map_doorbells: bool,
+    /// The volume's name when it was attached.
+    pub volume: String,
+    /// The volume's UUID.
+    pub uuid: [u8; 16],
+    /// The volume's subsystem NQN.
+    pub subnqn: Nqn,
+    /// The volume's last known size.
+    pub size_bytes: u64,
+    /// The volume's logical block size.
+    pub block_bytes: u32,
+    /// The host NQN with which the adapter connects.
+    pub host: Nqn,
+    /// The Host Identifier with which the adapter connects.
+    pub hostid: HostId,
+    /// The host's secrets, if it has any.
+    pub secrets: SecretSet,
+    /// The cluster may not have those secrets yet. A path then does without TLS, and without the controller's proof.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub secrets_are_pending: bool,
+    /// The transport that reaches the addresses.
+    #[serde(default, skip_serializing_if = "TransportType::is_tcp")]
+    pub transport: TransportType,
+    /// Of all nodes that present the volume.
+    pub addresses: Vec<SocketAddr>,
+    /// The one of them on this server.
+    pub local: Option<SocketAddr>,
+    /// If it was attached over the network: the directories under which the socket must lie, also after a restart.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub confined_to: Vec<PathBuf>,
+}
+
+/// Returns a message as it is sent.
+pub fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let json = serde_json::to_vec(message)?;
+    Ok([&(json.len() as u32).to_le_bytes()[..], &json].concat())
+}
+
+/// Returns room for the message that has this length.
+pub fn room(length: u32) -> io::Result<Vec<u8>> {
+    room_within(length, MESSAGE_BYTES_MAX)
+}
+
+fn room_within(length: u32, bytes_max: u32) -> io::Result<Vec<u8>> {
+    (length <= bytes_max)
+        .then(|| vec![0; length as usize])
+        .ok_or_else(|| io::Error::other("this is not an adapter's control socket"))
+}
+
+/// Sends one message.
+pub async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+    stream.write_all(&encode(message)?).await?;
+    stream.flush().await
+}
+
+/// Receives one message.
+pub async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+    receive_within(stream, MESSAGE_BYTES_MAX).await
+}
+
+/// Receives one message of at most `bytes_max`.
+pub async fn receive_within<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+    bytes_max: u32,
+) -> io::Result<T> {
+    let mut json = room_within(stream.read_u32_le().await?, bytes_max)?;
+    stream.read_exact(&mut json).await?;
+    Ok(serde_json::from_slice(&json)?)
+}
