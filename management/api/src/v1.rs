@@ -1,5 +1,6 @@
 //! The operations of version 1, one module for each noun. Their paths, names and fields are a released interface.
 
+mod adapters;
 mod backup_schedules;
 mod backups;
 mod cluster;
@@ -37,6 +38,7 @@ pub(crate) fn operations() -> Vec<Operation> {
         images::operations,
         snapshots::operations,
         hosts::operations,
+        adapters::operations,
         secrets::operations,
         security::operations,
         backups::operations,

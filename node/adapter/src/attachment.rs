@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::os::unix::net::UnixListener;
-use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,11 +85,15 @@ pub(super) struct Attachment {
 
 /// Binds a guest's socket, on a thread that may wait for its file system.
 pub(super) async fn listen(
-    path: &Path,
+    record: Record,
     sockets: &GuestsConfig,
 ) -> anyhow::Result<(UnixListener, SocketFile)> {
-    let (path, sockets) = (path.to_owned(), sockets.clone());
-    tokio::task::spawn_blocking(move || guest_socket::bind(&path, &sockets, false)).await?
+    let is_confined = !record.confined_to.is_empty();
+    let sockets = GuestsConfig {
+        socket_directories: record.confined_to,
+        ..sockets.clone()
+    };
+    tokio::task::spawn_blocking(move || guest_socket::bind(&record.socket, &sockets, is_confined)).await?
 }
 
 impl Attachment {
@@ -116,7 +119,7 @@ impl Attachment {
             retry_timeout: RETRY_TIMEOUT,
             ..MultipathOptions::new(connect, Vec::new(), NSID)
         };
-        let multipath = Multipath::open(options, record.info()?);
+        let multipath = Multipath::open(options, crate::record::device_info(&record)?);
         let server = match record.protocol {
             Protocol::VfioUser => nvme_server(&record, &multipath)?,
             Protocol::VhostUser => {
@@ -238,9 +241,10 @@ impl Attachment {
     pub(super) fn start_listening(self: &Rc<Self>, sockets: &GuestsConfig, quiet: Duration) {
         let (this, sockets) = (Rc::clone(self), sockets.clone());
         self.spawn(quiet, async move {
-            let (Record { socket, volume, .. }, mut is_logged) = (this.record(), false);
+            let volume = this.record().volume;
+            let mut is_logged = false;
             loop {
-                match listen(&socket, &sockets).await {
+                match listen(this.record(), &sockets).await {
                     Ok((listener, file)) => {
                         this.listener.replace(Some(listener));
                         return Some(file);

@@ -3,6 +3,7 @@
 //!
 //! - [`control`]: the requests of the command line; [`record`]: what is kept across restarts;
 //! - `attachment`: one socket; `paths`: which nodes it connects to; `credentials`: its secrets and TLS;
+//! - `management`: the requests of administrators over the network;
 //! - `handover`: passing all guests on to another process; `recovery`: what follows a panic; `metrics`.
 //!
 //! The first thread takes requests and keeps the records. `workers` serve the attachments.
@@ -11,6 +12,7 @@ mod attachment;
 pub mod control;
 mod credentials;
 mod handover;
+mod management;
 mod metrics;
 mod options;
 mod paths;
@@ -29,7 +31,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use futures_util::future::LocalBoxFuture;
 use tokio::net::UnixStream;
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, Notify};
 use weft_common::config::{Account, GuestsConfig};
 use weft_common::guest_socket::{self, SocketFile};
 use weft_common::signals::Signals;
@@ -39,8 +41,9 @@ use weft_state::secrets::SecretSet;
 
 use attachment::Attachment;
 use control::{Request, Status};
+use management::Management;
 pub use metrics::METRICS;
-pub use options::Options;
+pub use options::{ManagementOptions, Options};
 use record::{DataDir, Identity, Record, State};
 pub use workers::THREADS_MAX;
 use workers::Workers;
@@ -54,6 +57,10 @@ const CONNECT_WAIT: Duration = Duration::from_secs(15);
 /// How long a control client may take to send its request.
 const REQUEST_WAIT: Duration = Duration::from_secs(2);
 
+/// The interval between attempts to listen at a TCP address, and how many may fail before that is logged.
+const LISTEN_INTERVAL: Duration = Duration::from_millis(100);
+const LISTEN_ATTEMPTS_UNLOGGED: u64 = 10;
+
 struct Adapter {
     identity: Identity,
     data_dir: DataDir,
@@ -66,6 +73,9 @@ struct Adapter {
     program: PathBuf,
     /// Why the last successor has failed.
     upgrade_error: RefCell<Option<String>>,
+    management: Option<Rc<Management>>,
+    /// Held for each request, so that they run one at a time.
+    turn: Mutex<()>,
 }
 
 /// Runs the adapter until it is shut down or has passed its guests on. Returns the exit code.
@@ -100,6 +110,12 @@ async fn run(options: Options) -> anyhow::Result<()> {
         .mode()
         .ok()
         .with_context(|| format!("--socket-mode is {mode:?}, expected octal permissions such as 0660"))?;
+    let management = options
+        .management
+        .as_deref()
+        .cloned()
+        .map(Management::new)
+        .transpose()?;
     let mut signals = Signals::listen()?;
     metrics::install();
     let program = handover::installed_binary().context("find the running program")?;
@@ -149,6 +165,8 @@ async fn run(options: Options) -> anyhow::Result<()> {
         control,
         program,
         upgrade_error: RefCell::default(),
+        management: management.clone(),
+        turn: Mutex::default(),
     });
     // An adapter that has taken guests over must not fail any more.
     if let Err(error) = adapter.data_dir.wait_for_lock().await.and(adapter.save().await) {
@@ -157,6 +175,9 @@ async fn run(options: Options) -> anyhow::Result<()> {
     }
     if let Some(address) = options.metrics_listen {
         supervisor::spawn_local("metrics", metrics::serve(address, Rc::clone(&adapter)));
+    }
+    if let Some(management) = management {
+        supervisor::spawn_local("management", management.serve(Rc::clone(&adapter)));
     }
     tracing::info!(name = adapter.identity.name, control = %control_path.display(), "adapter ready");
     weft_common::systemd::notify("READY=1");
@@ -179,6 +200,28 @@ fn listen_for_control(path: &Path) -> anyhow::Result<(UnixListener, SocketFile)>
         std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
     }
     guest_socket::bind(path, &GuestsConfig::default(), false)
+}
+
+/// Listens as soon as the address is free, which a predecessor may still have. Guests are served meanwhile.
+async fn listen_when_free(
+    address: std::net::SocketAddr,
+    what: &str,
+    failed: impl Fn(String),
+) -> tokio::net::TcpListener {
+    let mut attempts = 0;
+    loop {
+        match tokio::net::TcpListener::bind(address).await {
+            Ok(listener) => return listener,
+            Err(error) => {
+                if attempts == LISTEN_ATTEMPTS_UNLOGGED {
+                    tracing::error!(%address, %error, "cannot serve {what}; will retry");
+                }
+                failed(format!("cannot listen at {address}: {error}"));
+            }
+        }
+        attempts += 1;
+        tokio::time::sleep(LISTEN_INTERVAL).await;
+    }
 }
 
 async fn end_of_input() {
@@ -225,6 +268,7 @@ impl Adapter {
             else {
                 continue;
             };
+            let _turn = self.turn.lock().await;
             let done = match serde_json::from_value(request) {
                 Err(error) => Err(anyhow::anyhow!(
                     "the adapter does not understand the request ({error}); run `weft adapter upgrade`"
@@ -268,6 +312,7 @@ impl Adapter {
             supports_rdma: true,
             threads: self.workers.threads(),
             upgrade_error: self.upgrade_error.borrow().clone(),
+            management: self.management.as_ref().map(|management| management.status()),
             attachments,
         })
     }
@@ -297,7 +342,7 @@ impl Adapter {
         let changed = Arc::clone(&self.changed);
         let connect = async move || {
             let attachment = Attachment::new(record, &changed)?;
-            let listening = attachment::listen(&attachment.record().socket, &sockets).await?;
+            let listening = attachment::listen(attachment.record(), &sockets).await?;
             attachment.connect(CONNECT_WAIT).await?;
             Ok((attachment, listening))
         };

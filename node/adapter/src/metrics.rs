@@ -39,20 +39,9 @@ pub(super) fn install() {
     .for_each(describe);
 }
 
-/// Serves `/metrics` as soon as the address is free, which a predecessor may still have.
+/// Serves `/metrics`.
 pub(super) async fn serve(address: SocketAddr, adapter: Rc<Adapter>) {
-    let mut attempts = 0;
-    let listener = loop {
-        match tokio::net::TcpListener::bind(address).await {
-            Ok(listener) => break listener,
-            Err(error) if attempts == 1 => {
-                tracing::error!(%address, %error, "cannot serve metrics; will retry")
-            }
-            Err(_) => {}
-        }
-        attempts += 1;
-        tokio::time::sleep(INTERVAL).await;
-    };
+    let listener = super::listen_when_free(address, "metrics", drop).await;
     let routes = Router::new().fallback(async || Recorder::install().render());
     tokio::spawn(axum::serve(BoundedListener::new(listener, Limits::METRICS), routes).into_future());
     while let Ok(Status { attachments, .. }) = adapter.status().await {

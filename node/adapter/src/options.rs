@@ -24,6 +24,21 @@ pub struct Options {
     pub threads: u8,
     /// Where to serve Prometheus metrics.
     pub metrics_listen: Option<SocketAddr>,
+    /// Its management over the network, which is off without this.
+    pub management: Option<Box<ManagementOptions>>,
     /// Whether to exit when standard input closes.
     pub exit_with_stdin: bool,
+}
+
+/// The settings of an adapter's management over the network.
+#[derive(Clone, Debug)]
+pub struct ManagementOptions {
+    /// Where to listen.
+    pub listen: SocketAddr,
+    /// The directories under which such requests may create and remove sockets.
+    pub socket_directories: Vec<PathBuf>,
+    /// Control addresses of the cluster whose administrators may call.
+    pub cluster: Vec<String>,
+    /// The adapter's credential, which a secure cluster requires.
+    pub credential: Option<PathBuf>,
 }

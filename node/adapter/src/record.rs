@@ -1,19 +1,16 @@
 //! What an adapter keeps in its data directory (`docs/format/adapter.md`).
 
 use std::fs::{File, TryLockError};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
 use weft_block::DeviceInfo;
+pub use weft_client::adapter_protocol::{Protocol, Record};
 use weft_common::state_file;
 use weft_initiator::qpair::TRANSFER_BYTES_MAX;
-use weft_proto::fabrics::TransportType;
 use weft_proto::id::HostId;
-use weft_proto::nqn::Nqn;
-use weft_state::secrets::SecretSet;
 
 const FILE: &str = "adapter.json";
 const FORMAT: u32 = 1;
@@ -21,80 +18,21 @@ const FORMAT: u32 = 1;
 /// Longest name of an adapter.
 const NAME_BYTES_MAX: usize = 64;
 
-/// How a guest finds its volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Protocol {
-    /// An emulated NVMe controller.
-    VfioUser,
-    /// A virtio disk.
-    VhostUser,
-}
-
-impl Protocol {
-    /// Returns the protocol's name for messages.
-    pub fn label(self) -> &'static str {
-        match self {
-            Self::VfioUser => "vfio-user",
-            Self::VhostUser => "vhost-user",
-        }
-    }
-}
-
-/// One attachment. It is all that the adapter knows of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
-    /// The socket to which the guest connects.
-    pub socket: PathBuf,
-    /// The protocol on that socket.
-    pub protocol: Protocol,
-    /// Whether an NVMe guest gets its doorbells as shared memory.
-    pub map_doorbells: bool,
-    /// The volume's name when it was attached.
-    pub volume: String,
-    /// The volume's UUID.
-    pub uuid: [u8; 16],
-    /// The volume's subsystem NQN.
-    pub subnqn: Nqn,
-    /// The volume's last known size.
-    pub size_bytes: u64,
-    /// The volume's logical block size.
-    pub block_bytes: u32,
-    /// The host NQN with which the adapter connects.
-    pub host: Nqn,
-    /// The Host Identifier with which the adapter connects.
-    pub hostid: HostId,
-    /// The host's secrets, if it has any.
-    pub secrets: SecretSet,
-    /// The cluster may not have those secrets yet. A path then does without TLS, and without the controller's proof.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub secrets_are_pending: bool,
-    /// The transport that reaches the addresses.
-    #[serde(default, skip_serializing_if = "TransportType::is_tcp")]
-    pub transport: TransportType,
-    /// Of all nodes that present the volume.
-    pub addresses: Vec<SocketAddr>,
-    /// The one of them on this server.
-    pub local: Option<SocketAddr>,
-}
-
-impl Record {
-    /// Returns what guests are told until a path is up.
-    pub(super) fn info(&self) -> anyhow::Result<DeviceInfo> {
-        ensure!(
-            matches!(self.block_bytes, 512 | 4096),
-            "volume {} has blocks of {} bytes",
-            self.volume,
-            self.block_bytes
-        );
-        Ok(DeviceInfo {
-            block_bytes: self.block_bytes,
-            blocks: self.size_bytes / u64::from(self.block_bytes),
-            transfer_bytes_max: TRANSFER_BYTES_MAX,
-            volatile_write_cache: false,
-            deallocated_reads_zero: true,
-        })
-    }
+/// Returns what guests are told until a path is up.
+pub(super) fn device_info(record: &Record) -> anyhow::Result<DeviceInfo> {
+    ensure!(
+        matches!(record.block_bytes, 512 | 4096),
+        "volume {} has blocks of {} bytes",
+        record.volume,
+        record.block_bytes
+    );
+    Ok(DeviceInfo {
+        block_bytes: record.block_bytes,
+        blocks: record.size_bytes / u64::from(record.block_bytes),
+        transfer_bytes_max: TRANSFER_BYTES_MAX,
+        volatile_write_cache: false,
+        deallocated_reads_zero: true,
+    })
 }
 
 /// What an adapter's host identities derive from.

@@ -1,5 +1,6 @@
-//! The commands for this server's adapter: `weft adapter status` and `upgrade`, and attaching volumes to it.
+//! `weft adapter`, and attaching volumes to an adapter.
 
+mod managed;
 mod secure;
 
 use std::net::SocketAddr;
@@ -7,13 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use serde_json::json;
-use sha2::{Digest as _, Sha256};
-use tokio::net::UnixStream;
-use weft_adapter::control::{self, AttachmentStatus, Reply, Request, Status};
-use weft_adapter::record::{Protocol, Record};
-use weft_client::qemu::{self, Drive};
-use weft_client::{AdapterSpec, ErrorKind, validate};
+use weft_adapter::ManagementOptions;
+use weft_client::adapter_protocol::{AttachmentStatus, Protocol, Request, Status};
+use weft_client::{AdapterHandle, AdapterSocket};
 
 use super::attach::{AttachArgs, AttachmentArgs, print_warnings, qemu_text, socket_access};
 use super::exit::Exit;
@@ -60,6 +57,13 @@ pub(crate) struct AdapterArgs {
     /// Serve Prometheus metrics at this address.
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) metrics_listen: Option<SocketAddr>,
+    /// Let the administrators of the cluster at --cluster attach and detach volumes through this address. A secure
+    /// cluster also needs a read-only --credential for the adapter.
+    #[arg(long, value_name = "IP:PORT", requires = "socket_directory")]
+    pub(crate) manage_listen: Option<SocketAddr>,
+    /// A directory under which they may create and remove sockets. May be repeated.
+    #[arg(long, value_name = "DIR", requires = "manage_listen")]
+    pub(crate) socket_directory: Vec<PathBuf>,
     /// Exit when standard input closes, so that the adapter does not outlive its parent process.
     #[arg(long, hide = true)]
     pub(crate) exit_with_stdin: bool,
@@ -87,32 +91,15 @@ pub(crate) enum AdapterCommand {
         #[arg(long)]
         no_tls: bool,
     },
+    #[command(flatten)]
+    Managed(managed::ManagedCommand),
 }
 
-/// How long an adapter may take for a request, and for an upgrade.
+/// How long an adapter may take for an upgrade.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn call(socket: &Path, request: &Request) -> Result<Status> {
-    let exchange = async {
-        let mut stream = UnixStream::connect(socket).await?;
-        control::send(&mut stream, request).await?;
-        control::receive::<Reply>(&mut stream).await
-    };
-    match tokio::time::timeout(TIMEOUT, exchange)
-        .await
-        .map_err(Into::into)
-        .flatten()
-    {
-        Ok(reply) => reply.map_err(|message| Failure::Error(Exit::Refused, message)),
-        Err(error) => Err(Failure::Error(
-            Exit::Unreachable,
-            format!(
-                "no adapter responds at {} ({error}); run this on the virtual machine's server, as the user of its \
-                 `weft adapter`, or give --adapter-socket",
-                socket.display()
-            ),
-        )),
-    }
+async fn call(socket: &Path, request: Request) -> Result<Status> {
+    Ok(AdapterHandle::local(socket).call(request).await?)
 }
 
 /// Returns the socket of an attachment that an adapter serves.
@@ -120,7 +107,7 @@ pub(super) fn socket_of(args: &AttachmentArgs) -> Option<(Protocol, PathBuf)> {
     let vfio_user = args
         .vfio_user
         .as_ref()
-        .filter(|_| args.adapter)
+        .filter(|_| args.adapter || args.at.is_some())
         .map(|path| (Protocol::VfioUser, path));
     let (protocol, path) = args
         .vhost_user
@@ -131,44 +118,12 @@ pub(super) fn socket_of(args: &AttachmentArgs) -> Option<(Protocol, PathBuf)> {
     Some((protocol, path.components().collect()))
 }
 
-fn spec(adapter: &Status, socket: &Path) -> Result<AdapterSpec> {
-    let path = validate::path(socket)?;
-    if !socket.is_absolute() {
-        return Err(Failure::Error(
-            Exit::Failed,
-            format!("socket {path} is not an absolute path"),
-        ));
-    }
-    let digest = Sha256::new()
-        .chain_update(adapter.id.0)
-        .chain_update(path)
-        .finalize();
-    Ok(AdapterSpec::new(
-        &adapter.name,
-        *digest.first_chunk().expect("it has 32 bytes"),
-    ))
-}
-
-fn attachment_at<'a>(adapter: &'a Status, socket: &Path) -> Option<&'a AttachmentStatus> {
-    adapter
-        .attachments
-        .iter()
-        .find(|attachment| attachment.socket == socket)
-}
-
-fn other_volume(known: &AttachmentStatus, remedy: &str) -> Failure {
-    Failure::Error(
-        Exit::Refused,
-        format!(
-            "{} serves volume {}; {remedy}",
-            known.socket.display(),
-            known.volume
-        ),
-    )
-}
-
 impl AdapterArgs {
-    pub(crate) fn into_options(self) -> weft_adapter::Options {
+    pub(crate) fn into_options(
+        self,
+        cluster: Vec<String>,
+        credential: Option<PathBuf>,
+    ) -> weft_adapter::Options {
         weft_adapter::Options {
             control_socket: self.control.adapter_socket,
             data_dir: self.data_dir,
@@ -179,6 +134,14 @@ impl AdapterArgs {
             socket_mode: self.socket_mode,
             threads: self.threads,
             metrics_listen: self.metrics_listen,
+            management: self.manage_listen.map(|listen| {
+                Box::new(ManagementOptions {
+                    listen,
+                    socket_directories: self.socket_directory,
+                    cluster,
+                    credential,
+                })
+            }),
             exit_with_stdin: self.exit_with_stdin,
         }
     }
@@ -188,9 +151,10 @@ impl Session {
     pub(super) async fn adapter(&self, command: AdapterCommand) -> Result<()> {
         match command {
             AdapterCommand::Status(control) => self.output.one(
-                &call(&control.adapter_socket, &Request::Status).await?,
+                &call(&control.adapter_socket, Request::Status).await?,
                 status_text,
             ),
+            AdapterCommand::Managed(command) => self.managed_adapters(command).await?,
             AdapterCommand::Secure { control, no_tls } => {
                 return self.secure_adapter(&control.adapter_socket, !no_tls).await;
             }
@@ -211,138 +175,73 @@ impl Session {
         Ok(())
     }
 
+    async fn adapter_of(&self, args: &AttachmentArgs) -> Result<AdapterHandle> {
+        Ok(match &args.at {
+            Some(name) => self.client.managed_adapter(name).await?,
+            None => AdapterHandle::local(&args.adapter_socket),
+        })
+    }
+
     pub(super) async fn attach_to_adapter(
         &self,
         args: &AttachArgs,
         protocol: Protocol,
         socket: PathBuf,
     ) -> Result<()> {
-        let AttachmentArgs {
-            name,
-            adapter_socket,
-            agent,
-            ..
-        } = &args.attachment;
-        let adapter = call(adapter_socket, &Request::Status).await?;
-        let mut spec = spec(&adapter, &socket)?;
-        spec.shared = args.shared || args.incoming;
-        spec.agent.clone_from(agent);
-        spec.tls = adapter.supports_tls && !args.no_tls;
-        let known_transport = attachment_at(&adapter, &socket).map(|known| known.transport);
-        spec.transport = args.transport.or(known_transport).unwrap_or_default();
-        if !spec.transport.is_tcp() && !adapter.supports_rdma {
-            return Err(
-                anyhow::anyhow!("this adapter's release has no RDMA; run `weft adapter upgrade`").into(),
-            );
+        let name = &args.attachment.name;
+        let mut wanted = AdapterSocket::new(&socket, protocol);
+        wanted.map_doorbells = args.map_doorbells;
+        wanted.shared = args.shared || args.incoming;
+        wanted.agent.clone_from(&args.attachment.agent);
+        wanted.no_tls = args.no_tls;
+        wanted.transport = args.transport;
+        let adapter = self.adapter_of(&args.attachment).await?;
+        let mut attached = self.client.attach_to_adapter(&adapter, name, &wanted).await?;
+        if args.attachment.at.is_none() {
+            attached.warnings.extend(socket_access::warning(&socket));
         }
-        if let Some(known) = attachment_at(&adapter, &socket)
-            && known.uuid != self.client.volume(name).await?.volume.uuid
-        {
-            return Err(other_volume(known, "detach it first, or choose another path"));
-        }
-        let (drive, kind) = match protocol {
-            Protocol::VfioUser => (Drive::VfioUser(socket.clone()), "an NVMe drive"),
-            Protocol::VhostUser => (Drive::VhostUser(socket.clone()), "a virtio disk"),
+        let kind = match protocol {
+            Protocol::VfioUser => "an NVMe drive",
+            Protocol::VhostUser => "a virtio disk",
         };
-        let options = qemu::options_for(&[drive], qemu::DEFAULT_MEMORY_MIB)?;
-        let access = self.client.allow_adapter(name, &spec).await?;
-        let mut warnings = [access.warnings, options.warnings].concat();
-        if !adapter.supports_tls && !args.no_tls && !access.secrets.is_empty() {
-            warnings.push(
-                "this adapter's release cannot encrypt its traffic; run `weft adapter upgrade`, then `weft adapter secure`"
-                    .to_owned(),
-            );
-        }
-        let record = Record {
-            socket: socket.clone(),
-            protocol,
-            map_doorbells: args.map_doorbells,
-            volume: access.volume.name,
-            uuid: access.volume.uuid,
-            subnqn: access.volume.subnqn,
-            size_bytes: access.volume.size_bytes,
-            block_bytes: access.volume.block_bytes,
-            host: access.host.clone(),
-            hostid: access.hostid,
-            secrets: access.secrets,
-            secrets_are_pending: false,
-            transport: spec.transport,
-            addresses: access.addresses,
-            local: access.local,
-        };
-        if let Err(failure) = call(adapter_socket, &Request::Attach(Box::new(record))).await {
-            if !access.was_allowed {
-                self.client.disallow_adapter(access.volume.uuid, &spec).await?;
-            }
-            return Err(failure);
-        }
-        warnings.extend(socket_access::warning(&socket));
-        let mut result = json!({ "volume": name, "host": access.host, "adapter": adapter.name, "qemu": options.arguments, "warnings": warnings });
-        result[protocol.label().replace('-', "_")] = json!(socket);
-        self.output.one(&result, |_| {
+        self.output.one(&attached, |attached| {
             format!(
                 "volume {name} is {kind} at {}; start QEMU 10.1 or later with:\n{}",
                 socket.display(),
-                qemu_text(&options.arguments)
+                qemu_text(&attached.qemu)
             )
         });
-        print_warnings(self.output, &warnings);
+        print_warnings(self.output, &attached.warnings);
         Ok(())
     }
 
     pub(super) async fn detach_from_adapter(&self, args: &AttachmentArgs, socket: PathBuf) -> Result<()> {
-        let (name, adapter) = (&args.name, call(&args.adapter_socket, &Request::Status).await?);
-        let (spec, known) = (spec(&adapter, &socket)?, attachment_at(&adapter, &socket));
-        // The volume may have been renamed or deleted since it was attached.
-        let uuid = match (
-            self.client.volume(name).await.map(|found| found.volume.uuid),
-            known,
-        ) {
-            (Ok(uuid), Some(known)) if known.uuid == uuid || known.volume == *name => known.uuid,
-            (Err(error), Some(known)) if error.kind() == ErrorKind::NotFound && known.volume == *name => {
-                known.uuid
-            }
-            (Ok(_), Some(known)) => return Err(other_volume(known, "name that volume")),
-            (found, _) => found?,
-        };
-        call(
-            &args.adapter_socket,
-            &Request::Detach {
-                socket: socket.clone(),
-            },
-        )
-        .await?;
-        // Access without an attachment is left by an interrupted detach, which this completes.
-        let revoked = self.client.disallow_adapter(uuid, &spec).await?;
-        let Some(host) = revoked.or(known.map(|known| known.host.clone())) else {
-            let message = format!(
-                "adapter {} has no volume at {}; see `weft adapter status`",
-                adapter.name,
+        let adapter = self.adapter_of(args).await?;
+        let detached = self
+            .client
+            .detach_from_adapter(&adapter, &args.name, &socket)
+            .await?;
+        self.output.one(&detached, |detached| {
+            let warning = if detached.guest_was_connected {
+                "warning: its guest was still connected, and has been cut off\n"
+            } else {
+                ""
+            };
+            format!(
+                "volume {} detached from {}\n{warning}",
+                args.name,
                 socket.display()
-            );
-            return Err(Failure::Error(Exit::Refused, message));
-        };
-        let was_connected = known.is_some_and(|known| known.guest_connected);
-        self.output.one(
-            &json!({ "volume": name, "host": host, "guest_was_connected": was_connected }),
-            |_| {
-                let warning = if was_connected {
-                    "warning: its guest was still connected, and has been cut off\n"
-                } else {
-                    ""
-                };
-                format!("volume {name} detached from {}\n{warning}", socket.display())
-            },
-        );
+            )
+        });
         Ok(())
     }
 }
 
 /// Returns the status of the successor.
 async fn upgrade(socket: &Path) -> Result<Status> {
-    let (old, began) = (call(socket, &Request::Upgrade).await?, Instant::now());
+    let (old, began) = (call(socket, Request::Upgrade).await?, Instant::now());
     loop {
-        let now = call(socket, &Request::Status).await?;
+        let now = call(socket, Request::Status).await?;
         let reason = match now.upgrade_error {
             _ if now.process != old.process => return Ok(now),
             Some(reason) => reason,
@@ -382,6 +281,10 @@ fn status_text(adapter: &Status) -> String {
         "adapter {}, version {}, process {}\n",
         adapter.name, adapter.version, adapter.process
     );
+    if let Some(management) = &adapter.management {
+        let state = management.error.as_deref().unwrap_or("ready");
+        text += &format!("management at {}: {state}\n", management.address);
+    }
     text += &table(
         &[
             "VOLUME",

@@ -72,7 +72,7 @@ pub(crate) struct DriveSockets {
 #[derive(Debug, Args)]
 #[command(group(clap::ArgGroup::new("user").args(["host", "vfio_user", "vhost_user"]).required(true)))]
 #[command(group(clap::ArgGroup::new("socket").args(["vfio_user", "vhost_user"])))]
-#[command(group(clap::ArgGroup::new("adapted").args(["adapter", "vhost_user"]).multiple(true)))]
+#[command(group(clap::ArgGroup::new("adapted").args(["adapter", "vhost_user", "at"]).multiple(true)))]
 #[command(group(clap::ArgGroup::new("guest").multiple(true)))]
 pub(crate) struct AttachmentArgs {
     /// Volume name, or with --host VOLUME@SNAPSHOT, which is read-only.
@@ -90,6 +90,15 @@ pub(crate) struct AttachmentArgs {
     /// Have this server's `weft adapter` serve the vfio-user socket instead of an agent. Recommended.
     #[arg(long, requires = "socket", group = "guest")]
     pub(crate) adapter: bool,
+    /// Have the managed adapter with this name serve the socket, on its own server.
+    #[arg(
+        long,
+        value_name = "ADAPTER",
+        requires = "socket",
+        group = "guest",
+        conflicts_with = "adapter_socket"
+    )]
+    pub(crate) at: Option<String>,
     /// The adapter's control socket.
     #[arg(long, value_name = "PATH", default_value = CONTROL_SOCKET, requires = "adapted")]
     pub(crate) adapter_socket: PathBuf,

@@ -58,7 +58,9 @@ impl Invocation {
                 config,
                 exit_with_stdin,
             },
-            Command::Adapter(args) if args.command.is_none() => Self::Adapter(args.into_options()),
+            Command::Adapter(args) if args.command.is_none() => {
+                Self::Adapter(args.into_options(cli.cluster, cli.credential))
+            }
             Command::Demo(args) => Self::Demo { args, json },
             Command::Bench(ref args) if let Some(conflict) = args.conflict() => {
                 eprintln!("weft: {conflict}");

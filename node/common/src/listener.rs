@@ -69,6 +69,13 @@ impl Limits {
         ..Self::CONTROL
     };
 
+    /// An adapter's management port. Each connection has one request, which may wait for its turn and for a path.
+    pub const ADAPTER: Self = Self {
+        name: "adapter",
+        first_request: Duration::from_secs(90),
+        ..Self::METRICS
+    };
+
     /// A browser opens up to six connections.
     pub const API: Self = Self {
         name: "api",

@@ -107,9 +107,9 @@ struct NewHost {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Socket {
+pub(super) struct Socket {
     /// The absolute path of the socket.
-    socket: PathBuf,
+    pub(super) socket: PathBuf,
 }
 
 #[derive(Deserialize, JsonSchema)]

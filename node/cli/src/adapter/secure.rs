@@ -26,7 +26,7 @@ struct Secured {
 impl Session {
     /// Goes on after an attachment that fails, and exits with the code of the last failure.
     pub(super) async fn secure_adapter(&self, control: &Path, tls: bool) -> Result<()> {
-        let adapter = call(control, &Request::Status).await?;
+        let adapter = call(control, Request::Status).await?;
         if !adapter.supports_tls {
             let message = format!(
                 "adapter {} runs an earlier release; run `weft adapter upgrade` first",
@@ -81,7 +81,7 @@ impl Session {
                 secrets,
                 secrets_are_pending,
             };
-            call(control, &request).await
+            call(control, request).await
         };
         let before = self.client.adapter_secrets(*uuid, host).await?;
         let drawn = self.client.draw_adapter_secrets(*uuid, host, tls).await?;
