@@ -10,12 +10,13 @@
 //! - [`local`]: an open drive of this server and its label;
 //! - [`persisted_drives`]: the local drives that were added with `weft drive add`;
 //! - [`locations`]: the path at which each local drive was last in service;
-//! - [`erasing`]: zeroes a removed drive;
+//! - [`erasing`]: zeroes a removed drive; [`check`]: tests one that is in no cluster;
 //! - [`remote_transport`]: access to a drive over NVMe/TCP;
 //! - [`in_doubt`]: notices writes of unknown outcome to an external drive;
 //! - [`external`]: the fencing test that an external namespace must pass; [`external_fence`]: fences on it.
 
 mod catalog;
+pub mod check;
 mod claims;
 pub(crate) mod daily_writes;
 pub(super) mod erasing;

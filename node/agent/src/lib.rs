@@ -15,6 +15,7 @@ pub mod cluster_keys;
 mod control;
 mod data;
 mod drives;
+pub mod filters;
 pub mod metrics;
 pub mod recover;
 mod shutdown_request;
@@ -32,6 +33,7 @@ use weft_metadata::service::Exclusion;
 use control::ExitReason;
 pub use control::rescue;
 pub use data::env::TokioEnv;
+pub use drives::check as drive_check;
 
 /// Runs the agent until it is shut down. Returns the exit code.
 pub fn main(config: &Path, exit_with_stdin: bool) -> u8 {

@@ -1,5 +1,7 @@
 //! `weft drive`.
 
+mod check;
+
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -31,6 +33,9 @@ pub(crate) enum DriveCommand {
     List,
     /// Add a local drive with --path, or a namespace of an external NVMe/TCP target with --nvme-tcp.
     Add(DriveAddArgs),
+    /// Test whether a block device of this server, or a namespace of an NVMe-oF target, can be a drive. It needs no
+    /// cluster, and only reads unless --write is given. Exits with 1 if a test fails.
+    Check(check::CheckArgs),
     /// Show a drive.
     Show {
         /// Drive name.
@@ -144,6 +149,7 @@ impl Session {
             ),
             DriveCommand::Show { drive } => self.output.one(&self.client.drive(&drive).await?, details_text),
             DriveCommand::Add(args) => self.add_drive(&spec(args)?).await?,
+            DriveCommand::Check(args) => self.check_drive(args).await?,
             DriveCommand::Secret(command) => self.drive_secret(command).await?,
             DriveCommand::Out { drive } => self.mark_out(Target::Drive(&drive)).await?,
             DriveCommand::In { drive } => self.mark_in(Target::Drive(&drive)).await?,

@@ -197,7 +197,7 @@ pub(super) async fn open_for_recovery(
 /// One host's connection to the namespace.
 pub(super) struct Connected {
     pub(super) controller: Rc<Controller>,
-    device: Device,
+    pub(super) device: Device,
     nsid: u32,
 }
 
@@ -279,6 +279,23 @@ impl Target {
         Ok((found.label, unit))
     }
 
+    /// Tests fencing, and leaves the namespace without registrants. Returns whether its reservations survive a power loss.
+    pub(super) async fn test_fencing(&self, own: &Connected) -> anyhow::Result<bool> {
+        let key = random_reservation_key().0;
+        own.register(key).await?;
+        let tested = async {
+            let report = own.acquire(key).await?;
+            verify_fencing(self, own, key).await.map(|()| report.ptpl)
+        };
+        let tested = tested.await;
+        let cleared = own
+            .controller
+            .reservation_release(self.nsid, ReleaseAction::Clear, RESERVATION, key)
+            .await;
+        let persists = tested?;
+        cleared.context("clear the test's reservation").map(|()| persists)
+    }
+
     /// Adds the way out to a refusal of the host.
     fn explain_connect(&self, error: ConnectError) -> anyhow::Error {
         let host = &self.hostnqn;
@@ -321,7 +338,7 @@ impl Target {
 
 impl Connected {
     /// Rejects a target that does not advertise the required reservation type.
-    async fn expect_reservations(&self) -> anyhow::Result<()> {
+    pub(super) async fn expect_reservations(&self) -> anyhow::Result<()> {
         let identify = self.controller.identify_namespace(self.nsid).await?;
         let needed = 1 << RESERVATION.to_wire();
         ensure!(

@@ -1,0 +1,71 @@
+//! `weft drive check`.
+
+use std::fs;
+use std::net::TcpListener;
+
+use serde_json::Value;
+
+use crate::common::{agents, cluster, expect_refusal, folder, run};
+use crate::external_drives::{ExternalTarget, SUBNQN};
+
+fn outcome<'a>(report: &'a Value, test: &str) -> &'a Value {
+    let mut tests = report["tests"].as_array().unwrap().iter();
+    &tests.find(|found| found["name"] == test).unwrap()["outcome"]
+}
+
+#[test]
+fn a_file_is_written_only_with_permission() {
+    let folder = folder();
+    let agents = agents(folder.path(), 1, 128);
+    let path = folder.path().join("candidate");
+    let check = format!("drive check --path {}", path.display());
+    expect_refusal(&agents, &check, 4, "candidate");
+    let mut contents = vec![0; 66 << 20];
+    fs::write(&path, &contents[..1 << 20]).unwrap();
+    expect_refusal(&agents, &check, 1, "");
+    contents[1024] = 1;
+    fs::write(&path, &contents).unwrap();
+    let report = run(&agents, &check);
+    assert_eq!(report["verdict"], "incomplete");
+    assert_eq!(outcome(&report, "contents"), "warning");
+    expect_refusal(&agents, &format!("{check} --write"), 4, "nothing was written");
+    assert!(fs::read(&path).unwrap() == contents);
+    assert_eq!(
+        run(&agents, &format!("{check} --write --force"))["verdict"],
+        "fit"
+    );
+}
+
+#[test]
+fn a_target_that_has_passed_can_be_added_and_a_drive_in_use_is_left_alone() {
+    let folder = folder();
+    let agents = cluster(folder.path(), 3, 128);
+    let own = agents.list[0].config.drives[0].path.display();
+    expect_refusal(
+        &agents,
+        &format!("drive check --path {own} --write --force"),
+        4,
+        "in use",
+    );
+    let address = TcpListener::bind((agents.list[0].config.nvme_listen.ip(), 0))
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    let _target = ExternalTarget::start(address);
+    let source = format!("--nvme-tcp {address} --subnqn {SUBNQN} --nsid 1");
+    assert_eq!(
+        outcome(&run(&agents, &format!("drive check {source}")), "fencing"),
+        "skipped"
+    );
+    for _ in 0..2 {
+        let report = run(&agents, &format!("drive check {source} --write"));
+        assert_eq!(report["verdict"], "fit", "{report}");
+    }
+    run(&agents, &format!("drive add {source}"));
+    expect_refusal(
+        &agents,
+        &format!("drive check {source} --write --force"),
+        4,
+        "a cluster may be using it",
+    );
+}
