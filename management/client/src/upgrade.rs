@@ -7,8 +7,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::Instant;
 use weft_metadata::ClientError;
+use weft_proto::grpc::admin::HashProgramRequest;
 use weft_state::map::Node;
-use weft_state::{Level, Refusal};
+use weft_state::{ClusterMap, Level, Refusal};
 
 use crate::agent::AgentState;
 use crate::{Client, Error, Result, view};
@@ -45,6 +46,8 @@ pub struct NodeVersion {
     pub version: Option<String>,
     /// The highest level that the agent supports; `None` if it did not reply.
     pub max_level: Option<Level>,
+    /// The SHA-256 of the program that it runs; `None` if it did not reply, or its release does not tell.
+    pub program_sha256: Option<String>,
 }
 
 /// The outcome of finishing an upgrade.
@@ -66,6 +69,38 @@ impl Client {
             NodeVersion::new(node, self.inspect(&node.control_address).await.ok().as_ref())
         });
         Ok(UpgradeStatus::new(map.level, join_all(nodes).await))
+    }
+
+    /// Does [`Client::upgrade_status`], and has each agent hash its program.
+    pub async fn upgrade_status_with_digests(&self) -> Result<UpgradeStatus> {
+        let mut status = self.upgrade_status().await?;
+        let map = self.map_without_volumes().await?;
+        let digests = join_all(
+            status
+                .nodes
+                .iter()
+                .map(|version| self.program_digest(&map, version)),
+        )
+        .await;
+        for (version, digest) in status.nodes.iter_mut().zip(digests) {
+            version.program_sha256 = digest;
+        }
+        Ok(status)
+    }
+
+    async fn program_digest(&self, map: &ClusterMap, version: &NodeVersion) -> Option<String> {
+        // An older agent would count the unknown call as a denied access.
+        version
+            .max_level
+            .filter(|level| *level >= Level::SMALL_CLUSTERS)?;
+        let node = map.nodes.values().find(|node| node.name == version.name)?;
+        let reply = self
+            .data(&node.control_address)
+            .await
+            .ok()?
+            .hash_program(HashProgramRequest {})
+            .await;
+        Some(reply.ok()?.into_inner().sha256)
     }
 
     /// Raises the cluster to the target level. Older releases cannot run in it from then on.
@@ -118,6 +153,7 @@ impl NodeVersion {
             up: view::node_is_up(node) && live.is_some(),
             version: live.map(|live| live.version().unwrap_or(FIRST_RELEASE).to_owned()),
             max_level: live.map(AgentState::max_level),
+            program_sha256: None,
         }
     }
 }
@@ -157,6 +193,7 @@ mod tests {
             up: max_level.is_some(),
             version: max_level.map(|_| "0.1.0".to_owned()),
             max_level,
+            program_sha256: None,
         }
     }
 

@@ -1,6 +1,10 @@
 //! The running process: its limits and its binary.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use sha2::{Digest as _, Sha256};
 
 /// Raises the soft limit on open files to the hard limit. A host opens one socket per CPU on each path of each volume,
 /// so the usual default of 1024 is enough for only about sixty volumes.
@@ -30,4 +34,27 @@ pub fn restore_name() {
     if rustix::thread::name().is_ok_and(|name| name == c"exe") {
         let _ = rustix::thread::set_name(c"weft");
     }
+}
+
+/// Returns the SHA-256 of the running binary, also if an upgrade has replaced its file. The first call reads all of it.
+///
+/// # Errors
+/// It cannot be read.
+pub fn running_digest() -> io::Result<String> {
+    static DIGEST: Mutex<Option<String>> = Mutex::new(None);
+    let mut known = DIGEST.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(digest) = &*known {
+        return Ok(digest.clone());
+    }
+    Ok(known.insert(file_digest(Path::new("/proc/self/exe"))?).clone())
+}
+
+/// Returns the SHA-256 of a file, as `sha256sum` prints it.
+///
+/// # Errors
+/// It cannot be read.
+pub fn file_digest(path: &Path) -> io::Result<String> {
+    let mut digest = Sha256::new();
+    io::copy(&mut std::fs::File::open(path)?, &mut digest)?;
+    Ok(format!("{:x}", digest.finalize()))
 }

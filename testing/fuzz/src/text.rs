@@ -1,5 +1,6 @@
-//! Text that an operator types: sizes, rates, durations, names, NQNs, labels and selectors.
+//! Text that an operator types: sizes, rates, durations, names, NQNs, labels, selectors and filters.
 
+use weft_proto::filter::FilterSpec;
 use weft_proto::id::ClusterId;
 use weft_proto::nqn::{Nqn, is_unprintable};
 use weft_proto::units::MIB;
@@ -11,6 +12,9 @@ use weft_state::names::NAME_BYTES_MAX;
 pub mod parse;
 #[path = "../../../management/client/src/view.rs"]
 pub mod view;
+
+#[path = "../../../node/cli/src/upgrade/manifest.rs"]
+mod manifest;
 
 /// Gives the text to every parser. A value must parse again from its plain form, and an error must be printable.
 pub fn run(data: &[u8]) {
@@ -29,6 +33,8 @@ pub fn run(data: &[u8]) {
         parse::nqn(&text).map(|nqn| assert_eq!(parse::nqn(&nqn.to_string()), Ok(nqn))),
         text.parse::<Selector>()
             .map(|selector| assert_eq!(selector.to_string().parse(), Ok(selector))),
+        text.parse::<FilterSpec>()
+            .map(|filter| assert_eq!(filter.to_string().parse(), Ok(filter))),
         parse_label(&text).map(|(key, value)| {
             let selector: Selector = format!("{key}={value}").parse().expect("a label selects itself");
             assert!(selector.matches(&[(key, value)].into()));
@@ -37,6 +43,9 @@ pub fn run(data: &[u8]) {
     ];
     for error in results.into_iter().filter_map(Result::err) {
         assert!(!error.contains(is_unprintable), "{error:?}");
+    }
+    for name in manifest::parse(&text).unwrap_or_default().into_keys() {
+        assert_eq!(std::path::Path::new(name).file_name(), Some(name.as_ref()));
     }
     if let Ok(stored) = text.parse::<Nqn>() {
         let shown = stored.to_string();
@@ -70,6 +79,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         "1.5d",
         "vm_1",
         "app=db, tier!=gold,!old",
+        "heatmap:region-mib=4,a=b",
+        &format!("{:064}  weft.deb\n", 0),
         &longest,
         "nqn.2014-08.org.example:host\r\n",
     ]

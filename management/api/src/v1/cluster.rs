@@ -86,7 +86,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "getUpgrade",
             &["upgrade status"],
             "The cluster level and each node's version",
-            async |call, _: Nothing| Ok(Json(call.client().upgrade_status().await?)),
+            async |call, _: Nothing| Ok(Json(call.client().upgrade_status_with_digests().await?)),
         ),
         Operation::new(
             "POST /upgrade/finish",

@@ -136,9 +136,11 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
         "ListChanges",
         "CountSnapshots",
         "ListKeys",
+        "ShowFilters",
+        "HashProgram",
     ];
     let blocks = ["ListBlocks", "HashBlocks", "ReadBlocks"];
-    let contents = [&["Read", "Write", "NewVolumeKey"][..], &blocks].concat();
+    let contents = [&["Read", "Write", "NewVolumeKey", "CheckFilter"][..], &blocks].concat();
     let admin = [
         "Init",
         "Join",
