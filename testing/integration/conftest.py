@@ -45,10 +45,11 @@ class Cluster:
         self.program = shutil.copy(PROGRAM, directory / "program")
         self.environment = {"XDG_CONFIG_HOME": str(directory), "WEFT_CLUSTER": "127.0.1.1:7420,127.0.1.2:7420"}
 
-    def start(self, number, rack="rack1", drives=1, api="", size="2G"):
+    def start(self, number, rack="rack1", drives=1, api="", size="2G", settings=None):
         own = self.directory / f"n{number}"
         own.mkdir()
         setup = ["setup", "--no-start", "--name", f"n{number}", "--rack", rack, "--address", f"127.0.1.{number}"]
+        setup += ["--settings", json.dumps(settings)] if settings else []
         for index in range(drives):
             run("truncate", f"--size={size}", own / f"drive{index}")
             setup += ["--drive", own / f"drive{index}"]
