@@ -193,6 +193,22 @@ groups:
         annotations:
           summary: "clone {{ $labels.subject }} cannot read its base"
           runbook: "docs/operating/alerts.md#weftbaseunavailable"
+      - alert: WeftStoreUnavailable
+        expr: "max by (subject) (weft_health_check{code=\"store_unavailable\"})"
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: "volume {{ $labels.subject }} cannot read its shared blocks"
+          runbook: "docs/operating/alerts.md#weftstoreunavailable"
+      - alert: WeftFilterFailed
+        expr: "max by (subject) (weft_health_check{code=\"filter_failed\"})"
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: "the owner of volume {{ $labels.subject }} cannot run its filters"
+          runbook: "docs/operating/alerts.md#weftfilterfailed"
       - alert: WeftSecretLost
         expr: "max by (subject) (weft_health_check{code=\"secret_lost\"})"
         labels:
@@ -455,6 +471,38 @@ groups:
         annotations:
           summary: "node {{ $labels.subject }} lacks a cluster key"
           runbook: "docs/operating/alerts.md#weftkeymissing"
+      - alert: WeftSharedOvercommitted
+        expr: "max by (subject) (weft_health_check{code=\"shared_overcommitted\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "pool {{ $labels.subject }} has no room for overwrites of its shared blocks"
+          runbook: "docs/operating/alerts.md#weftsharedovercommitted"
+      - alert: WeftDedupStalled
+        expr: "max by (subject) (weft_health_check{code=\"dedup_stalled\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the de-duplication of {{ $labels.subject }} makes no progress"
+          runbook: "docs/operating/alerts.md#weftdedupstalled"
+      - alert: WeftRdmaFault
+        expr: "max by (subject) (weft_health_check{code=\"rdma_fault\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "node {{ $labels.subject }} cannot use RDMA fully"
+          runbook: "docs/operating/alerts.md#weftrdmafault"
+      - alert: WeftFilterMissing
+        expr: "max by (subject) (weft_health_check{code=\"filter_missing\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "node {{ $labels.subject }} lacks a filter"
+          runbook: "docs/operating/alerts.md#weftfiltermissing"
       - alert: WeftScheduleStalled
         expr: "max by (subject) (weft_health_check{code=\"schedule_stalled\"})"
         for: 5m
