@@ -56,6 +56,8 @@ def test_ten_imports_take_the_space_of_one(cluster):
     print(f"÷ the exact count: estimate {estimate / exact:.3f}, saved {saved / exact:.3f}")
     assert abs(estimate / exact - 1) < 0.1 and abs(saved / exact - 1) < 0.1
     assert cluster.weft("volume", "export", "v9", cluster.directory / "out.raw")["sha256"] == digest
+    # Compaction returns the bands in the background.
+    time.sleep(30)
     print(f"allocated on the drives, ten ÷ one: {allocated(cluster) / one_allocated:.2f}")
 
     for number in range(10):

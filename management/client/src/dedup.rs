@@ -4,6 +4,7 @@ mod estimate;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_proto::space::Admission;
 use weft_state::health::{ClusterHealth, Savings};
 use weft_state::map::{Pool, Volume};
 use weft_state::redundancy::VolumeHealth;
@@ -92,9 +93,14 @@ impl DedupStatus {
                 .filter(is_tied)
                 .filter(|other| map.has_sharing_work(other)),
         );
+        // The leader starts that pass within seconds.
+        let is_due = store.is_none_or(|store| store.is_due || store.last.is_none())
+            && map
+                .user_volumes()
+                .any(|other| other.pool == pool.id && map.may_share(other));
         let state = if !pool.dedup {
             volume.map_or(DedupState::Off, |_| DedupState::CopyingBack)
-        } else if store.is_some_and(|store| store.is_running()) {
+        } else if is_due || store.is_some_and(|store| store.is_running()) {
             DedupState::Scanning
         } else if !left.is_empty() || volume.is_some_and(|store| store.services.snapshots.len() > 1) {
             DedupState::Sharing
@@ -108,6 +114,8 @@ impl DedupStatus {
             .sum();
         let mut in_pool = Vec::from_iter(map.user_volumes().filter(|volume| volume.pool == pool.id));
         in_pool.retain(|volume| volume.services.key.is_some());
+        let lacks_room =
+            is_due && store.is_none() && (pool.tight || pool.pressure.admission != Admission::Open);
         let awaited = volume
             .filter(|_| state != DedupState::Idle)
             .into_iter()
@@ -126,7 +134,13 @@ impl DedupStatus {
                 DedupState::Off | DedupState::Idle | DedupState::Sharing => 0,
             },
             last_pass: store.and_then(|store| store.last),
-            blocked: awaited.filter_map(|volume| obstacle(health, volume)).next(),
+            blocked: awaited
+                .filter_map(|volume| obstacle(health, volume))
+                .next()
+                .or_else(|| {
+                    lacks_room
+                        .then(|| "the pool has no room for a store; add drives, or delete data".to_owned())
+                }),
         }
     }
 }

@@ -58,7 +58,7 @@ fn equal_blocks_of_several_volumes_are_shared_and_copied_back() {
     run(&agents, "snapshot create a s");
     run(&agents, "pool set default --dedup on");
     assert_eq!(
-        shared_bytes(&run(&agents, "dedup start --wait")),
+        shared_bytes(&run(&agents, "dedup status --wait")),
         3 * IMAGE_BYTES as u64
     );
     assert_eq!(run(&agents, "volume list").as_array().unwrap().len(), 3);

@@ -55,6 +55,8 @@ pub struct PassResult {
     pub seconds: u64,
     /// The shared data in the store afterwards, before compression.
     pub data_bytes: u64,
+    /// The thousandths of that which compression leaves, if that is known.
+    pub stored_per_mille: Option<u16>,
     /// The data that it has read for fingerprints. Those of the rest were known.
     pub hashed_bytes: u64,
     /// The volumes that did not respond.

@@ -92,14 +92,14 @@ impl Pass<'_> {
         async move {
             let workspace = Workspace::new(self.store, self.duty);
             let scratch = [GAPS, RUNS];
-            workspace.trim(&[DIRECTORY, MATCHES, GAPS, RUNS]).await?;
+            workspace.clear(&[DIRECTORY, MATCHES, GAPS, RUNS]).await?;
             let mut result = self.share(&workspace).await;
             if result == Err(VolumeError::PoolFull) {
-                workspace.trim(&[DIRECTORY, MATCHES, GAPS, RUNS]).await?;
+                workspace.clear(&[DIRECTORY, MATCHES, GAPS, RUNS]).await?;
                 result = self.only_free(&workspace).await;
             }
             // Also after an error. A pass that is no longer wanted leaves that to the next one, or to the store's deletion.
-            let trimmed = workspace.trim(&scratch).await;
+            let trimmed = workspace.clear(&scratch).await;
             result.and_then(|outcome| trimmed.map(|()| outcome))
         }
         .boxed_local()

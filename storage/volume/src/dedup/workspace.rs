@@ -82,6 +82,25 @@ impl<'a> Workspace<'a> {
         self.store.deallocate(ranges.collect()).await.map_err(of_write)
     }
 
+    /// Trims what has been written in these regions. The engine estimates a TRIM's garbage from a sample, and would take
+    /// that of a whole region for more than the store has.
+    pub(super) async fn clear(&self, regions: &[Range<u64>]) -> Result<(), VolumeError> {
+        for region in regions {
+            let mut next = Some(Lba(region.start));
+            while let Some(from) = next.filter(|from| from.0 < region.end) {
+                let page = self.store.changes(None, None, from).await?;
+                let within = |range: &LbaRange| range.start.0..region.end.min(range.start.0 + range.count);
+                let written =
+                    Vec::from_iter(page.ranges.iter().map(within).filter(|range| !range.is_empty()));
+                if !written.is_empty() {
+                    self.trim(&written).await?;
+                }
+                next = page.next;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn reader<const N: usize>(&self, start: u64) -> Reader<N> {
         let store = self.store.clone();
         Reader::new(Rc::new(move |range| store.read(range)), start)

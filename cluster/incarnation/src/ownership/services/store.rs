@@ -109,6 +109,8 @@ impl Served {
     async fn finish_pass(&self, store: &Store, outcome: Outcome, took: Duration) {
         let env = &self.ownership.parts.env;
         tracing::info!(store = %self.volume, ?outcome, ?took, "a pass of de-duplication has finished");
+        let stats = self.engine.stats();
+        let stored_per_mille = (stats.stored_bytes * 1000).checked_div(stats.logical_bytes);
         let finish = DedupCommand::Finish {
             volume: self.volume,
             epoch: self.owner.epoch,
@@ -117,6 +119,7 @@ impl Served {
                 started_at: store.requested_at,
                 seconds: took.as_secs(),
                 data_bytes: outcome.data_bytes,
+                stored_per_mille: stored_per_mille.and_then(|share| share.try_into().ok()),
                 hashed_bytes: outcome.hashed_blocks * BLOCK_BYTES as u64,
                 absent_volumes: outcome.absent_volumes,
                 lacked_room: outcome.lacked_room,

@@ -403,23 +403,14 @@ impl ClusterState {
 
     /// Returns the space that the shared blocks of `volume` would take in its own bands, without parity.
     pub(crate) fn unshared_bytes(&self, volume: &Volume) -> u64 {
-        let usage = |id| Some(self.layouts.get(&id)?.usage?.published);
-        let shared_bytes = usage(volume.id).map_or(0, |usage| usage.shared_bytes);
+        let usage = self.layouts.get(&volume.id).and_then(|layout| layout.usage);
+        let shared_bytes = usage.map_or(0, |usage| usage.published.shared_bytes);
         let compressed = |hold: &Base| {
-            let data_bytes = self
-                .volume(hold.volume)
-                .ok()?
-                .services
-                .store
-                .as_ref()?
-                .last?
-                .data_bytes;
-            let stored_bytes = usage(hold.volume)?.stored_bytes.min(data_bytes);
-            (u128::from(shared_bytes) * u128::from(stored_bytes)).checked_div(data_bytes.into())
+            let store = self.volume(hold.volume).ok()?.services.store.as_ref()?;
+            Some(shared_bytes * u64::from(store.last?.stored_per_mille?.min(1000)) / 1000)
         };
         let hold = volume.services.sharing.holds.first();
         let hold = hold.filter(|_| !volume.services.compression.is_off());
-        hold.and_then(compressed)
-            .map_or(shared_bytes, |bytes| bytes as u64)
+        hold.and_then(compressed).unwrap_or(shared_bytes)
     }
 }

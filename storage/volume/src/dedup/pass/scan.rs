@@ -57,7 +57,7 @@ impl Pass<'_> {
         let header = workspace.reader::<1>(HEADER.start).next().await?;
         let old = usize::from(header == Some([1]));
         let new = 1 - old;
-        workspace.trim(&CATALOGS[new..=new]).await?;
+        workspace.clear(&CATALOGS[new..=new]).await?;
         let mut known = Known::open(workspace.reader(CATALOGS[old].start)).await?;
         let mut catalog = Writer::new(workspace, CATALOGS[new].start);
         let mut sorter = Sorter::new(workspace);
@@ -85,7 +85,7 @@ impl Pass<'_> {
         let mut header = Writer::new(workspace, HEADER.start);
         header.push([new as u64]).await?;
         header.finish().await?;
-        workspace.trim(&CATALOGS[old..=old]).await?;
+        workspace.clear(&CATALOGS[old..=old]).await?;
         Ok(sorter)
     }
 
@@ -96,7 +96,7 @@ impl Pass<'_> {
         uses: &mut Uses<'a>,
         outcome: &mut Outcome,
     ) -> Result<(), VolumeError> {
-        workspace.trim(&CATALOGS).await?;
+        workspace.clear(&CATALOGS).await?;
         for (volume, blocks) in self.sources() {
             let mut next = Some(Lba(0));
             while let Some(from) = next

@@ -151,7 +151,13 @@ impl Pool {
             pass.run().await
         });
         self.follow();
-        outcome.unwrap()
+        let outcome = outcome.unwrap();
+        let estimate = self.store.stats().logical_bytes;
+        assert!(
+            estimate >= outcome.data_bytes * 3 / 4,
+            "the store counts as {estimate} bytes"
+        );
+        outcome
     }
 
     /// Takes a snapshot of the store, moves the member to it, and deletes the former one.
