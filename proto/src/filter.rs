@@ -104,7 +104,10 @@ pub fn check(filters: &[FilterSpec]) -> Result<(), String> {
     for (index, filter) in filters.iter().enumerate() {
         filter.check()?;
         if filters[..index].iter().any(|earlier| earlier.name == filter.name) {
-            return Err(format!("filter {} is given twice, or is inherited", filter.name));
+            return Err(format!(
+                "filter {} is given twice, or is inherited; to replace that of a backup, restore it with --no-filters",
+                filter.name
+            ));
         }
     }
     Ok(())

@@ -139,21 +139,28 @@ async fn damage_store(operator: &mut Operator) {
 /// Turns de-duplication off, and waits until all blocks are copied back and the store is gone.
 pub(super) fn turn_off(cluster: &Rc<Cluster>) -> Result<(), String> {
     let world = cluster.world();
-    let operator = Operator::start(cluster, OPERATOR + 1);
-    let process = operator.host.process.id;
-    let off = DedupCommand::SetPool {
-        pool: POOL,
-        is_on: false,
+    let operator = Rc::new(Operator::start(cluster, OPERATOR + 1));
+    let is_off = || {
+        if cluster.raft.inspect(|state| !state.map.pools[&POOL].dedup) {
+            return true;
+        }
+        let process = operator.host.process.id;
+        let operator = Rc::clone(&operator);
+        let off = DedupCommand::SetPool {
+            pool: POOL,
+            is_on: false,
+        };
+        let is_accepted = world.block_on(process, async move { operator.propose(off).await });
+        is_accepted.expect("nobody asks the world to stop")
     };
-    let is_accepted = world.block_on(process, async move { operator.propose(off).await });
-    let is_accepted = is_accepted.expect("nobody asks the world to stop");
     let deadline = world.now().after(HEALED);
     let has_store = || {
         cluster
             .raft
             .inspect(|state| state.map.store_of_pool(POOL).is_some())
     };
-    while is_accepted && has_store() {
+    // The other operator's last command may still turn it on again.
+    while is_off() && has_store() {
         if world.now() >= deadline {
             let volumes = cluster.raft.inspect(|state| {
                 Vec::from_iter(

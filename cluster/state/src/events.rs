@@ -337,6 +337,7 @@ impl ClusterState {
         let before = ClusterMap {
             nodes: self.map.nodes.clone(),
             secrets: self.map.secrets.clone(),
+            adapters: self.map.adapters.clone(),
             ..self.map.head()
         };
         let trust = (command.level().supports(Feature::Certificates)).then(|| self.security.trust.clone());

@@ -202,7 +202,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     dedup::inherit(state, &mut volumes.volumes, &mut found);
     services::inherit(map, &mut volumes.volumes, &mut found);
     services::check_keys(map, reports, &mut found);
-    services::check_filters(map, &mut found);
+    services::check_filters(map, reports, &mut found);
     services::check_schedules(map, unix_now, &mut found);
     backups::check(map, reports, unix_now, &mut found);
     drives::check(map, reports, |drive| Some(state.used_mib(drive)), &mut found);

@@ -110,6 +110,9 @@ pub struct AgentStatus {
     /// The filters of its program.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub filters: BTreeSet<weft_proto::filter::FilterId>,
+    /// Why it cannot create some of them with the parameters of volumes, by their text form.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub failing_filters: BTreeMap<String, String>,
 }
 
 impl AgentReport {

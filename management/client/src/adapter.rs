@@ -6,7 +6,9 @@ mod registry;
 mod secrets;
 
 use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
 
+use tokio::time::{Instant, sleep};
 use weft_proto::fabrics::TransportType;
 use weft_proto::id::{ClusterId, HostId};
 use weft_proto::nqn::Nqn;
@@ -23,6 +25,9 @@ use crate::{Client, Error, Result, validate};
 pub use attach::{AdapterAttachment, AdapterDetachment, AdapterSocket};
 pub use handle::AdapterHandle;
 pub use registry::{AdapterInfo, AdapterSocketInfo, RemovedAdapter};
+
+/// How long an attach waits for a simultaneous one to give up.
+const RIVAL_WAIT: Duration = Duration::from_secs(2);
 
 /// One socket of one adapter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -160,6 +165,13 @@ impl Client {
             )
             .await?
         };
+        if !was_allowed
+            && !spec.shared
+            && let Err(error) = self.confirm_only_guest(volume, &host).await
+        {
+            self.disallow_adapter(volume.uuid, spec).await?;
+            return Err(error);
+        }
         Ok(AdapterAccess {
             volume: volume.clone(),
             host,
@@ -170,6 +182,23 @@ impl Client {
             was_allowed,
             warnings,
         })
+    }
+
+    /// Checks that no other guest has come at the same time as `host`, which has been allowed. Of two attaches at least one
+    /// sees the other. That with the higher NQN gives up at once, so the other can wait for it.
+    async fn confirm_only_guest(&self, volume: &Volume, host: &Nqn) -> Result<()> {
+        let started = Instant::now();
+        loop {
+            let map = self.map().await?;
+            let volume = volume_named(&map, &volume.name)?;
+            match adapter_hosts(&map, volume).find(|other| *other != host) {
+                None if volume.allowed_hosts.contains(host) => {
+                    return check_no_other_guest(self, &map, volume, None).await;
+                }
+                Some(other) if other > host && started.elapsed() < RIVAL_WAIT => sleep(RIVAL_WAIT / 20).await,
+                _ => return Err(attached_meanwhile(&volume.name)),
+            }
+        }
     }
 
     /// Takes an adapter's access to the volume with this UUID away. Returns its host NQN if it had any.
@@ -188,17 +217,18 @@ impl Client {
     /// # Errors
     /// `Refused` if one is connected. Nothing has changed then.
     pub(crate) async fn revoke_idle_adapters(&self, map: &ClusterMap, volume: &Volume) -> Result<Vec<Nqn>> {
-        let name_of = |host| match map.host_kind(host) {
-            HostKind::Adapter(name) => Some(name),
+        let name_of = |host: &Nqn| match map.host_kind(host) {
+            HostKind::Adapter(name) => Some(name.to_owned()),
             HostKind::Guest | HostKind::Network => None,
         };
-        let hosts = volume.allowed_hosts.iter().filter(|host| name_of(host).is_some());
-        let adapters = Vec::from_iter(hosts.clone().cloned());
+        let adapters = Vec::from_iter(adapter_hosts(map, volume).cloned());
         if adapters.is_empty() {
             return Ok(adapters);
         }
         let connections = Owners::query_all(self, map).await.connections(map, volume);
-        let mut connected = hosts.filter(|host| !connections.nodes_of(host).is_empty());
+        let mut connected = adapters
+            .iter()
+            .filter(|host| !connections.nodes_of(host).is_empty());
         if let Some(name) = connected.find_map(name_of) {
             let message = format!(
                 "adapter {name} has a guest of volume {}, and two guests corrupt a file system that is not made for sharing",
@@ -231,6 +261,19 @@ impl Client {
         }
         Ok(())
     }
+}
+
+/// Returns the attachments of adapters that may use `volume`, in ascending order.
+pub(crate) fn adapter_hosts<'a>(map: &'a ClusterMap, volume: &'a Volume) -> impl Iterator<Item = &'a Nqn> {
+    let hosts = volume.allowed_hosts.iter();
+    hosts.filter(|host| matches!(map.host_kind(host), HostKind::Adapter(_)))
+}
+
+pub(crate) fn attached_meanwhile(volume: &str) -> Error {
+    Error::refused(format!(
+        "volume {volume} was attached to another guest at the same time"
+    ))
+    .with_hint(format!("see `weft volume show {volume}`"))
 }
 
 /// Returns the node whose NVMe/TCP address belongs to this machine, if exactly one does.

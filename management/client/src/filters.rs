@@ -1,12 +1,14 @@
 //! The filters that nodes have, and those of volumes (`docs/operating/filters.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
+use tokio::time::{Instant, sleep};
 use weft_proto::filter::{self, FilterId, FilterSpec};
-use weft_proto::grpc::admin::{CheckFilterRequest, ShowFiltersRequest};
+use weft_proto::grpc::admin::{self, CheckFilterRequest, ShowFiltersRequest};
 use weft_state::command::NewVolume;
 use weft_state::map::{Node, Volume};
 use weft_state::{ClusterMap, Feature};
@@ -16,6 +18,8 @@ use crate::{Client, Error, ErrorKind, Result, VolumeSpec, agent, format_names, v
 
 /// Nodes that are asked whether a filter accepts its parameters.
 const NODES_ASKED_MAX: usize = 16;
+
+const OWNER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One version of a filter that a node or a volume has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -93,20 +97,22 @@ impl Client {
     /// Returns a volume's filters, from the host's side down, with what they report.
     ///
     /// # Errors
-    /// `Unreachable` if it has filters and is not served.
+    /// `Unreachable` if it has filters and is not served. `Refused` if its owner cannot run them.
     pub async fn volume_filters(&self, name: &str) -> Result<Vec<VolumeFilter>> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
         if volume.services.filters.is_empty() {
             return Ok(Vec::new());
         }
-        let owner = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node));
-        let owner = owner.ok_or_else(|| Error::unreachable(format!("volume {name} has no owner")))?;
-        let address = &owner.control_address;
-        let request = ShowFiltersRequest {
-            volume_id: volume.id.0,
+        let started = Instant::now();
+        let values = loop {
+            match self.filter_values(name).await {
+                Err(error) if error.kind() == ErrorKind::Unreachable && started.elapsed() < self.timeout => {
+                    sleep(OWNER_POLL_INTERVAL).await;
+                }
+                result => break result?,
+            }
         };
-        let values = agent::reply(address, self.data(address).await?.show_filters(request).await)?.values;
         let describe = |spec: &FilterSpec| {
             let own = values.iter().filter(|value| value.filter == spec.name).cloned();
             VolumeFilter {
@@ -122,6 +128,22 @@ impl Client {
             }
         };
         Ok(volume.services.filters.iter().map(describe).collect())
+    }
+
+    async fn filter_values(&self, name: &str) -> Result<Vec<admin::FilterValue>> {
+        let map = self.map().await?;
+        let volume = volume_named(&map, name)?;
+        let unserved =
+            || Error::unreachable(format!("volume {name} is not served")).with_hint("see `weft health`");
+        let owner = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node));
+        let address = &owner.ok_or_else(unserved)?.control_address;
+        let request = ShowFiltersRequest {
+            volume_id: volume.id.0,
+        };
+        match agent::reply(address, self.data(address).await?.show_filters(request).await) {
+            Err(error) if error.kind() == ErrorKind::Unreachable => Err(unserved()),
+            reply => Ok(reply?.values),
+        }
     }
 
     /// Does [`VolumeSpec::resolve`], and has the nodes check its filters.
@@ -151,7 +173,7 @@ impl Client {
         Ok(new)
     }
 
-    async fn check_filter(&self, node: &Node, volume: &str, filter: &FilterSpec) -> Result<()> {
+    pub(crate) async fn check_filter(&self, node: &Node, volume: &str, filter: &FilterSpec) -> Result<()> {
         let request = CheckFilterRequest {
             volume: volume.to_owned(),
             filter: filter.to_string(),

@@ -99,12 +99,28 @@ impl Client {
             }
             return Err(error);
         }
+        if !spec.shared
+            && let Err(error) = self.confirm_only_agent(&volume.name, agent).await
+        {
+            self.detach_guest(&volume.name, &spec.socket, Some(agent)).await?;
+            return Err(error);
+        }
         Ok(GuestAttachment {
             host,
             qemu,
             socket: spec.socket.clone(),
             volume: volume.name.clone(),
         })
+    }
+
+    /// Checks that no other guest has come at the same time as that of `agent`, which has its socket.
+    async fn confirm_only_agent(&self, volume: &str, agent: &str) -> Result<()> {
+        let map = self.map().await?;
+        let volume = volume_named(&map, volume)?;
+        if crate::adapter::adapter_hosts(&map, volume).next().is_some() {
+            return Err(crate::adapter::attached_meanwhile(&volume.name));
+        }
+        check_no_other_guest(self, &map, volume, node_at(self, &map, agent).await).await
     }
 
     /// Removes a guest's drive, and revokes the guest NQN's access unless another node may have a guest of the volume.

@@ -389,6 +389,9 @@ impl Client {
             );
             return Err(Error::refused(message).with_hint("choose a node that `weft filter list` names"));
         }
+        for filter in &map.volumes[&volume].services.filters {
+            self.check_filter(&map.nodes[&node], name, filter).await?;
+        }
         let pinned = map.supports(Feature::Pins);
         let target = Some(node);
         let mut plan = Plan::new(&map, format!("volume {name}"));

@@ -5,7 +5,7 @@ mod device;
 mod tests;
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::OnceLock;
 
@@ -14,11 +14,15 @@ use weft_filter::{Factory, Filter, Setup, Stack};
 use weft_proto::filter::{self, FilterId, FilterSpec, NODE_FILTERS_MAX};
 use weft_proto::grpc::admin::FilterValue;
 use weft_proto::nqn::escape;
+use weft_state::ClusterMap;
 use weft_state::map::Volume;
 
 /// Most values that one filter reports, and most characters of each text that comes from a filter.
 const VALUES_MAX: usize = 64;
 const TEXT_CHARS_MAX: usize = 256;
+
+/// Most failing filters in a report.
+const FAILURES_MAX: usize = 256;
 
 static FACTORIES: OnceLock<Vec<Factory>> = OnceLock::new();
 
@@ -65,6 +69,22 @@ pub(crate) fn create(volume: &str, spec: &FilterSpec) -> Result<Box<dyn Filter>,
     let factory = factory.ok_or_else(|| format!("the agent's program lacks filter {}", spec.title()))?;
     (factory.create)(&Setup::new(volume, &spec.parameters))
         .map_err(|error| format!("filter {}: {}", spec.name, printable(&error)))
+}
+
+/// Tries the filters of the volumes in `map` that this program has. Returns the errors, by the filters' text form.
+pub(crate) fn failing(map: &ClusterMap) -> BTreeMap<String, String> {
+    let mut distinct = BTreeMap::new();
+    for volume in map.existing_volumes() {
+        for spec in &volume.services.filters {
+            if factories().iter().any(|factory| spec.is_served_by(&id(factory))) {
+                distinct.insert(spec.to_string(), (&volume.name, spec));
+            }
+        }
+    }
+    let failures = distinct
+        .into_iter()
+        .filter_map(|(text, (volume, spec))| Some((text, create(volume, spec).err()?)));
+    failures.take(FAILURES_MAX).collect()
 }
 
 fn printable(text: &str) -> String {

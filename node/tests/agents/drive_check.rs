@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::process::Command;
 
 use serde_json::Value;
 
@@ -68,4 +69,37 @@ fn a_target_that_has_passed_can_be_added_and_a_drive_in_use_is_left_alone() {
         4,
         "a cluster may be using it",
     );
+}
+
+#[test]
+#[ignore = "needs root, for a loop device"]
+fn the_file_of_a_loop_device_is_not_written() {
+    let folder = folder();
+    let agents = agents(folder.path(), 1, 128);
+    let path = folder.path().join("backing");
+    fs::File::create(&path).unwrap().set_len(66 << 20).unwrap();
+    let attached = Command::new("losetup")
+        .args(["--find", "--show"])
+        .arg(&path)
+        .output()
+        .unwrap();
+    let device = String::from_utf8(attached.stdout).unwrap();
+    let refused = agents.weft(&[
+        "drive",
+        "check",
+        "--write",
+        "--force",
+        "--path",
+        path.to_str().unwrap(),
+    ]);
+    let direct = agents.weft_json(&["drive", "check", "--write", "--path", device.trim()]);
+    assert!(
+        Command::new("losetup")
+            .args(["--detach", device.trim()])
+            .status()
+            .unwrap()
+            .success()
+    );
+    assert!(String::from_utf8_lossy(&refused.unwrap().stderr).contains(device.trim()));
+    assert_eq!(direct.unwrap()["verdict"], "fit");
 }

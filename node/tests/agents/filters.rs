@@ -191,7 +191,13 @@ fn a_volume_is_never_served_without_its_filters() {
     let other = (agents.owner("v").unwrap() + 1) % 3;
     restart(&mut agents, other);
     wait_for_error(&agents, "filter sm4: cannot read the key");
-    assert_eq!(agents.owner("v").unwrap(), other);
+    expect_refusal(
+        &agents,
+        &format!("volume move v --to n{}", other + 1),
+        4,
+        "cannot read the key",
+    );
+    expect_refusal(&agents, "filter show v", 4, "volume v is not served");
     fs::write(&key_file, KEY).unwrap();
     expect(&agents, &volume, |_| 1);
 }

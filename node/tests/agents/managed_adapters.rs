@@ -155,6 +155,14 @@ fn only_administrators_manage_an_adapter_and_only_in_its_directories() {
         4,
         "only an administrator",
     );
+    assert_eq!(
+        agents
+            .weft_ok(&["events"])
+            .unwrap()
+            .matches("manages adapter a")
+            .count(),
+        1
+    );
     run(&agents, &format!("volume detach v --at a --vfio-user {socket}"));
     assert!(!Path::new(&socket).exists());
     assert_eq!(run(&agents, "volume show v")["info"]["allowed_hosts"], json!([]));
@@ -216,4 +224,29 @@ fn the_rest_api_manages_an_adapter_and_notices_another_at_its_address() {
     api.expect(409, "POST adapters", new.clone());
     api.expect(200, "DELETE adapters/a", Value::Null);
     api.expect(200, "POST adapters", new);
+}
+
+#[test]
+fn of_two_attaches_at_the_same_time_only_one_keeps_the_volume() {
+    let folder = folder();
+    let agents = cluster(folder.path(), 3, false, ApiConfig::default());
+    let adapters = ["a", "b"].map(|name| Adapter::new(&agents, &binary(), folder.path(), name).unwrap());
+    for round in 0..4 {
+        let volume = &format!("v{round}");
+        run(&agents, &format!("volume create {volume} --size 16MiB"));
+        let attached = std::thread::scope(|scope| {
+            let attaches = adapters.each_ref().map(|adapter| {
+                scope.spawn(|| adapter.attach(&agents, volume, "--vhost-user", 0, &[]).is_ok())
+            });
+            attaches.map(|attach| usize::from(attach.join().unwrap()))
+        });
+        let hosts = run(&agents, &format!("volume show {volume}"))["info"]["allowed_hosts"]
+            .as_array()
+            .unwrap()
+            .len();
+        assert!(
+            hosts <= 1 && hosts == attached.iter().sum::<usize>(),
+            "{hosts} hosts after {attached:?}"
+        );
+    }
 }

@@ -123,8 +123,8 @@ pub enum Verdict {
     Refuse,
 }
 
-/// Creates a filter, or says why it cannot: the parameter, its value and the way out. It runs on a data thread, and may at
-/// most read a small local file.
+/// Creates a filter, or says why it cannot: the parameter, its value and the way out. It may run on a data thread, and every
+/// agent tries it every few seconds, so it may at most read a small local file.
 pub type Create = fn(&Setup) -> Result<Box<dyn Filter>, String>;
 
 /// One version of one filter.

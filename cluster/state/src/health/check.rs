@@ -184,7 +184,7 @@ codes! {
     SharedOvercommitted = "shared_overcommitted", "pools that have no room for overwrites of all shared blocks";
     DedupStalled = "dedup_stalled", "volumes and pools whose de-duplication makes no progress";
     FilterFailed = "filter_failed", "volumes that are not served, because their owner cannot run a filter";
-    FilterMissing = "filter_missing", "nodes that lack a filter, and could not serve a volume that has it";
+    FilterMissing = "filter_missing", "nodes that cannot run a filter, and could not serve a volume that has it";
 }
 
 /// Collects findings, and groups them by code and severity.

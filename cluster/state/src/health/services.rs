@@ -100,16 +100,24 @@ pub(super) fn check_keys(map: &ClusterMap, reports: &Reports, found: &mut Findin
 }
 
 /// Names the nodes to which a volume with filters cannot fail over.
-pub(super) fn check_filters(map: &ClusterMap, found: &mut Findings) {
+pub(super) fn check_filters(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
     let filters = map.existing_volumes().flat_map(|volume| &volume.services.filters);
     let needed: BTreeMap<_, _> = filters
         .map(|filter| ((&filter.name, filter.version), filter))
         .collect();
     for node in map.nodes.values().filter(|node| !node.witness) {
         let missing = needed.values().filter(|filter| !node.has_filter(filter));
-        let missing = Vec::from_iter(missing.map(|filter| filter.title()));
+        let failing = reports
+            .get(&node.id)
+            .into_iter()
+            .flat_map(|report| report.agent.failing_filters.values());
+        let missing = Vec::from_iter(
+            missing
+                .map(|filter| filter.title())
+                .chain(failing.take(3).cloned()),
+        );
         if !missing.is_empty() {
-            let action = "run the program that has the filter on every node; see `weft filter list`";
+            let action = "give every node the program that has the filter, and the files that it needs";
             found.add(
                 Code::FilterMissing,
                 Severity::Warning,

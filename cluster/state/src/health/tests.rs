@@ -69,6 +69,7 @@ impl Cluster {
                 raft_error: None,
                 failed_task: None,
                 rdma_error: None,
+                failing_filters: Default::default(),
                 clock: Some(NOW),
                 filters: Default::default(),
             };

@@ -296,7 +296,7 @@ impl<'a> Agent<'a> {
             .into_iter()
             .flat_map(|layout| layout.bands.values());
         has_key
-            && self.node.missing_filter(volume).is_none()
+            && self.report.agent.runs_filters_of(volume)
             && can_write
             && records.all(|record| {
                 let readable = record

@@ -11,7 +11,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weft_proto::filter::FilterSpec;
 use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
 
 use crate::events::MoveCause;
@@ -331,19 +330,11 @@ impl Movable<'_> {
     }
 
     fn has_filters(&self, agent: &Agent) -> bool {
-        let has = |filter: &FilterSpec| {
-            agent
-                .report
-                .agent
-                .filters
-                .iter()
-                .any(|id| filter.is_served_by(id))
-        };
-        self.volume.services.filters.iter().all(has)
+        agent.report.agent.runs_filters_of(self.volume)
     }
 
-    /// Returns the move of a volume whose owner cannot run its filters. A filter may fail on the next node too, for lack of
-    /// a file there, so the nodes are tried in turn, each for the settling time.
+    /// Returns the move of a volume whose owner cannot run its filters. If they fail for a reason that no agent
+    /// reports, the nodes are tried in turn, each for the settling time.
     fn find_filters(&self, now: Duration, agents: &Agents) -> Option<Move> {
         let owner = agents.get(&self.owner).filter(|_| self.lacks_filter)?;
         if self.has_filters(owner) && !self.tracked.is_settled(now) {

@@ -9,7 +9,7 @@ use weft_proto::id::NodeId;
 
 use super::ServiceCommand;
 use crate::map::{Node, Volume};
-use crate::report::Reports;
+use crate::report::{AgentStatus, Reports};
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply, invalid};
 
 pub(crate) fn check_new_filters(filters: &[FilterSpec]) -> Result<(), Refusal> {
@@ -35,6 +35,17 @@ impl Node {
             .filters
             .iter()
             .find(|filter| !self.has_filter(filter))
+    }
+}
+
+impl AgentStatus {
+    /// Whether the agent has all filters of `volume`, and none has failed with its parameters.
+    #[must_use]
+    pub fn runs_filters_of(&self, volume: &Volume) -> bool {
+        volume.services.filters.iter().all(|filter| {
+            self.filters.iter().any(|id| filter.is_served_by(id))
+                && !self.failing_filters.contains_key(&filter.to_string())
+        })
     }
 }
 

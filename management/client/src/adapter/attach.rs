@@ -168,7 +168,12 @@ impl Client {
         if let Some(known) = attachment_at(&adapter, &socket)
             && known.uuid != self.volume(name).await?.volume.uuid
         {
-            return Err(other_volume(known, "detach it first, or choose another path"));
+            let remedy = if known.volume == name {
+                "that is an earlier volume of this name; detach it first"
+            } else {
+                "detach it first, or choose another path"
+            };
+            return Err(other_volume(known, remedy));
         }
         let drive = match wanted.protocol {
             Protocol::VfioUser => Drive::VfioUser(socket.clone()),
@@ -202,8 +207,8 @@ impl Client {
             confined_to: Vec::new(),
         };
         if let Err(error) = handle.call(Request::Attach(Box::new(record))).await {
-            if !access.was_allowed {
-                self.disallow_adapter(access.volume.uuid, &spec).await?;
+            if !access.was_allowed && self.disallow_adapter(access.volume.uuid, &spec).await?.is_none() {
+                return Err(super::attached_meanwhile(name));
             }
             return Err(error);
         }

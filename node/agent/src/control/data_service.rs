@@ -237,7 +237,7 @@ fn check_readable(engine: &Engine, volume: &Volume) -> Result<(), Status> {
 fn running_filters(shard: &Shard, volume: &Volume) -> Result<Option<Rc<VolumeFilters>>, Status> {
     let filters = shard.filters(volume.id);
     match filters.as_ref().and_then(|filters| filters.retry()) {
-        Some(error) => Err(Status::unavailable(format!(
+        Some(error) => Err(Status::failed_precondition(format!(
             "volume {} is not served: {error}",
             volume.name
         ))),

@@ -45,6 +45,7 @@ struct ControlState {
     monitor: Option<Monitor>,
     data_dir_free_bytes: Option<u64>,
     rdma_error: Option<String>,
+    failing_filters: BTreeMap<String, String>,
     /// What keeps the agent from its certificate, or from confirming the security phase.
     security_obstacle: Option<String>,
     /// The latest probes of other nodes, and the map that they were made with.

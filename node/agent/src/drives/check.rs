@@ -2,6 +2,7 @@
 
 mod data;
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
@@ -173,11 +174,29 @@ fn may_write(permission: Permission, contents: &Contents) -> anyhow::Result<bool
     }
 }
 
+/// Returns the name of a loop device that `path` backs. Linux takes no lock on such a file.
+fn loop_device_of(path: &Path) -> Option<String> {
+    let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+    let own = identity(path)?;
+    let mut devices = std::fs::read_dir("/sys/block").ok()?.flatten();
+    let found = devices.find(|device| {
+        let backing = std::fs::read_to_string(device.path().join("loop/backing_file"));
+        backing.is_ok_and(|backing| identity(Path::new(backing.trim_end_matches('\n'))) == Some(own))
+    });
+    found?.file_name().into_string().ok()
+}
+
 /// Tests a block device or a file. Call it on a `LocalRuntime`.
 ///
 /// # Errors
 /// It cannot be opened, is in use, or holds data that `permission` does not cover. Nothing has been written then.
 pub async fn check_path(path: &Path, permission: Permission) -> anyhow::Result<Report> {
+    if let Some(device) = loop_device_of(path).filter(|_| permission != Permission::Read) {
+        bail!(
+            "nothing was written, because {} is in use as /dev/{device}; check that device",
+            path.display()
+        );
+    }
     let drive = Drive::open(path, DriveOptions::default()).await?;
     let device = drive.device();
     let mut report = Report::default();
@@ -228,7 +247,12 @@ pub async fn check_namespace(namespace: Namespace, permission: Permission) -> an
         hostnqn: namespace.host,
         keyring: chap_keys(&namespace.secrets).map(|keys| Keyring::fixed(vec![keys])),
     };
-    let context = || format!("target {address}, as host {}", target.hostnqn);
+    let context = || {
+        format!(
+            "subsystem {} at {address}, as host {}",
+            target.subnqn, target.hostnqn
+        )
+    };
     let own = target
         .connect(HostId(rand::random()))
         .await

@@ -307,7 +307,9 @@ impl Target {
                 anyhow!("{error}; check the secrets that the target has for host {host}")
             }
             ConnectError::Refused(status) if status.code() == Status::CONNECT_INVALID_HOST => {
-                anyhow!("{error}; allow the hosts that `weft drive secret hosts` lists at the target")
+                anyhow!(
+                    "{error}; allow host {host} at the target, and the others that `weft drive secret hosts` lists"
+                )
             }
             error => error.into(),
         }

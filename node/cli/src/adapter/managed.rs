@@ -6,7 +6,6 @@ use weft_proto::nqn::escape;
 
 use crate::exit::Exit;
 use crate::output::table;
-use crate::values::parse_address;
 use crate::{Failure, Result, Session};
 
 #[derive(Debug, Subcommand)]
@@ -34,6 +33,11 @@ pub(crate) enum ManagedCommand {
         /// Adapter name.
         name: String,
     },
+}
+
+fn parse_address(text: &str) -> Result<String, String> {
+    crate::values::parse_address(text)
+        .map_err(|_| format!("`{text}` is not an address: use HOST:PORT, such as hv1:7421"))
 }
 
 impl Session {

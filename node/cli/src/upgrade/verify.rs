@@ -176,7 +176,7 @@ fn signed_manifest(directory: &Path, keys: &Path) -> Result<(String, Release, Pa
         || Error::refused(format!("{MANIFEST} or its signature has been changed")).with_hint(DOWNLOAD_AGAIN);
     let signature = Signature::decode(&read(SIGNATURE)?).map_err(|_| tampered())?;
     for (file, key) in known {
-        match key.verify(text.as_bytes(), &signature, false) {
+        match key.verify(text.as_bytes(), &signature, true) {
             Err(minisign_verify::Error::UnexpectedKeyId) => continue,
             result => result.map_err(|_| tampered())?,
         }
@@ -205,7 +205,11 @@ fn verify(path: &Path, keys: &Path) -> Result<Verified, Error> {
         path.parent().unwrap_or(path)
     };
     let (text, release, key) = signed_manifest(directory, keys)?;
-    let listed = manifest::parse(&text).ok_or_else(|| Error::refused(format!("{MANIFEST} is malformed")))?;
+    let listed = manifest::parse(&text).map_err(|line| {
+        Error::refused(format!(
+            "line {line} of {MANIFEST} is not as `sha256sum FILE` prints it for a file of this directory"
+        ))
+    })?;
     let digest_of = |file: &Path| file_digest(file).map_err(|error| unreadable(file, &error));
     let changed = |file: &Path| {
         Error::refused(format!("{} is not the file that was signed", file.display()))
@@ -215,6 +219,10 @@ fn verify(path: &Path, keys: &Path) -> Result<Verified, Error> {
     if is_directory || path.ends_with(MANIFEST) || path.ends_with(SIGNATURE) {
         for (name, digest) in &listed {
             let file = directory.join(name);
+            if !file.exists() {
+                return Err(Error::refused(format!("{} is missing", file.display()))
+                    .with_hint("download it, or name one file"));
+            }
             if digest_of(&file)? != *digest {
                 return Err(changed(&file));
             }

@@ -22,8 +22,8 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between two readings of the data directory's free space.
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Interval between two checks of the RDMA device, its address and the locked memory.
-const RDMA_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between two checks of RDMA, and of the filters.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How much the time of a heartbeat round may vary between two replies of the leader. Guessed.
 const ROUND_JITTER: Duration = Duration::from_millis(10);
@@ -39,6 +39,7 @@ impl Inspector {
         let (client, data_dir) = self.wait_for_data_plane().await?;
         supervisor::spawn("free-space-watcher", self.clone().watch_free_space(data_dir));
         supervisor::spawn("rdma-watcher", self.clone().watch_rdma());
+        supervisor::spawn("filter-watcher", self.clone().watch_filters());
         supervisor::spawn("link-prober", self.clone().probe_links(client.clone()));
         let mut due = time::Instant::now();
         loop {
@@ -88,6 +89,7 @@ impl Inspector {
             filters: crate::filters::installed(),
             clock: Some(weft_security::clock::system_time()),
             rdma_error: control.rdma_error.clone(),
+            failing_filters: control.failing_filters.clone(),
             data_dir_free_bytes: control.data_dir_free_bytes,
             failed_task: supervisor::failure().map(str::to_owned),
             raft_error: match &control.monitor {
@@ -115,10 +117,23 @@ impl Inspector {
         }
     }
 
+    /// Finds the filters that would fail if their volume came here, as for lack of a key file.
+    async fn watch_filters(self) {
+        while !crate::filters::installed().is_empty() {
+            sleep(CHECK_INTERVAL).await;
+            let Some(sample) = self.control().current_sample() else {
+                continue;
+            };
+            let failing = tokio::task::spawn_blocking(move || crate::filters::failing(&sample.map)).await;
+            self.control().failing_filters = failing.unwrap_or_default();
+        }
+        std::future::pending().await
+    }
+
     /// A listener gets no event when its address is removed, so this asks.
     async fn watch_rdma(self) {
         loop {
-            sleep(RDMA_CHECK_INTERVAL).await;
+            sleep(CHECK_INTERVAL).await;
             let Some(sample) = self.control().current_sample() else {
                 continue;
             };

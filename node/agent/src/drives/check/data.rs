@@ -84,7 +84,7 @@ async fn expect(device: &Device, offset: u64, expected: &[u8], what: &str) -> an
         device.read(range(device, offset, expected.len() as u64)),
     )
     .await?;
-    ensure!(*found == *expected, "byte {offset} does not begin {what}");
+    ensure!(*found == *expected, "the data at byte {offset} is not {what}");
     Ok(())
 }
 
