@@ -29,6 +29,9 @@ pub use registry::{AdapterInfo, AdapterSocketInfo, RemovedAdapter};
 /// How long an attach waits for a simultaneous one to give up.
 const RIVAL_WAIT: Duration = Duration::from_secs(2);
 
+/// How long an adapter must stay unconnected to lose its access to another guest.
+const CONNECT_WAIT: Duration = Duration::from_secs(1);
+
 /// One socket of one adapter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -225,17 +228,21 @@ impl Client {
         if adapters.is_empty() {
             return Ok(adapters);
         }
-        let connections = Owners::query_all(self, map).await.connections(map, volume);
-        let mut connected = adapters
-            .iter()
-            .filter(|host| !connections.nodes_of(host).is_empty());
-        if let Some(name) = connected.find_map(name_of) {
-            let message = format!(
-                "adapter {name} has a guest of volume {}, and two guests corrupt a file system that is not made for sharing",
-                volume.name
-            );
-            let hint = "detach it there first, or use --incoming for a live migration, or --shared for a cluster file system";
-            return Err(Error::refused(message).with_hint(hint));
+        // One that is being attached is allowed a moment before it connects.
+        for pause in [Duration::ZERO, CONNECT_WAIT] {
+            sleep(pause).await;
+            let connections = Owners::query_all(self, map).await.connections(map, volume);
+            let mut connected = adapters
+                .iter()
+                .filter(|host| !connections.nodes_of(host).is_empty());
+            if let Some(name) = connected.find_map(name_of) {
+                let message = format!(
+                    "adapter {name} has a guest of volume {}, and two guests corrupt a file system that is not made for sharing",
+                    volume.name
+                );
+                let hint = "detach it there first, or use --incoming for a live migration, or --shared for a cluster file system";
+                return Err(Error::refused(message).with_hint(hint));
+            }
         }
         for host in &adapters {
             self.revoke_adapter(map, volume, host).await?;
