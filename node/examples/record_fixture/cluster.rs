@@ -150,6 +150,25 @@ async fn use_services(
     Ok(clone)
 }
 
+/// Returns a copy of `snapshot` that shares its blocks through the pool's store.
+fn share_blocks(agents: &Agents, snapshot: &Image) -> anyhow::Result<Image> {
+    let run = |line: &str| agents.weft_json(&line.split(' ').collect::<Vec<_>>());
+    run(&format!("volume clone {} copy", snapshot.name))?;
+    run("volume flatten copy --wait")?;
+    run("pool set default --dedup on")?;
+    let status = run("dedup start --wait")?;
+    ensure!(
+        status[0]["shared_bytes"].as_u64() > Some(0),
+        "nothing is shared: {status}"
+    );
+    let attached = run(&format!("volume attach copy --host {HOSTNQN}"))?;
+    Ok(Image {
+        name: "copy".to_owned(),
+        subnqn: attached["subnqn"].as_str().context("no subnqn")?.parse()?,
+        ..snapshot.clone()
+    })
+}
+
 /// Leaves the drives, the data directories and `contents.json` in `directory`.
 pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> anyhow::Result<()> {
     let mut agents = Agents::in_subnet(directory, contents::options(weft.to_owned()), subnet);
@@ -211,6 +230,9 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
     if level.supports(Feature::DataServices) {
         let clone = use_services(&agents, &load, volumes[0].get_mut(), &mut snapshots).await?;
         volumes.push(RefCell::new(clone));
+    }
+    if level.supports(Feature::Dedup) {
+        volumes.push(RefCell::new(share_blocks(&agents, &snapshots[1])?));
     }
     kill_under_load(&mut agents, &load, &volumes).await?;
 

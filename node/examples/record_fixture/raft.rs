@@ -185,6 +185,7 @@ impl Driver {
                     preferred: None,
                     compression: Default::default(),
                     labels: Default::default(),
+                    filters: Default::default(),
                 };
                 self.propose(Command::CreateVolume(new)).await?.accepted()?;
             }

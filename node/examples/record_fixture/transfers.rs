@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use weft_proto::id::{NodeId, VolumeId};
+use weft_proto::filter::FilterSpec;
+use weft_proto::id::{HostId, NodeId, VolumeId};
 use weft_state::Command;
+use weft_state::adapters::ManagedAdapter;
 use weft_state::command::NewVolume;
 use weft_state::labels::Selector;
 use weft_state::map::Volume;
 use weft_state::services::{
     BackupCommand, BackupSchedule, BackupScope, FillCommand, HoldCommand, LabelCommand, NewSnapshot,
-    Retention,
+    Retention, ServiceCommand,
 };
 use weft_state::stops::StopCommand;
 
-/// Returns commands that leave labels, schedules, a reservation, a held snapshot and an unfinished volume. `last` is the newest volume.
+/// Returns commands that leave an adapter, labels, schedules, a reservation, a held snapshot and an unfinished volume. `last` is the newest volume.
 pub(crate) fn commands(last: &Volume) -> anyhow::Result<Vec<Command>> {
     let schedule = BackupSchedule {
         every_seconds: 86_400,
@@ -42,10 +44,23 @@ pub(crate) fn commands(last: &Volume) -> anyhow::Result<Vec<Command>> {
         preferred: None,
         compression: None,
         labels: [("app".to_owned(), "db".to_owned())].into(),
+        filters: vec![FilterSpec {
+            version: Some(1),
+            .."heatmap:region-mib=8".parse().map_err(anyhow::Error::msg)?
+        }],
     });
     let selector: Selector = "tier=gold,!test".parse().map_err(anyhow::Error::msg)?;
     let volume = VolumeId(last.id.0 + 1);
     Ok(vec![
+        ServiceCommand::SetAdapter {
+            name: "hv1".to_owned(),
+            adapter: Some(ManagedAdapter {
+                address: "hv1.invalid:7421".to_owned(),
+                id: HostId([3; 16]),
+                credential: Some("hv1".to_owned()),
+            }),
+        }
+        .into(),
         BackupCommand::Set {
             scope: BackupScope::Pool(last.pool),
             repository: "nas".to_owned(),
