@@ -248,6 +248,7 @@ fn attempt<'a>(
                 check_missing(&topology, found, &drafts, finding);
             }
         }
+        check_stores(&chosen, &mut findings);
         let doubtful = findings
             .iter()
             .find(|finding| matches!(finding.verdict, Verdict::Doubtful | Verdict::Lost));
@@ -396,6 +397,27 @@ fn check_missing(topology: &Topology, volume: &Chosen, drafts: &[Draft], finding
     } else if topology.may_be_left_behind() {
         let note = "the missing servers may have gone on without these, so blocks may have older contents";
         finding.worsen(Verdict::Doubtful, note.into());
+    }
+}
+
+/// A volume that shares blocks is no more complete than its store.
+fn check_stores(chosen: &BTreeMap<VolumeId, Chosen>, findings: &mut [Finding]) {
+    let complete = findings
+        .iter()
+        .filter(|finding| finding.verdict == Verdict::Complete);
+    let complete = BTreeSet::from_iter(complete.map(|finding| finding.id));
+    for finding in findings {
+        let Some(found) = chosen.get(&finding.id) else {
+            continue;
+        };
+        let section = found.newest.root.extensions.get(&Root::STORE);
+        let mut holds = found.record.services.sharing.holds.iter();
+        if section.is_some_and(|snapshot| !snapshot.is_empty())
+            && !holds.any(|hold| complete.contains(&hold.volume))
+        {
+            let note = "its pool's store is left out or not complete, so its shared blocks may be unreadable";
+            finding.worsen(Verdict::Doubtful, note.into());
+        }
     }
 }
 

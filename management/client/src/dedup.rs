@@ -116,6 +116,17 @@ impl DedupStatus {
         in_pool.retain(|volume| volume.services.key.is_some());
         let lacks_room =
             is_due && store.is_none() && (pool.tight || pool.pressure.admission != Admission::Open);
+        let wait = if lacks_room {
+            Some("the pool has no room for a store; add drives, or delete data")
+        } else {
+            let status = volume.and_then(|store| health.volumes.get(&store.id));
+            let is_impaired = status.is_some_and(|status| status.health != VolumeHealth::Healthy)
+                || volume
+                    .and_then(|store| store.scrub.last)
+                    .is_some_and(|scrub| scrub.progress.unrepaired > 0);
+            (state == DedupState::Sharing && is_impaired)
+                .then_some("no more blocks are shared until the store has full redundancy and no damage; see `weft health`")
+        };
         let awaited = volume
             .filter(|_| state != DedupState::Idle)
             .into_iter()
@@ -137,10 +148,7 @@ impl DedupStatus {
             blocked: awaited
                 .filter_map(|volume| obstacle(health, volume))
                 .next()
-                .or_else(|| {
-                    lacks_room
-                        .then(|| "the pool has no room for a store; add drives, or delete data".to_owned())
-                }),
+                .or(wait.map(str::to_owned)),
         }
     }
 }

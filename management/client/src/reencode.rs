@@ -2,6 +2,8 @@
 
 use serde::Serialize;
 use weft_proto::band::{Band, Geometry, Tier};
+use weft_state::ClusterMap;
+use weft_state::map::Volume;
 
 use crate::text::as_display;
 use crate::volume::volume_named;
@@ -65,6 +67,28 @@ impl Client {
     pub async fn reencode_progress(&self, name: &str) -> Result<ReencodeProgress> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
+        let mut progress = self.own_reencode_progress(&map, volume).await?;
+        // Its shared blocks have the store's parity, which the next pass raises.
+        let holds = volume.services.sharing.holds.iter();
+        if let Some(store) = holds.filter_map(|hold| map.volumes.get(&hold.volume)).next() {
+            let shared = self.own_reencode_progress(&map, store).await?;
+            let is_weaker = shared.ec.m < progress.ec.m;
+            progress.done &= shared.done && !is_weaker;
+            progress.remaining_bytes += shared.remaining_bytes;
+            let is_idle = store.services.store.as_ref().is_some_and(|store| !store.is_due);
+            let reason = format!(
+                "its shared blocks have {}; see `weft volume set {} --ec {}`",
+                shared.ec, store.name, progress.ec
+            );
+            progress.blocked = progress
+                .blocked
+                .or(shared.blocked)
+                .or((is_weaker && is_idle).then_some(reason));
+        }
+        Ok(progress)
+    }
+
+    async fn own_reencode_progress(&self, map: &ClusterMap, volume: &Volume) -> Result<ReencodeProgress> {
         let bands = self
             .explain(self.metadata.bands(volume.id).await)
             .await?
@@ -87,8 +111,8 @@ impl Client {
         let remaining_bytes = left
             .map(|band| band.chunk_size.bytes() * u64::from(band.geometry.n()))
             .sum();
-        let health = self.assessment(&map).await?;
-        let blocked = rebuild::blocked(&map, &health, |other, _| {
+        let health = self.assessment(map).await?;
+        let blocked = rebuild::blocked(map, &health, |other, _| {
             other.id == volume.id && remaining_bytes > 0
         });
         Ok(ReencodeProgress {

@@ -324,7 +324,7 @@ impl Session {
             let effect = if is_on {
                 "share equal blocks, except those that are encrypted"
             } else {
-                "copy their shared blocks back"
+                "copy back any blocks that they share"
             };
             text += &format!("the volumes of pool {pool} {effect}; `weft dedup status` shows the progress\n");
             result["dedup"] = json!(is_on);

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use weft_node::local_cluster::Agents;
 
-use crate::common::{cluster, expect_refusal, folder, run, secure_cluster};
+use crate::common::{cluster, cluster_map, expect_refusal, folder, run, secure_cluster};
 use crate::recovery::{has_check, kill_all, lose_data_dir, recover, start_all, wait_for_catalogs};
 
 const IMAGE_BYTES: usize = 4 << 20;
@@ -108,6 +108,11 @@ fn shared_blocks_survive_the_loss_of_all_metadata_and_go_with_their_volumes() {
     kill_all(&mut agents);
     (0..3).for_each(|node| lose_data_dir(&agents, node));
     start_all(&mut agents);
+    let (code, report) = recover(&agents, &["--yes", "--without", "dedup-store.default"]);
+    assert!(
+        code != 0 && report.to_string().contains("store is left out"),
+        "{report}"
+    );
     let (code, report) = recover(&agents, &["--yes"]);
     assert_eq!(code, 0, "{report}");
     expect_contents(&agents, folder, "a", &contents);
@@ -122,4 +127,58 @@ fn shared_blocks_survive_the_loss_of_all_metadata_and_go_with_their_volumes() {
     run(&agents, "volume delete b");
     let is_gone = |agents: &Agents| run(agents, "dedup status")[0]["store"].is_null();
     agents.wait_until("the store is deleted", is_gone).unwrap();
+}
+
+#[test]
+fn a_store_that_lacks_redundancy_gets_no_more_blocks() {
+    let folder = folder();
+    let folder = folder.path();
+    let mut agents = cluster(folder, 4, 256);
+    run(&agents, "pool set default --ec 3+1");
+    let contents = image(3);
+    for name in ["a", "b"] {
+        import(&agents, folder, name, &contents);
+    }
+    run(&agents, "volume create strong --size 1MiB --ec 2+2");
+    run(&agents, "pool set default --dedup on");
+    run(&agents, "dedup status --wait");
+    let store_code = |agents: &Agents| run(agents, "volume show dedup-store.default")["info"]["ec"].clone();
+    assert_eq!(store_code(&agents), "2+2");
+    run(&agents, "volume delete strong");
+    agents
+        .wait_until("the store follows its members", |agents| {
+            store_code(agents) == "3+1"
+        })
+        .unwrap();
+    run(&agents, "volume set a --ec 3+1 --wait");
+
+    import(&agents, folder, "new", &contents);
+    agents.kill(3).unwrap();
+    let is_unsound = |agents: &Agents| {
+        let map = cluster_map(agents).unwrap_or_default();
+        map.volumes.values().any(|volume| {
+            volume
+                .services
+                .store
+                .as_ref()
+                .is_some_and(|store| !store.is_sound)
+        }) && run(agents, "volume show dedup-store.default")["info"]["health"] == "critical"
+    };
+    agents
+        .wait_until("the store has lost a drive", is_unsound)
+        .unwrap();
+    run(&agents, "dedup start");
+    let waits = |agents: &Agents| {
+        run(agents, "dedup status")[0]["blocked"]
+            .as_str()
+            .is_some_and(|why| why.contains("full redundancy"))
+    };
+    agents.wait_until("sharing waits", waits).unwrap();
+    expect_contents(&agents, folder, "new", &contents);
+    assert_eq!(run(&agents, "volume show new")["info"]["shared_bytes"], 0);
+    agents.start(3).unwrap();
+    assert_eq!(
+        shared_bytes(&run(&agents, "dedup status --wait")),
+        3 * IMAGE_BYTES as u64
+    );
 }

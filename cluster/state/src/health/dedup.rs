@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{PoolId, VolumeId};
+use weft_proto::space::Admission;
 use weft_proto::units::format_bytes;
 
 use super::VolumeStatus;
@@ -15,6 +16,10 @@ use crate::ClusterState;
 use crate::capacity::PoolCapacity;
 use crate::map::{Pool, Volume};
 use crate::services::Obstacle;
+
+/// Only Weft writes to a store, so its damage goes with it.
+pub(super) const STORE_DAMAGE_ACTION: &str = "export each volume that shares its blocks to find those that cannot be \
+     read, and rewrite them from a backup; then turn the pool's --dedup off, run `weft dedup status --wait`, and turn it on";
 
 /// What de-duplication saves in one pool. All sizes are without parity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -65,13 +70,30 @@ pub(super) fn inherit(
             let detail = store.map_or("its store was not recovered".to_owned(), |store| {
                 format!("needs {}", store.name)
             });
-            let action = "bring back the store's drives and nodes; reads of shared blocks wait until then";
+            let action = match store {
+                Some(_) => "bring back the store's drives and nodes; reads of shared blocks wait until then",
+                None => "its shared blocks read as errors; restore it from a backup",
+            };
             found.add(
                 Code::StoreUnavailable,
                 Severity::Error,
                 &member.name,
                 &detail,
                 action,
+            );
+        }
+        let is_damaged = |store: &&Volume| {
+            let mut scrubs = store.scrub.last.iter().chain(&store.scrub.running);
+            scrubs.any(|scrub| scrub.progress.unrepaired > 0)
+        };
+        if let Some(store) = store.filter(is_damaged) {
+            let detail = format!("may share damaged blocks of {}", store.name);
+            found.add(
+                Code::DataDamaged,
+                Severity::Error,
+                &member.name,
+                &detail,
+                STORE_DAMAGE_ACTION,
             );
         }
         let has_lost = |store: &&Volume| {
@@ -126,6 +148,17 @@ pub(super) fn assess_all(
             let detail = "the last pass had no room to copy duplicates into the store";
             let action = "add drives (`weft drive add`), or delete or trim data; then run `weft dedup start`";
             found.add(Code::DedupStalled, Severity::Note, &pool.name, detail, action);
+        }
+        let is_short = pool.tight || pool.pressure.admission != Admission::Open;
+        if stores.is_empty() && is_short && state.volumes_of(pool).any(|volume| state.map.may_share(volume)) {
+            let action = "add drives (`weft drive add`), or delete or trim data";
+            found.add(
+                Code::DedupStalled,
+                Severity::Note,
+                &pool.name,
+                "no room for a store",
+                action,
+            );
         }
         all.insert(pool.id, savings);
     }

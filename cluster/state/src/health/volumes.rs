@@ -7,6 +7,7 @@ use weft_proto::id::{DriveId, VolumeId};
 use weft_proto::units::format_bytes;
 
 use super::check::{Code, Findings, Severity, format_seconds, list};
+use super::dedup::STORE_DAMAGE_ACTION;
 use super::{Margins, Recovery, Tolerance, VolumeStatus};
 use crate::map::{DomainLevel, Drive, DriveHome, NodeState, Phase, Pool, Volume};
 use crate::redundancy::{Domains, Failures, MissingDrives, Redundancy, VolumeHealth};
@@ -320,6 +321,14 @@ impl Assessed<'_> {
                 );
                 (Code::VolumeLost, Severity::Error, action)
             }
+            VolumeHealth::Lost if self.volume.is_store() => {
+                let action = format!(
+                    "if one of {drives} still has its data, reconnect it, and undo `weft drive out` with `weft drive in`; \
+                     otherwise see what is left with `weft volume salvage {name} --dry-run`, and restore the volumes that \
+                     share its blocks from backups"
+                );
+                (Code::VolumeLost, Severity::Error, action)
+            }
             VolumeHealth::Lost => {
                 let action = format!(
                     "if one of {drives} still has its data, reconnect it, and undo `weft drive out` with `weft drive in`; \
@@ -466,8 +475,11 @@ impl Assessed<'_> {
             return;
         };
         let name = &self.volume.name;
-        let action =
-            format!("`weft volume show {name}` lists them; rewrite them from a backup, or trim them");
+        let action = if self.volume.is_store() {
+            STORE_DAMAGE_ACTION.to_owned()
+        } else {
+            format!("`weft volume show {name}` lists them; rewrite them from a backup, or trim them")
+        };
         found.add(
             Code::BlocksLost,
             Severity::Warning,
@@ -489,10 +501,14 @@ impl Assessed<'_> {
                 0 => "found while moving data".to_owned(),
                 shards => format!("damaged shards: {shards}"),
             };
-            let action = format!(
-                "bring back any missing drives, or restore the unreadable blocks from a backup; then run \
-                 `weft scrub start {name}`"
-            );
+            let action = if self.volume.is_store() {
+                STORE_DAMAGE_ACTION.to_owned()
+            } else {
+                format!(
+                    "bring back any missing drives, or restore the unreadable blocks from a backup; then run \
+                     `weft scrub start {name}`"
+                )
+            };
             found.add(Code::DataDamaged, Severity::Error, name, &detail, &action);
         }
         if scrub.is_unverified {

@@ -77,6 +77,7 @@ impl DrivePolicy {
             .chain(of_owners)
             .chain(self.stalls.decide(now, map, reports))
             .chain(finish_separations(state, reports))
+            .chain(map.soundness_updates(reports))
             .chain(self.transfers.expire_leases(now, map))
             .chain(self.transfers.assign_runners(now, map, reports))
             .chain(self.decide_by_time(now, unix_now, state, reports))

@@ -35,6 +35,9 @@ pub struct Store {
     pub last: Option<PassResult>,
     /// A member was deleted or has got more parity, so the next pass should not wait for its period.
     pub is_due: bool,
+    /// Its owner has last reported full redundancy and no damage. Only then may volumes give up blocks of their own: an owner
+    /// goes on serving from its memory what the drives have lost.
+    pub is_sound: bool,
 }
 
 impl Store {

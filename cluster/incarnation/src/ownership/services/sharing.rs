@@ -46,7 +46,7 @@ fn next_step(map: &ClusterMap, volume: &Volume, current: Option<StoreSnapshot>) 
     } else if current != Some(wanted.uuid) {
         Some(Step::Adopt(wanted))
     } else {
-        (sharing.matched != current).then_some(Step::Share(wanted))
+        (sharing.matched != current && map.has_sound_store(volume)).then_some(Step::Share(wanted))
     }
 }
 
@@ -157,6 +157,14 @@ impl Served {
             Step::Adopt(snapshot) => self.adopt(map, found, &snapshot, &duty).await.map(|()| None)?,
             Step::Share(snapshot) => {
                 let uuid = snapshot.uuid;
+                let is_wanted = || {
+                    let now = self.ownership.map();
+                    is_wanted() && self.found(&now).is_some_and(|found| now.has_sound_store(found))
+                };
+                let duty = Duty {
+                    is_wanted: &is_wanted,
+                    ..duty
+                };
                 let is_done = self.engine.share_matches(&duty).await?;
                 is_done.then_some(DedupCommand::Matched {
                     volume,

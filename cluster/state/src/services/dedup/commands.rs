@@ -80,6 +80,8 @@ pub enum DedupCommand {
     },
     /// Deletes the snapshots of a store that are no longer needed, or the store itself. The leader proposes it.
     Collect { store: VolumeId },
+    /// Sets [`Store::is_sound`]. The leader proposes it.
+    SetSound { store: VolumeId, is_sound: bool },
 }
 
 impl From<DedupCommand> for Command {
@@ -91,7 +93,9 @@ impl From<DedupCommand> for Command {
 impl DedupCommand {
     pub(in crate::services) fn acts(&self) -> Acts {
         match *self {
-            Self::SetPool { .. } | Self::Start { .. } | Self::Collect { .. } => Acts::AsAdministrator,
+            Self::SetPool { .. } | Self::Start { .. } | Self::Collect { .. } | Self::SetSound { .. } => {
+                Acts::AsAdministrator
+            }
             Self::Progress { volume, epoch, .. }
             | Self::Finish { volume, epoch, .. }
             | Self::Hold { volume, epoch, .. }
@@ -175,6 +179,10 @@ impl ClusterState {
                 ..
             } => self.change_sharing(volume, serial, |sharing| sharing.obstacle = Some(obstacle)),
             DedupCommand::Collect { store } => self.collect_store(store),
+            DedupCommand::SetSound { store, is_sound } => {
+                let was_sound = std::mem::replace(&mut self.store_mut(store)?.is_sound, is_sound);
+                Ok(self.reply_to_change(was_sound != is_sound))
+            }
         }
     }
 
@@ -263,8 +271,8 @@ impl ClusterState {
             Some(store) => store.id,
             None => self.create_store(pool, strongest)?,
         };
-        if self.volume(id)?.next_placement().geometry.m < strongest.m {
-            // If that does not fit, the volumes with more parity stay out.
+        if self.volume(id)?.next_placement().geometry.m != strongest.m {
+            // If more parity does not fit, the volumes that have it stay out.
             _ = self.set_geometry(id, strongest);
         }
         let parity = self.volume(id)?.next_placement().geometry.m;

@@ -6,8 +6,11 @@ use weft_proto::id::SnapshotId;
 use weft_proto::space::Admission;
 
 use super::{DedupCommand, Store};
-use crate::ClusterMap;
+use crate::health::owner_report;
 use crate::map::{Pool, Volume};
+use crate::redundancy::VolumeHealth;
+use crate::report::Reports;
+use crate::{ClusterMap, Command};
 
 /// The time between two passes.
 const PERIOD_SECONDS: u64 = 6 * 3600;
@@ -38,6 +41,35 @@ impl Store {
 }
 
 impl ClusterMap {
+    /// Returns the commands that bring [`Store::is_sound`] in line with the owners' reports.
+    pub(crate) fn soundness_updates(&self, reports: &Reports) -> Vec<Command> {
+        let update = |volume: &Volume| {
+            let store = volume.services.store.as_ref()?;
+            let mut scrubs = volume.scrub.last.iter().chain(&volume.scrub.running);
+            let is_sound = scrubs.all(|scrub| scrub.progress.unrepaired == 0)
+                && owner_report(volume, reports).is_some_and(|(_, report)| {
+                    report.leased && report.redundancy.health == VolumeHealth::Healthy
+                });
+            (is_sound != store.is_sound).then(|| {
+                DedupCommand::SetSound {
+                    store: volume.id,
+                    is_sound,
+                }
+                .into()
+            })
+        };
+        self.existing_volumes().filter_map(update).collect()
+    }
+
+    /// Whether `volume` has joined a store that may take further blocks of it.
+    #[must_use]
+    pub fn has_sound_store(&self, volume: &Volume) -> bool {
+        let store = self
+            .joined_store(volume)
+            .and_then(|store| store.services.store.as_ref());
+        store.is_some_and(|store| store.is_sound)
+    }
+
     pub(in crate::services) fn due_dedup(&self, unix_now: u64) -> Vec<DedupCommand> {
         // A recovery is restoring volumes.
         if self.incarnations.is_empty() {

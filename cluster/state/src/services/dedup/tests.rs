@@ -5,6 +5,8 @@ use weft_proto::space::SpaceUsage;
 
 use super::DedupCommand as D;
 use super::*;
+use crate::redundancy::VolumeHealth;
+use crate::report::AgentReport;
 use crate::services::{NewSnapshot, ServiceCommand};
 use crate::tests::{Checked, geometry};
 use crate::{Command, Level, Reply};
@@ -238,4 +240,30 @@ fn passes_follow_their_period_and_the_deletion_of_a_member() {
             at: 10
         }]
     );
+}
+
+#[test]
+fn a_store_is_sound_only_while_its_owner_reports_full_redundancy() {
+    let (mut cluster, volume, store) = sharing();
+    let owner = cluster.state.map.volumes[&store].phase.owner().unwrap();
+    for (health, is_sound) in [
+        (None, false),
+        (Some(VolumeHealth::Healthy), true),
+        (Some(VolumeHealth::Degraded), false),
+        (Some(VolumeHealth::Healthy), true),
+        (Some(VolumeHealth::Lost), false),
+    ] {
+        let mut agent = AgentReport::new(owner.incarnation);
+        if let Some(health) = health {
+            let report = agent.volumes.entry(store).or_default();
+            report.epoch = Some(owner.epoch);
+            report.leased = true;
+            report.redundancy.health = health;
+        }
+        for command in cluster.state.map.soundness_updates(&[(owner.node, agent)].into()) {
+            cluster.accept(command);
+        }
+        let map = &cluster.state.map;
+        assert_eq!(map.has_sound_store(&map.volumes[&volume]), is_sound, "{health:?}");
+    }
 }
