@@ -687,6 +687,7 @@ mod tests {
         config.fabric.hand_over = fabric::HandOver::Never;
         config.engine.base_cache_mib = 0;
         config.engine.cache_mib = 64;
+        config.engine.dedup_memory_mib = 4;
         config.engine.defragment = false;
         let documented: toml::Table = example.parse().unwrap();
         let fields = toml::Table::try_from(&config).unwrap();

@@ -19,7 +19,8 @@ use crate::services::Obstacle;
 
 /// Only Weft writes to a store, so its damage goes with it.
 pub(super) const STORE_DAMAGE_ACTION: &str = "export each volume that shares its blocks to find those that cannot be \
-     read, and rewrite them from a backup; then turn the pool's --dedup off, run `weft dedup status --wait`, and turn it on";
+     read, rewrite them from a backup, and delete its older snapshots; then \
+     turn the pool's --dedup off, run `weft dedup status --wait`, and turn it on";
 
 /// What de-duplication saves in one pool. All sizes are without parity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -71,7 +72,9 @@ pub(super) fn inherit(
                 format!("needs {}", store.name)
             });
             let action = match store {
-                Some(_) => "bring back the store's drives and nodes; reads of shared blocks wait until then",
+                Some(_) => {
+                    "bring back the store's drives and nodes, or else salvage it; reads of shared blocks wait until then"
+                }
                 None => "its shared blocks read as errors; restore it from a backup",
             };
             found.add(

@@ -272,7 +272,8 @@ impl ClusterState {
             None => self.create_store(pool, strongest)?,
         };
         if self.volume(id)?.next_placement().geometry.m != strongest.m {
-            // If more parity does not fit, the volumes that have it stay out.
+            // If more parity does not fit, the volumes that have it stay out. Less is refused while a volume that is leaving
+            // has more.
             _ = self.set_geometry(id, strongest);
         }
         let parity = self.volume(id)?.next_placement().geometry.m;
@@ -397,9 +398,23 @@ impl ClusterState {
         }
     }
 
-    /// Checks that a store with `geometry` is as safe as each of its members.
+    /// Checks that a store with `geometry` is as safe as each of its members, and takes no parity from a volume that is
+    /// still copying its blocks back.
     pub(crate) fn check_store_parity(&self, store: &Volume, geometry: Geometry) -> Result<(), Refusal> {
-        let mut members = self.map.members_of(store.id);
+        let is_narrowed = geometry.m < store.next_placement().geometry.m;
+        let holds_store = |volume: &&Volume| {
+            volume
+                .services
+                .sharing
+                .holds
+                .iter()
+                .any(|hold| hold.volume == store.id)
+        };
+        let holders = self
+            .map
+            .existing_volumes()
+            .filter(|volume| is_narrowed && holds_store(volume));
+        let mut members = self.map.members_of(store.id).chain(holders);
         match members.find(|member| member.next_placement().geometry.m > geometry.m) {
             Some(member) => Err(conflict(format!(
                 "{} holds blocks of volume {}, which has more parity than {geometry}; change that volume first",

@@ -267,3 +267,23 @@ fn a_store_is_sound_only_while_its_owner_reports_full_redundancy() {
         assert_eq!(map.has_sound_store(&map.volumes[&volume]), is_sound, "{health:?}");
     }
 }
+
+#[test]
+fn a_store_keeps_its_parity_for_a_volume_that_is_leaving() {
+    let (mut cluster, volume, store) = sharing();
+    let snapshot = cluster.pass(store, 1);
+    cluster.accept(hold(volume, 1, snapshot));
+    cluster.accept(
+        D::SetPool {
+            pool: POOL,
+            is_on: false,
+        }
+        .into(),
+    );
+    assert_eq!(cluster.state.map.members_of(store).count(), 0);
+    let refusal = cluster.refuse(Command::SetGeometry {
+        volume: store,
+        geometry: weft_proto::band::Geometry { k: 2, m: 0 },
+    });
+    assert!(refusal.to_string().contains("more parity"), "{refusal}");
+}
