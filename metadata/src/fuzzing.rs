@@ -174,6 +174,7 @@ fn commands() -> Vec<Command> {
         preferred: None,
         compression: None,
         labels: Default::default(),
+        filters: Vec::new(),
     }));
     commands.push(Command::BeginTakeover {
         node: NodeId(1),
