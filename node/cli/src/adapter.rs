@@ -239,7 +239,8 @@ impl Session {
 
 /// Returns the status of the successor.
 async fn upgrade(socket: &Path) -> Result<Status> {
-    let (old, began) = (call(socket, Request::Upgrade).await?, Instant::now());
+    let old = call(socket, Request::Upgrade).await?;
+    let began = Instant::now();
     loop {
         let now = call(socket, Request::Status).await?;
         let reason = match now.upgrade_error {

@@ -47,7 +47,7 @@ pub enum DedupCommand {
         epoch: Epoch,
         pass: u64,
         result: PassResult,
-        /// Of the snapshot. Drawn by the owner.
+        /// The UUID of the snapshot, which the owner generates.
         uuid: [u8; 16],
     },
     /// A member's owner holds one more snapshot. `serial` is one above that of the [`Sharing`] that it has seen.

@@ -98,7 +98,7 @@ impl Base for Reader {
 struct Pool {
     member: Fixture,
     store: Engine,
-    /// Of the last pass, which the member has followed.
+    /// The snapshot of the last pass, which the member now refers to.
     snapshot: SnapshotId,
     reader: Rc<Reader>,
     modulus: u64,
