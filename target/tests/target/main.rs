@@ -5,7 +5,9 @@
 mod common;
 mod fencing;
 mod late;
+mod paused;
 mod rdma;
+mod reservation_file;
 mod transports;
 mod vfio_user;
 mod vhost_user;

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use weft_block::faulty::{Fault, Faults, Faulty, Ops};
 use weft_block::memory::MemoryDrive;
@@ -10,7 +11,7 @@ use weft_proto::id::HostId;
 use weft_target::vfio_user::unconnected::Unconnected;
 use weft_target::vfio_user::{Attachment, Doorbells};
 
-use super::guest::{CC, CC_ENABLE, CSTS, DATA_AT, Guest, MIB, Queue, entry, set};
+use super::guest::{CC, CC_ENABLE, CONFIG, CSTS, DATA_AT, Guest, MIB, Queue, entry, set};
 use super::{Server, namespace, nqn, registry};
 
 thread_local! {
@@ -51,11 +52,11 @@ fn a_write_that_is_held_across_a_reset_keeps_the_next_life_waiting_and_is_not_an
         }
         match reset {
             "controller" => guest.set_register(CC, CC_ENABLE & !1),
-            "function" => guest.write(super::guest::CONFIG, 0x60, &[0x10, 0xa8]),
+            "function" => guest.write(CONFIG, 0x60, &[0x10, 0xa8]),
             _ => drop(guest.request(13, &[], &[]).unwrap()),
         }
         assert_eq!(guest.register(CSTS) & 1, 0, "a reset is over at once");
-        guest.write(super::guest::CONFIG, 4, &[6, 4]);
+        guest.write(CONFIG, 4, &[6, 4]);
         guest.poke(0x1000, &[0; 0x2000]);
         guest.set_register(0x24, 31 << 16 | 31);
         guest.write(super::guest::BAR0, 0x28, &0x1000u64.to_le_bytes());
@@ -94,7 +95,7 @@ fn what_a_guest_asked_for_before_it_was_gone_is_not_begun_by_a_server_that_was_h
                 held.send(()).unwrap();
                 goes_on.recv().unwrap();
                 // Long enough to be noticed, whoever was to be polled next.
-                std::thread::sleep(std::time::Duration::from_millis(20));
+                std::thread::sleep(Duration::from_millis(20));
             });
         });
         is_held.recv().unwrap();
@@ -191,6 +192,62 @@ fn nobody_waits_for_a_read_whose_guest_is_gone() {
         assert_eq!(guest.execute(&mut queue, read).status, 0);
         with_faults(&server, Faults::release);
     }
+}
+
+/// What a guest keeps in the buffer of a read. The drive holds zeroes.
+const GUEST_DATA: [u8; 4096] = [0xee; 4096];
+
+/// Submits a read into [`GUEST_DATA`], and returns its identifier once the device holds it.
+fn hold_a_read(server: &Server, guest: &mut Guest, queue: &mut Queue) -> u16 {
+    guest.poke(DATA_AT, &GUEST_DATA);
+    with_faults(server, |faults| faults.next(Ops::READ, 1, Fault::Hold));
+    let read = guest.transfer(0x02, 5, 1, DATA_AT);
+    let cid = guest.submit(queue, read);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while with_faults(server, Faults::held) == 0 {
+        assert!(Instant::now() < deadline, "the read does not reach the device");
+        std::thread::yield_now();
+    }
+    cid
+}
+
+#[test]
+fn a_read_leaves_guest_memory_alone_while_bus_mastering_is_off() {
+    let server = faulty();
+    let mut guest = Guest::start(&server.path());
+    let mut admin = guest.enable();
+    let mut queue = guest.create(&mut admin, 1, 16);
+    let cid = hold_a_read(&server, &mut guest, &mut queue);
+    guest.write(CONFIG, 4, &[2, 4]);
+    // A shutdown is complete when the controller has taken the read's result from the device.
+    guest.set_register(CC, CC_ENABLE | 1 << 14);
+    assert_eq!(guest.register(CSTS) & 0b1100, 0b0100);
+    with_faults(&server, Faults::release);
+    guest.wait_status(0b1100, 0b1000);
+    assert!(guest.peek(DATA_AT, 4096) == GUEST_DATA);
+    assert_eq!(guest.poll(&mut queue), None);
+
+    guest.write(CONFIG, 4, &[6, 4]);
+    assert_eq!(guest.wait(&mut queue, cid).status, 0);
+    assert!(guest.peek(DATA_AT, 4096) == [0; 4096]);
+}
+
+#[test]
+fn a_read_fails_if_its_buffer_is_unmapped_while_it_is_in_flight() {
+    let server = faulty();
+    let mut guest = Guest::connect(&server.path());
+    guest.negotiate().unwrap();
+    guest.write(CONFIG, 4, &[6, 4]);
+    // The queues and the data are mapped separately.
+    guest.map(0, DATA_AT, 0).unwrap();
+    guest.map(DATA_AT, MIB, DATA_AT).unwrap();
+    let mut admin = guest.enable();
+    let mut queue = guest.create(&mut admin, 1, 16);
+    let cid = hold_a_read(&server, &mut guest, &mut queue);
+    guest.unmap(DATA_AT, MIB).unwrap();
+    with_faults(&server, Faults::release);
+    assert_eq!(guest.wait(&mut queue, cid).status, 0x04, "Data Transfer Error");
+    assert!(guest.peek(DATA_AT, 4096) == GUEST_DATA);
 }
 
 /// Doorbells in memory, all of whose values are 0.
