@@ -138,6 +138,6 @@ pub fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
 }
 
 pub(crate) fn decode_query<T: DeserializeOwned>(query: &[u8]) -> Result<T> {
-    serde_urlencoded::from_bytes(query)
+    serde_path_to_error::deserialize(serde_html_form::Deserializer::from_bytes(query))
         .map_err(|error| Failure::bad_request(format!("the query is invalid: {error}")))
 }

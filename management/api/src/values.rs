@@ -11,6 +11,7 @@ use weft_auth::{Group, Hash};
 use weft_client::{RoleSpec, parse, validate};
 use weft_proto::band::{DriveClass, Geometry};
 use weft_proto::compression::Compression;
+use weft_proto::filter::FilterSpec;
 use weft_proto::nqn::Nqn;
 use weft_state::admission::RebuildRoom;
 use weft_state::labels::{self, Selector};
@@ -173,6 +174,15 @@ fn small_integer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::E
     Ok(Bounded::<0, { u32::MAX as u64 }>::deserialize(deserializer)?.0 as u32)
 }
 
+/// Checks each parameter by itself, since a schema cannot forbid that one is repeated.
+fn filter_text(text: String) -> Result<String, String> {
+    let (name, parameters) = text.split_once(':').unwrap_or((&text, ""));
+    for parameter in parameters.split(',') {
+        format!("{name}:{parameter}").parse::<FilterSpec>()?;
+    }
+    Ok(text)
+}
+
 fn host_nqn(text: String) -> Result<Nqn, String> {
     match text.len() > "nqn.".len() && text.bytes().all(|byte| byte.is_ascii_graphic()) {
         true => parse::nqn(&text),
@@ -246,7 +256,7 @@ impl<T: JsonSchema> JsonSchema for ByLabel<T> {
 value!(Name(String), String::deserialize, |text: String| validate::name("name", &text).map(|()| text), {
     "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]*$", "minLength": 1, "maxLength": validate::NAME_BYTES_MAX
 });
-value!(Filter(weft_proto::filter::FilterSpec), String::deserialize, |text: String| text.parse::<weft_proto::filter::FilterSpec>(), {
+value!(Filter(String), String::deserialize, filter_text, {
     "type": "string", "pattern": "^[a-z0-9-]{1,32}(:[a-z0-9-]{1,32}=[!-+.-~-]{0,128}(,[a-z0-9-]{1,32}=[!-+.-~-]{0,128}){0,7})?$"
 });
 value!(LabelValue(String), String::deserialize, |text: String| labels::check_value(&text).map(|()| text), {
@@ -327,6 +337,25 @@ mod tests {
     #[derive(Debug, Deserialize)]
     struct Input {
         size: Size,
+    }
+
+    #[test]
+    fn a_query_gives_a_list_by_repeating_its_key() {
+        #[derive(Debug, Deserialize)]
+        struct Filters {
+            filters: Vec<Filter>,
+        }
+        let texts = |query: &str| {
+            let filters = decode_query::<Filters>(query.as_bytes()).unwrap().filters;
+            Vec::from_iter(filters.into_iter().map(|filter| filter.0))
+        };
+        assert_eq!(texts("filters=heat"), ["heat"]);
+        assert_eq!(texts("filters=heat:a=1,b=2&filters=xor"), ["heat:a=1,b=2", "xor"]);
+        assert!(decode_query::<Filters>(b"filters=heat:a").is_err());
+        let error = decode_query::<Input>(b"size=1048576&size=2097152")
+            .unwrap_err()
+            .error;
+        assert!(error.contains("size"), "{error}");
     }
 
     #[test]

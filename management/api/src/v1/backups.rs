@@ -145,7 +145,7 @@ with_volume_options!(
 );
 
 async fn restore(call: Call, given: Restore) -> Result<Task> {
-    let (backups, options) = (open(&call).await?, given.options());
+    let (backups, options) = (open(&call).await?, given.options()?);
     let backup = given.backup.clone();
     let origin = given.origin.clone();
     let name = given.name.0.clone();

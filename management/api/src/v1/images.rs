@@ -122,6 +122,7 @@ impl io::Read for Upload {
 }
 
 async fn import(mut call: Call, new: NewImage) -> Result<Json<Imported>> {
+    let volume = new.options()?;
     let _slot = transfer_slot()?;
     let (body, bytes) = call.upload.take().expect("the operation is an upload");
     // Without a scratch directory, since an upload must not fill the agent's disk.
@@ -135,7 +136,7 @@ async fn import(mut call: Call, new: NewImage) -> Result<Json<Imported>> {
         options,
         block_bytes: new.block_bytes.as_ref().map(|bytes| bytes.0),
     };
-    let mut imported = image::import(call.client(), &call["volume"], source, &new.options(), &Log).await?;
+    let mut imported = image::import(call.client(), &call["volume"], source, &volume, &Log).await?;
     for warning in &mut imported.warnings {
         *warning = crate::wording::message(warning, &|flag, value| call.fields.name(flag, value));
     }

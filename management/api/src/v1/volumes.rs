@@ -271,14 +271,16 @@ macro_rules! with_volume_options {
         }
 
         impl $name {
-            fn options(&self) -> VolumeOptions {
+            fn options(&self) -> Result<VolumeOptions> {
                 let mut options = VolumeOptions::default();
                 options.size_bytes = self.size_bytes.map(|size| size.0);
                 options.pool = self.pool.clone().map(|pool| pool.0);
                 (options.geometry, options.no_redundancy) = (self.ec.as_ref().map(|ec| ec.0), self.no_redundancy);
                 (options.encrypt, options.compression) = (self.encrypt, self.compression.as_ref().map(|codec| codec.0));
-                options.filters.extend(self.filters.iter().map(|filter| filter.0.clone()));
-                options
+                for filter in &self.filters {
+                    options.filters.push(filter.0.parse().map_err(|error: String| Failure::conflict(error))?);
+                }
+                Ok(options)
             }
         }
     };
@@ -317,7 +319,7 @@ async fn create(call: Call, new: NewVolume) -> Result<Created<VolumeInfo>> {
         (None, Some(size)) => VolumeSpec::new(name, size.0),
         (None, None) => return Err(Failure::conflict("give `size_bytes`, or `clone_of` for a clone")),
     };
-    spec.apply(&new.options());
+    spec.apply(&new.options()?);
     spec.block_bytes = new.block_bytes.as_ref().map_or(spec.block_bytes, |bytes| bytes.0);
     let labels = new.labels.iter().flat_map(|labels| labels.0.clone());
     spec.labels.extend(labels.map(|(key, value)| (key, value.0)));
