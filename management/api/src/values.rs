@@ -147,7 +147,7 @@ fn checksum(text: String) -> Result<weft_image::Checksum, String> {
     text.parse()
 }
 
-const PACKED_RAW: [&str; 4] = ["raw", "raw.gz", "raw.xz", "raw.zst"];
+const PACKED_RAW: [&str; 7] = ["raw", "raw.gz", "raw.xz", "raw.zst", "gz", "xz", "zst"];
 
 value!(ImageFormat(weft_image::Format), String::deserialize, packed_raw, {
     "type": "string", "enum": PACKED_RAW.as_slice()
