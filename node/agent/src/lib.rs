@@ -15,13 +15,13 @@ pub mod cluster_keys;
 mod control;
 mod data;
 mod drives;
+mod exec;
 pub mod filters;
 pub mod metrics;
 pub mod recover;
 mod shutdown_request;
 
 use std::io::Write as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -85,9 +85,9 @@ fn restart(occasion: &str) -> u8 {
         tracing::info!("shutdown requested; agent exiting instead of restarting");
         return 0;
     }
-    let error = supervisor::pass_on_failures(&mut Command::new(running_binary()))
-        .args(std::env::args_os().skip(1))
-        .exec();
+    let mut successor = Command::new(running_binary());
+    supervisor::pass_on_failures(&mut successor).args(std::env::args_os().skip(1));
+    let Err(error) = exec::replace_process(&successor);
     report_fatal(&format!(
         "cannot re-execute the agent {occasion}: {error}; start it again"
     ))
