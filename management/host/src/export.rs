@@ -1,21 +1,25 @@
 //! The process that serves one volume as a FUSE file, over Weft's own initiator with multipath.
 
+pub(crate) mod secrets;
+
 use std::io::Write as _;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use fuser::{
-    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, LockOwner, MountOption,
-    OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyOpen, ReplyWrite, Request, WriteFlags,
+    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, IoctlFlags, LockOwner,
+    MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyIoctl, ReplyOpen, ReplyWrite, Request,
+    WriteFlags,
 };
 use rustix::fs::FallocateFlags;
 use tokio::sync::mpsc;
 use weft_block::{BlockDevice as _, BlockError, Durability};
 use weft_buffer::Bytes;
-use weft_initiator::{ConnectOptions, HostIdentity, Keyring, Multipath, MultipathOptions, PathState};
+use weft_initiator::{ConnectOptions, HostIdentity, Multipath, MultipathOptions, PathState};
 use weft_proto::units::{Lba, LbaRange};
 
+use self::secrets::Secrets;
 use crate::paths::{self, Listing};
 use crate::{Target, hostid};
 
@@ -43,11 +47,14 @@ enum Operation {
 }
 
 /// A file system whose root is one file. A reply that is dropped fails its request.
-struct File(mpsc::UnboundedSender<Operation>);
+struct File {
+    operations: mpsc::UnboundedSender<Operation>,
+    secrets: Secrets,
+}
 
 impl Filesystem for File {
     fn getattr(&self, _: &Request, _: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        let _ = self.0.send(Operation::Attributes(reply));
+        let _ = self.operations.send(Operation::Attributes(reply));
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
@@ -66,7 +73,7 @@ impl Filesystem for File {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let _ = self.0.send(Operation::Read(offset, bytes, reply));
+        let _ = self.operations.send(Operation::Read(offset, bytes, reply));
     }
 
     fn write(
@@ -81,7 +88,9 @@ impl Filesystem for File {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let _ = self.0.send(Operation::Write(offset, data.to_vec(), reply));
+        let _ = self
+            .operations
+            .send(Operation::Write(offset, data.to_vec(), reply));
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
@@ -89,7 +98,28 @@ impl Filesystem for File {
     }
 
     fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        let _ = self.0.send(Operation::Flush(reply));
+        let _ = self.operations.send(Operation::Flush(reply));
+    }
+
+    fn ioctl(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        _: IoctlFlags,
+        command: u32,
+        input: &[u8],
+        _: u32,
+        reply: ReplyIoctl,
+    ) {
+        if command != secrets::REPLACE {
+            reply.error(Errno::ENOTTY);
+        } else if let Err(error) = self.secrets.replace(input) {
+            tracing::warn!("{error}; the former secrets stay");
+            reply.error(Errno::EINVAL);
+        } else {
+            reply.ioctl(0, &[]);
+        }
     }
 
     fn fallocate(
@@ -105,7 +135,7 @@ impl Filesystem for File {
         match FallocateFlags::from_bits_retain(mode as u32)
             .intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE)
         {
-            true => drop(self.0.send(Operation::Zero(offset, bytes, reply))),
+            true => drop(self.operations.send(Operation::Zero(offset, bytes, reply))),
             false => reply.error(Errno::EOPNOTSUPP),
         }
     }
@@ -139,13 +169,7 @@ async fn start(file: &Path) -> anyhow::Result<(Multipath, mpsc::UnboundedReceive
     if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
         tracing::warn!(%error, "cannot mark this process as part of the I/O path; it may stall when memory is short");
     }
-    let [secret, controller] = [&target.dhchap_secret, &target.dhchap_ctrl_secret]
-        .map(|text| text.as_deref().map(str::parse).transpose());
-    let controller = controller.ok().context("malformed controller secret")?;
-    let keys = secret
-        .ok()
-        .context("malformed host secret")?
-        .map(|host| weft_auth::Keys { host, controller });
+    let secrets = Secrets::of(&target)?;
     let host = HostIdentity {
         hostnqn: target.host.clone(),
         hostid: hostid(&target.host),
@@ -153,7 +177,7 @@ async fn start(file: &Path) -> anyhow::Result<(Multipath, mpsc::UnboundedReceive
     let connect = ConnectOptions {
         kato: Duration::from_secs(5),
         command_timeout: COMMAND_TIMEOUT,
-        keyring: Some(Keyring::fixed(Vec::from_iter(keys))),
+        keyring: Some(secrets.keyring()),
         ..ConnectOptions::new(
             *target.addresses.first().context("the volume has no path")?,
             target.subnqn.clone(),
@@ -172,9 +196,13 @@ async fn start(file: &Path) -> anyhow::Result<(Multipath, mpsc::UnboundedReceive
         )
     })??;
     let (sender, operations) = mpsc::unbounded_channel();
+    let served = File {
+        operations: sender,
+        secrets,
+    };
     let mut config = fuser::Config::default();
     config.mount_options = vec![MountOption::FSName("weft".to_owned())];
-    let session = fuser::Session::new(File(sender), file, &config)
+    let session = fuser::Session::new(served, file, &config)
         .context("cannot mount it; this needs root and /dev/fuse")?;
     std::thread::Builder::new()
         .name("weft-fuse".to_owned())

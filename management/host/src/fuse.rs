@@ -97,6 +97,8 @@ impl Connector for Fuse {
             }
             self.disconnect(&target.subnqn)?;
             self.start_exporter(target)?;
+        } else {
+            export::secrets::send(&file, target)?;
         }
         if self.device(&target.subnqn).is_none() {
             loop_device::create(&file, file.metadata()?.blksize(), false)?;

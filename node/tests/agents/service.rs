@@ -212,3 +212,43 @@ fn a_mount_is_known_by_its_volume_and_not_by_a_name() {
             .contains(&top.to_string())
     );
 }
+
+#[test]
+#[ignore = "needs root, FUSE and loop devices"]
+fn a_repeated_mount_passes_new_secrets_to_fuse() {
+    let folder = folder();
+    let mut agents = common::cluster(folder.path(), 3, 512);
+    run(&agents, "volume create v --size 64MiB --ec 2+1");
+    let top = folder.path().display();
+    let line = |verb: &str| format!("volume {verb} v {top}/mnt --attach fuse --state-dir {top}/state");
+    run(&agents, &(line("mount") + " --mkfs ext4"));
+    let hosts = run(&agents, "volume show v")["info"]["allowed_hosts"].clone();
+    let host = hosts[0].as_str().unwrap();
+    let write = |name: &str| {
+        let path = folder.path().join("mnt").join(name);
+        let (done, is_done) = std::sync::mpsc::channel();
+        std::thread::spawn(move || done.send(fs::File::create(path).and_then(|file| file.sync_all())));
+        is_done
+    };
+    let end_all_connections = |agents: &mut weft_node::local_cluster::Agents| {
+        (0..3).for_each(|node| agents.kill(node).unwrap());
+        (0..3).for_each(|node| agents.start(node).unwrap());
+        let is_served = |agents: &_| common::online(agents, 3);
+        agents.wait_until("all drives are online", is_served).unwrap();
+    };
+
+    // The mount comes too late: a write waits already.
+    run(&agents, &format!("host secret generate {host} --mutual"));
+    end_all_connections(&mut agents);
+    let waiting = write("first");
+    assert!(waiting.recv_timeout(std::time::Duration::from_secs(1)).is_err());
+    run(&agents, &line("mount"));
+    waiting.recv_timeout(IO_TIMEOUT).unwrap().unwrap();
+
+    run(&agents, &format!("host secret rotate {host}"));
+    run(&agents, &line("mount"));
+    run(&agents, &format!("host secret finish {host}"));
+    end_all_connections(&mut agents);
+    write("second").recv_timeout(IO_TIMEOUT).unwrap().unwrap();
+    run(&agents, &line("unmount"));
+}
