@@ -75,7 +75,7 @@ fn a_target_that_has_passed_can_be_added_and_a_drive_in_use_is_left_alone() {
 #[ignore = "needs root, for a loop device"]
 fn the_file_of_a_loop_device_is_not_written() {
     let folder = folder();
-    let agents = agents(folder.path(), 1, 128);
+    let agents = cluster(folder.path(), 1, 128);
     let path = folder.path().join("backing");
     fs::File::create(&path).unwrap().set_len(66 << 20).unwrap();
     let attached = Command::new("losetup")
@@ -92,6 +92,16 @@ fn the_file_of_a_loop_device_is_not_written() {
         "--path",
         path.to_str().unwrap(),
     ]);
+    let agent = &agents.control_addresses()[0];
+    let added = agents.weft(&[
+        "drive",
+        "add",
+        "--force",
+        "--agent",
+        agent,
+        "--path",
+        path.to_str().unwrap(),
+    ]);
     let direct = agents.weft_json(&["drive", "check", "--write", "--path", device.trim()]);
     assert!(
         Command::new("losetup")
@@ -100,6 +110,8 @@ fn the_file_of_a_loop_device_is_not_written() {
             .unwrap()
             .success()
     );
-    assert!(String::from_utf8_lossy(&refused.unwrap().stderr).contains(device.trim()));
+    for output in [refused, added] {
+        assert!(String::from_utf8_lossy(&output.unwrap().stderr).contains(device.trim()));
+    }
     assert_eq!(direct.unwrap()["verdict"], "fit");
 }

@@ -175,7 +175,7 @@ fn may_write(permission: Permission, contents: &Contents) -> anyhow::Result<bool
 }
 
 /// Returns the name of a loop device that `path` backs. Linux takes no lock on such a file.
-fn loop_device_of(path: &Path) -> Option<String> {
+pub(super) fn loop_device_of(path: &Path) -> Option<String> {
     let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
     let own = identity(path)?;
     let mut devices = std::fs::read_dir("/sys/block").ok()?.flatten();

@@ -159,6 +159,14 @@ impl LocalDrive {
     /// The drive is too small, or it holds another cluster's label or other data and `force` is not set.
     pub(crate) async fn check(&self, cluster: &Cluster, force: bool) -> anyhow::Result<()> {
         let context = || format!("drive {}", self.path.display());
+        let path = self.path.clone();
+        if let Some(device) = tokio::task::spawn_blocking(move || super::check::loop_device_of(&path)).await?
+        {
+            anyhow::bail!(
+                "{}: it is in use as /dev/{device}; detach that device, or add it instead",
+                context()
+            );
+        }
         if !force {
             let known = self.label.borrow().clone();
             let free = match known {
