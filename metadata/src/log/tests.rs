@@ -7,11 +7,12 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt};
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, RaftLogReader};
-use weft_state::Command;
+use weft_state::command::NewNode;
+use weft_state::{Command, Level};
 
-use super::LogStore;
 use super::record::{self, RecordKind};
 use super::wal::Wal;
+use super::{ENTRIES_BYTES_MAX, LogStore};
 use crate::disk::journal::{self, Effect, Survives};
 use crate::raft::Proposal;
 use crate::raft::types::{Entry, LogId, Vote};
@@ -204,6 +205,36 @@ fn a_segment_that_was_being_made_is_forgotten() {
 }
 
 #[test]
+fn a_torn_tail_is_erased_although_an_empty_segment_follows_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut wal = begin(directory.path());
+    add(&mut wal, b"flushed", 1);
+    wal.flush().unwrap();
+    add(&mut wal, b"torn..", 2);
+    add(&mut wal, b"stale.", 3);
+    wal.flush().unwrap();
+    drop(wal);
+    let path = only_file(directory.path());
+    let mut bytes = std::fs::read(&path).unwrap();
+    let torn_at = 40 + 40;
+    bytes[torn_at + 33] ^= 1;
+    std::fs::write(&path, &bytes).unwrap();
+    let empty = directory.path().join(format!("{:016x}.wal", 2));
+    std::fs::write(&empty, [0; SEGMENT as usize]).unwrap();
+
+    let mut wal = begin(directory.path());
+    assert!(!empty.exists());
+    bytes[torn_at..].fill(0);
+    assert_eq!(std::fs::read(&path).unwrap(), bytes);
+    // It has the size of the torn record, so the stale one would follow it without a gap.
+    add(&mut wal, b"new...", 2);
+    wal.flush().unwrap();
+    let found = records(directory.path()).unwrap();
+    let bodies: Vec<&[u8]> = found.iter().map(|(_, body)| &body[..]).collect();
+    assert_eq!(bodies, [&b"flushed"[..], b"new..."]);
+}
+
+#[test]
 fn a_missing_segment_is_damage() {
     let directory = tempfile::tempdir().unwrap();
     let mut wal = begin(directory.path());
@@ -331,6 +362,26 @@ fn an_append_is_readable_before_it_is_durable() {
         assert_eq!(log.try_get_log_entries(1..=2).await.unwrap().len(), 2);
         assert_eq!(log.try_get_log_entries(2..2).await.unwrap().len(), 0);
     });
+}
+
+#[tokio::test]
+async fn entries_for_one_message_are_limited_by_their_bytes() {
+    let large = |index| {
+        let command = Command::AddNode(NewNode {
+            name: "n".repeat(ENTRIES_BYTES_MAX * 2 / 5),
+            rack: None,
+            control_address: String::new(),
+            nvme_address: String::new(),
+            data_dir: 0,
+            max_level: Level::MAX,
+        });
+        Entry::new(log_id(1, index), EntryPayload::Normal(Proposal(command)))
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = LogStore::open(directory.path(), 1 << 20).unwrap();
+    log.append([1, 2, 3].map(large), IOFlushed::noop()).await.unwrap();
+    assert_eq!(log.limited_get_log_entries(1, 4).await.unwrap().len(), 2);
+    assert_eq!(log.limited_get_log_entries(3, 4).await.unwrap().len(), 1);
 }
 
 #[test]

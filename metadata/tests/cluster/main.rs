@@ -10,6 +10,7 @@
 
 mod elections;
 mod healing;
+mod large_commands;
 mod leader_search;
 mod outdated;
 mod raft_guards;
