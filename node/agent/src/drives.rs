@@ -41,4 +41,6 @@ pub(super) mod set;
 pub(super) mod smart;
 pub(super) mod survey;
 mod target_names;
+#[cfg(test)]
+mod tests;
 mod upkeep;

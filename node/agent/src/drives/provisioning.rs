@@ -384,21 +384,7 @@ impl ControlPlane {
                     let open = state.drives.borrow();
                     metric_name(&config.path, open.iter().map(|drive| drive.path.as_path()))
                 };
-                let path = config.path.clone();
-                // In a task of its own, so that a timeout does not cancel I/O that the drive still has in flight.
-                let opening = tokio::task::spawn_local(async move {
-                    let drive = LocalDrive::open_within(&config, name, directories.as_deref()).await?;
-                    drive.check(&check, force).await?;
-                    anyhow::Ok(drive)
-                });
-                let opened = tokio::time::timeout(ADD_OPEN_TIMEOUT, opening).await;
-                let opened = opened.with_context(|| {
-                    format!(
-                        "drive {} did not open in time; check the device and try again",
-                        path.display()
-                    )
-                })?;
-                let drive = opened??;
+                let drive = open_and_check(config, name, directories, check, force, ADD_OPEN_TIMEOUT).await?;
                 drive.expect_unique_label(&state.drives)?;
                 state.drives.borrow_mut().push(drive);
                 anyhow::Ok(())
@@ -438,6 +424,31 @@ impl ControlPlane {
         }
         served.map(|()| added)
     }
+}
+
+/// Opens a drive that is being added, and checks that `cluster` can use it. Fails if that takes longer than `timeout`.
+pub(super) async fn open_and_check(
+    config: DriveConfig,
+    name: String,
+    directories: Option<Vec<PathBuf>>,
+    cluster: Cluster,
+    force: bool,
+    timeout: Duration,
+) -> anyhow::Result<Rc<LocalDrive>> {
+    let path = config.path.clone();
+    // In a task of its own, so that a timeout does not cancel I/O that the drive still has in flight.
+    let opening = tokio::task::spawn_local(async move {
+        let drive = LocalDrive::open_within(&config, name, directories.as_deref()).await?;
+        drive.check(&cluster, force).await?;
+        anyhow::Ok(drive)
+    });
+    let opened = tokio::time::timeout(timeout, opening).await;
+    opened.with_context(|| {
+        format!(
+            "drive {} did not open in time; check the device and try again",
+            path.display()
+        )
+    })??
 }
 
 /// Opens a drive, retrying while it is missing or locked. Puts it into service if the data plane is running; otherwise
