@@ -19,7 +19,9 @@ use weft_target::reservation::ReservedNamespace;
 use weft_target::{AllowedHosts, NamespaceConfig, Registry, RegistryConfig, Source, SubsystemConfig, serve};
 
 use crate::changed_drives::wait_for_event;
-use crate::common::{cluster, expect_no_fencing, folder, on_host, path_options};
+use crate::common::{
+    cluster, cluster_with_long_keep_alive, expect_no_fencing, folder, on_host, path_options, run,
+};
 
 pub(crate) const SUBNQN: &str = "nqn.2026-01.org.example:box";
 
@@ -33,6 +35,8 @@ enum Failure {
     Power,
     /// A power loss after which the namespace holds another drive.
     DriveSwap,
+    /// The namespace is exchanged for another drive, and the connections stay.
+    LiveSwap,
     /// A restart with these registrants, and with a namespace that is twice as large.
     ListAndGrowth(Vec<(HostId, u64)>),
 }
@@ -80,20 +84,28 @@ impl ExternalTarget {
                     .unwrap();
                 reserved.acquire(host, key, RESERVATION).await.unwrap();
             }
-            let namespace = NamespaceConfig {
+            let namespace = |reserved: ReservedNamespace| NamespaceConfig {
                 nsid: 1,
-                uuid,
+                uuid: reserved.uuid(),
                 ana_group: 1,
                 ana_state: AnaState::OPTIMIZED,
                 source: Source::Reserved(reserved),
             };
-            registry.add_namespace(&subnqn, namespace).unwrap();
+            registry.add_namespace(&subnqn, namespace(reserved)).unwrap();
             let listener = TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
             // Only the first start is waited for.
             let _ = started.send(());
-            let serving = tokio::task::spawn_local(serve(listener, registry));
-            match failures.recv().await {
-                Some(Failure::Power) => {}
+            let serving = tokio::task::spawn_local(serve(listener, registry.clone()));
+            let mut failure = failures.recv().await;
+            while let Some(Failure::LiveSwap) = failure {
+                device = MemoryDrive::device(128 << 20);
+                let other = ReservedNamespace::open(device.clone(), rand::random(), None).unwrap();
+                registry.remove_namespace(&subnqn, 1).unwrap();
+                registry.add_namespace(&subnqn, namespace(other)).unwrap();
+                failure = failures.recv().await;
+            }
+            match failure {
+                Some(Failure::Power | Failure::LiveSwap) => {}
                 Some(Failure::DriveSwap) => device = MemoryDrive::device(128 << 20),
                 Some(Failure::ListAndGrowth(list)) => {
                     let larger = MemoryDrive::device(256 << 20);
@@ -205,6 +217,52 @@ fn an_external_drive_recovers_from_lost_reservations_without_fencing_an_agent() 
         })
         .unwrap();
     expect_no_fencing(&agents.list);
+}
+
+/// The agent reads a drive's label only after a connect, so the association has to end.
+#[test]
+fn an_external_namespace_that_is_exchanged_under_a_live_connection_is_left_out() {
+    let folder = folder();
+    let agents = cluster_with_long_keep_alive(folder.path(), 1, 128);
+    let SocketAddr::V4(mut address) = agents.list[0].config.nvme_listen else {
+        panic!("agents have IPv4 addresses");
+    };
+    let [a, b, c, _] = address.ip().octets();
+    address.set_ip([a, b, c, 200].into());
+    let target = ExternalTarget::start(address.into());
+    let control = &agents.control_addresses()[0];
+    run(
+        &agents,
+        &format!("drive add --agent {control} --nvme-tcp {address} --subnqn {SUBNQN} --nsid 1"),
+    );
+    let drive = |agents: &Agents| {
+        let shown = agents.weft_json(&["node", "show", "n1"]).unwrap_or_default();
+        shown["live"]["drives"]["d2"].clone()
+    };
+    agents
+        .wait_until("the drive is in use", |agents| {
+            let drive = drive(agents);
+            drive["standing"] == "registered" && drive["reachable"] == true
+        })
+        .unwrap();
+
+    target.failures.send(Failure::LiveSwap).unwrap();
+    for message in [
+        "namespace 1 was replaced",
+        "does not have the expected drive label",
+    ] {
+        agents
+            .wait_until(&format!("the agent logs `{message}`"), |agents| {
+                let log = std::fs::read_to_string(agents.list[0].log_path()).unwrap();
+                log.contains(message)
+            })
+            .unwrap();
+    }
+    agents
+        .wait_until("the drive is not used", |agents| {
+            drive(agents)["reachable"] == false
+        })
+        .unwrap();
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod confinement;
 mod control_plane;
 mod csi;
 mod dashboards;
+mod debug_log;
 mod dedup;
 mod drive_check;
 mod drive_faults;
