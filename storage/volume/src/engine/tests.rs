@@ -14,6 +14,7 @@ mod relocation;
 mod scrub;
 mod slow;
 mod space;
+mod space_search;
 mod tiers;
 mod versions;
 

@@ -1,5 +1,6 @@
 //! One column at a time into a fresh chunk: what is rebuilt, what is refused, and what an attempt leaves behind.
 
+mod large_root;
 mod policies;
 
 use futures_util::future::{Either, select};

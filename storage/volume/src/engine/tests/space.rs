@@ -12,7 +12,7 @@ use crate::map::{MAP_LBA_START, MapBlock, Mapping};
 const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
 
 /// Settings for a pool so small that a big chunk would take it whole.
-fn tight() -> Settings {
+pub(super) fn tight() -> Settings {
     Settings {
         log_budget_bytes: 8 * MIB,
         chunk_size_max: weft_proto::band::ChunkSize::Mib1,
