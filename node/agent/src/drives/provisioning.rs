@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Error, bail, ensure};
 use futures_util::future::join_all;
 use weft_block::drive::DriveError;
+use weft_block::label::Label;
 use weft_client::view;
 use weft_common::config::DriveConfig;
 use weft_metadata::client::{ClientError, MetadataClient};
@@ -35,7 +36,8 @@ const REGISTRANTS_MAX: u32 = 1000;
 /// How long a node of a cluster waits for its drives at startup. A drive that opens later goes into service then.
 const STARTUP_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long `weft drive add` waits for a drive to open. Other admin requests are queued meanwhile.
+/// How long `weft drive add` waits for a drive to open, and again for its label to be written. Other admin requests are
+/// queued meanwhile.
 const ADD_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Interval between attempts to open a drive that is missing or locked. A killed agent keeps its lock until the drive
@@ -136,7 +138,8 @@ impl ControlPlane {
             })
             .await?;
         for path in paths {
-            self.label_drive(client, cluster, node, path, force).await?;
+            // Without a timeout: these drives stay open, so a retry could race with an abandoned write of the label.
+            self.label_drive(client, cluster, node, path, force, None).await?;
         }
         Ok(())
     }
@@ -148,6 +151,7 @@ impl ControlPlane {
         node: NodeId,
         path: PathBuf,
         force: bool,
+        timeout: Option<Duration>,
     ) -> anyhow::Result<AddedDrive> {
         let cluster = cluster.clone();
         let map = client
@@ -168,7 +172,10 @@ impl ControlPlane {
                     map.require(weft_state::Feature::Tiers).with_context(context)?;
                 }
                 drive.take_new_lun(&map, node, holder, force).await?;
-                let label = drive.label(&cluster, force).await?;
+                let label = match timeout {
+                    Some(timeout) => label_within(drive.clone(), cluster, force, timeout).await?,
+                    None => drive.label(&cluster, force).await?,
+                };
                 let stated = drive.drive.stated();
                 let media = drive
                     .given
@@ -391,7 +398,7 @@ impl ControlPlane {
             })
             .await??;
         let added = self
-            .label_drive(client, cluster, node, path.clone(), force)
+            .label_drive(client, cluster, node, path.clone(), force, Some(ADD_OPEN_TIMEOUT))
             .await?;
         // Persist the drive before it serves, or it could be missing after the next restart.
         let state_file = self.data_dir.join(persisted_drives::FILE);
@@ -446,6 +453,25 @@ pub(super) async fn open_and_check(
     opened.with_context(|| {
         format!(
             "drive {} did not open in time; check the device and try again",
+            path.display()
+        )
+    })??
+}
+
+/// Labels a drive that is being added. Fails if that takes longer than `timeout`. The writes then go on, and the drive
+/// stays locked until they end.
+async fn label_within(
+    drive: Rc<LocalDrive>,
+    cluster: Cluster,
+    force: bool,
+    timeout: Duration,
+) -> anyhow::Result<Label> {
+    let path = drive.path.clone();
+    let labelling = tokio::task::spawn_local(async move { drive.label(&cluster, force).await });
+    let labelled = tokio::time::timeout(timeout, labelling).await;
+    labelled.with_context(|| {
+        format!(
+            "drive {} did not write its label in time; check the device and try again",
             path.display()
         )
     })??
