@@ -28,6 +28,7 @@ impl Client {
                 volume: volume.id,
                 snapshot: id,
                 name: hold.to_owned(),
+                by_administrator: false,
             }
             .into(),
         )
@@ -52,6 +53,7 @@ impl Client {
                 volume: volume.id,
                 snapshot: id,
                 name: hold.to_owned(),
+                by_administrator: false,
             }
             .into(),
         )

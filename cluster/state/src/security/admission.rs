@@ -1,5 +1,5 @@
 //! What the leader does with a command that a role may propose: it bounds what volume operators create, and marks the limits
-//! that administrators set. None of this is a rule of `apply`, which does not know roles.
+//! and holds that administrators set. None of this is a rule of `apply`, which does not know roles.
 
 #[cfg(test)]
 mod tests;
@@ -11,7 +11,7 @@ use super::Role;
 use crate::command::NewVolume;
 use crate::hosts::HostCommand;
 use crate::map::Volume;
-use crate::services::{FillCommand, PartialQos, ServiceCommand};
+use crate::services::{FillCommand, HoldCommand, PartialQos, ServiceCommand};
 use crate::{ClusterMap, Command, Feature, Refusal};
 
 /// Hosts that a volume operator can attach to one volume and its snapshots: one on each server of the largest cluster.
@@ -48,7 +48,13 @@ impl ClusterMap {
         })
     }
 
-    fn as_from(&self, role: &Role, command: Command) -> Command {
+    fn as_from(&self, role: &Role, mut command: Command) -> Command {
+        if let Command::Service(ServiceCommand::Hold(
+            HoldCommand::Add { by_administrator, .. } | HoldCommand::Remove { by_administrator, .. },
+        )) = &mut command
+        {
+            *by_administrator = *role == Role::Administrator;
+        }
         if *role != Role::Administrator {
             // A refusal would tell whether the offered secret is the right one.
             return match command {

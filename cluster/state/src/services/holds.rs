@@ -19,6 +19,9 @@ const HOLDS_MAX: usize = 64;
 pub struct Hold {
     /// `None` for an operator's hold.
     pub lease: Option<Lease>,
+    /// Whether only an administrator can release it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_administrators: bool,
 }
 
 /// A change of holds. A reader uses one name for all its holds.
@@ -36,12 +39,18 @@ pub enum HoldCommand {
         volume: VolumeId,
         snapshot: SnapshotId,
         name: String,
+        /// The leader sets it from the sender's role.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        by_administrator: bool,
     },
     /// Removes a hold of either kind.
     Remove {
         volume: VolumeId,
         snapshot: SnapshotId,
         name: String,
+        /// The leader sets it from the sender's role.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        by_administrator: bool,
     },
     /// Adds a reader's hold.
     Open {
@@ -184,6 +193,7 @@ impl ClusterMap {
 
 const NEW_READER: Hold = Hold {
     lease: Some(Lease(0)),
+    is_administrators: false,
 };
 
 impl ClusterState {
@@ -198,7 +208,14 @@ impl ClusterState {
                 volume,
                 snapshot,
                 name,
-            } => self.add_hold(volume, snapshot, name, Hold { lease: None }),
+                by_administrator,
+            } => {
+                let hold = Hold {
+                    lease: None,
+                    is_administrators: by_administrator,
+                };
+                self.add_hold(volume, snapshot, name, hold)
+            }
             HoldCommand::Open {
                 volume,
                 snapshot,
@@ -213,9 +230,8 @@ impl ClusterState {
                 volume,
                 snapshot,
                 name,
-            } => self.release_snapshots(volume, |id, one| {
-                id == snapshot && one.holds.remove(&name).is_some()
-            }),
+                by_administrator,
+            } => self.remove_hold(volume, snapshot, &name, by_administrator),
             HoldCommand::Close {
                 volume,
                 reader,
@@ -255,14 +271,37 @@ impl ClusterState {
     ) -> Result<Reply, Refusal> {
         names::check(self.map.level, "hold", &name)?;
         match self.ready_snapshot(volume, id)?.holds.get(&name) {
-            Some(known) if known.lease.is_some() == hold.lease.is_some() => return Ok(Reply::Unchanged),
-            Some(_) => return Err(Refusal::NameTaken(name)),
+            Some(known) if known.lease.is_some() != hold.lease.is_some() => {
+                return Err(Refusal::NameTaken(name));
+            }
+            // An administrator takes over a volume operator's hold of that name.
+            Some(known) if hold.is_administrators && !known.is_administrators => {}
+            Some(_) => return Ok(Reply::Unchanged),
             None => self.volume(volume)?.check_room_for(hold)?,
         }
         if let Some(snapshot) = self.snapshot_mut(volume, id) {
             snapshot.holds.insert(name, hold);
         }
         Ok(self.reply_to_change(true))
+    }
+
+    fn remove_hold(
+        &mut self,
+        volume: VolumeId,
+        snapshot: SnapshotId,
+        name: &str,
+        by_administrator: bool,
+    ) -> Result<Reply, Refusal> {
+        let held = self.volume(volume)?.services.snapshots.get(&snapshot);
+        let hold = held.and_then(|held| held.holds.get(name));
+        if hold.is_some_and(|hold| hold.is_administrators) && !by_administrator {
+            return Err(conflict(format!(
+                "an administrator has placed the hold {name}; ask an administrator to release it"
+            )));
+        }
+        self.release_snapshots(volume, |id, one| {
+            id == snapshot && one.holds.remove(name).is_some()
+        })
     }
 
     fn renew_holds(&mut self, id: VolumeId, held: &[SnapshotId], reader: &str) -> Result<Reply, Refusal> {

@@ -197,3 +197,39 @@ fn an_operator_learns_no_names_and_no_secrets_of_other_pools() {
     assert!(replies[0].is_ok() && replies[0] == replies[1] && cluster.state.secrets == before);
     assert!(!cluster.state.map.role_may(&operator(1), &store(8, "new")));
 }
+
+#[test]
+fn only_an_administrator_releases_an_administrators_hold() {
+    let (mut cluster, volume) = cluster();
+    let snapshot = cluster.snapshot(volume, "s");
+    // What the sender claims does not count.
+    let add = |name: &str| HoldCommand::Add {
+        volume,
+        snapshot,
+        name: name.to_owned(),
+        by_administrator: true,
+    };
+    let remove = |name: &str| HoldCommand::Remove {
+        volume,
+        snapshot,
+        name: name.to_owned(),
+        by_administrator: true,
+    };
+    for name in ["own", "audit"] {
+        cluster.propose_as(&operator(1), add(name)).unwrap();
+    }
+    cluster.propose_as(&Role::Administrator, add("audit")).unwrap();
+    assert_eq!(
+        cluster.propose_as(&operator(1), add("audit")),
+        Ok(Reply::Unchanged)
+    );
+    cluster.propose_as(&operator(1), remove("own")).unwrap();
+    let refusal = cluster.propose_as(&operator(1), remove("audit")).unwrap_err();
+    assert!(refusal.to_string().contains("ask an administrator"), "{refusal}");
+    cluster
+        .propose_as(&operator(1), Command::Batch(vec![remove("audit").into()]))
+        .unwrap();
+    assert!(cluster.state.map.volumes[&volume].is_held());
+    cluster.propose_as(&Role::Administrator, remove("audit")).unwrap();
+    assert!(!cluster.state.map.volumes[&volume].is_held());
+}

@@ -45,6 +45,7 @@ fn only_the_hold_of_a_dead_reader_expires() {
             volume,
             snapshot,
             name: "audit".into(),
+            by_administrator: false,
         }
         .into(),
     );
@@ -66,6 +67,7 @@ fn only_the_hold_of_a_dead_reader_expires() {
             volume,
             snapshot,
             name: "audit".into(),
+            by_administrator: false,
         }
         .into(),
     );
