@@ -9,6 +9,7 @@ mod drives;
 mod fitness;
 mod nodes;
 mod pools;
+mod restricted;
 mod secrets;
 mod security;
 mod services;

@@ -110,12 +110,7 @@ pub(super) fn redact(state: &ClusterState, role: &Role, answer: Answer) -> Answe
             Answer::Status(status)
         }
         (Answer::Health(mut health), Role::VolumeOperator(pools)) => {
-            let volumes = &state.map.volumes;
-            let is_own = |id: &_| volumes.get(id).is_some_and(|volume| pools.contains(&volume.pool));
-            health.volumes.retain(|id, _| is_own(id));
-            health.pools.retain(|pool, _| pools.contains(pool));
-            // They name the volumes of all pools.
-            health.checks.clear();
+            health.restrict_to(&state.map, pools);
             Answer::Health(health)
         }
         (answer, _) => answer,

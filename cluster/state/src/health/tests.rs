@@ -566,3 +566,21 @@ fn host_commands_of_the_present_epoch_are_collected_by_node() {
     collect_host_commands(&mut cluster.reports);
     assert_eq!(cluster.reported().commands_by_node, [(NodeId(2), 7)].into());
 }
+
+#[test]
+fn a_volume_operator_learns_the_health_of_its_own_volumes() {
+    let mut cluster = Cluster::roomy();
+    (2..=4).for_each(|node| cluster.kill(node));
+    cluster.report();
+    let seen_from = |pool| {
+        let mut health = cluster.health();
+        health.restrict_to(&cluster.checked.state.map, &[PoolId(pool)].into());
+        let codes = Vec::from_iter(health.checks.into_iter().map(|check| check.code));
+        (health.status, codes.join(" "))
+    };
+    assert_eq!(
+        seen_from(1),
+        (HealthStatus::Error, "volume_unavailable".to_owned())
+    );
+    assert_eq!(seen_from(2), (HealthStatus::Ok, String::new()));
+}
