@@ -11,7 +11,7 @@ mod spread;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weft_placement::Policy;
 use weft_proto::band::Geometry;
@@ -143,6 +143,24 @@ impl ClusterMap {
     /// Returns how `drives` are spread over the domains to which the limits of `pool` apply.
     pub fn spread<'a>(&self, pool: &Pool, drives: impl Iterator<Item = &'a Drive>) -> Spread {
         Spread::of(drives.map(|drive| self.domain(drive, pool.limited_level())))
+    }
+
+    /// Whether a volume of `geometry` would take writes if `pool` had all its drives but those of its largest server.
+    pub(crate) fn takes_writes_in_an_outage(&self, pool: &Pool, geometry: Geometry) -> bool {
+        let mut drives_of = BTreeMap::<_, usize>::new();
+        for drive in self.installed_drives(pool) {
+            *drives_of.entry(self.home(drive)).or_default() += 1;
+        }
+        let largest = drives_of
+            .into_iter()
+            .max_by_key(|(_, count)| *count)
+            .map(|(home, _)| home);
+        let left = self
+            .installed_drives(pool)
+            .filter(|drive| Some(self.home(drive)) != largest);
+        self.spread(pool, left)
+            .columns(self.rule(pool).outage_limit(geometry))
+            > geometry.m.into()
     }
 
     /// Returns the placement rule of `pool`.

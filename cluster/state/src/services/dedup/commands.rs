@@ -1,5 +1,7 @@
 //! The commands of de-duplication.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use weft_proto::band::Geometry;
 use weft_proto::dedup::STORE_BYTES;
@@ -254,8 +256,7 @@ impl ClusterState {
                 volume.services.compression,
             )
         }));
-        let geometries = volumes.iter().map(|(_, geometry, _)| *geometry);
-        let Some(strongest) = geometries.max_by_key(|geometry| (geometry.m, geometry.k)) else {
+        let Some(strongest) = self.map.geometry_for_store(found) else {
             return Ok(Reply::Unchanged);
         };
         let id = match self.map.store_of_pool(pool) {
@@ -276,8 +277,17 @@ impl ClusterState {
             // has more.
             _ = self.set_geometry(id, strongest);
         }
-        let parity = self.volume(id)?.next_placement().geometry.m;
-        for (member, ..) in volumes.iter().filter(|(_, geometry, _)| geometry.m <= parity) {
+        let of_store = self.volume(id)?.next_placement().geometry;
+        let mut may_join = BTreeMap::new();
+        for (member, geometry, _) in &volumes {
+            let is_served = |geometry| {
+                self.map
+                    .takes_writes_in_an_outage(&self.map.pools[&pool], geometry)
+            };
+            let is_as_safe = || geometry.m <= of_store.m && (is_served(of_store) || !is_served(*geometry));
+            if !*may_join.entry(*geometry).or_insert_with(is_as_safe) {
+                continue;
+            }
             if self.volume(*member)?.services.sharing.store != Some(id) {
                 self.volume_mut(*member)?.services.sharing.store = Some(id);
             }

@@ -1,7 +1,8 @@
 //! What the leader has to do for de-duplication: start passes, and delete what no volume needs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use weft_proto::band::Geometry;
 use weft_proto::id::SnapshotId;
 use weft_proto::space::Admission;
 
@@ -93,15 +94,36 @@ impl ClusterMap {
         collections.chain(passes).collect()
     }
 
+    /// Returns the erasure code with the most parity among the volumes that may share. A code that stops while a server is
+    /// down would stop all members, so it counts only if a member has it already, or if there is no other.
+    pub(super) fn geometry_for_store(&self, pool: &Pool) -> Option<Geometry> {
+        let mut is_in_use = BTreeMap::<_, bool>::new();
+        for volume in self.existing_volumes() {
+            if volume.pool == pool.id && self.may_share(volume) {
+                *is_in_use.entry(volume.next_placement().geometry).or_default() |=
+                    self.joined_store(volume).is_some();
+            }
+        }
+        let rank = |(geometry, is_in_use): &(Geometry, bool)| {
+            (
+                *is_in_use || self.takes_writes_in_an_outage(pool, *geometry),
+                geometry.m,
+                geometry.k,
+            )
+        };
+        is_in_use
+            .into_iter()
+            .max_by_key(rank)
+            .map(|(geometry, _)| geometry)
+    }
+
     /// Returns the number of the pass that is due in `pool`.
     fn due_pass(&self, pool: &Pool, unix_now: u64) -> Option<u64> {
         let mut volumes = self
             .existing_volumes()
             .filter(|volume| volume.pool == pool.id && self.may_share(volume));
         let Some(store) = self.store_of_pool(pool.id) else {
-            let geometry = volumes
-                .map(|volume| volume.next_placement().geometry)
-                .max_by_key(|one| (one.m, one.k))?;
+            let geometry = self.geometry_for_store(pool)?;
             let fits = self.widest_new_volume(pool, geometry) == usize::from(geometry.n());
             // A refusal would be repeated in each round.
             return (fits && pool.pressure.admission == Admission::Open && !pool.tight).then_some(1);

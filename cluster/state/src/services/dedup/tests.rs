@@ -287,3 +287,38 @@ fn a_store_keeps_its_parity_for_a_volume_that_is_leaving() {
     });
     assert!(refusal.to_string().contains("more parity"), "{refusal}");
 }
+
+#[test]
+fn no_volume_joins_a_store_that_stops_in_an_outage_which_it_would_survive() {
+    let create = |cluster: &mut Checked, name: &str, geometry| {
+        let mut new = crate::tests::new_volume(name);
+        new.geometry = Some(geometry);
+        cluster.accept(Command::CreateVolume(new));
+        cluster.state.map.volume_named(name).unwrap().id
+    };
+    let state = |cluster: &Checked, store| {
+        let map = &cluster.state.map;
+        let members = Vec::from_iter(map.members_of(store).map(|member| member.id));
+        (map.volumes[&store].next_placement().geometry, members)
+    };
+    // Two of three servers cannot take a write of 1+2.
+    let (mut cluster, volume, store) = sharing();
+    cluster.pass(store, 1);
+    create(&mut cluster, "mirror", geometry(1, 2));
+    cluster.pass(store, 2);
+    assert_eq!(state(&cluster, store), (geometry(2, 1), vec![volume]));
+
+    // A member must get the parity that it was given. Later volumes then stay out.
+    cluster.accept(Command::SetGeometry {
+        volume,
+        geometry: geometry(1, 2),
+    });
+    let later = create(&mut cluster, "later", geometry(2, 1));
+    cluster.pass(store, 3);
+    let (of_store, members) = state(&cluster, store);
+    assert_eq!(of_store, geometry(1, 2));
+    assert!(
+        members.contains(&volume) && !members.contains(&later),
+        "{members:?}"
+    );
+}
