@@ -8,16 +8,21 @@ use serde_json::Value;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 
-use crate::common::{cluster, connect_by, expect_chunk, folder, on_host, volume_with, write_chunk};
+use crate::common::{self, cluster, connect_by, expect_chunk, folder, on_host, volume_with, write_chunk};
 
 const MIB: u64 = 1 << 20;
 
 /// 12 MiB, which fill several bands.
 const CHUNKS: u64 = 96;
 
-/// Three nodes, and a volume of 2+1 that n1 owns and that round 1 has written.
+/// Three nodes, and a volume of 2+1 that n1 owns and that round 1 has written. The cluster is secure, where a node may
+/// change only its own drives.
 fn cluster_with_data(folder: &Path) -> (Agents, Nqn) {
-    let agents = cluster(folder, 3, 128);
+    let mut agents = common::agents(folder, 0, 128);
+    agents.set_secure(true);
+    agents.add_drive_directory(folder);
+    (0..3).for_each(|_| _ = agents.add().unwrap());
+    agents.form(3).unwrap();
     let subnqn = volume_with(&agents, "v", "16MiB", "2+1");
     agents.weft_ok(&["volume", "move", "v", "--to", "n1"]).unwrap();
     write(&agents, 0, &subnqn, 1);
@@ -266,7 +271,7 @@ fn the_space_that_a_drive_has_gained_is_used() {
         }
     });
     assert_eq!(
-        crate::common::metric(&agents, "weft_volume_checksum_mismatches_total"),
+        common::metric(&agents, "weft_volume_checksum_mismatches_total"),
         0.0
     );
 }

@@ -53,6 +53,8 @@ impl ClusterMap {
             Command::Drive(DriveCommand::BeginDeallocation { drive, by, .. }) => {
                 is_own(by) && serves_drive(drive)
             }
+            // It only reads the mark, which a server does before it claims a moved drive.
+            Command::Drive(DriveCommand::RecordWriteMark { mark: 0, .. }) => true,
             Command::AddDrive(drive) => serves(&drive.home),
             Command::SetDriveState { drive, .. }
             | Command::ScanSet(
