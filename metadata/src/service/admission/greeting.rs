@@ -119,6 +119,11 @@ impl Greeter {
                 }
                 // Once it takes part, its own progress looks like evidence.
                 Verdict::Outdated(evidence) if gate.is_held() => gate.outdate(evidence),
+                Verdict::TooFewReplies if warns && round.is_revoked() => tracing::error!(
+                    example = round.failure,
+                    "the cluster has revoked this node's certificate, as `weft node remove` does; stop this agent. To \
+                     use the server again, remove its data_dir and join it as a new one"
+                ),
                 Verdict::TooFewReplies if warns => tracing::warn!(
                     example = round.failure,
                     "most voters do not reply; startup waits for a leader. If their addresses have changed, run \

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use weft_proto::grpc::metadata::{GreetReply, LogPosition, NodeRecord};
 use weft_proto::id::IncarnationId;
+use weft_security::Denial;
 use weft_state::map::node_of;
 use weft_state::{Feature, Level};
 
@@ -43,6 +44,13 @@ pub(super) enum Verdict {
 }
 
 impl Round {
+    pub(super) fn is_revoked(&self) -> bool {
+        let reason = Denial::Revoked.to_string();
+        self.failure
+            .as_ref()
+            .is_some_and(|failure| failure.contains(&reason))
+    }
+
     pub(super) fn verdict(&self) -> Verdict {
         // Of two copies, the one at the address in the map stays.
         let mut copies = self.replies.iter().filter(|(_, reply)| self.is_own_node(reply));
