@@ -112,7 +112,9 @@ fn check_unused((volume, _, snapshot): Found<'_>) -> Result<()> {
     let name = format!("{}@{}", volume.name, snapshot.name);
     let problem = match (snapshot.holds.keys().next(), snapshot.allowed_hosts.first()) {
         (Some(hold), _) => format!("has the hold {hold}; `weft snapshot release {name} {hold}` removes that"),
-        (None, Some(host)) => format!("is in use by {host}; run `weft volume detach {name}` first"),
+        (None, Some(host)) => {
+            format!("is in use by {host}; run `weft volume detach {name} --host {host}` first")
+        }
         (None, None) => return Ok(()),
     };
     Err(Status::failed_precondition(format!("snapshot {name} {problem}")))

@@ -125,9 +125,13 @@ impl Error {
         } else {
             existing.join(", ")
         };
+        let plural = match noun.strip_suffix("ry") {
+            Some(stem) => format!("{stem}ries"),
+            None => format!("{noun}s"),
+        };
         Self::new(
             ErrorKind::NotFound,
-            format!("{noun} `{name}` not found; {noun}s: {existing}"),
+            format!("{noun} `{name}` not found; {plural}: {existing}"),
         )
     }
 

@@ -249,7 +249,7 @@ impl Client {
         if let Some(host) = snapshot.allowed_hosts.first().filter(|_| !force) {
             return Err(
                 Error::refused(format!("snapshot {volume}@{name} is in use by {host}")).with_hint(format!(
-                    "run `weft volume detach {volume}@{name}` first, or delete it with --force"
+                    "run `weft volume detach {volume}@{name} --host {host}` first, or delete it with --force"
                 )),
             );
         }

@@ -431,9 +431,10 @@ impl ClusterState {
         self.ready_snapshot(id, snapshot)?;
         let name = &volume.name;
         // A host's page cache would write blocks of the abandoned contents into the restored ones.
-        if !volume.allowed_hosts.is_empty() {
+        if let Some(host) = volume.allowed_hosts.first() {
             return Err(conflict(format!(
-                "volume {name} is attached; stop its hosts and guests and run `weft volume detach {name}` first"
+                "volume {name} is attached; stop its hosts and guests and detach each first, as with \
+                 `weft volume detach {name} --host {host}`"
             )));
         }
         if !volume.services.snapshots.values().all(Snapshot::is_ready) {
