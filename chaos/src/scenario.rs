@@ -51,7 +51,7 @@ pub enum Scenario {
     /// The seed draws one to seven servers. Clocks jump and links fail, hosts write all that status calls free, and all
     /// that health allows to fail is destroyed.
     Promises,
-    /// Several operators import, export, back up, restore and prune at once, under signals and while agents are killed.
+    /// Several operators import, export, back up, restore, move and de-duplicate at once, under signals and while agents are killed.
     Operator,
     /// The volumes have a fast tier before QLC. It is removed and added, and they move between pools, while owners are killed.
     Tiers,
@@ -94,6 +94,8 @@ pub struct Settings {
     pub scenario: Scenario,
     /// How often.
     pub rounds: usize,
+    /// [`Scenario::Operator`] starts further rounds until this time has passed.
+    pub duration: Duration,
     /// The `weft` binary of agents and commands.
     pub program: PathBuf,
     /// The transport between the agents.
@@ -125,7 +127,7 @@ pub fn run(settings: &Settings, directory: &Path) -> anyhow::Result<Report> {
             Scenario::Recover => recover::run(&mut cluster, rounds),
             Scenario::RebuildRate => loss::measure_rate(&mut cluster, rounds, write_rate),
             Scenario::Tiers => tiers::run(&mut cluster, rounds),
-            Scenario::Operator => operator::run(&mut cluster, directory, rounds),
+            Scenario::Operator => operator::run(&mut cluster, directory, rounds, settings.duration),
             Scenario::Promises => {
                 return promises::run(&mut cluster, shape.as_ref().expect("it was drawn above"), rounds);
             }

@@ -100,8 +100,8 @@ struct Args {
     )]
     #[arg(conflicts_with_all = ["weft", "loopback"])]
     cluster: Vec<String>,
-    /// How long the load of --cluster runs, such as 90s or 10m; up to 1h.
-    #[arg(long, requires = "cluster", conflicts_with = "scenario", value_parser = parse_duration)]
+    /// How long the load of --cluster or the scenario `operator` runs, such as 90s or 10m; up to 1h.
+    #[arg(long, requires = "healing", value_parser = parse_duration)]
     duration: Option<Duration>,
     /// The pool of the scratch volumes of --cluster. Default: default.
     #[arg(long, requires = "cluster", conflicts_with = "scenario")]
@@ -193,8 +193,13 @@ fn run(args: &Args) -> anyhow::Result<bool> {
 }
 
 fn run_scenario(args: &Args, scenario: Scenario) -> anyhow::Result<bool> {
+    anyhow::ensure!(
+        args.duration.is_none() || scenario == Scenario::Operator,
+        "--duration applies only to the scenario `operator`; give the others --rounds"
+    );
     let settings = scenario::Settings {
         scenario,
+        duration: args.duration.unwrap_or_default(),
         rounds: args.rounds.map_or(scenario.default_rounds(), usize::from),
         program: program(args)?,
         transport: args.transport,

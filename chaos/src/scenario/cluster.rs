@@ -80,7 +80,10 @@ impl Cluster {
         let began = Instant::now();
         let data_mib = settings.load.data_bytes.div_ceil(MIB);
         // The bulk data and its parity fill at most half of six nodes. The rest is for the load's garbage.
-        let drive_bytes = (256 + data_mib / 4) * MIB;
+        let mut drive_bytes = (256 + data_mib / 4) * MIB;
+        if settings.scenario == Scenario::Operator {
+            drive_bytes += super::operator::DRIVE_BYTES;
+        }
         let mut engine = EngineConfig::default();
         if settings.scenario != Scenario::RebuildRate {
             // Checkpoints, and with them compaction, every few seconds of this load.
@@ -110,7 +113,7 @@ impl Cluster {
         if settings.scenario == Scenario::Operator {
             super::operator::configure(&mut agents, directory)?;
         }
-        let has_tiers = settings.scenario == Scenario::Tiers;
+        let has_tiers = matches!(settings.scenario, Scenario::Tiers | Scenario::Operator);
         if has_tiers {
             agents.set_media(&super::tiers::MEDIA);
         }

@@ -1,8 +1,10 @@
 //! Several operators run random commands at once, while their commands get signals and agents are killed.
 //!
 //! Exit code 0 must mean the right bytes, a refusal must change nothing, and in the end all space must be back.
+//! The pools have a fast tier, de-duplication and a trash.
 
 mod commands;
+mod footprint;
 mod image;
 mod shell;
 
@@ -18,9 +20,16 @@ use weft_node::local_cluster::Agents;
 
 use super::cluster::Cluster;
 use commands::Operator;
+use footprint::Footprint;
 use shell::Shell;
 
 const OPERATORS: usize = 3;
+
+/// Room on each drive for the operators' volumes, each of which takes a few bands.
+pub(super) const DRIVE_BYTES: u64 = 512 << 20;
+
+/// So many of the first agents are never killed, since a restart would hide a leak.
+const SPARED: usize = 2;
 
 /// The start of the names of the operators' volumes.
 const PREFIX: &str = "op";
@@ -50,36 +59,74 @@ pub(super) fn configure(agents: &mut Agents, directory: &Path) -> anyhow::Result
 }
 
 fn key(number: usize) -> String {
-    format!("{:02x}", number + 1).repeat(32) + "\n"
+    format!(
+        "{:064x}\n",
+        (number as u128 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
+    )
 }
 
-pub(super) fn run(cluster: &mut Cluster, directory: &Path, rounds: usize) -> anyhow::Result<()> {
+/// Runs `rounds` rounds, and further ones until `duration` has passed.
+pub(super) fn run(
+    cluster: &mut Cluster,
+    directory: &Path,
+    rounds: usize,
+    duration: Duration,
+) -> anyhow::Result<()> {
+    let started = Instant::now();
     let shell = Shell::new(cluster, directory)?;
-    for round in 0..rounds {
-        let threads = Vec::from_iter((0..OPERATORS).map(|number| {
-            let operator = Operator::new(
-                shell.clone(),
-                format!("{PREFIX}{round}-{number}"),
-                cluster.random.random(),
-            );
-            std::thread::spawn(move || operator.run())
-        }));
-        let disturbed = disturb(cluster, || threads.iter().all(|thread| thread.is_finished()));
-        shell.set_stopped(disturbed.is_err());
-        let results = Vec::from_iter(
-            threads
-                .into_iter()
-                .map(|thread| thread.join().map_err(|_| anyhow!("an operator has panicked"))?),
-        );
-        disturbed?;
-        let compared: usize = results.into_iter().sum::<anyhow::Result<_>>()?;
-        cluster.note(format!(
-            "{compared} volumes, snapshots, exports and restores had the right bytes"
-        ));
-        rotate_key(cluster, directory, round)?;
+    for line in [
+        "pool set default --dedup on --trash 1h",
+        "pool set other --trash 1h",
+    ] {
+        shell.insist(line, None)?;
     }
-    delete_all(cluster, &shell, directory)?;
+    let mut footprint = Footprint::default();
+    let mut round = 0;
+    let mut compared = 0;
+    while round < rounds || started.elapsed() < duration {
+        compared += operate(cluster, &shell, round)?;
+        rotate_key(cluster, directory, round)?;
+        delete_all(cluster, &shell, directory)?;
+        round += 1;
+        let figures = footprint.measure(&cluster.agents, SPARED)?;
+        cluster.say(&format!("after round {round} an agent has up to {figures}"));
+    }
+    cluster.note(format!(
+        "in {round} rounds, {compared} volumes, snapshots, exports and restores had the right bytes"
+    ));
+    if round >= footprint::ROUNDS_MIN {
+        cluster.note(format!(
+            "peaks of an agent in the thirds of the run: {}",
+            footprint.check()?
+        ));
+    } else if !duration.is_zero() {
+        cluster.note(format!(
+            "growth was not judged, which needs {} rounds",
+            footprint::ROUNDS_MIN
+        ));
+    }
     cluster.baseline().map(drop)
+}
+
+/// Has each operator take all steps. Returns the number of images that they have compared.
+fn operate(cluster: &mut Cluster, shell: &Shell, round: usize) -> anyhow::Result<usize> {
+    let threads = Vec::from_iter((0..OPERATORS).map(|number| {
+        let operator = Operator::new(
+            shell.clone(),
+            format!("{PREFIX}{round}-{number}"),
+            cluster.random.random(),
+        );
+        std::thread::spawn(move || operator.run())
+    }));
+    let disturbed = disturb(cluster, || threads.iter().all(|thread| thread.is_finished()));
+    shell.set_stopped(disturbed.is_err());
+    let results = Vec::from_iter(
+        threads
+            .into_iter()
+            .map(|thread| thread.join().map_err(|_| anyhow!("an operator has panicked"))?),
+    );
+    disturbed?;
+    results.into_iter().sum()
 }
 
 /// Kills and restarts one agent after another.
@@ -89,7 +136,7 @@ fn disturb(cluster: &mut Cluster, is_over: impl Fn() -> bool) -> anyhow::Result<
         cluster.wait_until("the next fault is due", |_| {
             Ok(is_over() || Instant::now() >= next)
         })?;
-        let node = cluster.choose_node(true, |_| true)?;
+        let node = cluster.choose_node(true, |node| node >= SPARED)?;
         cluster.say(&format!("kill {}", cluster.name(node)));
         cluster.end_agent(node, Agents::kill)?;
         std::thread::sleep(Duration::from_millis(cluster.random.random_range(0..3_000)));
@@ -145,6 +192,17 @@ fn delete_all(cluster: &mut Cluster, shell: &Shell, directory: &Path) -> anyhow:
     {
         cluster.operate(&["volume", "delete", &volume.name, "--force"])?;
     }
+    // An entry with clones stays until they are purged.
+    cluster.wait_until("the trash is empty", |_| {
+        let entries: Vec<Json> = serde_json::from_slice(&shell.insist("trash list --json", None)?)?;
+        for entry in &entries {
+            let name = entry["entry"]
+                .as_str()
+                .context("an entry of the trash has no name")?;
+            shell.attempt(&format!("trash purge {name}"), None)?;
+        }
+        Ok(entries.is_empty())
+    })?;
     cluster.wait_until("the space of the operators' volumes is back", |cluster| {
         let is_gone = cluster
             .observer

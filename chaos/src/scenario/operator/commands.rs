@@ -1,5 +1,7 @@
 //! One operator, who has an image of each of their volumes, snapshots and backups.
 
+mod upkeep;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::{Duration, Instant};
@@ -22,7 +24,7 @@ use crate::scenario::cluster::WAIT_LIMIT;
 type Step = fn(&mut Operator, &str) -> anyhow::Result<()>;
 
 /// An operator takes each of these once, in random order. A new command gets a step here.
-const STEPS: [Step; 14] = [
+const STEPS: [Step; 22] = [
     |this, _| this.import(),
     |this, _| this.restore(),
     Operator::back_up,
@@ -37,6 +39,14 @@ const STEPS: [Step; 14] = [
     Operator::change,
     Operator::delete_while_exported,
     |this, _| this.import_damaged(),
+    Operator::move_to_another_pool,
+    Operator::move_to_another_node,
+    Operator::share_blocks,
+    Operator::scrub,
+    Operator::rename,
+    Operator::restore_from_the_trash,
+    Operator::snapshot_group,
+    Operator::schedule_snapshots,
 ];
 
 pub(super) struct Operator {

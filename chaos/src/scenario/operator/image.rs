@@ -19,6 +19,9 @@ pub(super) const HOST: u16 = 200;
 const BLOCKS: u64 = 4096;
 const READ_BLOCKS: u64 = 32;
 
+/// Half of the blocks have one of so many contents, which de-duplication then shares.
+const COMMON_SEEDS: u64 = 64;
+
 /// The seed of each block that is not all zeroes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Image(pub(super) BTreeMap<u64, u64>);
@@ -32,11 +35,11 @@ fn block(seed: u64) -> Vec<u8> {
 impl Image {
     /// The first block stays empty, so that no image has a signature by chance.
     pub(super) fn draw(random: &mut SmallRng, blocks: usize) -> Self {
-        Self(
-            (0..blocks)
-                .map(|_| (random.random_range(1..BLOCKS), random.random()))
-                .collect(),
-        )
+        let mut draw_block = |_| {
+            let seeds = if random.random() { COMMON_SEEDS } else { u64::MAX };
+            (random.random_range(1..BLOCKS), random.random_range(0..seeds))
+        };
+        Self((0..blocks).map(&mut draw_block).collect())
     }
 
     pub(super) fn bytes(&self) -> Vec<u8> {
