@@ -132,11 +132,11 @@ impl Filesystem for File {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        match FallocateFlags::from_bits_retain(mode as u32)
-            .intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE)
-        {
-            true => drop(self.operations.send(Operation::Zero(offset, bytes, reply))),
-            false => reply.error(Errno::EOPNOTSUPP),
+        let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
+        if FallocateFlags::from_bits_retain(mode as u32).intersects(zeroing) {
+            let _ = self.operations.send(Operation::Zero(offset, bytes, reply));
+        } else {
+            reply.error(Errno::EOPNOTSUPP);
         }
     }
 }

@@ -7,6 +7,8 @@ use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
 
 use super::*;
 
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+
 #[test]
 fn an_oversized_proposal_is_refused_and_later_commands_are_committed() {
     let cluster = Cluster::start(3, 3, Timing::default());
@@ -17,7 +19,8 @@ fn an_oversized_proposal_is_refused_and_later_commands_are_committed() {
             let endpoint = Channel::from_shared(format!("http://{leader}")).unwrap();
             let mut client = GrpcClient::new(endpoint.connect().await.unwrap());
             let proposal = vec![0; bytes];
-            let reply = tokio::time::timeout(PATIENCE, client.propose(ProposeRequest { proposal })).await;
+            let reply =
+                tokio::time::timeout(REPLY_TIMEOUT, client.propose(ProposeRequest { proposal })).await;
             reply.unwrap().unwrap_err()
         })
     };

@@ -145,7 +145,8 @@ with_volume_options!(
 );
 
 async fn restore(call: Call, given: Restore) -> Result<Task> {
-    let (backups, options) = (open(&call).await?, given.options()?);
+    let backups = open(&call).await?;
+    let options = given.options()?;
     let backup = given.backup.clone();
     let origin = given.origin.clone();
     let name = given.name.0.clone();
