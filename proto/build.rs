@@ -5,8 +5,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     #[cfg(feature = "grpc")]
     {
-        let files = protox::compile(["proto/admin.proto", "proto/metadata.proto"], ["proto"])?;
-        tonic_prost_build::configure().compile_fds(files)?;
+        let compile = |file: &str| protox::compile([file], ["proto"]);
+        // With default methods, a new call does not break other implementations of a service's trait.
+        tonic_prost_build::configure()
+            .generate_default_stubs(true)
+            .compile_fds(compile("proto/admin.proto")?)?;
+        // Default methods would remove the released associated type of this file's stream.
+        tonic_prost_build::configure().compile_fds(compile("proto/metadata.proto")?)?;
     }
     Ok(())
 }
