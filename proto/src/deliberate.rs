@@ -89,10 +89,6 @@ pub enum Bug {
     SupersedeAcrossLayers,
     /// A clone drops its zero records, so that the blocks of its base show through.
     CloneForgetsZeroes,
-    /// A block is shared because of its fingerprint alone.
-    ShareWithoutComparing,
-    /// A volume moves to a new snapshot of the store without copying back the blocks that have changed there.
-    AdoptWithoutCopying,
     /// The volumes of a group take writes before all of them are cut.
     GroupDoesNotHold,
     /// A Compare and Write lets other writes pass between its two halves.
@@ -105,6 +101,10 @@ pub enum Bug {
     AbortSkipsOtherThreads,
     /// Chunks leave quarantine on the word of one data thread.
     ReleaseSkipsOtherThreads,
+    /// A block is shared because of its fingerprint alone.
+    ShareWithoutComparing,
+    /// A volume moves to a new snapshot of the store without copying back the blocks that have changed there.
+    AdoptWithoutCopying,
 }
 
 impl Bug {
@@ -151,14 +151,14 @@ impl Bug {
         Self::KeepFencedRegistrants,
         Self::SupersedeAcrossLayers,
         Self::CloneForgetsZeroes,
-        Self::ShareWithoutComparing,
-        Self::AdoptWithoutCopying,
         Self::GroupDoesNotHold,
         Self::CompareAndWriteIsNotAtomic,
         Self::TakeoverForgetsReservations,
         Self::RebuildFromOutdatedDrive,
         Self::AbortSkipsOtherThreads,
         Self::ReleaseSkipsOtherThreads,
+        Self::ShareWithoutComparing,
+        Self::AdoptWithoutCopying,
     ];
 }
 

@@ -44,6 +44,12 @@ pub enum DriveError {
         /// As given.
         path: PathBuf,
     },
+    /// Not one whole logical block long.
+    #[error("{} is empty", path.display())]
+    Empty {
+        /// As given.
+        path: PathBuf,
+    },
     /// It has zones that cannot be used.
     #[error("cannot use the zoned drive {}", path.display())]
     Zones {
@@ -51,12 +57,6 @@ pub enum DriveError {
         path: PathBuf,
         /// Why not.
         source: crate::zoned::OpenError,
-    },
-    /// Not one whole logical block long.
-    #[error("{} is empty", path.display())]
-    Empty {
-        /// As given.
-        path: PathBuf,
     },
 }
 
