@@ -1,6 +1,7 @@
 //! A target on the model of RDMA: the private data of a connection request, and then capsules.
 
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::task::Poll;
 
 use weft_proto::fabrics::command::{CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand};
@@ -10,7 +11,7 @@ use weft_proto::nqn::Nqn;
 use weft_proto::nvme::command::{Cns, submit};
 use weft_proto::nvme::sqe::Sqe;
 use weft_rdma::model::Model;
-use weft_rdma::{Access, Fabric as _, Operation, Queue, Shape};
+use weft_rdma::{Access, Endpoint, Fabric as _, Operation, Queue, Shape};
 use weft_target::accept::{RdmaAccepted, serve_rdma};
 use weft_target::{Registry, RegistryConfig};
 use zerocopy::{FromBytes as _, IntoBytes as _};
@@ -30,17 +31,27 @@ pub fn run(data: &[u8]) {
         return;
     };
     let runtime = tokio::runtime::LocalRuntime::new().expect("a runtime");
-    runtime.block_on(exchange(private_data, entries));
+    runtime.block_on(async {
+        let model = Model::default();
+        let registry = Registry::new(RegistryConfig::default());
+        let is_valid = ConnectRequest::parse(private_data, registry.config().queue_entries_max).is_ok();
+        let listener = model.listen(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let endpoint = model.resolve(listener.address()).await.expect("a route");
+        let acceptor = Box::new(|_, _| RdmaAccepted::default());
+        let serving = tokio::task::spawn_local(serve_rdma(listener, Rc::clone(&registry), acceptor));
+        exchange(endpoint, private_data, is_valid, entries).await;
+        // A controller and its registry refer to each other until its connections have closed.
+        registry.shutdown();
+        serving.await.expect("the target does not panic");
+        assert_eq!(
+            Rc::strong_count(&registry),
+            1,
+            "a controller has outlived its connection"
+        );
+    });
 }
 
-async fn exchange(private_data: &[u8], entries: &[u8]) {
-    let model = Model::default();
-    let config = RegistryConfig::default();
-    let is_valid = ConnectRequest::parse(private_data, config.queue_entries_max).is_ok();
-    let listener = model.listen(([127, 0, 0, 1], 0).into()).expect("a free port");
-    let endpoint = model.resolve(listener.address()).await.expect("a route");
-    let acceptor = Box::new(|_, _| RdmaAccepted::default());
-    tokio::task::spawn_local(serve_rdma(listener, Registry::new(config), acceptor));
+async fn exchange(endpoint: Box<dyn Endpoint>, private_data: &[u8], is_valid: bool, entries: &[u8]) {
     let mut queue = Queue::open(endpoint, SHAPE).ok().expect("memory");
     queue.endpoint().connect(private_data).expect("a listener");
     let established = poll_fn(|cx| queue.endpoint().poll_established(cx)).await;
