@@ -283,27 +283,41 @@ fn place_avoiding<T>(
 }
 
 /// Whether going on without the `skipped` drives risks their free space. A band that uses one of them needs chunks of
-/// other drives too, so those must not fill up first. While they are half empty, that is far off.
+/// other drives too, so those must not fill up first.
 fn would_strand(
     map: &ClusterMap,
     topology: &Topology,
     wanted: &placement::Request,
     skipped: &BTreeSet<DriveId>,
 ) -> bool {
-    /// Allows for free space that lies unevenly in the failure domains.
+    /// Allows for free space that lies unevenly on the drives.
     const MARGIN: u64 = 2;
-    let usable = || {
-        let drives = topology.drives();
-        drives.filter(|drive| drive.in_service && wanted.policy.classes.contains(&drive.class))
-    };
-    let others = || usable().filter(|drive| !skipped.contains(&drive.id));
-    let free_mib: u64 = others().map(|drive| drive.free_chunks.mib1).sum();
-    let capacity_mib: u64 = others()
+    let policy = &wanted.policy;
+    let usable = topology
+        .drives()
+        .filter(|drive| drive.in_service && policy.classes.contains(&drive.class));
+    let (skipped, others): (Vec<&placement::Drive>, _) =
+        usable.partition(|drive| skipped.contains(&drive.id));
+    let free_mib =
+        |drives: &[&placement::Drive]| drives.iter().map(|drive| drive.free_chunks.mib1).sum::<u64>();
+    let capacity_mib: u64 = others
+        .iter()
         .filter_map(|drive| map.drives.get(&drive.id))
         .map(Drive::capacity_mib)
         .sum();
-    let skipped_mib = usable().map(|drive| drive.free_chunks.mib1).sum::<u64>() - free_mib;
-    free_mib * 2 < capacity_mib && free_mib < MARGIN * (wanted.geometry.n() as u64 - 1) * skipped_mib
+    // While the pool's other drives are half empty, it is far off.
+    let in_pool = free_mib(&others) * 2 < capacity_mib
+        && free_mib(&others) < MARGIN * (wanted.geometry.n() as u64 - 1) * free_mib(&skipped);
+    // A domain that takes several columns of each band has only its own drives to go with the skipped one.
+    let columns = u64::from(policy.shards_per_domain);
+    let in_domain = |drive: &&placement::Drive| {
+        let domain = drive.domain(policy.level);
+        let mut neighbours = others.clone();
+        neighbours.retain(|other| other.domain(policy.level) == domain);
+        neighbours.len() as u64 >= columns
+            && free_mib(&neighbours) < MARGIN * (columns - 1) * drive.free_chunks.mib1
+    };
+    in_pool || columns > 1 && skipped.iter().any(in_domain)
 }
 
 fn grant(request: &BandRequest, proposals: Vec<BandProposal>) -> Command {

@@ -371,3 +371,24 @@ fn the_default_geometry_follows_the_servers_until_it_is_set() {
     cluster.accept(Command::RemoveNode { node: NodeId(7) });
     assert_eq!(default(&cluster), "4+2");
 }
+
+#[test]
+fn a_slow_drive_gets_bands_again_before_the_rest_of_its_server_is_too_full_to_share_any_with_it() {
+    let mut cluster = serving(&[4, 4], geometry(2, 2), DomainLevel::Node, 2);
+    cluster.accept(Command::Heal(HealCommand::SetCondition {
+        drive: DriveId(4),
+        condition: DriveCondition::Slow,
+    }));
+    let mut with_slow_drive = Vec::new();
+    while let Ok(band) = cluster.proposed_band()
+        && band.geometry == geometry(2, 2)
+    {
+        with_slow_drive.push(band.columns.iter().any(|column| column.drive == DriveId(4)));
+    }
+    assert!(!with_slow_drive[..20].contains(&true));
+    assert!(
+        with_slow_drive.len() >= 125,
+        "{} of 127 bands fit",
+        with_slow_drive.len()
+    );
+}
