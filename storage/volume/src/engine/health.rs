@@ -175,12 +175,12 @@ pub(crate) fn mark_suspect(core: &Rc<Core>, drive: DriveId) {
                 core.counters.suspects.decrement(1.0);
                 return;
             }
-            if let Some(device) = core.deps.drives.device(drive)
-                && probe(&core, drive, &device).await
-            {
-                break;
-            }
-            pause = (pause * 2).min(least * PROBE_INTERVAL_FACTOR_MAX);
+            pause = match core.deps.drives.device(drive) {
+                Some(device) if probe(&core, drive, &device).await => break,
+                Some(_) => (pause * 2).min(least * PROBE_INTERVAL_FACTOR_MAX),
+                // Its server may be restarting, and the next one's restart will need it.
+                None => least,
+            };
         }
         let back = (first, core.deps.env.now());
         core.health.former.borrow_mut().insert(drive, back);

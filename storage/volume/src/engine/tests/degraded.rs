@@ -193,6 +193,22 @@ fn below_one_plus_m_columns_writes_wait_and_go_on_by_themselves() {
 }
 
 #[test]
+fn a_drive_that_was_unreachable_is_in_service_a_moment_after_it_returns() {
+    for away_seconds in [3, 8, 17, 40] {
+        let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
+        fixture.write(0, &[1]).unwrap();
+        fixture.set_health(3, Health::Stalled);
+        fixture.write(1, &[2; 64]).unwrap();
+        fixture.set_health(3, Health::Dead);
+        fixture.world.run_for(Duration::from_secs(away_seconds)).unwrap();
+        assert_eq!(fixture.engine.stats().drives_suspect, 1);
+        fixture.set_health(3, Health::Serving);
+        fixture.world.run_for(Duration::from_millis(1100)).unwrap();
+        assert_eq!(fixture.engine.stats().drives_suspect, 0, "after {away_seconds} s");
+    }
+}
+
+#[test]
 fn a_flipped_bit_is_noticed_served_around_and_repaired() {
     let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
     let writes: Vec<(u64, u64)> = (0..64).map(|lba| (lba, lba + 1)).collect();
