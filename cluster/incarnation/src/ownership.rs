@@ -203,6 +203,7 @@ impl Ownership {
     /// What is shown to an operator of the volumes.
     #[must_use]
     pub fn inspect(&self) -> serde_json::Value {
+        let map = self.map();
         let engines = self.engines.borrow();
         let volumes = engines.iter().map(|(volume, engine)| {
             let stats = engine.stats();
@@ -210,6 +211,7 @@ impl Ownership {
                 "epoch": engine.epoch().to_string(),
                 "leased": stats.leased,
                 "drives_suspect": stats.drives_suspect,
+                "failing_drives": engine.failing_drives(map.drives.keys().copied()),
                 "bands": stats.bands,
                 "allocated_bytes": stats.allocated_bytes,
                 "live_bytes": stats.live_bytes,

@@ -135,6 +135,14 @@ impl AgentState {
         })
     }
 
+    /// The drives that one of this agent's engines does not use until they respond to a probe.
+    pub(crate) fn failing_drives(&self) -> impl Iterator<Item = DriveId> {
+        let volumes = self.0["volumes"].as_object().into_iter().flatten();
+        volumes.flat_map(|(_, volume)| {
+            Vec::<DriveId>::deserialize(&volume["failing_drives"]).unwrap_or_default()
+        })
+    }
+
     /// The offset up to which this agent has flattened `volume`.
     pub(crate) fn flattened_bytes(&self, volume: VolumeId) -> u64 {
         self.0["volumes"][volume.to_string()]["flattened_bytes"]

@@ -151,6 +151,8 @@ pub(crate) struct Outage<'a> {
     agents: BTreeMap<NodeId, AgentState>,
     /// The nodes to stop, and those that are down, starting, stopping or silent.
     absent: BTreeSet<NodeId>,
+    /// The drives that an engine of the other nodes excludes, as after a restart of their server.
+    failing: BTreeSet<DriveId>,
 }
 
 impl<'a> Outage<'a> {
@@ -162,9 +164,12 @@ impl<'a> Outage<'a> {
         let serves = |agent: &AgentState| agent.incarnation().is_some() && !agent.is_stopping();
         let nodes = map.nodes.keys().copied();
         let absent = nodes.filter(|node| stopped.contains(node) || !agents.get(node).is_some_and(serves));
+        let absent: BTreeSet<NodeId> = absent.collect();
+        let staying = agents.iter().filter(|(node, _)| !absent.contains(node));
         Self {
             map,
-            absent: absent.collect(),
+            failing: staying.flat_map(|(_, agent)| agent.failing_drives()).collect(),
+            absent,
             agents,
         }
     }
@@ -265,6 +270,7 @@ impl<'a> Outage<'a> {
             let mut users = self.agents.iter().filter(|(node, _)| may_own(node));
             !self.map.in_service(drive)
                 || self.map.is_outdated(drive)
+                || self.failing.contains(&drive.id)
                 || matches!(drive.home, DriveHome::Node(node) if self.absent.contains(&node))
                 || users.any(|(_, agent)| !agent.drive(drive.id).is_some_and(|drive| drive.reachable))
         };
