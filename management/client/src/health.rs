@@ -231,14 +231,31 @@ impl NoLeader {
                 .collect();
             let message = format!("nodes whose agent does not reply: {}", listed.join(", "));
             let subjects = down.iter().map(|agent| agent.node.clone()).collect();
+            // A member has replied, so at least its recorded address is wrong.
+            let moved = members(survey)
+                .into_iter()
+                .next()
+                .filter(|_| down.len() == agents.len());
+            let action = moved.as_ref().map(|address| {
+                format!(
+                    "if the servers have new addresses, run `weft --cluster {address} join --agent NEW_ADDRESS` for each of the \
+                     others; otherwise start their agents"
+                )
+            });
             checks.push(check(
                 Code::NodeDown.label(),
                 Severity::Error,
                 &message,
-                "start their agents",
+                action.as_deref().unwrap_or("start their agents"),
                 subjects,
             ));
-            Error::too_few_voters(&listed)
+            match moved.zip(action) {
+                Some((address, action)) => Error::unreachable(format!(
+                    "the cluster has no leader; an agent replies at {address}, but none at its recorded address"
+                ))
+                .with_hint(action),
+                None => Error::too_few_voters(&listed),
+            }
         };
         let health = HealthReport {
             agents,

@@ -126,6 +126,25 @@ fn without_a_leader_each_node_is_listed_once() {
 }
 
 #[test]
+fn an_agent_that_replies_only_at_a_new_address_leads_to_the_advice_to_join() {
+    let agent = json!({ "members": { "a": "10.0.0.1:1", "b": "10.0.0.2:1" } });
+    let agent: AgentState = serde_json::from_value(agent).unwrap();
+    let survey = [
+        ("10.1.0.1:1", Some(agent)),
+        ("10.0.0.1:1", None),
+        ("10.0.0.2:1", None),
+    ];
+    let survey = survey.map(|(address, agent)| (address.to_owned(), agent)).into();
+    let NoLeader { error, health } = NoLeader::new(&["10.1.0.1:1".to_owned()], &survey);
+    for advice in [error.hint().unwrap(), &health.checks[1].action] {
+        assert!(
+            advice.contains("weft --cluster 10.1.0.1:1 join --agent"),
+            "{advice}"
+        );
+    }
+}
+
+#[test]
 fn pages_of_events_neither_skip_nor_repeat() {
     let page = |after: Option<u64>, limit| {
         let event = |sequence: u64| -> Event {
