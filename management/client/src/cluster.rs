@@ -16,7 +16,7 @@ use weft_security::{Credential, Identity, JoinToken, Key};
 use weft_state::ClusterMap;
 use weft_state::capacity::PoolCapacity;
 use weft_state::health::{ClusterHealth, TierStatus};
-use weft_state::map::{Cluster, Pool};
+use weft_state::map::{Cluster, DomainLevel, Pool};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::IoRates;
 use weft_state::reserve::PoolSpace;
@@ -93,6 +93,9 @@ pub struct PoolStatus {
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub ec: Geometry,
+    /// The level of its failure domains.
+    #[schemars(with = "String")]
+    pub domain: DomainLevel,
     /// Number of failure domains with drives.
     pub domains: u32,
     /// Number of failure domains that the default erasure code needs.
@@ -116,7 +119,7 @@ pub struct PoolStatus {
     pub stored_bytes: Option<u64>,
     /// The part of `usable_bytes` that a rebuild would need; `None` if the pool plans for none, or has no spare domain.
     pub rebuild_room_bytes: Option<u64>,
-    /// Host data that can still be overwritten while one server is down; `None` if the pool would not be writable.
+    /// Host data that can still be overwritten while one server is down, or one rack where `domain` is that; `None` if the pool would not be writable.
     pub outage_bytes: Option<u64>,
     /// The same after the worst failures that the volumes tolerate.
     pub worst_outage_bytes: Option<u64>,
@@ -432,6 +435,7 @@ impl PoolStatus {
         Self {
             name: pool.map(|pool| pool.name.clone()),
             ec: space.geometry,
+            domain: pool.map_or(DomainLevel::Node, |pool| pool.domain),
             domains: space.domains,
             domains_needed: space.geometry.n(),
             raw_bytes: space.capacity_mib << 20,

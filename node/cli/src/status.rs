@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use weft_client::{ClusterStatus, HealthReport, PoolStatus, format_bytes, format_names};
+use weft_state::map::DomainLevel;
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::IoRates;
 
@@ -125,10 +126,14 @@ fn pool_lines(pool: &PoolStatus) -> String {
         );
     }
     text += ")\n";
+    let outage = match pool.domain {
+        DomainLevel::Rack => "capacity with a rack down",
+        DomainLevel::Node | DomainLevel::Drive => "capacity with a server down",
+    };
     let limits = [
         (pool.quota_bytes, "quota"),
         (pool.rebuild_room_bytes, "rebuild room"),
-        (pool.outage_bytes, "capacity with a server down"),
+        (pool.outage_bytes, outage),
         (
             pool.worst_outage_bytes
                 .filter(|bytes| Some(*bytes) != pool.outage_bytes),
