@@ -99,6 +99,9 @@ pub struct CreatedPool {
     pub pool: String,
     /// Whether it already existed with the same settings.
     pub existed: bool,
+    /// If its erasure code does not fit its drives: an explanation, with a code that does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub too_few_domains: Option<String>,
 }
 
 /// The settings of a pool to change; `None` keeps a value.
@@ -330,9 +333,13 @@ impl Client {
             .into(),
         };
         self.propose(command).await?;
+        // The pool exists even if this read fails.
+        let map = self.map().await.ok();
+        let unusable = map.and_then(|map| refusal::unusable_default(&map, map.pool_named(name)?));
         Ok(CreatedPool {
             pool: name.to_owned(),
             existed,
+            too_few_domains: unusable.map(|error| error.to_string()),
         })
     }
 

@@ -160,6 +160,9 @@ impl Session {
                     true => format!("pool {name} already exists with these settings\n"),
                     false => format!("pool {name} created\n"),
                 });
+                if let Some(reason) = created.too_few_domains {
+                    eprintln!("weft: warning: {reason}");
+                }
             }
             PoolCommand::Set {
                 pool,
