@@ -60,7 +60,16 @@ impl Session {
                 );
                 Failure::Error(error.kind().into(), message)
             };
-            joined.push(join_at_own_address(&client, other, force).await.map_err(failed)?);
+            let member = join_at_own_address(&client, other, force).await.map_err(failed)?;
+            if std::iter::once(&membership)
+                .chain(&joined)
+                .any(|earlier| earlier.node == member.node)
+            {
+                eprintln!(
+                    "weft: warning: {other} is an agent that was named before; if another was meant, add it with `weft join`"
+                );
+            }
+            joined.push(member);
         }
         let is_new_and_open = administrator.is_none() && !membership.already_member;
         self.output.one(
