@@ -64,10 +64,14 @@ pub(super) fn admit(state: &ClusterState, access: &Access, proposed: Proposed) -
 
 /// Returns the name of a proposal's variant, without its contents.
 fn name_of(proposed: &Proposed) -> String {
+    let describe = |command: &Command| match command {
+        Command::Service(command) => format!("{command:?}"),
+        command => format!("{command:?}"),
+    };
     let text = match proposed {
         Proposed::Command(command) => match &**command {
-            Command::Batch(commands) if !commands.is_empty() => format!("{:?}", commands[0]),
-            command => format!("{command:?}"),
+            Command::Batch(commands) if !commands.is_empty() => describe(&commands[0]),
+            command => describe(command),
         },
         other => format!("{other:?}"),
     };
