@@ -109,6 +109,11 @@ fn a_drive_whose_reservation_file_is_damaged_serves_again_without_that_file() {
             serves(agents, "n3") && agents.metric(2, "weft_block_drive_gone", "drive1") == Some(1.0)
         })
         .unwrap();
+    let advises = |agents: &Agents| {
+        let health = agents.weft(&["health"]).unwrap();
+        String::from_utf8_lossy(&health.stdout).contains("move that file away")
+    };
+    agents.wait_until("health names the way out", advises).unwrap();
     agents.kill(2).unwrap();
     fs::remove_file(&file).unwrap();
     agents.start(2).unwrap();

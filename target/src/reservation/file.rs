@@ -81,7 +81,7 @@ pub enum ReservationFileError {
         source: io::Error,
     },
     /// Not a reservation file, or a damaged one.
-    #[error("reservation file {}: {what}", path.display())]
+    #[error("reservation file {} is damaged: {what}", path.display())]
     Damaged {
         /// Which file.
         path: PathBuf,

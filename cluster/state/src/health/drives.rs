@@ -30,7 +30,7 @@ pub(super) fn check(
             let drive = device.drive.and_then(|drive| map.drives.get(&drive));
             let subject = drive.map_or(&node.name, |drive| &drive.name);
             let detail = format!("{} on {}: {}", device.path, node.name, device.reason);
-            let action = "check that the path leads to the right device; Weft does not write to it meanwhile";
+            let action = "remove the cause, or check that the path leads to the right device; Weft does not write to it meanwhile";
             found.add(Code::DriveLeftOut, Severity::Warning, subject, &detail, action);
             left_out.extend(device.drive);
         }

@@ -21,6 +21,7 @@ use weft_state::Feature;
 use weft_state::map::{ClusterMap, Drive, DriveHome, DriveState};
 use weft_state::report::AgentReport;
 use weft_target::reservation::ReservedNamespace;
+use weft_target::reservation::file::ReservationFileError;
 use weft_volume::seams::Lease as _;
 
 use super::claims::{ServedElsewhere, claim, describe_home, discard_table};
@@ -403,7 +404,13 @@ impl LocalDrives {
             // longer tracks which of them are dead and have to be fenced.
             discard_table(&file)?;
         }
-        let namespace = ReservedNamespace::open(local.device(), uuid.0, Some(file))?;
+        let namespace =
+            ReservedNamespace::open(local.device(), uuid.0, Some(file)).map_err(|error| match error {
+                ReservationFileError::Damaged { .. } => {
+                    anyhow!("{error}; stop the agent, move that file away, and start it again")
+                }
+                error => error.into(),
+            })?;
         // Other agents release quarantined chunks on the strength of this.
         namespace.set_single_path();
         tokio::task::spawn_local(namespace.finish_dropped());
