@@ -38,7 +38,12 @@ impl Session {
             "reading the page map of volume {name} to find what is lost\n"
         ));
         let preview = self.await_salvage(&pending, "the dry run").await?;
-        output.note(&report_text(&preview));
+        let is_store = client
+            .map()
+            .await?
+            .volume_named(name)
+            .is_some_and(Volume::is_store);
+        output.note(&report_text(&preview, is_store));
         let obstacles = preview.obstacles(powered_off);
         if args.dry_run {
             for obstacle in obstacles {
@@ -67,8 +72,11 @@ impl Session {
             };
             let details = match lost(report) == lost(&preview) {
                 true => String::new(),
-                false => report_text(report),
+                false => report_text(report, is_store),
             };
+            if is_store {
+                return format!("{details}volume {name} is salvaged\n");
+            }
             format!(
                 "{details}volume {name} is salvaged and serves its hosts; `weft volume show {name}` lists what is lost\n\
                  check its file system, and restore the lost ranges from a backup\n"
@@ -114,12 +122,12 @@ impl Session {
     }
 }
 
-fn report_text(report: &SalvageReport) -> String {
+fn report_text(report: &SalvageReport, is_store: bool) -> String {
     let drives = match report.drives[..] {
         [] => String::new(),
         _ => format!("drives to give up: {}\n", format_names(&report.drives)),
     };
-    drives + &loss_text(&report.loss)
+    drives + &loss_text(&report.loss, is_store)
 }
 
 /// Returns what `weft volume show` says about a salvage: nothing, unless the volume has had one.
@@ -130,7 +138,7 @@ pub(super) fn salvage_text(volume: &Volume) -> String {
     }
     if let Some(loss) = &volume.salvage.loss {
         text += "the volume has been salvaged\n";
-        text += &loss_text(loss);
+        text += &loss_text(loss, volume.is_store());
         if loss.dead_bands > 0 {
             let bands = format_count(loss.dead_bands, "band");
             text += &format!("the surviving blocks of {bands} are being copied to other drives\n");
@@ -139,9 +147,13 @@ pub(super) fn salvage_text(volume: &Volume) -> String {
     text
 }
 
-fn loss_text(loss: &Loss) -> String {
+fn loss_text(loss: &Loss, is_store: bool) -> String {
     let mut text = match loss.lost_bytes {
         0 => "no block is known to be lost\n".to_owned(),
+        // A store is sparse, and hosts do not know its offsets.
+        _ if is_store => "shared blocks are lost. `weft health` names the volumes that may use them; read each of them in full \
+                          to find its lost blocks\n"
+            .to_owned(),
         bytes => {
             let rows = loss.lost_ranges.iter().map(|range| {
                 vec![

@@ -475,17 +475,16 @@ impl Assessed<'_> {
             return;
         };
         let name = &self.volume.name;
-        let action = if self.volume.is_store() {
-            STORE_DAMAGE_ACTION.to_owned()
-        } else {
-            format!("`weft volume show {name}` lists them; rewrite them from a backup, or trim them")
-        };
+        // A store is sparse, so the size of its lost ranges says nothing.
+        if self.volume.is_store() {
+            return found.add(Code::BlocksLost, Severity::Warning, name, "", STORE_DAMAGE_ACTION);
+        }
         found.add(
             Code::BlocksLost,
             Severity::Warning,
             name,
             &format_bytes(loss.lost_bytes),
-            &action,
+            &format!("`weft volume show {name}` lists them; rewrite them from a backup, or trim them"),
         );
     }
 
