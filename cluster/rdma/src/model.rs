@@ -200,12 +200,6 @@ impl Model {
             .count()
     }
 
-    /// Ends every connection.
-    pub fn disconnect_all(&self) {
-        let mut network = self.lock();
-        (0..network.ends.len()).for_each(|end| network.disconnect(end));
-    }
-
     fn endpoint(&self, end: usize, address: SocketAddr) -> Box<dyn Endpoint> {
         let model = self.clone();
         Box::new(ModelEndpoint { model, end, address })
