@@ -64,7 +64,7 @@ groups:
           summary: "p99 write latency of drive {{ $labels.drive }} of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           runbook: "docs/operating/alerts.md#weftdriveslow"
       - alert: WeftFencedWriter
-        expr: "sum by (instance) (rate(weft_target_reservation_conflicts_total[5m])) > 0"
+        expr: "sum by (instance) (rate(weft_target_reservation_conflicts_total[2m])) > 0"
         for: 5m
         labels:
           severity: warning

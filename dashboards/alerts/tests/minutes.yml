@@ -125,6 +125,8 @@ tests:
   - interval: 1m
     input_series:
       - { series: 'weft_target_reservation_conflicts_total{instance="a"}', values: '0+1x20' }
+      # Two takeovers.
+      - { series: 'weft_target_reservation_conflicts_total{instance="b"}', values: '0x3 1x2 3x20' }
     alert_rule_test:
       - { alertname: WeftFencedWriter, eval_time: 4m, exp_alerts: [] }
       - alertname: WeftFencedWriter
