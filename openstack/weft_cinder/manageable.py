@@ -72,7 +72,8 @@ def _obstacle(info: Json, pool: str) -> str | None:
     if info["state"] in ("deleting", "unfinished"):
         return f"it is {info['state']}; see `weft volume show {info['name']}`"
     if info["allowed_hosts"]:
-        return f"it is attached to {', '.join(info['allowed_hosts'])}; run `weft volume detach {info['name']}` first"
+        hosts = ", ".join(info["allowed_hosts"])
+        return f"it is attached to {hosts}; first run `weft volume detach {info['name']} --host NQN` for each host"
     return None
 
 

@@ -391,7 +391,7 @@ def test_a_volume_that_cannot_be_managed_stays_as_it_is(cloud):
     for reference, specs, reason in [
         ({"name": "free"}, {}, "give the volume's name as source-name"),
         ({"source-name": "../pools/default\n"}, {}, r"'../pools/default\n'}: pool default has no such volume"),
-        ({"source-name": "used"}, {}, f"it is attached to {HOST}; run `weft volume detach used`"),
+        ({"source-name": "used"}, {}, f"it is attached to {HOST}; first run `weft volume detach used --host NQN`"),
         ({"source-name": "free"}, {"encrypt": True}, "weft:encrypt=True, and volume free has False"),
         ({"source-name": "free"}, {"ec": "1+1"}, "weft:ec='1+1', and volume free has 2+1"),
         ({"source-name": "free"}, {"max_iops": 7, "compression": "lz4"}, "7 is not from 10"),
