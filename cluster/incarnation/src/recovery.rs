@@ -23,6 +23,7 @@ use weft_state::map::{Cluster, ClusterMap, DriveHome, Origin};
 use weft_state::recovery::{
     Catalog, CatalogNode, RecoveryCommand, RestoredCluster, RestoredVolume, VolumeRecord,
 };
+use weft_state::services::{Base, Services};
 use weft_state::{Command, NextIds};
 use weft_volume::format::header::HeaderKey;
 use weft_volume::map::Root;
@@ -249,6 +250,7 @@ fn attempt<'a>(
             }
         }
         check_stores(&chosen, &mut findings);
+        check_bases(&chosen, &mut findings);
         let doubtful = findings
             .iter()
             .find(|finding| matches!(finding.verdict, Verdict::Doubtful | Verdict::Lost));
@@ -417,6 +419,29 @@ fn check_stores(chosen: &BTreeMap<VolumeId, Chosen>, findings: &mut [Finding]) {
         {
             let note = "its pool's store is left out or not complete, so its shared blocks may be unreadable";
             finding.worsen(Verdict::Doubtful, note.into());
+        }
+    }
+}
+
+/// A clone is no more complete than its base. `findings` are in the order of IDs, so a base comes before its clones.
+fn check_bases(chosen: &BTreeMap<VolumeId, Chosen>, findings: &mut [Finding]) {
+    let mut complete = BTreeMap::new();
+    for finding in findings {
+        let Some(services) = chosen.get(&finding.id).map(|found| &found.record.services) else {
+            continue;
+        };
+        let is_complete = |base: &Base| {
+            let source: Option<&&Services> = complete.get(&base.volume);
+            let snapshot = source.and_then(|source| source.snapshots.get(&base.snapshot));
+            snapshot.is_some_and(|snapshot| snapshot.uuid == base.uuid)
+        };
+        if !services.base.iter().all(is_complete) {
+            let note = "the volume that it was cloned from is left out or not complete, so its inherited blocks may be \
+                        unreadable";
+            finding.worsen(Verdict::Doubtful, note.into());
+        }
+        if finding.verdict == Verdict::Complete {
+            complete.insert(finding.id, services);
         }
     }
 }

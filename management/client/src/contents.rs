@@ -60,6 +60,12 @@ impl Client {
     pub async fn contents(&self, name: &str) -> Result<Contents> {
         let map = self.map().await?;
         let (volume, snapshot) = Reference::parse(name)?.resolve(&map)?;
+        if map.bases_below(volume).any(|base| map.base(&base).is_none()) {
+            let message = format!("volume {} is a clone whose base was not recovered", volume.name);
+            return Err(
+                Error::refused(message).with_hint("a host can still read the blocks that were written to it")
+            );
+        }
         Ok(Contents::new(
             self,
             volume,

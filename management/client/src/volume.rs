@@ -187,7 +187,7 @@ impl fmt::Display for VolumeState {
             Self::Serving => "serving",
             Self::Deleting => "deleting",
             Self::Locked => "locked",
-            Self::WaitingForBase => "waiting for its base",
+            Self::WaitingForBase => "waiting for its base or store",
             Self::Unfinished => "unfinished",
             Self::WaitingForFilter => "waiting for a filter",
         })

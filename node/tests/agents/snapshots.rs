@@ -181,6 +181,10 @@ fn clones_run_on_other_servers_and_come_back_with_their_base_in_a_recovery() {
     kill_all(&mut agents);
     (0..3).for_each(|node| lose_data_dir(&agents, node));
     start_all(&mut agents);
+    let (code, report) = recover(&agents, &["--yes", "--without", "golden"]);
+    let results = [0, 1, 2].map(|index| &report["volumes"][index]["result"]);
+    assert_eq!(results, ["left_out", "doubtful", "doubtful"]);
+    assert_eq!((code, &report["recovered"]), (4, &json!(false)), "{report}");
     let (code, report) = recover(&agents, &["--yes"]);
     assert_eq!((code, &report["recovered"]), (0, &json!(true)), "{report}");
     for name in ["golden", "a", "b"] {

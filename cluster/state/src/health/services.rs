@@ -50,8 +50,12 @@ pub(super) fn inherit(
             let detail = source.map_or("its base was not recovered".to_owned(), |source| {
                 format!("needs {}", source.name)
             });
-            let action =
-                "bring back the volume that it was cloned from; reads of inherited blocks wait until then";
+            let action = match source {
+                Some(_) => {
+                    "bring back the volume that it was cloned from; reads of inherited blocks wait until then"
+                }
+                None => "its inherited blocks read as errors; restore it from a backup",
+            };
             found.add(
                 Code::BaseUnavailable,
                 Severity::Error,
