@@ -155,16 +155,16 @@ fn check_is_new(map: &ClusterMap, first: &String, nodes: &[NodeKeys]) -> Result<
         return Ok(());
     }
     let needed = map.needed_keys();
-    let is_older =
-        |id: &&String| needed.contains_key(id.as_str()) || map.former_cluster_key.as_ref() == Some(*id);
-    let mut others = nodes
-        .iter()
-        .flat_map(|node| &node.keys)
-        .filter(|id| *id != first)
-        .peekable();
-    let is_repeated = others.peek().is_some() || needed.keys().any(|id| id != first);
-    let hint = match others.find(|id| !is_older(id)) {
-        Some(id) => format!("if {id} is the new key, move it to the first line of every node's source"),
+    if needed.keys().any(|id| id != first) {
+        return Ok(());
+    }
+    let keys = nodes.iter().flat_map(|node| &node.keys);
+    let mut others = keys.filter(|id| *id != first).peekable();
+    let is_repeated = others.peek().is_some();
+    let hint = match others.find(|id| map.former_cluster_key.as_ref() != Some(*id)) {
+        Some(id) => format!(
+            "if {id} is a retired key, remove it; if it is the new one, move it to the first line of every node's source"
+        ),
         None if is_repeated => return Ok(()),
         None => "put the new key on the first line of every node's source, above this one".to_owned(),
     };
@@ -189,5 +189,33 @@ fn needed(map: &ClusterMap) -> KeyStatus {
             })
             .collect(),
         nodes: Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rotation_that_runs_can_be_repeated_beside_a_retired_key() {
+        let mut map = crate::tests::map();
+        map.cluster_key = Some("new".to_owned());
+        map.former_cluster_key = Some("former".to_owned());
+        let nodes = [NodeKeys {
+            node: "a".to_owned(),
+            keys: ["new", "former", "retired"].map(str::to_owned).into(),
+            error: None,
+        }];
+        let hint = check_is_new(&map, &nodes[0].keys[0], &nodes).unwrap_err();
+        assert!(
+            hint.to_string()
+                .contains("if retired is a retired key, remove it"),
+            "{hint}"
+        );
+        map.volumes.values_mut().next().unwrap().services.key = Some(WrappedKey {
+            cluster_key: "former".to_owned(),
+            wrapped: String::new(),
+        });
+        check_is_new(&map, &nodes[0].keys[0], &nodes).unwrap();
     }
 }

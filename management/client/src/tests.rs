@@ -38,7 +38,7 @@ fn released_json(value: impl Serialize) -> Value {
 }
 
 /// Node `a` is down and has the only drive. Node `b` is up and serves the volume `v`.
-fn map() -> ClusterMap {
+pub(crate) fn map() -> ClusterMap {
     let node = |id: u32, name: &str, nvme: &str, state: &str| {
         json!({
             "id": id, "name": name, "rack": null, "control_address": "127.0.0.1:1", "nvme_address": nvme,
