@@ -104,7 +104,7 @@ pub(crate) struct DriveAddArgs {
     pub(crate) box_name: Option<String>,
     #[command(flatten)]
     pub(crate) secrets: ChapFiles,
-    /// Media class of the drive, by which pools choose it. Default: zoned if it has zones, hdd if it rotates, and otherwise tlc.
+    /// Media class of the drive, by which pools choose it. Default: that of its path in the agent's configuration, or else zoned if it has zones, hdd if it rotates, and otherwise tlc.
     #[arg(long, value_parser = one_of(CLASSES))]
     pub(crate) class: Option<DriveClass>,
     /// The unit in which the drive maps its blocks, from 4KiB to 256KiB. Default: the one that it states.

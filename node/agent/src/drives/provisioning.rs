@@ -239,12 +239,20 @@ impl ControlPlane {
         }
         let AddedDrive { drive, name, bytes } = match source {
             add_drive_request::Source::Path(path) => {
-                let config = DriveConfig {
-                    class,
-                    detects_class: request.detect_class,
-                    indirection_unit: given.unit,
-                    ..DriveConfig::new(path.into())
-                };
+                // A replacement at a configured path gets the settings that the next start would give it.
+                let configured = self
+                    .config
+                    .drives
+                    .iter()
+                    .find(|drive| drive.path == Path::new(&path));
+                let mut config = configured
+                    .cloned()
+                    .unwrap_or_else(|| DriveConfig::new(path.into()));
+                if let Some(class) = given.class {
+                    config.class = class;
+                    config.detects_class = false;
+                }
+                config.indirection_unit = given.unit.or(config.indirection_unit);
                 let (node, directories) =
                     (membership.identity.node, self.directories_for(&config.path, &map));
                 self.add_local_drive(client, &cluster, node, config, directories, request.force)

@@ -177,3 +177,23 @@ fn health_tells_why_a_drive_keeps_its_class() {
     agents.start(1).unwrap();
     eventually(&agents, "health", 1, "pool default takes no drives of class hdd");
 }
+
+#[test]
+fn a_replacement_at_a_configured_path_gets_the_configured_class() {
+    let directory = folder();
+    let agents = servers(directory.path(), &[Media::LARGE_QLC], |_| ());
+    let config = &agents.list[1].config;
+    let path = &config.drives[0].path;
+    let bytes = std::fs::metadata(path).unwrap().len();
+    std::fs::remove_file(path).unwrap();
+    eventually(&agents, "drive list", 0, "failed");
+    std::fs::File::create(path).unwrap().set_len(bytes).unwrap();
+    let add = format!(
+        "drive add --agent {} --path {}",
+        config.control_listen,
+        path.display()
+    );
+    expect(&agents, &add, 0, "");
+    let drives = agents.weft_ok(&["drive", "list"]).unwrap();
+    assert!(!drives.contains("tlc"), "{drives}");
+}
