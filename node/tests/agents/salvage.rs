@@ -8,7 +8,9 @@ use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::{Lba, LbaRange};
 
-use crate::common::{CHUNK_BLOCKS, agents, connect_by, folder, on_host, pattern, volume_with, write_chunk};
+use crate::common::{
+    CHUNK_BLOCKS, agents, connect_by, folder, on_host, pattern, run, volume_with, write_chunk,
+};
 
 /// 8 MiB of data.
 const CHUNKS: u64 = 64;
@@ -148,6 +150,30 @@ fn a_served_volume_is_salvaged_and_its_lost_nodes_can_be_removed() {
     wait_for_volume(&agents, "no block is lost", |shown| {
         shown["salvage"]["loss"]["lost_bytes"] == 0
     });
+}
+
+#[test]
+fn the_cache_does_not_hide_the_lost_blocks_of_a_base() {
+    let directory = folder();
+    let (mut agents, _) = written_volume(directory.path());
+    let file = directory.path().join("export.raw");
+    let export = ["volume", "export", "clone", file.to_str().unwrap(), "--force"];
+    run(&agents, "snapshot create v s");
+    // It survives two lost nodes.
+    run(&agents, "volume clone v@s clone --ec 1+2");
+    wait_until_accepted(&agents, &["volume", "move", "clone", "--to", "n2"]);
+    agents.weft_ok(&export).unwrap();
+    assert!(agents.metric(1, "weft_base_cache_bytes", "") > Some(0.0));
+    for (index, name) in [(3, "n4"), (4, "n5")] {
+        agents.kill(index).unwrap();
+        wait_until_accepted(&agents, &["node", "out", name]);
+    }
+    wait_until_accepted(&agents, &["volume", "salvage", "v", "--yes"]);
+    let fails = |agents: &Agents| {
+        let exported = agents.weft_ok(&export);
+        exported.is_err_and(|error| format!("{error:#}").contains("is lost"))
+    };
+    agents.wait_until("the export finds a lost block", fails).unwrap();
 }
 
 #[test]

@@ -30,6 +30,14 @@ pub struct Base {
     pub is_flattening: bool,
 }
 
+impl Volume {
+    fn has_unreadable_blocks(&self) -> bool {
+        let mut scrubs = self.scrub.last.iter().chain(&self.scrub.running);
+        self.salvage.loss.as_ref().is_some_and(|loss| loss.lost_bytes > 0)
+            || scrubs.any(|scrub| scrub.progress.unrepaired > 0)
+    }
+}
+
 impl ClusterMap {
     /// Returns the snapshot that `base` names, with its volume.
     #[must_use]
@@ -38,6 +46,18 @@ impl ClusterMap {
         let snapshot = volume.services.snapshots.get(&base.snapshot)?;
         let exists = !matches!(volume.phase, crate::map::Phase::Deleting { .. });
         (exists && snapshot.uuid == base.uuid).then_some((volume, snapshot))
+    }
+
+    /// Whether a salvage or a scrub has found unreadable blocks in `volume`, or in a base or store that it reads from.
+    #[must_use]
+    pub fn may_lack_blocks(&self, volume: VolumeId) -> bool {
+        let base_of = |volume: &&Volume| self.volumes.get(&volume.services.base?.volume);
+        let mut chain = std::iter::successors(self.volumes.get(&volume), base_of).take(CHAIN_MAX + 1);
+        chain.any(|volume| {
+            let holds = volume.services.sharing.holds.iter();
+            let mut stores = holds.filter_map(|hold| self.volumes.get(&hold.volume));
+            volume.has_unreadable_blocks() || stores.any(Volume::has_unreadable_blocks)
+        })
     }
 
     /// Returns the bases below `volume`, from its own down.

@@ -52,12 +52,19 @@ impl NodeResources {
 impl Resources for NodeResources {
     fn base(&self, base: &services::Base) -> Option<Rc<dyn Base>> {
         self.map.borrow().base(base)?;
-        let source = Rc::new(RoutedBase {
+        let source: Rc<dyn Base> = Rc::new(RoutedBase {
             base: *base,
             device: self.presenter.base_device(base)?,
             owners: Rc::clone(&self.owners),
         });
-        Some(self.base_cache.open(base, source, Rc::clone(&self.env)))
+        Some(Rc::new(CachedWhileIntact {
+            base: *base,
+            map: Rc::clone(&self.map),
+            cached: self
+                .base_cache
+                .open(base, Rc::clone(&source), Rc::clone(&self.env)),
+            source,
+        }))
     }
 
     fn below_filters(&self, clone: &Volume, base: Rc<dyn Base>) -> Rc<dyn Base> {
@@ -98,6 +105,35 @@ impl Resources for NodeResources {
                 .get(cluster_key)?
                 .wrap(&self.unwrap(volume)?, volume.uuid),
         )
+    }
+}
+
+/// A base that is not read from the cache while it has lost blocks. Otherwise a search for them would find none, and they
+/// would fail after the next restart.
+struct CachedWhileIntact {
+    base: services::Base,
+    map: Rc<Published<Arc<ClusterMap>>>,
+    cached: Rc<dyn Base>,
+    source: Rc<dyn Base>,
+}
+
+impl Base for CachedWhileIntact {
+    fn blocks(&self) -> u64 {
+        self.source.blocks()
+    }
+
+    fn read(&self, range: LbaRange) -> Io<Bytes> {
+        let may_lack_blocks = self.map.borrow().may_lack_blocks(self.base.volume);
+        if may_lack_blocks {
+            &self.source
+        } else {
+            &self.cached
+        }
+        .read(range)
+    }
+
+    fn allocated(&self, from: Lba) -> LocalBoxFuture<'static, Option<Changes>> {
+        self.source.allocated(from)
     }
 }
 
