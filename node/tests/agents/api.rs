@@ -258,6 +258,25 @@ fn errors_name_fields_and_not_flags() {
 }
 
 #[test]
+fn a_client_that_distrusts_the_certificate_is_no_denied_access() {
+    let folder = folder();
+    let agents = cluster(folder.path(), 1, true, ApiConfig::default());
+    let config =
+        rustls::ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(rustls::RootCertStore::empty())
+            .with_no_client_auth();
+    let mut client = rustls::ClientConnection::new(config.into(), weft_security::server_name()).unwrap();
+    let mut socket = std::net::TcpStream::connect(agents.list[0].config.api_listen.unwrap()).unwrap();
+    client.complete_io(&mut socket).unwrap_err();
+    // The agent closes the connection once it has seen the alert.
+    let _ = std::io::copy(&mut socket, &mut std::io::sink());
+    let labels = "port=\"api\",reason=\"handshake\"";
+    assert_eq!(agents.metric(0, "weft_access_denied_total", labels), Some(0.0));
+}
+
+#[test]
 fn a_secure_cluster_needs_tls_and_keeps_each_token_to_its_role() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, true, ApiConfig::default());

@@ -168,7 +168,15 @@ async fn handshake<P: Policy>(connection: Connection, policy: &P) -> Option<(Box
     let stream = TlsAcceptor::from(config)
         .accept(connection)
         .await
-        .map_err(|error| refused(error.to_string()))
+        .map_err(|error| {
+            let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+            // A browser that does not know the authority gives up once for each connection, also after its user has agreed.
+            if let Some(rustls::Error::AlertReceived(alert)) = cause {
+                tracing::debug!(from = %peer.address, ?alert, "a client has ended the TLS handshake");
+            } else {
+                refused(error.to_string());
+            }
+        })
         .ok()?;
     peer.chain = stream.get_ref().1.peer_certificates().unwrap_or_default().into();
     Some((Box::new(stream), peer))
