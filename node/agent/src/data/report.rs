@@ -26,6 +26,10 @@ const RATE_INTERVALS: usize = 5;
 /// below a thousandth of the data thread's time.
 const USAGE_INTERVAL_PER_BAND: Duration = Duration::from_millis(1);
 
+/// An engine that has lost its lease with a server gets a band on other drives in less time than this. Until then it is
+/// no more unavailable than a volume that fails over.
+const LEASE_SEARCH: Duration = Duration::from_millis(1500);
+
 /// What the data plane knew at one moment.
 pub(crate) struct Sample {
     pub(crate) node: NodeId,
@@ -51,6 +55,7 @@ struct PreviousSample {
 struct VolumeHistory {
     /// Oldest first.
     counters: VecDeque<Counters>,
+    without_lease_since: Option<Instant>,
     usage_due: Option<Instant>,
     stored_bytes: u64,
     logical_bytes: u64,
@@ -77,13 +82,13 @@ impl Shard {
             let Some((engine, has_lease)) = self.presenter.engine(*id) else {
                 return false;
             };
-            // The engine's own lease lapses for a moment whenever it seals a band.
-            volume.leased = has_lease;
             volume.is_locked = engine.is_locked();
             volume.filter_error = self.presenter.filters(*id).and_then(|filters| filters.retry());
             volume.delayed_commands = self.presenter.delayed_commands(*id);
             let key = (*id, volume.epoch);
             let mut history = before.remove(&key).unwrap_or_default();
+            // Not the engine's own lease, which lapses for a moment whenever it seals a band.
+            volume.leased = history.counts_as_leased(now, has_lease);
             let io = engine.host_io();
             history.update_rates(now, io, volume);
             history.update_usage(now, &engine, volume);
@@ -199,6 +204,12 @@ impl PreviousSample {
 }
 
 impl VolumeHistory {
+    fn counts_as_leased(&mut self, now: Instant, has_lease: bool) -> bool {
+        self.without_lease_since = (!has_lease).then(|| self.without_lease_since.unwrap_or(now));
+        self.without_lease_since
+            .is_none_or(|since| now - since < LEASE_SEARCH)
+    }
+
     fn update_rates(&mut self, at: Instant, io: HostIo, report: &mut VolumeReport) {
         let healed_bytes = report.healing.done_bytes;
         if self.counters.len() > RATE_INTERVALS {
@@ -239,6 +250,17 @@ impl VolumeHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_short_search_for_a_lease_is_not_reported() {
+        let start = Instant::now();
+        let mut history = VolumeHistory::default();
+        let samples = (0..).zip([false, true, false, false, false, true]);
+        let reported = samples.map(|(second, has_lease)| {
+            history.counts_as_leased(start + Duration::from_secs(second), has_lease)
+        });
+        assert_eq!(Vec::from_iter(reported), [true, true, true, true, false, true]);
+    }
 
     #[test]
     fn rates_are_means_over_the_last_intervals() {
