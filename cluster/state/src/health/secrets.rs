@@ -17,6 +17,9 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
         if !status.lost.is_empty() {
             let action = match holder {
                 Holder::Host(host) if map.is_managed(holder) => map.how_to_add_secret(host),
+                Holder::Host(_) if map.requires_host_secrets => {
+                    format!("store them again with `{command} import`")
+                }
                 _ => {
                     format!("store them again with `{command} import`, or drop them with `{command} remove`")
                 }

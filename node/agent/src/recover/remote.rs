@@ -59,7 +59,12 @@ impl Agent {
             .recover(RecoverRequest { json })
             .await
             .map_err(|status| match status.code() {
-                Code::FailedPrecondition | Code::Unauthenticated | Code::PermissionDenied => {
+                Code::Unauthenticated => Error::Refused(format!(
+                    "agent {address}: {}; give an administrator's credential, or if it knows none of those, move its \
+                     data_dir away and start it again",
+                    status.message()
+                )),
+                Code::FailedPrecondition | Code::PermissionDenied => {
                     Error::Refused(format!("agent {address}: {}", status.message()))
                 }
                 Code::Unimplemented => Error::Refused(format!(
