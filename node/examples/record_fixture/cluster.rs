@@ -234,6 +234,9 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
     if level.supports(Feature::Dedup) {
         volumes.push(RefCell::new(share_blocks(&agents, &snapshots[1])?));
     }
+    if level.supports(Feature::Holds) {
+        agents.weft_ok(&["snapshot", "hold", "narrow@first", "audit"])?;
+    }
     kill_under_load(&mut agents, &load, &volumes).await?;
 
     for agent in &agents.list {

@@ -235,6 +235,11 @@ fn a_cluster_of_level_7_opens() {
     opens_takes_writes_and_restarts(7, |agents| {
         assert_eq!(run(agents, "pool show default")["info"]["automatic_ec"], true);
         assert!(run(agents, "volume show copy")["info"]["shared_bytes"].as_u64() > Some(0));
+        let map = crate::common::cluster_map(agents).unwrap();
+        let mut holds = map
+            .snapshots()
+            .filter_map(|(.., snapshot)| snapshot.holds.get("audit"));
+        assert!(holds.any(|hold| hold.is_administrators));
     });
 }
 
