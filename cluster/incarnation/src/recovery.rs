@@ -382,12 +382,16 @@ fn examine(
 fn check_missing(topology: &Topology, volume: &Chosen, drafts: &[Draft], finding: &mut Finding) {
     let own = drafts.iter().filter(|draft| draft.band.volume == finding.id);
     let parity = own
+        .clone()
         .map(|draft| draft.band.geometry.m)
         .chain(topology.catalog.parity.get(&finding.id).copied())
         .fold(volume.newest.root.geometry.m, u8::min);
-    let pools = topology.pools_of(finding.id, volume.record.pool);
+    let pools = Vec::from_iter(topology.pools_of(finding.id, volume.record.pool));
+    let bands = own.map(|draft| &draft.band);
     let missing = pools
+        .iter()
         .map(|pool| topology.missing_columns(pool, parity))
+        .chain([topology.missing_outside(&pools, bands, parity)])
         .max()
         .unwrap_or(0);
     if missing > usize::from(parity) {

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_proto::band::ChunkSize;
-use weft_proto::band::{DriveClass, Geometry};
+use weft_proto::band::{Band, ChunkSize, DriveClass, Geometry};
 use weft_proto::id::{BandId, DriveId, DriveUuid, HostId, MapVersion, NodeId, PoolId, VolumeId};
 use weft_proto::media::Zones;
 use weft_state::NextIds;
@@ -296,6 +295,40 @@ impl Topology {
             let fast = pool.fast_pool.and_then(|fast| self.pool(fast.pool));
             [pool].into_iter().chain(fast)
         })
+    }
+
+    /// Does [`Self::missing_columns`] for the `bands` that lie outside `pools`, as they do while their volume moves, and for
+    /// the pools that they lie in.
+    pub(super) fn missing_outside<'a>(
+        &self,
+        pools: &[&Pool],
+        bands: impl Iterator<Item = &'a Band>,
+        m: u8,
+    ) -> usize {
+        let class_of = |drive: DriveId| {
+            let drive = self.drive(drive)?;
+            Some(drive.class.with_media(drive.is_rotational, drive.zones))
+        };
+        let mut classes = BTreeSet::new();
+        let mut most = 0;
+        for band in bands {
+            let drives = band.columns.iter().map(|chunk| chunk.drive);
+            let drives = drives.filter(|drive| !self.catalog.evacuated.contains(drive));
+            let outside = drives.clone().filter_map(class_of);
+            let outside =
+                Vec::from_iter(outside.filter(|class| !pools.iter().any(|pool| pool.takes(*class))));
+            // Their pool may have been deleted or changed since.
+            let missing = drives.filter(|drive| self.missing.contains(drive)).count();
+            if !outside.is_empty() && missing > band.geometry.m.into() {
+                most = most.max(missing);
+            }
+            classes.extend(outside);
+        }
+        let former = self.catalog.pools.iter();
+        let former = former.filter(|pool| classes.iter().any(|class| pool.takes(*class)));
+        former
+            .map(|pool| self.missing_columns(pool, m))
+            .fold(most, usize::max)
     }
 
     /// Returns the most columns that a band of `pool` with `m` parity shards can have on the missing drives.

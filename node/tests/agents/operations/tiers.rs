@@ -7,7 +7,10 @@ use weft_node::local_cluster::Agents;
 use weft_proto::media::Media;
 
 use super::{eventually, expect, json, verify_data, write_data};
-use crate::common::{CHUNK_BLOCKS, agents, attach, connect, expect_chunk, folder, metric, on_host};
+use crate::common::{
+    CHUNK_BLOCKS, agents, attach, connect, expect_chunk, folder, metric, on_host, write_chunk,
+};
+use crate::recovery::{kill_all, lose_data_dir, recover, start_all, wait_for_catalogs};
 
 /// Returns three servers with a drive of each of `media`. `configure` may change the configuration of each.
 fn servers(
@@ -196,4 +199,50 @@ fn a_replacement_at_a_configured_path_gets_the_configured_class() {
     expect(&agents, &add, 0, "");
     let drives = agents.weft_ok(&["drive", "list"]).unwrap();
     assert!(!drives.contains("tlc"), "{drives}");
+}
+
+#[test]
+fn a_recovery_counts_the_missing_drives_of_the_pool_that_a_volume_leaves() {
+    let directory = folder();
+    let mut agents = servers(directory.path(), &[Media::default(), Media::LARGE_QLC], |_| ());
+    expect(&agents, "pool set default --class tlc --ec 2+1", 0, "");
+    expect(&agents, "pool create bulk --class qlc --ec 2+1", 0, "");
+    expect(&agents, "volume create v --size 64MiB", 0, "");
+    let subnqn = attach(&agents, "v");
+    on_host(async {
+        let device = connect(&agents, &subnqn).await;
+        for chunk in 0..512 {
+            write_chunk(&device, chunk, 1).await.unwrap();
+        }
+    });
+    expect(
+        &agents,
+        "cluster set --rebuild-min-rate 1MiB/s --rebuild-max-rate 1MiB/s",
+        0,
+        "",
+    );
+    expect(&agents, "volume set v --pool bulk", 0, "");
+    eventually(&agents, "volume list", 0, "to move");
+    agents.wait_until_served("v").unwrap();
+    wait_for_catalogs(&agents, r#""moved":{"1":2}"#);
+    kill_all(&mut agents);
+    for node in 0..3 {
+        lose_data_dir(&agents, node);
+        let config = &mut agents.list[node].config;
+        if node < 2 {
+            config.drives.remove(0);
+        }
+        std::fs::write(
+            config.data_dir.with_file_name("agent.toml"),
+            toml::to_string(config).unwrap(),
+        )
+        .unwrap();
+    }
+    start_all(&mut agents);
+    let (code, report) = recover(&agents, &["--yes"]);
+    assert_eq!(
+        (code, &report["volumes"][0]["result"]),
+        (4, &json!("doubtful")),
+        "{report}"
+    );
 }
