@@ -237,6 +237,8 @@ features! {
         Filters,
         /// The map lists the adapters that are managed over the network.
         ManagedAdapters,
+        /// A salvage marks the snapshots that may have lost blocks.
+        SalvagedSnapshots,
     }
 }
 

@@ -14,7 +14,7 @@ use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
 use crate::layout::BandRecord;
 use crate::map::{Phase, Volume};
 use crate::redundancy::{MissingDrives, VolumeHealth};
-use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
+use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid};
 
 /// The field that a [`Refusal::Invalid`] of this module names. Its reason is a whole message.
 pub const REFUSAL_FIELD: &str = "salvage";
@@ -142,6 +142,10 @@ impl SalvageState {
         *self == Self::default()
     }
 
+    pub(crate) fn has_lost_blocks(&self) -> bool {
+        self.loss.as_ref().is_some_and(|loss| loss.lost_bytes > 0)
+    }
+
     /// Returns the pending request, unless it is a dry run.
     #[must_use]
     pub fn ordered(&self) -> Option<&SalvageRequest> {
@@ -185,6 +189,7 @@ impl ClusterState {
         | SalvageCommand::RecordLoss { volume: id, .. }) = command;
         let volume = self.volume(id)?;
         let mut state = volume.salvage.clone();
+        let mut marks_snapshots = false;
         match command {
             SalvageCommand::Preview { number, .. } | SalvageCommand::Start { number, .. }
                 if Some(number) != state.requests.checked_add(1) => {}
@@ -231,6 +236,8 @@ impl ClusterState {
                 if let Some(request) = state.pending.take_if(|request| request.number == number) {
                     if let (Outcome::Done(loss), false) = (&outcome, request.dry_run) {
                         state.loss = Some(loss.clone());
+                        // Even if the volume itself has lost nothing.
+                        marks_snapshots = true;
                     }
                     state.answered = Some((request, outcome));
                 }
@@ -238,11 +245,17 @@ impl ClusterState {
             SalvageCommand::RecordLoss { epoch, loss, .. } => {
                 self.owner_at(id, epoch)?;
                 loss.check()?;
+                marks_snapshots = state.has_lost_blocks() || loss.lost_bytes > 0;
                 state.loss = Some(loss);
             }
         }
         let changed = state != volume.salvage;
-        self.volume_mut(id)?.salvage = state;
+        marks_snapshots &= changed && !volume.is_store() && self.map.supports(Feature::SalvagedSnapshots);
+        let volume = self.volume_mut(id)?;
+        volume.salvage = state;
+        for snapshot in volume.services.snapshots.values_mut() {
+            snapshot.may_lack_blocks |= marks_snapshots;
+        }
         Ok(self.reply_to_change(changed))
     }
 

@@ -153,9 +153,9 @@ fn a_served_volume_is_salvaged_and_its_lost_nodes_can_be_removed() {
 }
 
 #[test]
-fn the_cache_does_not_hide_the_lost_blocks_of_a_base() {
+fn neither_the_cache_nor_a_rewrite_hides_the_lost_blocks_of_a_base() {
     let directory = folder();
-    let (mut agents, _) = written_volume(directory.path());
+    let (mut agents, subnqn) = written_volume(directory.path());
     let file = directory.path().join("export.raw");
     let export = ["volume", "export", "clone", file.to_str().unwrap(), "--force"];
     run(&agents, "snapshot create v s");
@@ -174,6 +174,19 @@ fn the_cache_does_not_hide_the_lost_blocks_of_a_base() {
         exported.is_err_and(|error| format!("{error:#}").contains("is lost"))
     };
     agents.wait_until("the export finds a lost block", fails).unwrap();
+
+    write_all(&agents, &subnqn);
+    wait_for_volume(&agents, "the volume itself has no lost block", |shown| {
+        shown["salvage"]["loss"]["lost_bytes"] == 0
+    });
+    assert!(fails(&agents));
+    let health = String::from_utf8(agents.weft(&["health"]).unwrap().stdout).unwrap();
+    for finding in [
+        "v@s (may have lost blocks)",
+        "clone (may inherit lost blocks of v@s)",
+    ] {
+        assert!(health.contains(finding), "{health}");
+    }
 }
 
 #[test]

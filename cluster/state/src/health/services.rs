@@ -7,6 +7,7 @@ use weft_proto::id::VolumeId;
 use super::check::{Code, Findings, Severity};
 use super::{Tolerance, VolumeStatus};
 use crate::ClusterMap;
+use crate::map::Volume;
 use crate::redundancy::VolumeHealth;
 use crate::report::Reports;
 use crate::services::format_interval;
@@ -44,6 +45,7 @@ pub(super) fn inherit(
 ) {
     // A base is older than its clones, so it has inherited its own base's health by then.
     for clone in map.existing_volumes() {
+        check_salvaged_snapshots(map, clone, found);
         let Some(base) = clone.services.base else { continue };
         let source = map.base(&base).map(|(source, _)| source);
         if depend_on(volumes, clone.id, source.map(|source| source.id)) {
@@ -64,6 +66,30 @@ pub(super) fn inherit(
                 action,
             );
         }
+    }
+}
+
+/// Names the snapshots of `volume` that may have lost blocks, and the one from which it may inherit some.
+fn check_salvaged_snapshots(map: &ClusterMap, volume: &Volume, found: &mut Findings) {
+    let action = "export each to find the blocks that cannot be read; in a clone, rewrite those from a backup and run \
+                  `weft volume flatten`; then delete the snapshots";
+    let snapshots = volume.services.snapshots.values();
+    for snapshot in snapshots.filter(|snapshot| snapshot.may_lack_blocks) {
+        let name = format!("{}@{}", volume.name, snapshot.name);
+        found.add(
+            Code::BlocksLost,
+            Severity::Warning,
+            &name,
+            "may have lost blocks",
+            action,
+        );
+    }
+    let mut bases = map.bases_below(volume).filter_map(|base| map.base(&base));
+    let salvaged =
+        bases.find(|(source, snapshot)| snapshot.may_lack_blocks || source.salvage.has_lost_blocks());
+    if let Some((source, snapshot)) = salvaged {
+        let detail = format!("may inherit lost blocks of {}@{}", source.name, snapshot.name);
+        found.add(Code::BlocksLost, Severity::Warning, &volume.name, &detail, action);
     }
 }
 

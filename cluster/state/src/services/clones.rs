@@ -33,7 +33,9 @@ pub struct Base {
 impl Volume {
     fn has_unreadable_blocks(&self) -> bool {
         let mut scrubs = self.scrub.last.iter().chain(&self.scrub.running);
-        self.salvage.loss.as_ref().is_some_and(|loss| loss.lost_bytes > 0)
+        let mut snapshots = self.services.snapshots.values();
+        self.salvage.has_lost_blocks()
+            || self.salvage.loss.is_some() && snapshots.any(|snapshot| snapshot.may_lack_blocks)
             || scrubs.any(|scrub| scrub.progress.unrepaired > 0)
     }
 }

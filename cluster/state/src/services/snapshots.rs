@@ -57,6 +57,9 @@ pub struct Snapshot {
     /// It is deleted as soon as nothing uses it. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_temporary: bool,
+    /// It existed when its volume was salvaged, or while that had lost blocks. Nothing counts its own. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_lack_blocks: bool,
 }
 
 impl Snapshot {
@@ -211,6 +214,7 @@ impl ClusterState {
         for (id, uuid) in &new.volumes {
             let volume = self.volume_mut(*id)?;
             let snapshot = Snapshot {
+                may_lack_blocks: false,
                 name: new.name.clone(),
                 uuid: *uuid,
                 created_at: new.at,

@@ -257,6 +257,7 @@ fn each_feature_keeps_its_released_level() {
                 Dedup,
                 Filters,
                 ManagedAdapters,
+                SalvagedSnapshots,
             ],
         ),
     ];

@@ -360,6 +360,7 @@ impl ClusterState {
         let services = &mut self.volume_mut(id)?.services;
         services.last_snapshot += 1;
         let snapshot = Snapshot {
+            may_lack_blocks: false,
             name: format!("pass-{}", services.last_snapshot),
             uuid,
             created_at: result.started_at.saturating_add(result.seconds),
