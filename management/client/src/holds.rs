@@ -134,7 +134,9 @@ impl SnapshotReader {
         let found = map
             .existing_volumes()
             .find(|volume| volume.id == self.holds.volume);
-        found.cloned().ok_or_else(|| deleted("volume"))
+        let found = found.ok_or_else(|| deleted("volume"))?;
+        crate::contents::check_bases(&map, found)?;
+        Ok(found.clone())
     }
 
     /// Takes a snapshot, which is held from the start. Without a name it is temporary, and goes when the reader is closed.
