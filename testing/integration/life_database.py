@@ -61,7 +61,7 @@ class Guest:
     def __init__(self, directory, disk):
         self.lines = queue.Queue()
         port = directory / "serial"
-        command = [TOP / "chaos/guest/run", TOP / "chaos/guest/shell.sh", "--"]
+        command = [TOP / "chaos/guest/run", TOP / "chaos/guest/shell.sh", "TLS=/opt/tls", "--"]
         command += [
             "-serial",
             f"unix:{port},server=on,wait=off",
@@ -122,19 +122,39 @@ class Database:
             f"mount -r -t ext4 /dev/vda /programs && ln -s /programs/postgresql {prefix}",
             "cp -n /programs/lib/* /lib/x86_64-linux-gnu/",
             "echo postgres:x:70:70::/tmp:/bin/sh > /etc/passwd; echo postgres:x:70: > /etc/group",
+            "for module in $(cat $TLS/lib/modules/order); do insmod $TLS/lib/modules/$module || true; done",
+            "PATH=$TLS/bin:$PATH; printf '[authenticate]\\nkeyrings=.nvme\\n' > /etc/tlshd.conf",
+            "tlshd -s 2> /tmp/tlshd.log &",
         ):
             self.guest.shell(line)
 
-    def connect(self, site, volume):
-        """Runs the lines that `weft volume attach` prints, for the paths that the guest lacks."""
+    def prepare_paths(self, site, volume):
+        """Runs the line of `weft volume attach` that inserts a TLS key, if there is one. Returns those that connect."""
         printed = site.attempt("volume", "attach", volume, "--host", HOST)
-        lines = [line.strip() for line in printed.stdout.splitlines() if line.strip().startswith("nvme connect")]
-        assert len(lines) == len(site.servers), printed
-        present = self.guest.shell("cat /sys/class/nvme/*/address 2> /dev/null; true")
+        lines = [line.strip() for line in printed.stdout.splitlines()]
         for line in lines:
+            if line.endswith("--insert"):
+                self.guest.shell(line)
+        lines = [line for line in lines if line.startswith("nvme connect")]
+        assert len(lines) == len(site.servers), printed
+        return lines
+
+    def connect(self, site, volume):
+        """Connects the paths that the guest lacks."""
+        present = self.guest.shell("cat /sys/class/nvme/*/address 2> /dev/null; true")
+        for line in self.prepare_paths(site, volume):
             if f"traddr={line.split(' -a ')[1].split()[0]}," not in present:
                 self.guest.shell(f"wait_for {line}")
         self.guest.shell("find_disk() { disk=$(ls /dev/nvme*n1); }; wait_for find_disk")
+
+    def replace_paths(self, site, volume):
+        """Gives all paths the present TLS key, as docs/operating/host-tls.md describes."""
+        self.guest.shell("former=$(ls /sys/class/nvme)")
+        for line in self.prepare_paths(site, volume):
+            self.guest.shell(f"wait_for {line} --duplicate-connect")
+        poll(lambda: self.guest.shell("cat /sys/block/nvme*c*/ana_state").count("optimized") == 2 * len(site.servers))
+        self.guest.shell("for controller in $former; do nvme disconnect -d $controller; done")
+        self.guest.shell(f"[ $(cat /sys/class/nvme/*/tls_key | grep -c '[1-9a-f]') = {len(site.servers)} ]")
 
     def remove_path(self, address):
         self.guest.shell(f"path=$(grep -l traddr={address}, /sys/class/nvme/*/address)")

@@ -6,6 +6,7 @@ import time
 
 # No step of the story justifies these, not even for a moment.
 NEVER = {"volume_lost", "data_damaged", "blocks_lost", "pool_full", "metadata_outdated", "task_failed", "volume_locked"}
+UNAVAILABLE = {"volume_unavailable", "store_unavailable"}
 EXIT_CODES = {"ok": 0, "warning": 1, "error": 2}
 
 
@@ -44,11 +45,11 @@ class Health:
             assert time.monotonic() < deadline, f"expected {expected}, and health says {json.dumps(checks, indent=2)}"
             time.sleep(1)
 
-    def take_seen(self):
+    def take_seen(self, *, is_outage):
         """Returns the codes that have appeared since the last call."""
         assert self.thread.is_alive(), "health gave a malformed reply"
         seen = self.seen
         self.seen = {}
-        untrue = [check for code, check in seen.items() if code in NEVER]
+        untrue = [check for code, check in seen.items() if code in (NEVER if is_outage else NEVER | UNAVAILABLE)]
         assert not untrue, untrue
         return sorted(seen)

@@ -21,6 +21,7 @@ MIB = 1 << 20
 DRIVE = "768M"
 IMAGE_MIB = 128
 LOADS = {"plain": [], "sealed": ["--encrypt"], "packed": ["--compression", "zstd"]}
+SECRET_FLAGS = {"host": "--dhchap-secret-file", "controller": "--dhchap-ctrl-secret-file", "tls_psk": "--tls-key-file"}
 # The volumes of this small cluster are larger than its pool.
 CAPACITY = {"pool_overcommitted", "outage_capacity", "rebuild_room_used"}
 
@@ -69,6 +70,8 @@ class Story:
             load.mount.mount()
             load.start()
         self.weft("security", "set", "--require-host-secrets", "on")
+        self.weft("host", "secret", "generate", HOST, "--tls")
+        self.database.replace_paths(self.site, "db")
         self.health.expect()
 
     def restart_each_server(self, may):
@@ -195,6 +198,7 @@ class Story:
         for host in (HOST, self.mount_host):
             self.secrets[host] = self.weft("host", "secret", "rotate", host)["secrets"]
         self.database.set_secrets(self.secrets[HOST]["host"], self.secrets[HOST]["controller"])
+        self.database.replace_paths(self.site, "db")
         for load in self.loads.values():
             load.mount.mount()
         for host in self.secrets:
@@ -243,9 +247,9 @@ class Story:
         self.health.expect(secret_lost=list(self.secrets), may={"volume_unverified", *CAPACITY})
         for host, secrets in self.secrets.items():
             options = []
-            for kind, flag in {"host": "--dhchap-secret-file", "controller": "--dhchap-ctrl-secret-file"}.items():
-                (self.directory / kind).write_text(secrets[kind])
-                options += [flag, self.directory / kind]
+            for kind, secret in secrets.items():
+                (self.directory / kind).write_text(secret)
+                options += [SECRET_FLAGS[kind], self.directory / kind]
             self.weft("host", "secret", "import", host, *options)
         self.weft("cluster", "set", "--deallocate-rate", "256MiB/s")
         self.health.expect(may=CAPACITY)
@@ -315,6 +319,8 @@ STEPS = [
     Story.lose_all_metadata,
     Story.restore_into_another_cluster,
 ]
+# All other steps have only failures that the volumes tolerate.
+OUTAGES = {Story.cut_all_power, Story.lose_all_metadata}
 
 
 def test_a_year_of_a_cluster():
@@ -328,7 +334,7 @@ def test_a_year_of_a_cluster():
             story.check_hosts()
             pause = max((load.take_longest_pause() for load in story.loads.values()), default=0)
             story.site.check_agents()
-            seen = ", ".join(story.health.take_seen()) or "nothing"
+            seen = ", ".join(story.health.take_seen(is_outage=step in OUTAGES)) or "nothing"
             seconds = time.monotonic() - started
             print(f"{step.__name__}: {seconds:.0f} s, longest pause {pause:.1f} s; health reported {seen}", flush=True)
     print(f"{story.database.committed.total()} committed transactions")
