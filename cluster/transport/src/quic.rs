@@ -7,6 +7,7 @@
 mod congestion;
 mod endpoint;
 mod stream;
+mod timer;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -92,10 +93,7 @@ impl Connection {
             window.lift();
         }
         self.quinn.close(CLOSED, b"");
-        // The driver needs timers, and a drop may come after the runtime has ended.
-        if tokio::runtime::Handle::try_current().is_ok() {
-            self.drivers.transmit();
-        }
+        self.drivers.transmit();
     }
 }
 

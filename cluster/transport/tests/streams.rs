@@ -242,3 +242,30 @@ fn a_closed_udp_port_is_noticed_without_a_timeout() {
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     });
 }
+
+/// An agent that is fenced stops its data threads in any order.
+#[test]
+fn a_moved_stream_can_be_closed_after_the_thread_that_accepted_it_has_ended() {
+    let first = tokio::runtime::LocalRuntime::new().unwrap();
+    let (pairs, connection) = first.block_on(pairs());
+    let (clients, servers): (Vec<_>, Vec<_>) = pairs
+        .into_iter()
+        .map(|(_, client, server)| (client, server.into_detached().unwrap()))
+        .unzip();
+    let second = tokio::runtime::LocalRuntime::new().unwrap();
+    let mut moved = second.block_on(async {
+        let moved = Vec::from_iter(servers.into_iter().map(|attach| attach().unwrap()));
+        tokio::task::yield_now().await;
+        moved
+    });
+    drop(first);
+    second.block_on(async {
+        for server in &mut moved {
+            server.abort();
+        }
+        let quic = moved.last_mut().unwrap();
+        assert!(quic.is_closed_by_peer(&mut Context::from_waker(Waker::noop()), true));
+    });
+    // Without any runtime.
+    drop((second, moved, clients, connection));
+}

@@ -24,6 +24,8 @@ use tokio::io::Interest;
 use tokio::sync::Notify;
 use tokio::task::coop::unconstrained;
 
+use super::timer::Timer;
+
 /// Socket buffers to ask for. Linux grants at most `net.core.rmem_max` and `wmem_max`.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
@@ -205,7 +207,7 @@ impl RecordingRuntime {
 
 impl Runtime for RecordingRuntime {
     fn new_timer(&self, deadline: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        TokioRuntime.new_timer(deadline)
+        Box::pin(Timer::new(deadline))
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
