@@ -23,6 +23,14 @@ pub struct ScrubState {
     pub is_unverified: bool,
 }
 
+impl ScrubState {
+    /// Whether the last pass or the running one has found damage that it could not repair.
+    pub(crate) fn has_unrepaired(&self) -> bool {
+        let mut passes = self.last.iter().chain(&self.running);
+        passes.any(|pass| pass.progress.unrepaired > 0)
+    }
+}
+
 /// One pass over all bands of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ScrubPass {

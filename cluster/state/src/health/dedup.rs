@@ -85,11 +85,7 @@ pub(super) fn inherit(
                 action,
             );
         }
-        let is_damaged = |store: &&Volume| {
-            let mut scrubs = store.scrub.last.iter().chain(&store.scrub.running);
-            scrubs.any(|scrub| scrub.progress.unrepaired > 0)
-        };
-        if let Some(store) = store.filter(is_damaged) {
+        if let Some(store) = store.filter(|store| store.scrub.has_unrepaired()) {
             let detail = format!("may share damaged blocks of {}", store.name);
             found.add(
                 Code::DataDamaged,
@@ -99,14 +95,7 @@ pub(super) fn inherit(
                 STORE_DAMAGE_ACTION,
             );
         }
-        let has_lost = |store: &&Volume| {
-            store
-                .salvage
-                .loss
-                .as_ref()
-                .is_some_and(|loss| loss.lost_bytes > 0)
-        };
-        if let Some(store) = store.filter(has_lost) {
+        if let Some(store) = store.filter(|store| store.salvage.has_lost_blocks()) {
             let detail = format!("may share blocks that {} has lost", store.name);
             let action = "read the whole volume, and rewrite the blocks that fail from a backup";
             found.add(Code::BlocksLost, Severity::Warning, &member.name, &detail, action);

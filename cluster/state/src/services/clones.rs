@@ -32,11 +32,10 @@ pub struct Base {
 
 impl Volume {
     fn has_unreadable_blocks(&self) -> bool {
-        let mut scrubs = self.scrub.last.iter().chain(&self.scrub.running);
         let mut snapshots = self.services.snapshots.values();
         self.salvage.has_lost_blocks()
             || self.salvage.loss.is_some() && snapshots.any(|snapshot| snapshot.may_lack_blocks)
-            || scrubs.any(|scrub| scrub.progress.unrepaired > 0)
+            || self.scrub.has_unrepaired()
     }
 }
 
