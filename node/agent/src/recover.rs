@@ -12,11 +12,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
-use weft_client::Client;
+use weft_client::{Client, VolumeState};
 use weft_incarnation::recovery::Plan;
 use weft_metadata::client::MetadataClient;
 use weft_security::{Credential, Key};
-use weft_state::map::Phase;
+use weft_state::map::{ClusterMap, Phase, Volume};
 use weft_state::security::TrustList;
 
 use protocol::{Progress, Step};
@@ -188,7 +188,8 @@ pub async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
             .volumes
             .values()
             .filter(|volume| !matches!(volume.phase, Phase::Serving { .. }));
-        let waiting: Vec<String> = waiting.map(|volume| volume.name.clone()).collect();
+        let mut waiting: Vec<String> = waiting.map(|volume| volume.name.clone()).collect();
+        waiting.extend(without_key(client, &map).await?);
         if waiting.len() < fewest {
             (fewest, deadline) = (waiting.len(), Instant::now() + OPEN_TIMEOUT);
         }
@@ -197,6 +198,22 @@ pub async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the encrypted volumes that are open, but whose owners have not reported that they have the key.
+async fn without_key(client: &Client, map: &ClusterMap) -> Result<Vec<String>, Error> {
+    let needs_key = |volume: &Volume| {
+        let is_open = |known: &Volume| matches!(known.phase, Phase::Serving { .. });
+        volume.services.key.is_some() && map.volumes.get(&volume.id).is_some_and(is_open)
+    };
+    if !map.volumes.values().any(needs_key) {
+        return Ok(Vec::new());
+    }
+    let volumes = client.volumes().await?.into_iter();
+    let locked = volumes.filter(|details| {
+        needs_key(&details.volume) && (details.stored_bytes.is_none() || details.state == VolumeState::Locked)
+    });
+    Ok(locked.map(|details| details.volume.name).collect())
 }
 
 #[cfg(test)]

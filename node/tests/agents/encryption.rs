@@ -103,3 +103,30 @@ fn drives_hold_no_plaintext_and_a_wrong_key_locks_the_volume() {
     expect(&agents, &attach(&agents, "copy"), 0..2, 2);
     expect(&agents, &copy, 2..16, 1);
 }
+
+#[test]
+fn a_recovery_without_the_key_names_the_locked_volumes() {
+    let folder = folder();
+    let key_file = folder.path().join("keys");
+    let mut agents = agents(folder.path(), 0, 96);
+    agents.set_key_file(&key_file);
+    fs::write(&key_file, "5a".repeat(32)).unwrap();
+    (0..3).for_each(|_| _ = agents.add().unwrap());
+    agents.form(3).unwrap();
+    run(&agents, "volume create secret --size 16MiB --ec 2+1 --encrypt");
+    write(&agents, &attach(&agents, "secret"), 0..2, 1);
+    volume_with(&agents, "plain", "16MiB", "2+1");
+    wait_for_catalogs(&agents, r#""volumes":[1,2]"#);
+    kill_all(&mut agents);
+    fs::write(&key_file, "c3".repeat(32)).unwrap();
+    (0..3).for_each(|node| lose_data_dir(&agents, node));
+    start_all(&mut agents);
+
+    let (code, report) = recover(&agents, &["--yes"]);
+    assert_eq!(
+        (code, &report["recovered"], &report["not_serving"]),
+        (4, &json!(true), &json!(["secret"]))
+    );
+    fs::write(&key_file, "5a".repeat(32)).unwrap();
+    expect(&agents, &attach(&agents, "secret"), 0..2, 1);
+}
