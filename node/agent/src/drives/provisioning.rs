@@ -468,7 +468,7 @@ pub(super) async fn open_and_check(
 
 /// Labels a drive that is being added. Fails if that takes longer than `timeout`. The writes then go on, and the drive
 /// stays locked until they end.
-async fn label_within(
+pub(super) async fn label_within(
     drive: Rc<LocalDrive>,
     cluster: Cluster,
     force: bool,

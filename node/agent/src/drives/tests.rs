@@ -21,7 +21,7 @@ use weft_state::map::{Cluster, ClusterMap, DriveHome, DriveState, Settings, memb
 use weft_state::{Command, Level};
 
 use super::local::{LocalDrive, OpenDrives};
-use super::provisioning::open_and_check;
+use super::provisioning::{label_within, open_and_check};
 use crate::cluster_keys::ClusterKeys;
 use crate::data::{DataPlane, DataPlaneOptions, random_reservation_key};
 
@@ -87,6 +87,45 @@ fn adding_a_drive_that_hangs_times_out_and_can_be_repeated() {
             );
             assert!(is_locked, "{error:#}");
         }
+    });
+}
+
+#[test]
+fn a_label_that_is_written_too_late_is_finished_under_the_lock_and_then_found() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = blank_drive(directory.path());
+    let open = || {
+        open_and_check(
+            config.clone(),
+            "drive".into(),
+            None,
+            cluster(),
+            false,
+            TEST_TIMEOUT,
+        )
+    };
+    run(&LocalRuntime::new().unwrap(), async {
+        let drive = open().await.unwrap();
+        // A paused clock jumps to the timeout as soon as the task waits for the drive.
+        tokio::time::pause();
+        let labelled = label_within(drive, cluster(), false, Duration::from_secs(1)).await;
+        tokio::time::resume();
+        let path = config.path.display();
+        assert_eq!(
+            labelled.map(drop).unwrap_err().to_string(),
+            format!("drive {path} did not write its label in time; check the device and try again")
+        );
+        assert!(std::fs::File::open(&config.path).unwrap().try_lock().is_err());
+
+        let drive = loop {
+            match open().await {
+                Ok(drive) => break drive,
+                Err(error) => assert!(error.to_string().contains("in use"), "{error:#}"),
+            }
+        };
+        let written = drive.uuid().expect("the abandoned attempt has labelled it");
+        let label = label_within(drive, cluster(), false, TEST_TIMEOUT).await.unwrap();
+        assert_eq!(label.drive_uuid, written);
     });
 }
 
