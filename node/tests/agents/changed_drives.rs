@@ -302,3 +302,34 @@ fn a_restored_drive_loses_nothing_when_the_owner_has_crashed_too_and_is_repaired
     agents.kill(2).unwrap();
     expect_data(&agents, 1, &subnqn, 2);
 }
+
+#[test]
+fn an_added_drive_keeps_its_data_when_its_server_loses_its_data_directory() {
+    let folder = folder();
+    let (mut agents, subnqn) = cluster_with_data(folder.path());
+    let path = folder.path().join("more.img");
+    fs::File::create(&path).unwrap().set_len(128 * MIB).unwrap();
+    add(&agents, 2, &path, &[]).unwrap();
+    // All shards of n3 are then on the added drive.
+    common::run(&agents, "drive drain n3-drive1 --wait");
+    let drives = common::run(&agents, "drive list");
+    let mut drives = drives.as_array().unwrap().iter();
+    let id = drives.find(|drive| drive["name"] == "n3-more").unwrap()["id"].clone();
+
+    agents.kill(2).unwrap();
+    fs::remove_dir_all(&agents.list[2].config.data_dir).unwrap();
+    agents.start(2).unwrap();
+    let control = &agents.control_addresses()[2];
+    let joins = |agents: &Agents| agents.weft_ok(&["join", "--agent", control]).is_ok();
+    agents.wait_until("it joins again", joins).unwrap();
+    wait_for_drive(&agents, "n3-more", "state", "offline");
+    let is_added = |agents: &Agents| add(agents, 2, &path, &[]).is_ok();
+    agents.wait_until("the drive is added again", is_added).unwrap();
+    wait_for_drive(&agents, "n3-more", "state", "online");
+    wait_for_drive(&agents, "n3-more", "id", id);
+
+    let may_stop = |agents: &Agents| agents.weft_ok(&["node", "ok-to-stop", "n2"]).is_ok();
+    agents.wait_until("n2 may stop", may_stop).unwrap();
+    agents.destroy(1).unwrap();
+    expect_data(&agents, 0, &subnqn, 1);
+}

@@ -285,3 +285,16 @@ pub(crate) fn attach(agents: &Agents, name: &str) -> Nqn {
     let attached = run(agents, &format!("volume attach {name} --host {HOSTNQN}"));
     attached["subnqn"].as_str().unwrap().parse().unwrap()
 }
+
+/// Changes the configuration file of an agent, for its next start.
+pub(crate) fn rewrite_config(
+    agents: &Agents,
+    folder: &Path,
+    index: usize,
+    change: impl Fn(&mut weft_node::config::Config),
+) {
+    let mut config = agents.list[index].config.clone();
+    change(&mut config);
+    let file = folder.join(&config.name).join("agent.toml");
+    fs::write(file, toml::to_string(&config).unwrap()).unwrap();
+}

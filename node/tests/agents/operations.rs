@@ -6,6 +6,7 @@ mod half_alive;
 mod healing;
 mod labels;
 mod large_drives;
+mod racks;
 mod small_cluster;
 mod stops;
 mod support;

@@ -6,10 +6,9 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use weft_node::config::Config;
 use weft_node::local_cluster::Agents;
 
-use crate::common::{agents, cluster, expect_no_fencing, online, serves, volume_with};
+use crate::common::{agents, cluster, expect_no_fencing, online, rewrite_config, serves, volume_with};
 
 /// Adds the drive at `path` to the server of the agent at `control`.
 fn add_command<'a>(control: &'a str, path: &'a Path) -> [&'a str; 6] {
@@ -243,13 +242,6 @@ fn a_node_that_has_moved_to_another_address_is_reached_there() {
     agents
         .wait_until("all drives are reached again", reaches)
         .unwrap();
-}
-
-fn rewrite_config(agents: &Agents, folder: &Path, index: usize, change: impl Fn(&mut Config)) {
-    let mut config = agents.list[index].config.clone();
-    change(&mut config);
-    let file = folder.join(&config.name).join("agent.toml");
-    fs::write(file, toml::to_string(&config).unwrap()).unwrap();
 }
 
 #[test]
