@@ -390,3 +390,32 @@ fn a_stored_state_that_is_ahead_of_the_log_is_made_again_from_what_is_durable() 
         }
     });
 }
+
+#[test]
+fn the_stored_state_moves_to_a_new_database_and_stays_whole() {
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    runtime.block_on(async {
+        let directory = tempfile::tempdir().unwrap();
+        let mut databases = std::collections::BTreeSet::new();
+        let mut last = None;
+        // No member lives as long as a database.
+        for first in (0..100).step_by(10) {
+            let mut machine = StateMachine::open(directory.path(), last, 1).unwrap();
+            assert_eq!(machine.applied_state().await.unwrap().0, last);
+            machine
+                .shared()
+                .read(|state| assert!(*state == state_at(last), "at {first}"));
+            let stored = Vec::from_iter(std::fs::read_dir(directory.path().join("state")).unwrap());
+            assert_eq!(stored.len(), 1);
+            databases.insert(stored[0].as_ref().unwrap().file_name());
+            for index in first..first + 10 {
+                machine
+                    .apply(stream::iter([Ok((entry(1, index), None))]))
+                    .await
+                    .unwrap();
+                last = Some(log_id(1, index));
+            }
+        }
+        assert_eq!(databases.len(), 3);
+    });
+}

@@ -6,6 +6,7 @@
 //!
 //! `docs/format/raft.md`.
 
+mod database;
 mod feed;
 #[cfg(test)]
 mod fixtures;
@@ -219,7 +220,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         if self.shared.write(|inner| self.parts.are_due(&inner.applied)) {
             let touched = self.shared.write(|inner| inner.state.take_touched());
-            let changes = self.shared.copy(|inner| Changes::of(inner, touched)).await?;
+            let changes = match self
+                .shared
+                .write(|inner| self.parts.need_new_database(&inner.applied))
+            {
+                true => self.shared.copy(Changes::whole).await?,
+                false => self.shared.copy(|inner| Changes::of(inner, touched)).await?,
+            };
             self.parts.store(changes).await?;
         }
         // The map is out before the answer: whoever proposed a change finds it in the map it watches here.
@@ -273,6 +280,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         metrics::snapshot("installed");
         let whole = self.shared.write(|inner| {
             *inner = Inner { state, applied };
+            inner.state.take_touched();
             Changes::whole(inner)
         });
         self.parts.store(whole).await?;
@@ -306,7 +314,7 @@ pub(crate) struct SnapshotBuilder {
     body: Arc<SnapshotBody>,
     snapshots: Snapshots,
     /// This may outlive a member that stops. Until it is done no other one is started on the same files.
-    _files: parts::Files,
+    _files: database::Files,
 }
 
 impl std::fmt::Debug for SnapshotBody {

@@ -19,8 +19,6 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
@@ -30,11 +28,11 @@ use weft_state::security::Security;
 use weft_state::subsystems::RetiredNqns;
 use weft_state::{ClusterMap, ClusterState, Feature, Level, NextIds, Touched};
 
+use super::database::{Files, is_damage, warn_of_damage};
 use super::{Applied, Inner};
 use crate::envelope::{self, Kind};
 use crate::raft::types::LogId;
 
-const TREE: &str = "state";
 const KEY_APPLIED: &[u8] = b"applied";
 const KEY_MAP: &[u8] = b"map";
 const KEY_HISTORY: &[u8] = b"history";
@@ -42,11 +40,8 @@ const PREFIX_EVENT: u8 = b'e';
 const PREFIX_DRIVE: u8 = b'd';
 const PREFIX_VOLUME: u8 = b'v';
 
-/// Another one for each time the machine has started.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-
-/// A former member on the same files may still be closing them.
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
+/// Once in so many times the whole state is written to a new database, which frees what sled has leaked.
+const WRITES_PER_DATABASE: u64 = 32;
 
 /// The map with what belongs to no single drive or volume.
 #[derive(Serialize, Deserialize)]
@@ -59,18 +54,6 @@ pub(super) struct MapPart {
     pub(super) security: Security,
     #[serde(default, skip_serializing_if = "Secrets::is_empty")]
     pub(super) secrets: Secrets,
-}
-
-/// The database with its tree. As long as one of these lives, no other member is started on the same files.
-#[derive(Clone, Debug)]
-pub(super) struct Files(Arc<Database>);
-
-/// Only one thread at a time may use it, and it has no flusher thread. sled 0.34.7 loads its log buffer without protecting
-/// it (`IoBufs::current_iobuf`), and concurrent flushes can hang every database of the process (spacejam/sled#1357).
-#[derive(Debug)]
-struct Database {
-    tree: sled::Tree,
-    _database: sled::Db,
 }
 
 /// The parts as they are stored.
@@ -88,22 +71,16 @@ impl Parts {
     /// Opens what is stored in `directory`, and answers the state that it makes: an empty one if there is none to be
     /// trusted. `log_end` is the last entry of the log.
     pub(super) fn open(directory: &Path, log_end: Option<LogId>, entries: u64) -> io::Result<(Self, Inner)> {
-        let boot = std::fs::read_to_string(BOOT_ID)?;
-        let path = directory.join(boot.trim());
-        std::fs::create_dir_all(&path)?;
-        remove_all_but(directory, &path)?;
-        let stored = open_files(&path).and_then(|files| {
-            let inner = load(&files.0.tree, log_end)?;
-            Ok((files, inner))
-        });
-        let (files, inner) = match stored {
+        let files = Files::open(directory)?;
+        let loaded = load(&files.tree(), log_end);
+        let inner = match loaded {
             Err(error) if is_damage(&error) => {
-                tracing::warn!(%error, "discarding the cached metadata state; rebuilding it from snapshot and log");
+                warn_of_damage(&error);
                 // Not emptied: sled reads what it deletes, and that may be what cannot be read.
-                std::fs::remove_dir_all(&path)?;
-                (open_files(&path)?, Inner::default())
+                files.replace()?;
+                Inner::default()
             }
-            stored => stored?,
+            loaded => loaded?,
         };
         let parts = Self {
             files,
@@ -125,6 +102,14 @@ impl Parts {
             .is_some_and(|last| last.index >= self.last + self.entries)
     }
 
+    /// Whether the next write has to be [whole](Changes::whole). This goes by the index, so that restarts do not put it off.
+    pub(super) fn need_new_database(&self, applied: &Applied) -> bool {
+        let period = self.entries.max(1) * WRITES_PER_DATABASE;
+        applied
+            .last
+            .is_some_and(|last| last.index / period > self.last / period)
+    }
+
     /// Begins to write what has changed, once what was written before is. Nobody waits for the end.
     ///
     /// # Errors
@@ -135,7 +120,7 @@ impl Parts {
         }
         self.last = changes.applied.last.map_or(0, |last| last.index);
         let files = self.files();
-        let write = move || changes.write(&files.0.tree).map_err(io::Error::other);
+        let write = move || changes.write(&files);
         self.writing = Some(tokio::task::spawn_blocking(write));
         Ok(())
     }
@@ -190,9 +175,8 @@ impl Changes {
         }
     }
 
-    /// All of a state that has replaced the one before.
-    pub(super) fn whole(inner: &mut Inner) -> Self {
-        inner.state.take_touched();
+    /// All of the state, in place of what was stored before.
+    pub(super) fn whole(inner: &Inner) -> Self {
         Self {
             applied: inner.applied.clone(),
             level: inner.state.map.level,
@@ -213,11 +197,9 @@ impl Changes {
         }
     }
 
-    fn write(self, tree: &sled::Tree) -> sled::Result<()> {
+    fn write(self, files: &Files) -> io::Result<()> {
         if self.is_whole {
-            // Without a position the rest counts for nothing.
-            tree.remove(KEY_APPLIED)?;
-            tree.clear()?;
+            files.replace()?;
         }
         let Self {
             applied,
@@ -256,8 +238,9 @@ impl Changes {
             put(&mut batch, level, key, state.history.get(sequence));
         }
         batch.insert(KEY_APPLIED, envelope::seal_at(level, Kind::PART, &applied));
-        tree.apply_batch(batch)?;
-        tree.flush().map(drop)
+        let tree = files.tree();
+        let written = tree.apply_batch(batch).and_then(|()| tree.flush());
+        written.map(drop).map_err(io::Error::other)
     }
 }
 
@@ -270,53 +253,6 @@ fn put<T: Serialize>(batch: &mut sled::Batch, level: Level, key: Vec<u8>, part: 
         Some(part) => batch.insert(key, envelope::seal_at(level, Kind::PART, part)),
         None => batch.remove(key),
     }
-}
-
-/// Removes what is of an earlier start of the machine.
-fn remove_all_but(directory: &Path, kept: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(directory)? {
-        let entry = entry?;
-        if entry.path() == kept {
-            continue;
-        }
-        if entry.file_type()?.is_dir() {
-            std::fs::remove_dir_all(entry.path())?;
-        } else {
-            std::fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(())
-}
-
-fn open_files(path: &Path) -> io::Result<Files> {
-    let open = || {
-        let database = sled::Config::new()
-            .path(path)
-            .cache_capacity(16 << 20)
-            .flush_every_ms(None)
-            .open()?;
-        Ok(Files(Arc::new(Database {
-            tree: database.open_tree(TREE)?,
-            _database: database,
-        })))
-    };
-    let began = Instant::now();
-    loop {
-        match open() {
-            Ok(files) => return Ok(files),
-            Err(sled::Error::Io(error)) if is_damage(&error) || began.elapsed() >= LOCK_PATIENCE => {
-                return Err(error);
-            }
-            Err(sled::Error::Io(_)) => std::thread::sleep(LOCK_PATIENCE / 100),
-            Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
-        }
-    }
-}
-
-/// Whether an error says that something is missing or wrong, and not that it cannot be had now.
-fn is_damage(error: &io::Error) -> bool {
-    use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
-    matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
 }
 
 /// The state as stored, if nothing in it is younger than the log. openraft applies what a majority has on disk; here
