@@ -84,7 +84,7 @@ pub(super) fn run(
     let mut round = 0;
     let mut compared = 0;
     while round < rounds || started.elapsed() < duration {
-        compared += operate(cluster, &shell, round)?;
+        compared += operate(cluster, &shell, round, &mut footprint)?;
         rotate_key(cluster, directory, round)?;
         delete_all(cluster, &shell, directory)?;
         round += 1;
@@ -109,7 +109,12 @@ pub(super) fn run(
 }
 
 /// Has each operator take all steps. Returns the number of images that they have compared.
-fn operate(cluster: &mut Cluster, shell: &Shell, round: usize) -> anyhow::Result<usize> {
+fn operate(
+    cluster: &mut Cluster,
+    shell: &Shell,
+    round: usize,
+    footprint: &mut Footprint,
+) -> anyhow::Result<usize> {
     let threads = Vec::from_iter((0..OPERATORS).map(|number| {
         let operator = Operator::new(
             shell.clone(),
@@ -118,7 +123,9 @@ fn operate(cluster: &mut Cluster, shell: &Shell, round: usize) -> anyhow::Result
         );
         std::thread::spawn(move || operator.run())
     }));
-    let disturbed = disturb(cluster, || threads.iter().all(|thread| thread.is_finished()));
+    let disturbed = disturb(cluster, footprint, || {
+        threads.iter().all(|thread| thread.is_finished())
+    });
     shell.set_stopped(disturbed.is_err());
     let results = Vec::from_iter(
         threads
@@ -130,12 +137,17 @@ fn operate(cluster: &mut Cluster, shell: &Shell, round: usize) -> anyhow::Result
 }
 
 /// Kills and restarts one agent after another.
-fn disturb(cluster: &mut Cluster, is_over: impl Fn() -> bool) -> anyhow::Result<()> {
+fn disturb(
+    cluster: &mut Cluster,
+    footprint: &mut Footprint,
+    is_over: impl Fn() -> bool,
+) -> anyhow::Result<()> {
     while !is_over() {
         let next = Instant::now() + Duration::from_millis(cluster.random.random_range(2_000..12_000));
         cluster.wait_until("the next fault is due", |_| {
             Ok(is_over() || Instant::now() >= next)
         })?;
+        footprint.watch(&cluster.agents, SPARED);
         let node = cluster.choose_node(true, |node| node >= SPARED)?;
         cluster.say(&format!("kill {}", cluster.name(node)));
         cluster.end_agent(node, Agents::kill)?;

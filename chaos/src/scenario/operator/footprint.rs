@@ -9,8 +9,8 @@ use weft_node::local_cluster::Agents;
 
 use super::files_below;
 
-/// With fewer rounds, caches and the history of events still fill.
-pub(super) const ROUNDS_MIN: usize = 24;
+/// The history of events is full after some 25 rounds, and the middle third must reach about that far.
+pub(super) const ROUNDS_MIN: usize = 36;
 
 /// The peak of the last third of a run may exceed that of the middle third by this factor; a guess. A steady leak from
 /// nothing gives 1.5.
@@ -53,16 +53,31 @@ fn bytes_below(directory: &Path) -> f64 {
     (blocks.sum::<u64>() * 512) as f64
 }
 
-/// For each of [`FIGURES`], its largest value among the agents after each round.
+/// The index of the data directory in [`FIGURES`].
+const DATA_DIRECTORY: usize = 4;
+
 #[derive(Default)]
-pub(super) struct Footprint([Vec<f64>; FIGURES.len()]);
+pub(super) struct Footprint {
+    /// For each of [`FIGURES`], its largest value among the agents after each round.
+    series: [Vec<f64>; FIGURES.len()],
+    /// The same during the present round, where that is watched.
+    during: [f64; FIGURES.len()],
+}
 
 impl Footprint {
+    /// Measures the data directories during a round. They rise and fall, so the ends of the rounds could miss their peaks.
+    pub(super) fn watch(&mut self, agents: &Agents, nodes: usize) {
+        let peak = &mut self.during[DATA_DIRECTORY];
+        for agent in &agents.list[..nodes] {
+            *peak = peak.max(bytes_below(&agent.config.data_dir) / MIB);
+        }
+    }
+
     /// Measures the first `nodes` agents, and returns the result as text.
     pub(super) fn measure(&mut self, agents: &Agents, nodes: usize) -> anyhow::Result<String> {
         let mut texts = Vec::new();
-        for ((name, measure), series) in FIGURES.iter().zip(&mut self.0) {
-            let mut largest = 0f64;
+        let during = std::mem::take(&mut self.during);
+        for (((name, measure), series), mut largest) in FIGURES.iter().zip(&mut self.series).zip(during) {
             for node in 0..nodes {
                 let process = format!("/proc/{}", agents.process_id(node).context("an agent has ended")?);
                 largest = largest.max(measure(Path::new(&process), &agents.list[node].config.data_dir)?);
@@ -76,7 +91,7 @@ impl Footprint {
     /// Returns the peaks of each third of the run as text, or an error if a figure still grows.
     pub(super) fn check(&self) -> anyhow::Result<String> {
         let mut texts = Vec::new();
-        for ((name, _), series) in FIGURES.iter().zip(&self.0) {
+        for ((name, _), series) in FIGURES.iter().zip(&self.series) {
             let [first, middle, last] = peaks(series);
             let text = format!("{first:.0}, {middle:.0} and {last:.0} {name}");
             ensure!(
@@ -104,7 +119,12 @@ mod tests {
     fn a_leak_fails_and_a_log_that_is_purged_does_not() {
         let check = |value: fn(u32) -> u32| {
             let series = Vec::from_iter((0..30).map(|round| f64::from(value(round))));
-            Footprint(FIGURES.map(|_| series.clone())).check()
+            let series = FIGURES.map(|_| series.clone());
+            Footprint {
+                series,
+                ..Footprint::default()
+            }
+            .check()
         };
         assert!(check(|round| 50 + 10 * (round % 7)).is_ok());
         assert!(check(|round| 10 * round.min(14)).is_ok());
