@@ -226,8 +226,8 @@ fn shards_that_a_moved_drive_puts_on_one_server_are_separated() {
     wait_for_health(&agents, "shared_domain");
     assert!(agents.weft_ok(&["node", "ok-to-stop", "n2"]).is_err());
 
+    // The agent keeps looking for it.
     fs::rename(&away, &spare).unwrap();
-    add(&agents, 2, &spare, &[]).unwrap();
     wait_until_healthy(&agents);
     agents.kill(1).unwrap();
     expect_data(&agents, 0, &subnqn, 1);
