@@ -220,12 +220,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         if self.shared.write(|inner| self.parts.are_due(&inner.applied)) {
             let touched = self.shared.write(|inner| inner.state.take_touched());
-            let changes = match self
+            let is_whole = self
                 .shared
-                .write(|inner| self.parts.need_new_database(&inner.applied))
-            {
-                true => self.shared.copy(Changes::whole).await?,
-                false => self.shared.copy(|inner| Changes::of(inner, touched)).await?,
+                .write(|inner| self.parts.need_new_database(&inner.applied));
+            let changes = if is_whole {
+                self.shared.copy(Changes::whole).await?
+            } else {
+                self.shared.copy(|inner| Changes::of(inner, touched)).await?
             };
             self.parts.store(changes).await?;
         }
