@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use weft_block::DeviceInfo;
 use weft_incarnation::bounds::Bounds;
+use weft_incarnation::published::Published;
 use weft_proto::band::ChunkSize;
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, HostId, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_proto::media::Media;
@@ -58,6 +59,8 @@ pub(super) struct Cluster {
     pub(super) steps: Rc<Steps>,
     pub(super) watch: Watch,
     pub(super) coverage: RefCell<Coverage>,
+    /// Changes whenever an agent that recovers a volume sends a read of a scan's size.
+    pub(super) recovery_scans: Rc<Published<()>>,
     pub(super) backups: Backups,
     pub(super) snapshots: Snapshots,
     servers: RefCell<BTreeMap<NodeId, Server>>,
@@ -96,6 +99,7 @@ impl Cluster {
             steps: Rc::default(),
             watch: Watch::new(plan.encrypts),
             coverage: RefCell::default(),
+            recovery_scans: Published::new(()),
             backups: Backups::default(),
             clock_offsets: RefCell::default(),
             snapshots: Snapshots::default(),

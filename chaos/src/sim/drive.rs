@@ -21,6 +21,7 @@ use weft_target::reservation::ReservedNamespace;
 use weft_volume::testing::answer::answer;
 use weft_volume::testing::drive::{Health, SimDrive};
 
+use super::agent::Agent;
 use super::cluster::Cluster;
 use super::network::NoAnswer;
 use super::process::Process;
@@ -359,6 +360,12 @@ impl BlockDevice for RemoteDrive {
     }
 
     fn read(&self, range: LbaRange) -> Io<Bytes> {
+        let is_recovering = |agent: Rc<Agent>| agent.recovering.get() > 0;
+        if range.count >= self.cluster.plan.window_rows.into()
+            && self.cluster.agent(self.process.node).is_some_and(is_recovering)
+        {
+            self.cluster.recovery_scans.replace(());
+        }
         self.io(false, move |device| device.read(range))
     }
 

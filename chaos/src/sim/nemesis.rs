@@ -4,6 +4,7 @@
 //! nobody promises to survive. Without one, anything may happen at once; then the volumes freeze, and must go on when
 //! it is over.
 
+mod blind_scan;
 mod deposed;
 mod late_write;
 mod operator;
@@ -108,6 +109,7 @@ impl Nemesis {
         self.schedule_backups();
         self.schedule_stranding();
         self.schedule_deposition(host);
+        self.schedule_blind_scan(&operator);
         if plan.joins {
             let node = NodeId(plan.nodes + 1);
             let at = Duration::from_millis(self.between(1_000, length));

@@ -68,6 +68,8 @@ pub(super) struct Plan {
     pub(super) strands: bool,
     /// Whether an owner is succeeded without learning of it, and asked for what its successor has overwritten.
     pub(super) deposes: bool,
+    /// Whether an owner is killed, and all drives vanish while its successor scans them.
+    pub(super) blinds_scan: bool,
     /// Of bands.
     pub(super) window_rows: u32,
     /// Of the page map. An agent always does; maps as small as these would then hardly ever be read from drives.
@@ -188,6 +190,7 @@ impl Plan {
             tiers: None,
             hands_over: false,
             dedups: false,
+            blinds_scan: false,
         };
         if plan.drains_hung_drive {
             (plan.volumes, plan.threads, plan.length) = (2, 2, Duration::from_secs(17));
@@ -205,6 +208,7 @@ impl Plan {
         // The store is one more volume, for which the smallest drives and few open zones have no room.
         let has_room = plan.drive_mib > 40 && !plan.fills && plan.media() != Media::ZONED;
         plan.dedups = has_room && !plan.encrypts && !plan.drains_hung_drive && rng.chance(1, 2);
+        plan.blinds_scan = is_intact && !plan.drains_hung_drive && rng.chance(1, 6);
         plan
     }
 
