@@ -50,7 +50,7 @@ struct Arguments {
     /// Ends after so many failed seeds.
     #[arg(long, default_value_t = 5)]
     failures_max: usize,
-    /// How many seeds to run at once, each in a thread of its own.
+    /// How many seeds to run or bugs to hunt at once, each in a thread of its own.
     #[arg(long, default_value_t = 1)]
     threads: usize,
     /// Fails if a fault has not met a step in the whole run.
@@ -70,7 +70,7 @@ fn main() -> ExitCode {
     };
     #[cfg(feature = "deliberate-bugs")]
     if let Some(bug) = &arguments.bug {
-        return hunt(bug, seeds, arguments.trace);
+        return hunt(&arguments, bug, &seeds);
     }
     let mut total = run(&arguments, seeds);
     total.print();
@@ -110,47 +110,47 @@ fn run(arguments: &Arguments, seeds: std::ops::Range<u64>) -> Total {
             }
         }
     };
+    run_on_threads(arguments.threads, work);
+    total.into_inner().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn run_on_threads(threads: usize, work: impl Fn() + Sync) {
     std::thread::scope(|scope| {
-        for _ in 1..arguments.threads {
-            scope.spawn(work);
+        for _ in 1..threads {
+            scope.spawn(&work);
         }
         work();
     });
-    total.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Plants bugs, and tells how many seeds it takes to find each.
 #[cfg(feature = "deliberate-bugs")]
-fn hunt(wanted: &str, seeds: std::ops::Range<u64>, trace: bool) -> ExitCode {
+fn hunt(arguments: &Arguments, wanted: &str, seeds: &std::ops::Range<u64>) -> ExitCode {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use weft_proto::deliberate::Bug;
 
     // A planted bug may break what asserts protect: a panic counts as found, and need not be seen.
     std::panic::set_hook(Box::new(|_| {}));
-    let bugs = Bug::ALL
+    let bugs: Vec<&Bug> = Bug::ALL
         .iter()
-        .filter(|bug| wanted == "all" || format!("{bug:?}") == wanted);
-    let (mut hunted, mut missed) = (0, 0);
-    for bug in bugs {
-        hunted += 1;
-        match sim::hunt(*bug, seeds.clone(), trace) {
-            Some(found) => println!(
-                "{:<26} {:>6} seeds  {:.150}",
-                format!("{bug:?}"),
-                found.seeds,
-                found.how
-            ),
-            None => {
-                missed += 1;
-                println!(
-                    "{:<26} not found in {} seeds",
-                    format!("{bug:?}"),
-                    seeds.end - seeds.start
-                );
+        .filter(|bug| wanted == "all" || format!("{bug:?}") == wanted)
+        .collect();
+    let (next, missed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    run_on_threads(arguments.threads, || {
+        while let Some(&&bug) = bugs.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let name = format!("{bug:?}");
+            if let Some(found) = sim::hunt(bug, seeds.clone(), arguments.trace) {
+                println!("{name:<26} {:>6} seeds  {:.150}", found.seeds, found.how);
+            } else {
+                missed.fetch_add(1, Ordering::Relaxed);
+                println!("{name:<26} not found in {} seeds", seeds.end - seeds.start);
             }
         }
-    }
-    println!("{hunted} bugs planted, {missed} not found");
-    if hunted > 0 && missed == 0 {
+    });
+    let missed = missed.into_inner();
+    println!("{} bugs planted, {missed} not found", bugs.len());
+    if !bugs.is_empty() && missed == 0 {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
