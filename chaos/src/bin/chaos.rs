@@ -83,8 +83,9 @@ struct Args {
     /// losing two more nodes or their drives. Everything is then read back.
     #[arg(long, group = "healing")]
     scenario: Option<Scenario>,
-    /// Rounds of the scenario, 1 to 32. Default: one of each of its variants, and for rolling-restart one for each node.
-    #[arg(long, requires = "scenario", conflicts_with = "cluster", value_parser = clap::value_parser!(u8).range(1..=32))]
+    /// Rounds of the scenario: 1 to 32, and for operator up to 255. Default: one of each of its variants, and for
+    /// rolling-restart one for each node.
+    #[arg(long, requires = "scenario", conflicts_with = "cluster", value_parser = clap::value_parser!(u8).range(1..))]
     rounds: Option<u8>,
     /// Data that is written before a scenario or the load of --cluster starts, up to 1TiB. Default: 256MiB.
     #[arg(long, value_name = "SIZE", requires = "healing", value_parser = parse_data)]
@@ -192,15 +193,23 @@ fn run(args: &Args) -> anyhow::Result<bool> {
     Ok(passed)
 }
 
+/// For every scenario but `operator`, whose cluster is the same after each round.
+const ROUNDS_MAX: usize = 32;
+
 fn run_scenario(args: &Args, scenario: Scenario) -> anyhow::Result<bool> {
     anyhow::ensure!(
         args.duration.is_none() || scenario == Scenario::Operator,
         "--duration applies only to the scenario `operator`; give the others --rounds"
     );
+    let rounds = args.rounds.map_or(scenario.default_rounds(), usize::from);
+    anyhow::ensure!(
+        rounds <= ROUNDS_MAX || scenario == Scenario::Operator,
+        "--rounds {rounds} is too many for this scenario; give at most {ROUNDS_MAX}"
+    );
     let settings = scenario::Settings {
         scenario,
         duration: args.duration.unwrap_or_default(),
-        rounds: args.rounds.map_or(scenario.default_rounds(), usize::from),
+        rounds,
         program: program(args)?,
         transport: args.transport,
         loopback: args.loopback,
