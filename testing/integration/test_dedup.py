@@ -80,7 +80,8 @@ def test_a_pass_of_any_size_sorts_in_the_least_memory(cluster, mib):
     seconds = share(cluster)
     peak = max(int(re.search(r"VmHWM:\s*(\d+)", (process / "status").read_text())[1]) for process in processes)
     print(f"2 × {mib} MiB: {seconds:.1f} s, largest agent {peak >> 10} MiB")
-    assert cluster.weft("dedup", "status")[0]["shared_bytes"] == 2 * mib * MIB
+    status = cluster.weft("dedup", "status")[0]
+    assert status["shared_bytes"] == 2 * mib * MIB, status
 
 
 @pytest.mark.parametrize("cache_mib", [0, 512])

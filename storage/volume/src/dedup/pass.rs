@@ -76,7 +76,7 @@ pub struct Outcome {
     pub data_bytes: u64,
     /// The blocks whose fingerprints were computed, and not known from the pass before.
     pub hashed_blocks: u64,
-    /// The volumes that did not respond. No block has left the store then.
+    /// The volumes that did not respond, or could not be read. No block has left the store then.
     pub absent_volumes: u32,
     /// The pool had no room for some or all of the new duplicates.
     pub lacked_room: bool,

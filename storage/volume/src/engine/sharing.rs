@@ -122,10 +122,10 @@ impl Engine {
         list(&self.0, Versions::Current, from.0..STORE_DATA_BLOCKS).boxed_local()
     }
 
-    /// Returns the contents of each of `versions`, or `None` if it is gone, shared, unreadable or encrypted.
+    /// Returns the contents of each of `versions`, or `None` if it is gone, shared, lost or encrypted.
     ///
     /// # Errors
-    /// As [`Self::list_blocks`].
+    /// A block or part of the map is on offline drives, or the engine has stopped.
     pub fn read_versions<'a>(
         &'a self,
         versions: &'a [Version],
@@ -139,7 +139,7 @@ impl Engine {
     /// Returns whether it has come to the end of the proposals.
     ///
     /// # Errors
-    /// The store does not respond, part of the map is on offline drives, or the engine has stopped.
+    /// The store does not respond, a block or part of the map is on offline drives, or the engine has stopped.
     pub fn share_matches<'a>(&'a self, duty: &'a Duty<'a>) -> LocalBoxFuture<'a, Result<bool, VolumeError>> {
         let core = &self.0;
         async move {
@@ -315,13 +315,18 @@ async fn read_versions(
         .iter()
         .zip(stored)
         .map(async |((lba, entry), stored)| match stored {
-            Some(stored) => Some(stored),
-            None => read::read_unmapped(core, *lba, entry).await.ok(),
+            Some(stored) => Ok(stored),
+            None => read::read_unmapped(core, *lba, entry).await,
         });
     let stored = join_all(reads).await;
     for ((index, (lba, entry)), stored) in indexes.into_iter().zip(places).zip(stored) {
         core.deps.env.give_way().await;
-        let contents = stored.and_then(|stored| core.to_contents(lba, entry.sequence, stored).ok());
+        let contents = match stored {
+            Ok(stored) => core.to_contents(lba, entry.sequence, stored).ok(),
+            // A block that counts as gone is not looked at again until the next pass, hours later.
+            Err(error) if error.waits_for_drives() => return Err(error),
+            Err(_) => None,
+        };
         found[index] = contents.map(|contents| (entry, contents));
     }
     Ok(found)

@@ -63,6 +63,7 @@ impl Pass<'_> {
         let mut sorter = Sorter::new(workspace);
         for (volume, blocks) in self.sources() {
             let mut next = Some(Lba(0));
+            let mut is_readable = true;
             while let Some(from) = next {
                 let Some((own, behind)) = self.list_page(workspace, volume, blocks, from, uses).await? else {
                     break;
@@ -71,7 +72,12 @@ impl Pass<'_> {
                 for version in &own {
                     fingerprints.push(known.fingerprint(volume, *version).await?);
                 }
-                outcome.hashed_blocks += hash_unknown(workspace, &**blocks, &own, &mut fingerprints).await?;
+                // Each further page would wait as long.
+                if is_readable {
+                    let hashed = hash_unknown(workspace, &**blocks, &own, &mut fingerprints).await?;
+                    is_readable = hashed.is_some();
+                    outcome.hashed_blocks += hashed.unwrap_or(0);
+                }
                 for (version, fingerprint) in own.iter().zip(fingerprints).filter(|(_, found)| *found != 0) {
                     let [lba, epoch, counter] = version.numbers();
                     catalog.push([volume, lba, epoch, counter, fingerprint]).await?;
@@ -79,7 +85,7 @@ impl Pass<'_> {
                 }
                 next = behind;
             }
-            outcome.absent_volumes += u32::from(next.is_some());
+            outcome.absent_volumes += u32::from(next.is_some() || !is_readable);
         }
         catalog.finish().await?;
         let mut header = Writer::new(workspace, HEADER.start);
@@ -144,13 +150,13 @@ impl Pass<'_> {
     }
 }
 
-/// Fills in the `fingerprints` that are 0, as far as the owner responds. Returns how many it has asked for.
+/// Fills in the `fingerprints` that are 0. Returns how many those are, or `None` if the owner does not give them all.
 async fn hash_unknown(
     workspace: &Workspace<'_>,
     blocks: &dyn Blocks,
     versions: &[Version],
     fingerprints: &mut [u64],
-) -> Result<u64, VolumeError> {
+) -> Result<Option<u64>, VolumeError> {
     let unknown = Vec::from_iter((0..versions.len()).filter(|index| fingerprints[*index] == 0));
     let calls = unknown.chunks(FINGERPRINTS_MAX).map(|indexes| {
         ask(workspace, move || {
@@ -158,9 +164,12 @@ async fn hash_unknown(
         })
     });
     for (indexes, reply) in unknown.chunks(FINGERPRINTS_MAX).zip(try_join_all(calls).await?) {
-        for (index, fingerprint) in indexes.iter().zip(reply.into_iter().flatten()) {
+        let Some(reply) = reply else {
+            return Ok(None);
+        };
+        for (index, fingerprint) in indexes.iter().zip(reply) {
             fingerprints[*index] = fingerprint;
         }
     }
-    Ok(unknown.len() as u64)
+    Ok(Some(unknown.len() as u64))
 }

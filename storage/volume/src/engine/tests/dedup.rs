@@ -37,6 +37,7 @@ const DUTY: Duty<'static> = Duty {
 struct Local {
     engine: Engine,
     is_store: bool,
+    is_readable: bool,
     modulus: u64,
 }
 
@@ -67,9 +68,9 @@ impl Blocks for Local {
     }
 
     fn read(&self, versions: Vec<Version>) -> LocalBoxFuture<'static, Option<Vec<Bytes>>> {
-        let engine = self.engine.clone();
+        let engine = self.is_readable.then(|| self.engine.clone());
         async move {
-            let blocks = engine.read_versions(&versions).await.ok()?;
+            let blocks = engine?.read_versions(&versions).await.ok()?;
             Some(blocks.into_iter().map(Option::unwrap_or_default).collect())
         }
         .boxed_local()
@@ -102,6 +103,7 @@ struct Pool {
     snapshot: SnapshotId,
     reader: Rc<Reader>,
     modulus: u64,
+    is_member_readable: bool,
 }
 
 impl Pool {
@@ -115,6 +117,7 @@ impl Pool {
             snapshot: SnapshotId(0),
             reader: Rc::new(Reader(RefCell::default())),
             modulus,
+            is_member_readable: true,
         }
     }
 
@@ -128,12 +131,13 @@ impl Pool {
 
     /// Runs a pass, and has the member follow it.
     fn pass(&mut self) -> Outcome {
-        let local = |engine: &Engine, is_store| -> Rc<dyn Blocks> {
+        let local = |engine: &Engine, is_store: bool| -> Rc<dyn Blocks> {
             let engine = engine.clone();
             let modulus = self.modulus;
             Rc::new(Local {
                 engine,
                 is_store,
+                is_readable: is_store || self.is_member_readable,
                 modulus,
             })
         };
@@ -336,4 +340,37 @@ fn a_volume_that_leaves_needs_no_store() {
     pool.member.fail_over();
     assert_eq!((pool.member.engine.store(), pool.count()), (None, (600, 0)));
     pool.member.check_all();
+}
+
+#[test]
+fn blocks_on_offline_drives_do_not_count_as_gone() {
+    let mut pool = Pool::new(u64::MAX);
+    pool.fill(0, 300, |index| index + 1);
+    let engine = pool.member.engine.clone();
+    let page = pool.member.run(async move { engine.list_blocks(Lba(0)).await });
+    let versions = Vec::from_iter(page.unwrap().blocks.iter().map(|block| block.version));
+    for drive in [DriveId(1), DriveId(2)] {
+        pool.member.world.drive(drive).set_health(Health::Dead);
+    }
+    let engine = pool.member.engine.clone();
+    let read = pool
+        .member
+        .run(async move { engine.read_versions(&versions).await });
+    assert!(
+        matches!(read, Err(VolumeError::TooManyMissing { .. })),
+        "{:?}",
+        read.err()
+    );
+}
+
+#[test]
+fn a_volume_that_cannot_be_read_counts_as_absent() {
+    let mut pool = Pool::new(u64::MAX);
+    pool.fill(0, 600, |index| index % 300 + 1);
+    pool.is_member_readable = false;
+    assert_eq!(pool.pass().absent_volumes, 1);
+    assert_eq!(pool.count(), (600, 0));
+    pool.is_member_readable = true;
+    assert_eq!(pool.pass().absent_volumes, 0);
+    assert_eq!(pool.count(), (0, 600));
 }
