@@ -15,6 +15,9 @@ const SETUP: [&str; 6] = [
     "cd /tmp",
 ];
 
+/// The image and both fast drives are files in the guest's memory, beside the agents.
+const MEMORY: [&str; 2] = ["-m", "3072"];
+
 /// Zones as on a common ZNS drive, so that chunks have 1 GiB. The volume reaches rows beyond 16 bits.
 pub(super) fn zns(program: &Path) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
@@ -77,7 +80,7 @@ fn with_cluster(
     test: impl FnOnce(&mut Shell) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let drives = Drives {
-        more,
+        more: &[more, &MEMORY].concat(),
         ..Drives::default()
     };
     let mut guest = Shell::start("guest", &[("TOOLS", "/opt/zoned")], &drives, Some(program))?;
