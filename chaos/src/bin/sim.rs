@@ -136,7 +136,8 @@ fn hunt(arguments: &Arguments, wanted: &str, seeds: &std::ops::Range<u64>) -> Ex
         .iter()
         .filter(|bug| wanted == "all" || format!("{bug:?}") == wanted)
         .collect();
-    let (next, missed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let next = AtomicUsize::new(0);
+    let missed = AtomicUsize::new(0);
     run_on_threads(arguments.threads, || {
         while let Some(&&bug) = bugs.get(next.fetch_add(1, Ordering::Relaxed)) {
             let name = format!("{bug:?}");

@@ -31,7 +31,8 @@ impl Nemesis {
         let latest = plan.length.saturating_sub(TAKEOVER).as_millis() as u64;
         let after = Duration::from_millis(rng.between(1_000, latest));
         let absence = Duration::from_millis(ABSENCES[rng.index(ABSENCES.len())]);
-        let (nemesis, process) = (Rc::clone(self), operator.clone());
+        let nemesis = Rc::clone(self);
+        let process = operator.clone();
         operator.spawn(async move {
             process.sleep(after).await;
             let cluster = &nemesis.cluster;
