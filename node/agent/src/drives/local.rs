@@ -168,6 +168,8 @@ impl LocalDrive {
             );
         }
         if !force {
+            // A label that is half written would look like another program's data.
+            let _guard = self.label_lock.lock().await;
             let known = self.label.borrow().clone();
             let free = match known {
                 Ok(found) => found
@@ -194,6 +196,8 @@ impl LocalDrive {
     /// # Errors
     /// As for [`LocalDrive::check`], or the write fails.
     pub(crate) async fn label(&self, cluster: &Cluster, force: bool) -> anyhow::Result<Label> {
+        // An attempt that has timed out may still be writing.
+        let _guard = self.label_lock.lock().await;
         let known = self.label.borrow().clone().ok();
         let found = ensure_label(&self.device(), known, cluster, self.given.label_class(), force)
             .await

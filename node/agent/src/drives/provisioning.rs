@@ -40,6 +40,10 @@ const STARTUP_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// queued meanwhile.
 const ADD_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// How long `weft init` and `weft join` wait for each drive's check, and again for its label. A guess, which leaves an
+/// HDD the time to spin up.
+const JOIN_DRIVE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Interval between attempts to open a drive that is missing or locked. A killed agent keeps its lock until the drive
 /// completes its last operation.
 const OPEN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -115,7 +119,10 @@ impl ControlPlane {
             .call(async move |state| {
                 let drives = state.drives.borrow().clone();
                 for drive in drives {
-                    drive.check(&cluster, force).await?;
+                    let path = drive.path.clone();
+                    let cluster = cluster.clone();
+                    let check = async move { drive.check(&cluster, force).await };
+                    finish_within(JOIN_DRIVE_TIMEOUT, &path, "respond", check).await?;
                 }
                 Ok(())
             })
@@ -138,8 +145,8 @@ impl ControlPlane {
             })
             .await?;
         for path in paths {
-            // Without a timeout: these drives stay open, so a retry could race with an abandoned write of the label.
-            self.label_drive(client, cluster, node, path, force, None).await?;
+            self.label_drive(client, cluster, node, path, force, JOIN_DRIVE_TIMEOUT)
+                .await?;
         }
         Ok(())
     }
@@ -151,7 +158,7 @@ impl ControlPlane {
         node: NodeId,
         path: PathBuf,
         force: bool,
-        timeout: Option<Duration>,
+        timeout: Duration,
     ) -> anyhow::Result<AddedDrive> {
         let cluster = cluster.clone();
         let map = client
@@ -172,10 +179,7 @@ impl ControlPlane {
                     map.require(weft_state::Feature::Tiers).with_context(context)?;
                 }
                 drive.take_new_lun(&map, node, holder, force).await?;
-                let label = match timeout {
-                    Some(timeout) => label_within(drive.clone(), cluster, force, timeout).await?,
-                    None => drive.label(&cluster, force).await?,
-                };
+                let label = label_within(drive.clone(), cluster, force, timeout).await?;
                 let stated = drive.drive.stated();
                 let media = drive
                     .given
@@ -406,7 +410,7 @@ impl ControlPlane {
             })
             .await??;
         let added = self
-            .label_drive(client, cluster, node, path.clone(), force, Some(ADD_OPEN_TIMEOUT))
+            .label_drive(client, cluster, node, path.clone(), force, ADD_OPEN_TIMEOUT)
             .await?;
         // Persist the drive before it serves, or it could be missing after the next restart.
         let state_file = self.data_dir.join(persisted_drives::FILE);
@@ -451,19 +455,12 @@ pub(super) async fn open_and_check(
     timeout: Duration,
 ) -> anyhow::Result<Rc<LocalDrive>> {
     let path = config.path.clone();
-    // In a task of its own, so that a timeout does not cancel I/O that the drive still has in flight.
-    let opening = tokio::task::spawn_local(async move {
+    let open = async move {
         let drive = LocalDrive::open_within(&config, name, directories.as_deref()).await?;
         drive.check(&cluster, force).await?;
         anyhow::Ok(drive)
-    });
-    let opened = tokio::time::timeout(timeout, opening).await;
-    opened.with_context(|| {
-        format!(
-            "drive {} did not open in time; check the device and try again",
-            path.display()
-        )
-    })??
+    };
+    finish_within(timeout, &path, "open", open).await
 }
 
 /// Labels a drive that is being added. Fails if that takes longer than `timeout`. The writes then go on, and the drive
@@ -475,11 +472,21 @@ pub(super) async fn label_within(
     timeout: Duration,
 ) -> anyhow::Result<Label> {
     let path = drive.path.clone();
-    let labelling = tokio::task::spawn_local(async move { drive.label(&cluster, force).await });
-    let labelled = tokio::time::timeout(timeout, labelling).await;
-    labelled.with_context(|| {
+    let label = async move { drive.label(&cluster, force).await };
+    finish_within(timeout, &path, "write its label", label).await
+}
+
+/// Runs `work` in a task of its own, so that a timeout does not cancel I/O that the drive still has in flight.
+async fn finish_within<T: 'static>(
+    timeout: Duration,
+    path: &Path,
+    action: &str,
+    work: impl Future<Output = anyhow::Result<T>> + 'static,
+) -> anyhow::Result<T> {
+    let finished = tokio::time::timeout(timeout, tokio::task::spawn_local(work)).await;
+    finished.with_context(|| {
         format!(
-            "drive {} did not write its label in time; check the device and try again",
+            "drive {} did not {action} in time; check the device and try again",
             path.display()
         )
     })??

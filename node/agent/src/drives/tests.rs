@@ -129,6 +129,23 @@ fn a_label_that_is_written_too_late_is_finished_under_the_lock_and_then_found() 
     });
 }
 
+#[test]
+fn a_retry_waits_for_the_label_that_is_being_written() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = blank_drive(directory.path());
+    let cluster = cluster();
+    run(&LocalRuntime::new().unwrap(), async {
+        let drive = LocalDrive::open(&config, "drive".into()).await.unwrap();
+        let (first, check, second) = tokio::join!(
+            drive.label(&cluster, false),
+            drive.check(&cluster, false),
+            drive.label(&cluster, false),
+        );
+        check.unwrap();
+        assert_eq!(first.unwrap().drive_uuid, second.unwrap().drive_uuid);
+    });
+}
+
 /// Starts the metadata service of a cluster with one node.
 async fn start_metadata(directory: &Path) -> (MetadataService, MetadataClient) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
