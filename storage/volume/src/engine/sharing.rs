@@ -88,9 +88,12 @@ pub(crate) fn read_root(core: &Core, root: &Root) -> Result<(), VolumeError> {
     Ok(())
 }
 
+/// Returns an estimate that is 0 only if no block is shared, since health then ignores the store.
 pub(crate) fn shared_bytes(core: &Core) -> u64 {
-    let map = core.try_map().filter(|_| core.sharing.snapshot.get().is_some());
-    map.map_or(0, |map| map.shared_blocks() * BLOCK_BYTES as u64)
+    let map = core
+        .try_map()
+        .filter(|map| core.sharing.snapshot.get().is_some() && map.may_have_references());
+    map.map_or(0, |map| map.shared_blocks().max(1) * BLOCK_BYTES as u64)
 }
 
 impl Engine {

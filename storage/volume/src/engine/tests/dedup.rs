@@ -374,3 +374,26 @@ fn a_volume_that_cannot_be_read_counts_as_absent() {
     assert_eq!(pool.pass().absent_volumes, 0);
     assert_eq!(pool.count(), (0, 600));
 }
+
+#[test]
+fn shared_blocks_count_although_the_sample_of_a_trim_takes_all_for_dead() {
+    let mut pool = Pool::new(u64::MAX);
+    // A large run, with which the next checkpoint does not merge its own.
+    pool.fill(0, 2000, |index| index + 10);
+    pool.fill(2000, 600, |_| 5);
+    pool.pass();
+    // Its first block is shared, and stands for 900 others.
+    let trimmed = LbaRange {
+        start: Lba(2500),
+        count: 60_000,
+    };
+    let engine = pool.member.engine.clone();
+    let (estimate, shared_bytes) = pool.member.run(async move {
+        engine.deallocate(vec![trimmed]).await.unwrap();
+        engine.checkpoint().await.unwrap();
+        (engine.0.map().shared_blocks(), engine.stats().shared_bytes)
+    });
+    assert_eq!(pool.count(), (2000, 500));
+    assert_eq!(estimate, 0, "the sample has to err for this test");
+    assert_ne!(shared_bytes, 0);
+}
