@@ -218,6 +218,7 @@ impl Ownership {
                 "queued": stats.queued,
                 "locked": engine.is_locked(),
                 "flattened_bytes": engine.flattened_bytes(),
+                "flatten_obstacle": engine.flatten_obstacle(),
             });
             (volume.to_string(), shown)
         });

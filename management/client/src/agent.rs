@@ -150,6 +150,11 @@ impl AgentState {
             .unwrap_or(0)
     }
 
+    /// Why this agent makes no progress with flattening `volume`.
+    pub(crate) fn flatten_obstacle(&self, volume: VolumeId) -> Option<&str> {
+        self.0["volumes"][volume.to_string()]["flatten_obstacle"].as_str()
+    }
+
     /// The hosts and guests that are connected to `volume` through this agent; `None` if the agent does not report them.
     #[must_use]
     pub fn connected_hosts(&self, volume: VolumeId) -> Option<Vec<Nqn>> {

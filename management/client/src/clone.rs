@@ -76,6 +76,7 @@ impl Client {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
         if volume.services.base.is_some_and(|base| !base.is_flattening) {
+            crate::contents::check_bases(&map, volume)?;
             self.check_room_to_flatten(&map, volume).await?;
             self.propose(ServiceCommand::Flatten { volume: volume.id }.into())
                 .await?;
@@ -144,20 +145,22 @@ impl Client {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
         let mut remaining_bytes = volume.services.base.map_or(0, |base| base.size_bytes);
+        let mut obstacle = None;
         if let Some(node) = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node))
             && remaining_bytes > 0
             && let Ok(agent) = self.inspect(&node.control_address).await
         {
             remaining_bytes = remaining_bytes.saturating_sub(agent.flattened_bytes(volume.id));
+            obstacle = agent.flatten_obstacle(volume.id).map(str::to_owned);
         }
         let pool = map
             .pools
             .get(&volume.pool)
             .filter(|pool| pool.pressure.admission.refuses_copies());
         let blocked = match volume.services.base {
-            Some(base) if base.is_flattening => {
-                pool.map(|pool| format!("the rest of pool {} is kept for hosts", pool.name))
-            }
+            Some(base) if base.is_flattening => pool
+                .map(|pool| format!("the rest of pool {} is kept for hosts", pool.name))
+                .or(obstacle),
             Some(_) => Some("it is not being flattened".to_owned()),
             None => None,
         };

@@ -9,7 +9,7 @@ use weft_proto::nqn::Nqn;
 use weft_proto::units::{Lba, LbaRange};
 
 use crate::common::{
-    CHUNK_BLOCKS, agents, connect_by, folder, on_host, pattern, run, volume_with, write_chunk,
+    CHUNK_BLOCKS, agents, attach, connect_by, folder, on_host, pattern, run, volume_with, write_chunk,
 };
 
 /// 8 MiB of data.
@@ -187,6 +187,22 @@ fn neither_the_cache_nor_a_rewrite_hides_the_lost_blocks_of_a_base() {
     ] {
         assert!(health.contains(finding), "{health}");
     }
+
+    let is_blocked = |agents: &Agents| {
+        let progress = agents
+            .weft_json(&["volume", "flatten", "clone"])
+            .unwrap_or_default();
+        let reason = progress["blocked"].as_str();
+        reason.is_some_and(|reason| reason.contains("its base has lost blocks"))
+    };
+    agents
+        .wait_until("the flattening says why it waits", is_blocked)
+        .unwrap();
+    write_all(&agents, &attach(&agents, "clone"));
+    assert_eq!(
+        run(&agents, "volume flatten clone --wait --timeout 2m")["done"],
+        true
+    );
 }
 
 #[test]

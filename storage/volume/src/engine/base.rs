@@ -32,6 +32,8 @@ pub(crate) struct BaseState {
     base: RefCell<Option<Rc<dyn Base>>>,
     /// Flattening has copied all blocks before this one.
     flattened_to: Cell<u64>,
+    /// The error of the last attempt, unless flattening has made progress since.
+    flatten_error: RefCell<Option<VolumeError>>,
 }
 
 impl BaseState {
@@ -152,6 +154,20 @@ impl Engine {
         self.0.base.flattened_to.get() * BLOCK_BYTES as u64
     }
 
+    /// Tells an operator why flattening makes no progress.
+    #[must_use]
+    pub fn flatten_obstacle(&self) -> Option<String> {
+        Some(match self.0.base.flatten_error.borrow().as_ref()? {
+            // `lba` is the start of the failed read, and need not be lost itself.
+            VolumeError::BlockLost { lba, .. } => format!(
+                "its base has lost blocks at or after byte {}; overwrite the blocks of the clone that cannot be \
+                 read, and delete its snapshots that have them",
+                lba.0 * BLOCK_BYTES as u64
+            ),
+            error => error.to_string(),
+        })
+    }
+
     /// Copies what the volume and its snapshots still read from the base, and publishes a root that needs no base. After
     /// an error it can be called again, under this epoch or a later one, and copies only the rest.
     ///
@@ -190,6 +206,7 @@ impl Engine {
                         copy_from_base(core, LbaRange { start, count }).await?;
                         self.account_for_copy().await?;
                         core.base.flattened_to.set(start.0 + count);
+                        core.base.flatten_error.take();
                     }
                 }
                 core.check_serving()?;
@@ -203,6 +220,7 @@ impl Engine {
             core.base.base.take();
             Ok(true)
         }
+        .inspect(|result| *core.base.flatten_error.borrow_mut() = result.clone().err())
         .boxed_local()
     }
 }

@@ -563,7 +563,10 @@ fn a_clone_without_its_base_waits_and_a_flattened_one_needs_none() {
         .world
         .start(owner.incarnation, owner.engine.read(range(20, 1)));
     scene.run(&owner, |owner| async move {
-        owner.compare(None, range(0, 12)).await.unwrap()
+        owner.compare(None, range(0, 12)).await.unwrap();
+        owner.engine.flatten().await.unwrap_err();
+        let obstacle = owner.engine.flatten_obstacle().unwrap();
+        assert!(obstacle.contains("base does not respond"), "{obstacle}");
     });
     scene.idle();
     assert!(!waiting.is_done());
@@ -575,6 +578,7 @@ fn a_clone_without_its_base_waits_and_a_flattened_one_needs_none() {
         scene.run(&owner, |owner| async move {
             while owner.engine.flatten().await.is_err() {}
         });
+        assert_eq!(owner.engine.flatten_obstacle(), None);
         scene.run(&owner, Owner::verify);
     }
 }
