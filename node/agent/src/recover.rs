@@ -8,15 +8,17 @@ mod remote;
 pub mod secrets;
 mod survey;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
-use weft_client::{Client, VolumeState};
+use weft_client::{Client, VolumeDetails, VolumeState};
 use weft_incarnation::recovery::Plan;
 use weft_metadata::client::MetadataClient;
 use weft_security::{Credential, Key};
-use weft_state::map::{ClusterMap, Phase, Volume};
+use weft_state::map::Phase;
+use weft_state::redundancy::VolumeHealth;
 use weft_state::security::TrustList;
 
 use protocol::{Progress, Step};
@@ -179,41 +181,47 @@ fn compare_clocks<'a>(own: u64, clocks: impl Iterator<Item = (&'a str, u64)>) ->
     )))
 }
 
-/// Waits until every volume is served. Returns the names of those that are not.
+/// Waits until every volume is served or lost. Returns the names of those that do not serve all their data.
 pub async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
-    let (mut fewest, mut deadline) = (usize::MAX, Instant::now());
+    let mut fewest = usize::MAX;
+    let mut deadline = Instant::now();
     loop {
+        // The map also has the stores and the trash.
         let map = client.map().await?;
-        let waiting = map
+        let closed = map
             .volumes
             .values()
             .filter(|volume| !matches!(volume.phase, Phase::Serving { .. }));
-        let mut waiting: Vec<String> = waiting.map(|volume| volume.name.clone()).collect();
-        waiting.extend(without_key(client, &map).await?);
-        if waiting.len() < fewest {
-            (fewest, deadline) = (waiting.len(), Instant::now() + OPEN_TIMEOUT);
+        let mut impaired = client.volumes().await?;
+        impaired.retain(|details| !is_served(details));
+        let is_final = closed.clone().next().is_none() && impaired.iter().all(is_lost);
+        let unserved = closed.chain(impaired.iter().map(|details| &details.volume));
+        let names = BTreeMap::from_iter(unserved.map(|volume| (volume.id, volume.name.clone())));
+        if names.len() < fewest {
+            fewest = names.len();
+            deadline = Instant::now() + OPEN_TIMEOUT;
         }
-        if waiting.is_empty() || Instant::now() >= deadline {
-            return Ok(waiting);
+        if is_final || Instant::now() >= deadline {
+            return Ok(names.into_values().collect());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns the encrypted volumes that are open, but whose owners have not reported that they have the key.
-async fn without_key(client: &Client, map: &ClusterMap) -> Result<Vec<String>, Error> {
-    let needs_key = |volume: &Volume| {
-        let is_open = |known: &Volume| matches!(known.phase, Phase::Serving { .. });
-        volume.services.key.is_some() && map.volumes.get(&volume.id).is_some_and(is_open)
-    };
-    if !map.volumes.values().any(needs_key) {
-        return Ok(Vec::new());
-    }
-    let volumes = client.volumes().await?.into_iter();
-    let locked = volumes.filter(|details| {
-        needs_key(&details.volume) && (details.stored_bytes.is_none() || details.state == VolumeState::Locked)
-    });
-    Ok(locked.map(|details| details.volume.name).collect())
+fn is_served(details: &VolumeDetails) -> bool {
+    // Only the owner's report tells that a key or a filter is missing.
+    let services = &details.volume.services;
+    let needs_report = services.key.is_some() || !services.filters.is_empty();
+    matches!(details.state, VolumeState::Serving | VolumeState::Unfinished)
+        && (has_report(details) || !needs_report)
+}
+
+fn is_lost(details: &VolumeDetails) -> bool {
+    has_report(details) && details.health == Some(VolumeHealth::Lost)
+}
+
+fn has_report(details: &VolumeDetails) -> bool {
+    details.stored_bytes.is_some()
 }
 
 #[cfg(test)]

@@ -86,7 +86,7 @@ struct Report {
     recovered: bool,
     /// The file with the new administrator's credential, if the cluster is secure.
     credential: Option<std::path::PathBuf>,
-    /// Restored volumes that are not served yet.
+    /// Restored volumes that do not serve all their data.
     not_serving: Vec<String>,
 }
 
@@ -188,7 +188,7 @@ pub(super) async fn run(
     report.not_serving = recover::wait_until_served(&client).await?;
     output.one(&report, |report| match &report.not_serving[..] {
         [] => "\nThe cluster is recovered and serves its volumes. A scrub verifies them now; `weft health` shows the rest.\n".into(),
-        names => format!("\nThe metadata is recovered, but these are not served yet: {}. `weft health` says why.\n", names.join(", ")),
+        names => format!("\nThe metadata is recovered, but these do not serve all their data: {}. `weft health` says why.\n", names.join(", ")),
     });
     match report.not_serving.is_empty() {
         true => Ok(()),

@@ -282,3 +282,26 @@ fn a_schedule_takes_snapshots_that_outlive_it() {
         "its snapshots stay"
     );
 }
+
+#[test]
+fn a_recovery_names_a_clone_that_has_lost_its_base() {
+    let folder = folder();
+    let mut agents = cluster(folder.path(), 3, 256);
+    write(&agents, &volume_with(&agents, "golden", "16MiB", "2+1"), 0..4, 1);
+    run(&agents, "snapshot create golden base");
+    run(&agents, "volume clone golden@base a");
+    agents.wait_until_served("a").unwrap();
+    write(&agents, &attach(&agents, "a"), 0..2, 2);
+    wait_for_catalogs(&agents, r#""volumes":[1,2]"#);
+    kill_all(&mut agents);
+    (0..3).for_each(|node| lose_data_dir(&agents, node));
+    start_all(&mut agents);
+
+    let (code, report) = recover(&agents, &["--yes", "--without", "golden", "--accept-loss"]);
+    assert_eq!(
+        (code, &report["recovered"], &report["not_serving"]),
+        (4, &json!(true), &json!(["a"]))
+    );
+    expect(&agents, &attach(&agents, "a"), 0..2, 2);
+    expect_refusal(&agents, "volume flatten a", 4, "base was not recovered");
+}
