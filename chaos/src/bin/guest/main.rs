@@ -114,6 +114,9 @@ const TESTS: [(&str, &str, Test); 22] = [
     ("smart", "an agent reads a drive's SMART data", smart::test),
 ];
 
+/// Runs only if it is named. Its three agents share two emulated CPUs, on which unoptimised ones miss their heartbeats.
+const NEEDS_OPTIMISED_BINARY: &str = "rdma";
+
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args_os().skip(1);
     let program = arguments
@@ -130,7 +133,11 @@ fn main() -> anyhow::Result<()> {
     );
     let kernel = guest::prepare()?;
     let mut tests = TESTS.to_vec();
-    tests.retain(|(name, ..)| wanted.is_empty() || wanted.iter().any(|wanted| wanted == name));
+    if wanted.is_empty() {
+        tests.retain(|(name, ..)| *name != NEEDS_OPTIMISED_BINARY);
+    } else {
+        tests.retain(|(name, ..)| wanted.iter().any(|wanted| wanted == name));
+    }
     if let [(name, title, test)] = tests[..] {
         if network::TESTS.contains(&name) {
             network::enter()?;
