@@ -1,7 +1,7 @@
 //! `weft drive check`.
 
 use std::fs;
-use std::net::TcpListener;
+use std::net::SocketAddr;
 use std::process::Command;
 
 use serde_json::Value;
@@ -48,10 +48,7 @@ fn a_target_that_has_passed_can_be_added_and_a_drive_in_use_is_left_alone() {
         4,
         "in use",
     );
-    let address = TcpListener::bind((agents.list[0].config.nvme_listen.ip(), 0))
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    let address = SocketAddr::new(agents.list[0].config.nvme_listen.ip(), 4430);
     let _target = ExternalTarget::start(address);
     let source = format!("--nvme-tcp {address} --subnqn {SUBNQN} --nsid 1");
     assert_eq!(
