@@ -1,8 +1,12 @@
 //! `weft drive check`.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -66,6 +70,61 @@ fn a_target_that_has_passed_can_be_added_and_a_drive_in_use_is_left_alone() {
         4,
         "a cluster may be using it",
     );
+}
+
+/// More than a connect takes, and less than the reads of a drive's first and last MiB.
+const PAUSE_AFTER_BYTES: usize = 1 << 20;
+
+/// Starts a proxy whose connections all pause once. Returns its address, and the bytes that it has carried.
+fn pausing_proxy(target: SocketAddr) -> (SocketAddr, Arc<Mutex<usize>>) {
+    let listener = TcpListener::bind((target.ip(), 0)).unwrap();
+    let address = listener.local_addr().unwrap();
+    let carried = Arc::new(Mutex::new(0));
+    let shared = Arc::clone(&carried);
+    thread::spawn(move || {
+        for near in listener.incoming().flatten() {
+            let Ok(far) = TcpStream::connect(target) else {
+                return;
+            };
+            for (from, to) in [(far.try_clone().unwrap(), near.try_clone().unwrap()), (near, far)] {
+                let carried = Arc::clone(&shared);
+                thread::spawn(move || forward(from, to, &carried));
+            }
+        }
+    });
+    (address, carried)
+}
+
+fn forward(mut from: TcpStream, mut to: TcpStream, carried: &Mutex<usize>) {
+    to.set_nodelay(true).unwrap();
+    let mut buffer = vec![0; 64 << 10];
+    while let Ok(len @ 1..) = from.read(&mut buffer) {
+        let mut total = carried.lock().unwrap();
+        if (*total..*total + len).contains(&PAUSE_AFTER_BYTES) {
+            thread::sleep(Duration::from_secs(2));
+        }
+        *total += len;
+        drop(total);
+        if to.write_all(&buffer[..len]).is_err() {
+            break;
+        }
+    }
+    let _ = to.shutdown(Shutdown::Both);
+}
+
+#[test]
+fn a_target_that_pauses_passes_and_is_added() {
+    let folder = folder();
+    let agents = cluster(folder.path(), 1, 128);
+    let target = SocketAddr::new(agents.list[0].config.nvme_listen.ip(), 4430);
+    let _target = ExternalTarget::start(target);
+    for command in ["check --write", "add"] {
+        let (address, carried) = pausing_proxy(target);
+        let line = format!("drive {command} --nvme-tcp {address} --subnqn {SUBNQN} --nsid 1");
+        run(&agents, &line);
+        assert!(*carried.lock().unwrap() > PAUSE_AFTER_BYTES, "{line}");
+    }
+    agents.wait_for_drives(2).unwrap();
 }
 
 #[test]

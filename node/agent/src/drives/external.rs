@@ -321,6 +321,8 @@ impl Target {
             hostid,
         };
         let mut options = ConnectOptions::new(self.address, self.subnqn.clone(), host);
+        // Nothing reconnects or fails over here, so a short timeout would only turn a pause into a failure.
+        options.kato = ConnectOptions::COMMAND_TIMEOUT;
         options.keyring.clone_from(&self.keyring);
         options.rdma.clone_from(&self.rdma);
         let controller = Controller::connect(options)
