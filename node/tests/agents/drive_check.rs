@@ -1,8 +1,7 @@
 //! `weft drive check`.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -12,6 +11,7 @@ use serde_json::Value;
 
 use crate::common::{agents, cluster, expect_refusal, folder, run};
 use crate::external_drives::{ExternalTarget, SUBNQN};
+use crate::proxy;
 
 fn outcome<'a>(report: &'a Value, test: &str) -> &'a Value {
     let mut tests = report["tests"].as_array().unwrap().iter();
@@ -77,39 +77,16 @@ const PAUSE_AFTER_BYTES: usize = 1 << 20;
 
 /// Starts a proxy whose connections all pause once. Returns its address, and the bytes that it has carried.
 fn pausing_proxy(target: SocketAddr) -> (SocketAddr, Arc<Mutex<usize>>) {
-    let listener = TcpListener::bind((target.ip(), 0)).unwrap();
-    let address = listener.local_addr().unwrap();
     let carried = Arc::new(Mutex::new(0));
     let shared = Arc::clone(&carried);
-    thread::spawn(move || {
-        for near in listener.incoming().flatten() {
-            let Ok(far) = TcpStream::connect(target) else {
-                return;
-            };
-            for (from, to) in [(far.try_clone().unwrap(), near.try_clone().unwrap()), (near, far)] {
-                let carried = Arc::clone(&shared);
-                thread::spawn(move || forward(from, to, &carried));
-            }
-        }
-    });
-    (address, carried)
-}
-
-fn forward(mut from: TcpStream, mut to: TcpStream, carried: &Mutex<usize>) {
-    to.set_nodelay(true).unwrap();
-    let mut buffer = vec![0; 64 << 10];
-    while let Ok(len @ 1..) = from.read(&mut buffer) {
-        let mut total = carried.lock().unwrap();
+    let address = proxy::start(target, 64 << 10, move |_, len| {
+        let mut total = shared.lock().unwrap();
         if (*total..*total + len).contains(&PAUSE_AFTER_BYTES) {
             thread::sleep(Duration::from_secs(2));
         }
         *total += len;
-        drop(total);
-        if to.write_all(&buffer[..len]).is_err() {
-            break;
-        }
-    }
-    let _ = to.shutdown(Shutdown::Both);
+    });
+    (address, carried)
 }
 
 #[test]

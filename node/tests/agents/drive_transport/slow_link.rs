@@ -1,7 +1,6 @@
 //! An owner keeps its lease while its writes saturate the link to a drive.
 
-use std::io::{Read as _, Write as _};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::SocketAddr;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
@@ -13,11 +12,12 @@ use weft_node::local_cluster::Agents;
 
 use crate::common::{agents, connect, expect_chunk, folder, on_host, volume_with, write_chunk};
 use crate::external_drives::{ExternalTarget, SUBNQN};
+use crate::proxy::{self, Direction};
 
 /// Bytes per second that all connections together send to the target while the link is slow.
 const RATE: usize = 32 << 10;
 
-/// A proxy whose connections take turns on one link towards the target.
+/// A link towards the target, on which all connections take turns.
 #[derive(Default)]
 struct Link {
     is_slow: AtomicBool,
@@ -28,42 +28,19 @@ struct Link {
 }
 
 impl Link {
-    fn start(listener: TcpListener, target: SocketAddr) -> Arc<Self> {
-        let link = Arc::new(Self::default());
-        let accepting = Arc::clone(&link);
-        thread::spawn(move || {
-            for near in listener.incoming().flatten() {
-                let Ok(far) = TcpStream::connect(target) else {
-                    return;
-                };
-                let (back_from, back_to) = (far.try_clone().unwrap(), near.try_clone().unwrap());
-                let link = Arc::clone(&accepting);
-                thread::spawn(move || link.pump(near, far));
-                thread::spawn(move || Self::default().pump(back_from, back_to));
-            }
-        });
-        link
-    }
-
-    fn pump(&self, mut from: TcpStream, mut to: TcpStream) {
-        to.set_nodelay(true).unwrap();
-        let mut packet = [0; 1024];
-        while let Ok(len @ 1..) = from.read(&mut packet) {
-            if self.is_slow.load(SeqCst) {
-                let now = Instant::now();
-                let mut free_at = self.free_at.lock().unwrap();
-                let sent_at =
-                    free_at.map_or(now, |at| at.max(now)) + Duration::from_secs_f64(len as f64 / RATE as f64);
-                *free_at = Some(sent_at);
-                drop(free_at);
-                thread::sleep(sent_at - now);
-                self.carried.fetch_add(len, SeqCst);
-            }
-            if to.write_all(&packet[..len]).is_err() {
-                break;
-            }
+    /// Waits until a packet of `len` bytes has crossed the link.
+    fn carry(&self, direction: Direction, len: usize) {
+        if direction == Direction::ToHost || !self.is_slow.load(SeqCst) {
+            return;
         }
-        let _ = to.shutdown(Shutdown::Both);
+        let now = Instant::now();
+        let mut free_at = self.free_at.lock().unwrap();
+        let sent_at =
+            free_at.map_or(now, |at| at.max(now)) + Duration::from_secs_f64(len as f64 / RATE as f64);
+        *free_at = Some(sent_at);
+        drop(free_at);
+        thread::sleep(sent_at - now);
+        self.carried.fetch_add(len, SeqCst);
     }
 }
 
@@ -75,9 +52,9 @@ fn an_owner_keeps_its_lease_while_data_saturates_the_link_to_a_drive() {
     let own = agents.list[0].config.nvme_listen.ip();
     let target = SocketAddr::new(own, 4430);
     let _target = ExternalTarget::start(target);
-    let listener = TcpListener::bind((own, 0)).unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let link = Link::start(listener, target);
+    let link = Arc::new(Link::default());
+    let shared = Arc::clone(&link);
+    let address = proxy::start(target, 1024, move |direction, len| shared.carry(direction, len)).to_string();
     agents
         .weft_ok(&[
             "drive",
