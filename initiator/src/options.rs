@@ -54,7 +54,8 @@ pub struct ConnectOptions {
     pub data_digest: bool,
     /// Silence about a command after which the association is ended.
     pub command_timeout: Duration,
-    /// For the whole of connecting, all queues included. Each Diffie-Hellman exchange and RDMA queue extends it.
+    /// How long the controller may take to accept the first Connect. Each accepted Connect, Diffie-Hellman exchange and
+    /// RDMA queue adds time for the rest of connecting.
     pub connect_timeout: Duration,
 }
 

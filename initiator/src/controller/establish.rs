@@ -37,6 +37,10 @@ const ADMIN_SQSIZE_Z: u16 = 31;
 /// for all associations that connect at once. Attempts that time out meanwhile would only add to that work.
 const RDMA_QUEUE_TIME: Duration = Duration::from_secs(3);
 
+/// How many connect timeouts each accepted Connect adds. The first takes up to three round trips, and up to five times as
+/// many lead to the next. Without this, a busy target would get ever new attempts, of which none completes.
+const TIMEOUTS_PER_CONNECT: u32 = 5;
+
 /// Between two looks at CSTS.
 pub(super) const READY_POLL: Duration = Duration::from_millis(5);
 
@@ -210,6 +214,7 @@ async fn fabrics_connect(
         Err(ConnectError::Command { status, .. }) => return Err(ConnectError::Refused(status)),
         other => other?,
     };
+    credentials.extend_timeout(options.connect_timeout * TIMEOUTS_PER_CONNECT);
     credentials
         .authenticate(connection, options, connect.qid, completion.result)
         .await?;

@@ -17,6 +17,7 @@ use weft_proto::nvme::status::Status;
 use weft_proto::units::Lba;
 use weft_target::AllowedHosts;
 
+use crate::link::Link;
 use crate::rig::{
     Relay, faulty_node, host, memory_node, namespace, options, pattern, range, run, subnqn, until,
 };
@@ -43,6 +44,49 @@ fn whom_nobody_expects_is_refused() {
         node.kill().await;
         let error = Controller::connect(options(address)).await.unwrap_err();
         assert!(matches!(error, ConnectError::Socket { .. }), "{error}");
+    });
+}
+
+#[test]
+fn a_target_that_answers_slowly_may_take_longer_than_the_connect_timeout() {
+    run(async {
+        let node = memory_node().await;
+        let (link, address) = Link::start(node.address).await;
+        link.packet_time.set(Duration::from_millis(50));
+        let options = ConnectOptions {
+            connect_timeout: Duration::from_millis(500),
+            ..options(address)
+        };
+        // An attempt fails if the machine stands still.
+        let mut began = Instant::now();
+        while let Err(error) = Controller::connect(options.clone()).await {
+            assert_eq!(error, ConnectError::Timeout { address });
+            began = Instant::now();
+        }
+        assert!(began.elapsed() > 2 * options.connect_timeout);
+    });
+}
+
+#[test]
+fn a_target_that_falls_silent_after_the_first_connect_times_out() {
+    run(async {
+        let node = memory_node().await;
+        let (link, address) = Link::start(node.address).await;
+        link.packet_time.set(Duration::from_millis(10));
+        let connecting = Controller::connect(ConnectOptions {
+            connect_timeout: Duration::from_millis(200),
+            ..options(address)
+        });
+        let falling_silent = async {
+            until("the Connect's data has crossed", || link.carried.get() > 1024).await;
+            link.is_delaying.set(true);
+            std::future::pending().await
+        };
+        let result = tokio::select! {
+            result = connecting => result,
+            never = falling_silent => never,
+        };
+        assert_eq!(result.unwrap_err(), ConnectError::Timeout { address });
     });
 }
 
