@@ -1,5 +1,6 @@
 //! `weft adapter` with real agents, and a guest that fails at the first error.
 
+use std::iter::zip;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -33,36 +34,43 @@ impl Drop for Stop<'_> {
 
 /// Runs `test` while a guest reads and writes at `socket`. `test` gets a function that waits for the guest's progress.
 pub(crate) fn with_guest(socket: &str, test: impl FnOnce(&dyn Fn(&Agents, &str))) {
-    let (rounds, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
+    with_guests(&[socket.to_owned()], test);
+}
+
+/// The same with a guest at each socket.
+fn with_guests(sockets: &[String], test: impl FnOnce(&dyn Fn(&Agents, &str))) {
+    let rounds = Vec::from_iter(sockets.iter().map(|_| AtomicU64::new(0)));
+    let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = Stop(&is_over);
-        let guest = scope.spawn(|| {
-            let mut guest = Guest::connect(Path::new(socket))
-                .unwrap()
-                .patient(Duration::from_secs(120));
-            while !is_over.load(Relaxed) {
-                let read = rounds.fetch_add(1, Relaxed) % 3 == 0;
-                guest
-                    .run(
-                        GuestLoad {
-                            read,
-                            depth: 16,
-                            blocks: 4096,
-                        },
-                        Duration::from_millis(20),
-                    )
+        let guests: Vec<_> = zip(sockets, &rounds)
+            .map(|(socket, rounds)| scope.spawn(|| run_guest(socket, rounds, &is_over)))
+            .collect();
+        let has_one_ended = || guests.iter().any(|guest| guest.is_finished());
+        test(&|agents, what| {
+            let wanted = Vec::from_iter(rounds.iter().map(|rounds| rounds.load(Relaxed) + 3));
+            for (rounds, wanted) in zip(&rounds, wanted) {
+                agents
+                    .wait_until(what, |_| has_one_ended() || rounds.load(Relaxed) >= wanted)
                     .unwrap();
             }
+            assert!(!has_one_ended(), "{what}");
         });
-        let goes_on = |agents: &Agents, what: &str| {
-            let wanted = rounds.load(Relaxed) + 3;
-            agents
-                .wait_until(what, |_| guest.is_finished() || rounds.load(Relaxed) >= wanted)
-                .unwrap();
-            assert!(!guest.is_finished(), "{what}");
-        };
-        test(&goes_on);
     });
+}
+
+fn run_guest(socket: &str, rounds: &AtomicU64, is_over: &AtomicBool) {
+    let mut guest = Guest::connect(Path::new(socket))
+        .unwrap()
+        .patient(Duration::from_secs(120));
+    while !is_over.load(Relaxed) {
+        let load = GuestLoad {
+            read: rounds.fetch_add(1, Relaxed).is_multiple_of(3),
+            depth: 16,
+            blocks: 4096,
+        };
+        guest.run(load, Duration::from_millis(20)).unwrap();
+    }
 }
 
 #[test]
@@ -270,24 +278,6 @@ fn attachments_survive_a_restart_and_a_volume_has_one_guest() {
     );
 }
 
-/// Waits for the progress of all guests.
-type Progress<'a> = &'a dyn Fn(&Agents, &str);
-
-/// Runs `test` while a guest reads and writes at each socket.
-fn with_guests(sockets: &[String], test: &mut dyn FnMut(Progress<'_>)) {
-    let Some((socket, others)) = sockets.split_first() else {
-        return test(&|_, _| ());
-    };
-    with_guest(socket, |goes_on| {
-        with_guests(others, &mut |others_go_on| {
-            test(&|agents, what| {
-                goes_on(agents, what);
-                others_go_on(agents, what);
-            });
-        });
-    });
-}
-
 fn guests_share_the_threads_of_an_adapter(guests: usize, threads: usize) {
     let directory = folder();
     let mut agents = cluster(directory.path(), 4, 8192);
@@ -306,7 +296,7 @@ fn guests_share_the_threads_of_an_adapter(guests: usize, threads: usize) {
         }
         counts
     };
-    with_guests(&sockets, &mut |go_on| {
+    with_guests(&sockets, |go_on| {
         go_on(&agents, "all guests run");
         assert_eq!(
             connected_by_thread(&agents, &adapter),
