@@ -77,7 +77,11 @@ impl Sequences<'_> {
                 ));
             }
             if written < extent.bytes {
-                reads.push(Io::ready(Ok(zeroes(extent.bytes - written))));
+                reads.push(Io::running(async move {
+                    // A scan would otherwise hold the thread for all of an empty gibibyte.
+                    tokio::task::yield_now().await;
+                    Ok(zeroes(extent.bytes - written))
+                }));
             }
         }
         reads

@@ -98,6 +98,16 @@ fn drives_of_real_sizes_get_chunks_of_a_gibibyte_and_waste_little() {
 }
 
 #[test]
+fn a_read_beyond_the_write_pointer_lets_other_tasks_run() {
+    run(async {
+        let device = open(&Model::new(40, MIB, 4, 1)).await;
+        let other = tokio::task::spawn_local(async {});
+        assert_eq!(read(&device, ROWS, 2).await, [0, 0]);
+        assert!(other.is_finished());
+    });
+}
+
+#[test]
 fn writes_are_sorted_gaps_are_filled_and_nothing_is_overwritten() {
     run(async {
         let device = open(&Model::new(40, MIB, 4, 1)).await;
