@@ -11,11 +11,21 @@ use weft_chaos::guest;
 /// Tests that run at once.
 const AT_ONCE: usize = 2;
 
+/// These move their data through agents on emulated CPUs, which never wait. Beside another test they miss their timeouts.
+const ALONE: [&str; 3] = ["zns", "null-blk", "rdma"];
+
 /// Runs each of the tests in a process of its own, and answers which of them failed. Their lines begin with their names.
 ///
 /// # Errors
 /// A test could not be started.
 pub(super) fn run<'a>(program: &Path, names: &[&'a str]) -> anyhow::Result<Vec<&'a str>> {
+    let (alone, others): (Vec<_>, Vec<_>) = names.iter().copied().partition(|name| ALONE.contains(name));
+    let mut failed = run_at_once::<1>(program, &alone)?;
+    failed.extend(run_at_once::<AT_ONCE>(program, &others)?);
+    Ok(failed)
+}
+
+fn run_at_once<'a, const WORKERS: usize>(program: &Path, names: &[&'a str]) -> anyhow::Result<Vec<&'a str>> {
     let waiting = Mutex::new(names.iter().copied());
     let next = || waiting.lock().expect("nobody panics with it").next();
     let work = || {
@@ -28,7 +38,7 @@ pub(super) fn run<'a>(program: &Path, names: &[&'a str]) -> anyhow::Result<Vec<&
         anyhow::Ok(failed)
     };
     std::thread::scope(|scope| {
-        let workers = [(); AT_ONCE].map(|()| scope.spawn(work));
+        let workers = [(); WORKERS].map(|()| scope.spawn(work));
         let failed = workers.map(|worker| worker.join().expect("a worker returns its errors"));
         let failed = failed.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
         Ok(failed.concat())
