@@ -138,6 +138,12 @@ pub fn dedups(seed: u64) -> bool {
     plan::Plan::draw(seed).dedups
 }
 
+/// Whether `seed` leaves the last shards of stripes on a drive that is offline.
+#[must_use]
+pub fn hides_last_shards(seed: u64) -> bool {
+    plan::Plan::draw(seed).hides_last_shards
+}
+
 /// Runs one seed to its end.
 #[must_use]
 pub fn run(seed: u64, trace: bool) -> Outcome {
@@ -250,7 +256,11 @@ pub struct FoundBug {
 /// Plants `bug` and runs seeds until something is wrong, with everything that happens printed if `trace` says so.
 #[cfg(feature = "deliberate-bugs")]
 #[must_use]
-pub fn hunt(bug: weft_proto::deliberate::Bug, seeds: std::ops::Range<u64>, trace: bool) -> Option<FoundBug> {
+pub fn hunt(
+    bug: weft_proto::deliberate::Bug,
+    seeds: impl Iterator<Item = u64>,
+    trace: bool,
+) -> Option<FoundBug> {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
     let first_failure = |seed, trace| match catch_unwind(AssertUnwindSafe(|| run(seed, trace))) {

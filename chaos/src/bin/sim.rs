@@ -44,6 +44,9 @@ struct Arguments {
     /// Runs only the seeds that de-duplicate their pool.
     #[arg(long)]
     dedup: bool,
+    /// Runs only the seeds that leave the last shards of stripes on a drive that is offline.
+    #[arg(long)]
+    last_shards: bool,
     /// Prints everything that happens.
     #[arg(long)]
     trace: bool,
@@ -56,6 +59,17 @@ struct Arguments {
     /// Fails if a fault has not met a step in the whole run.
     #[arg(long)]
     no_empty_cell: bool,
+}
+
+impl Arguments {
+    fn selects(&self, seed: u64) -> bool {
+        (!self.small_clusters || sim::is_small_cluster(seed))
+            && (!self.full_pools || sim::fills_pool(seed))
+            && (!self.tiers || sim::has_tiers(seed))
+            && (!self.zones || sim::has_zones(seed))
+            && (!self.dedup || sim::dedups(seed))
+            && (!self.last_shards || sim::hides_last_shards(seed))
+    }
 }
 
 fn main() -> ExitCode {
@@ -84,13 +98,7 @@ fn main() -> ExitCode {
 
 /// Runs the seeds. Each is a world of its own, whatever thread it runs in.
 fn run(arguments: &Arguments, seeds: std::ops::Range<u64>) -> Total {
-    let seeds = seeds.filter(|seed| !arguments.full_pools || sim::fills_pool(*seed));
-    let seeds = seeds.filter(|seed| {
-        (!arguments.tiers || sim::has_tiers(*seed))
-            && (!arguments.zones || sim::has_zones(*seed))
-            && (!arguments.dedup || sim::dedups(*seed))
-    });
-    let seeds = Mutex::new(seeds.filter(|seed| !arguments.small_clusters || sim::is_small_cluster(*seed)));
+    let seeds = Mutex::new(seeds.filter(|seed| arguments.selects(*seed)));
     let total = Mutex::new(Total::default());
     let next = || {
         let enough = total.lock().unwrap_or_else(PoisonError::into_inner).failed.len();
@@ -136,6 +144,7 @@ fn hunt(arguments: &Arguments, wanted: &str, seeds: &std::ops::Range<u64>) -> Ex
         .iter()
         .filter(|bug| wanted == "all" || format!("{bug:?}") == wanted)
         .collect();
+    let seeds = seeds.clone().filter(|seed| arguments.selects(*seed));
     let next = AtomicUsize::new(0);
     let missed = AtomicUsize::new(0);
     run_on_threads(arguments.threads, || {
@@ -145,7 +154,7 @@ fn hunt(arguments: &Arguments, wanted: &str, seeds: &std::ops::Range<u64>) -> Ex
                 println!("{name:<26} {:>6} seeds  {:.150}", found.seeds, found.how);
             } else {
                 missed.fetch_add(1, Ordering::Relaxed);
-                println!("{name:<26} not found in {} seeds", seeds.end - seeds.start);
+                println!("{name:<26} not found in {} seeds", seeds.clone().count());
             }
         }
     });

@@ -107,6 +107,7 @@ impl Nemesis {
         self.schedule_interventions(&operator, &client);
         self.schedule_late_write(&operator, &client);
         self.schedule_backups();
+        self.schedule_rollback();
         self.schedule_stranding();
         self.schedule_deposition(host);
         self.schedule_blind_scan(&operator);

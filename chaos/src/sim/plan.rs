@@ -70,6 +70,8 @@ pub(super) struct Plan {
     pub(super) deposes: bool,
     /// Whether an owner is killed, and all drives vanish while its successor scans them.
     pub(super) blinds_scan: bool,
+    /// Whether the only fault is a rollback of m drives while another is offline, whose columns are rebuilt at once.
+    pub(super) hides_last_shards: bool,
     /// Of bands.
     pub(super) window_rows: u32,
     /// Of the page map. An agent always does; maps as small as these would then hardly ever be read from drives.
@@ -191,6 +193,7 @@ impl Plan {
             hands_over: false,
             dedups: false,
             blinds_scan: false,
+            hides_last_shards: false,
         };
         if plan.drains_hung_drive {
             (plan.volumes, plan.threads, plan.length) = (2, 2, Duration::from_secs(17));
@@ -209,7 +212,21 @@ impl Plan {
         let has_room = plan.drive_mib > 40 && !plan.fills && plan.media() != Media::ZONED;
         plan.dedups = has_room && !plan.encrypts && !plan.drains_hung_drive && rng.chance(1, 2);
         plan.blinds_scan = is_intact && !plan.drains_hung_drive && rng.chance(1, 6);
+        if plan.rolled_back.len() == usize::from(m) && nodes > u32::from(k + m) && rng.chance(1, 2) {
+            plan.hide_last_shards();
+        }
         plan
+    }
+
+    fn hide_last_shards(&mut self) {
+        self.hides_last_shards = true;
+        self.length = Duration::from_secs(12);
+        self.fault_count = 0;
+        self.interventions = 0;
+        self.rebuild_ms = Some(50);
+        // Hosts must not overwrite all that a wrong rebuild has lost.
+        self.blocks = 160;
+        self.think_us = 400_000;
     }
 
     /// Returns the media of the drives in [`Self::shape`].

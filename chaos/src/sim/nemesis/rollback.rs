@@ -13,9 +13,13 @@ use weft_proto::units::BLOCK_BYTES;
 use weft_volume::testing::drive::Image;
 
 use super::Nemesis;
+use crate::sim::steps::Fault;
 
 /// Interval between two images of a drive.
 const IMAGE_INTERVAL: Duration = Duration::from_millis(1_300);
+
+/// How long hosts and random rebuilds go on after a steered rollback. The outdated drives return in that time.
+const REBUILD_TIME: Duration = Duration::from_secs(4);
 
 /// An image of a node's drive.
 pub(super) struct Backup {
@@ -37,6 +41,17 @@ impl Nemesis {
         }
     }
 
+    /// Lays out the rollback of a plan that hides the last shards of stripes.
+    pub(super) fn schedule_rollback(self: &Rc<Self>) {
+        let plan = &self.cluster.plan;
+        if plan.hides_last_shards {
+            let nemesis = Rc::clone(self);
+            let world = self.cluster.world();
+            let at = world.now().after(plan.length.saturating_sub(REBUILD_TIME));
+            world.at(at, None, move |_| nemesis.strike(Fault::Rollback));
+        }
+    }
+
     fn back_up(&self, node: NodeId) {
         let medium = Rc::clone(&self.cluster.local_drive(node).medium);
         let block = medium.peek(write_mark::OFFSET / BLOCK_BYTES as u64);
@@ -49,6 +64,7 @@ impl Nemesis {
         let restored: Vec<NodeId> = nodes.filter(|node| self.restore(*node)).collect();
         let first = *restored.first()?;
         match self.between(0, 4) {
+            _ if self.cluster.plan.hides_last_shards => self.crash_bystander(),
             0 => self.crash_owner(),
             3 | 4 => self.crash_bystander(),
             1 => {
