@@ -365,7 +365,14 @@ fn a_flipped_bit_is_corrected_repaired_and_counted() {
             .wait_until("the blocks are repaired", |agents| {
                 metric(agents, "weft_volume_repaired_blocks_total") > 0.0
             })
-            .unwrap();
+            .unwrap_or_else(|error| {
+                let logs: String = agents
+                    .list
+                    .iter()
+                    .map(|agent| fs::read_to_string(agent.log_path()).unwrap())
+                    .collect();
+                panic!("{error}\n{logs}")
+            });
         for chunk in 0..16 {
             expect_chunk(&device, chunk, 1).await;
         }
