@@ -57,7 +57,7 @@ fn a_target_that_answers_slowly_may_take_longer_than_the_connect_timeout() {
             connect_timeout: Duration::from_millis(500),
             ..options(address)
         };
-        // An attempt fails if the machine stands still.
+        // An attempt times out if this process is paused.
         let mut began = Instant::now();
         while let Err(error) = Controller::connect(options.clone()).await {
             assert_eq!(error, ConnectError::Timeout { address });
