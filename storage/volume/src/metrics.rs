@@ -34,7 +34,7 @@ weft_proto::metrics! {
     MISMATCHES = "weft_volume_checksum_mismatches_total", Counter, "blocks", [],
         "Blocks read from a drive that did not match their checksum, confirmed by a second read.";
     REPAIRED = "weft_volume_repaired_blocks_total", Counter, "blocks", [],
-        "Blocks that were reconstructed and re-appended after a checksum mismatch or a medium error.";
+        "Blocks that were rewritten after a read had met a checksum mismatch or a medium error.";
     RECONSTRUCTED = "weft_volume_reconstructed_blocks_total", Counter, "blocks", [],
         "Blocks that were reconstructed from the other shards of their stripe.";
     REBUILT = "weft_volume_rebuilt_bytes_total", Counter, "bytes", [],

@@ -41,7 +41,7 @@ pub struct Stats {
     pub drives_suspect: usize,
     /// Blocks that did not match their checksum.
     pub checksum_mismatches: u64,
-    /// Blocks re-appended because of a mismatch or a medium error.
+    /// Blocks rewritten after a read had met a mismatch or a medium error.
     pub repaired: u64,
     /// Blocks reconstructed from other columns.
     pub reconstructed: u64,

@@ -231,20 +231,31 @@ pub(super) async fn relocate_windows(
 /// Re-appends a block whose copy on a drive is damaged, in the background. Does nothing while the volume is opening:
 /// the map may not exist yet, and an open that has written nothing can be retried. The next read of the block repairs
 /// it.
-pub(crate) fn repair(core: &Rc<Core>, lba: Lba, entry: MapEntry, data: Bytes) {
+///
+/// If the damage `is_counted` as a mismatch, the block also counts as repaired when a scrub, another read or a host has
+/// replaced it first: `WeftNotRepaired` compares the two counters.
+pub(crate) fn repair(core: &Rc<Core>, lba: Lba, entry: MapEntry, data: Bytes, is_counted: bool) {
     if core.state() != State::Serving {
         return;
     }
     core.spawn_with(|core| async move {
         let mut live = Registered::new(&core);
-        if let Err(error) = find_live(&core, &[(lba, entry)], &mut live).await {
-            tracing::warn!(volume = %core.volume, %lba, %error, "damaged block not rewritten; the next read retries the repair");
-        } else if let Some(found) = live.blocks.pop() {
+        let none_pending = match find_live(&core, &[(lba, entry)], &mut live).await {
+            Ok(none_pending) => none_pending,
+            Err(error) => {
+                tracing::warn!(volume = %core.volume, %lba, %error, "damaged block not rewritten; the next read retries the repair");
+                return;
+            }
+        };
+        let is_repaired = if let Some(found) = live.blocks.pop() {
             let group = Op::new(1);
             enqueue_copy(&core, found, data, &group, None);
-            if group.wait().await.is_ok() {
-                core.counters.repaired.add(1);
-            }
+            group.wait().await.is_ok()
+        } else {
+            is_counted && none_pending
+        };
+        if is_repaired {
+            core.counters.repaired.add(1);
         }
     });
 }

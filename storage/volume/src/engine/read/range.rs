@@ -281,7 +281,7 @@ async fn recover_extent(core: &Rc<Core>, extent: &Extent, mut read: Column) -> R
                 _ => reread_block(core, lba, entry).await?,
             },
             // A drive may take long over a bad sector, so it is not read again once it is known.
-            Column::Lost if extent.entries.len() == 1 => recover_and_repair(core, lba, entry).await?,
+            Column::Lost if extent.entries.len() == 1 => recover_and_repair(core, lba, entry, false).await?,
             Column::Lost => reread_block(core, lba, entry).await?,
             Column::Unreachable => recover_block(core, lba, entry).await?,
         };
@@ -309,6 +309,7 @@ pub(super) async fn reread_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> 
         return recover_block(core, lba, entry).await;
     };
     let chunk = band.chunk(entry.column);
+    let mut is_counted = false;
     match read_stored(core, &band, entry.column, &entry).await {
         Column::Read(bytes) if block_crc(core.volume, lba, entry.sequence, &bytes) == entry.crc => {
             return Ok((bytes, Some(entry.sequence)));
@@ -322,18 +323,24 @@ pub(super) async fn reread_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> 
             {
                 tracing::warn!(volume = %core.volume, drive = %chunk.drive, %lba, band = %entry.band, column = entry.column, row = entry.row, "checksum mismatch; reconstructing and rewriting the block");
                 core.counters.mismatches.add(1);
+                is_counted = true;
                 core.health.damage.record(band.id, chunk, entry.row);
             }
         }
         Column::Lost => {}
         Column::Unreachable => return recover_block(core, lba, entry).await,
     }
-    recover_and_repair(core, lba, entry).await
+    recover_and_repair(core, lba, entry, is_counted).await
 }
 
-async fn recover_and_repair(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Stored, VolumeError> {
+async fn recover_and_repair(
+    core: &Rc<Core>,
+    lba: Lba,
+    entry: MapEntry,
+    is_counted: bool,
+) -> Result<Stored, VolumeError> {
     let (bytes, version) = recover_block(core, lba, entry).await?;
-    compaction::repair(core, lba, entry, bytes.clone());
+    compaction::repair(core, lba, entry, bytes.clone(), is_counted);
     Ok((bytes, version))
 }
 

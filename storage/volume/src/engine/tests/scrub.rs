@@ -1,5 +1,7 @@
 //! Damage that no host has met: scrub finds and repairs it, and compaction loses nothing beside it.
 
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
 use weft_proto::band::ChunkSize;
@@ -209,6 +211,47 @@ fn damage_is_repaired_without_a_host_read_and_then_m_drives_may_die() {
             fixture.check_all();
             assert_clean(&fixture.world);
         }
+    }
+}
+
+#[test]
+fn a_mismatch_counts_as_repaired_if_a_scrub_or_a_host_replaces_the_block_first() {
+    for by_scrub in [true, false] {
+        let mut fixture = filled(7);
+        let entry = fixture.entry_of(OPEN);
+        let mut columns = entry.shape().columns(GEOMETRY);
+        let shard = columns.position(|column| column == entry.column).unwrap();
+        flip(&fixture, &entry, shard, entry.row);
+
+        // The read is suspended between the mismatch and its own repair.
+        let core = Rc::clone(&fixture.engine.0);
+        let mut read = Some(Box::pin(async move {
+            read::read_entry(&core, Lba(OPEN), entry).await
+        }));
+        let engine = fixture.engine.clone();
+        let suspended = fixture.run(poll_fn(move |context| {
+            assert!(read.as_mut().unwrap().as_mut().poll(context).is_pending());
+            match engine.stats().checksum_mismatches {
+                0 => Poll::Pending,
+                _ => Poll::Ready(read.take().unwrap()),
+            }
+        }));
+        if by_scrub {
+            assert_eq!(fixture.scrub(entry.band).repaired, 1);
+        } else {
+            fixture.write(OPEN, &[7]).unwrap();
+        }
+        assert_ne!(fixture.entry_of(OPEN), entry);
+
+        fixture.run(suspended).unwrap();
+        fixture.world.run_for(Duration::from_secs(1)).unwrap();
+        fixture.check_all();
+        let stats = fixture.engine.stats();
+        assert_eq!(
+            (stats.checksum_mismatches, stats.repaired),
+            (1, 1),
+            "by scrub: {by_scrub}"
+        );
     }
 }
 
