@@ -4,6 +4,7 @@
 //! written. It is therefore replaced from time to time. Each gets a directory of its own, since sled removes files by
 //! their paths, also after it was closed. Only the latest counts, so one that is half removed is never read.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,13 +19,18 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// A former member on the same files may still be closing them.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 
+/// The directories in which a write has failed. This process opens no database there again, since each failure leaks one
+/// and a member on a full disk is restarted repeatedly.
+static FAILED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
 /// The current database. As long as one of these lives, no other member is started on the same files.
 #[derive(Clone, Debug)]
 pub(super) struct Files(Arc<Directory>);
 
 #[derive(Debug)]
 struct Directory {
-    current: Mutex<Database>,
+    /// `None` after a write has failed.
+    current: Mutex<Option<Database>>,
     names: Names,
     _lock: File,
 }
@@ -51,15 +57,12 @@ impl Files {
             directory: directory.to_owned(),
             boot: fs::read_to_string(BOOT_ID)?.trim().to_owned(),
         };
-        let latest = names.latest()?;
-        let database = match names.open(latest) {
-            Err(error) if is_damage(&error) => {
-                warn_of_damage(&error);
-                names.open(latest + 1)?
-            }
-            opened => opened?,
+        let has_failed = failed().contains(directory);
+        let database = if has_failed {
+            None
+        } else {
+            Some(names.open_latest()?)
         };
-        names.remove_all_but(database.number)?;
         Ok(Self(Arc::new(Directory {
             current: Mutex::new(database),
             names,
@@ -67,20 +70,48 @@ impl Files {
         })))
     }
 
-    pub(super) fn tree(&self) -> sled::Tree {
-        self.current().tree.clone()
+    /// The tree for reading, unless a write has failed.
+    pub(super) fn tree(&self) -> Option<sled::Tree> {
+        self.current().as_ref().map(|database| database.tree.clone())
+    }
+
+    /// Runs `write`, unless one has failed. A failure discards the database, and the member continues without one.
+    pub(super) fn write(&self, write: impl FnOnce(&sled::Tree) -> sled::Result<()>) {
+        let mut current = self.current();
+        let Some(database) = &*current else { return };
+        let Err(error) = write(&database.tree) else { return };
+        let (names, number) = (&self.0.names, database.number);
+        tracing::warn!(
+            %error,
+            directory = %names.directory.display(),
+            "cannot write the cached metadata state; continuing without it until the agent restarts"
+        );
+        // sled 0.34.7 keeps its log reservation if it cannot write a large value (`Log::reserve_inner`). Closing the
+        // database would wait for that forever, holding a lock that all databases of the process share.
+        std::mem::forget(current.take());
+        failed().insert(names.directory.clone());
+        if let Err(error) = names.discard(number) {
+            tracing::warn!(%error, "cannot remove the cached metadata state");
+        }
     }
 
     /// Replaces the database with an empty one.
     pub(super) fn replace(&self) -> io::Result<()> {
         let mut current = self.current();
+        let Some(current) = &mut *current else {
+            return Ok(());
+        };
         *current = self.0.names.open(current.number + 1)?;
         self.0.names.remove_all_but(current.number)
     }
 
-    fn current(&self) -> MutexGuard<'_, Database> {
+    fn current(&self) -> MutexGuard<'_, Option<Database>> {
         self.0.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn failed() -> MutexGuard<'static, BTreeSet<PathBuf>> {
+    FAILED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The directories of the databases: `<boot id>`, then `<boot id>.1` and so on.
@@ -111,6 +142,19 @@ impl Names {
         Ok(latest.into())
     }
 
+    fn open_latest(&self) -> io::Result<Database> {
+        let latest = self.latest()?;
+        let database = match self.open(latest) {
+            Err(error) if is_damage(&error) => {
+                warn_of_damage(&error);
+                self.open(latest + 1)?
+            }
+            opened => opened?,
+        };
+        self.remove_all_but(database.number)?;
+        Ok(database)
+    }
+
     fn open(&self, number: u64) -> io::Result<Database> {
         let open = || {
             let database = sled::Config::new()
@@ -130,6 +174,13 @@ impl Names {
                 error => io::Error::new(io::ErrorKind::InvalidData, error),
             })
         })
+    }
+
+    /// Removes the only database. It is renamed first, so that it is never read half removed.
+    fn discard(&self, number: u64) -> io::Result<()> {
+        let discarded = self.directory.join("discarded");
+        fs::rename(self.path(number), &discarded)?;
+        fs::remove_dir_all(discarded)
     }
 
     fn remove_all_but(&self, number: u64) -> io::Result<()> {
@@ -180,12 +231,32 @@ mod tests {
     fn a_database_whose_replacement_has_begun_is_not_read_again() {
         let directory = tempfile::tempdir().unwrap();
         let files = Files::open(directory.path()).unwrap();
-        files.tree().insert("key", "value").unwrap();
+        files.tree().unwrap().insert("key", "value").unwrap();
         // The process ends before it has removed the former one.
         drop(files.0.names.open(1).unwrap());
         drop(files);
         let files = Files::open(directory.path()).unwrap();
-        assert!(files.tree().is_empty());
+        assert!(files.tree().unwrap().is_empty());
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_failed_write_of_a_large_value_does_not_block_the_next_member() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = Files::open(directory.path()).unwrap();
+        fs::remove_dir(files.0.names.path(0).join("blobs")).unwrap();
+        let (closed, closing) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            files.write(|tree| tree.insert("key", vec![1; 200 << 10]).map(drop));
+            files.write(|_| panic!("the failed database is written again"));
+            drop(files);
+            closed.send(()).unwrap();
+        });
+        closing.recv_timeout(Duration::from_secs(120)).unwrap();
+
+        let files = Files::open(directory.path()).unwrap();
+        files.replace().unwrap();
+        assert!(files.tree().is_none());
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
     }
 }

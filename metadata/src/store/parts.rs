@@ -72,7 +72,9 @@ impl Parts {
     /// trusted. `log_end` is the last entry of the log.
     pub(super) fn open(directory: &Path, log_end: Option<LogId>, entries: u64) -> io::Result<(Self, Inner)> {
         let files = Files::open(directory)?;
-        let loaded = load(&files.tree(), log_end);
+        let loaded = files
+            .tree()
+            .map_or_else(|| Ok(Inner::default()), |tree| load(&tree, log_end));
         let inner = match loaded {
             Err(error) if is_damage(&error) => {
                 warn_of_damage(&error);
@@ -113,7 +115,7 @@ impl Parts {
     /// Begins to write what has changed, once what was written before is. Nobody waits for the end.
     ///
     /// # Errors
-    /// What was written before has failed: without it these would not fit together.
+    /// The write before could not replace the database: without it these would not fit together.
     pub(super) async fn store(&mut self, changes: Changes) -> io::Result<()> {
         if let Some(writing) = self.writing.take() {
             writing.await.map_err(io::Error::other)??;
@@ -238,9 +240,8 @@ impl Changes {
             put(&mut batch, level, key, state.history.get(sequence));
         }
         batch.insert(KEY_APPLIED, envelope::seal_at(level, Kind::PART, &applied));
-        let tree = files.tree();
-        let written = tree.apply_batch(batch).and_then(|()| tree.flush());
-        written.map(drop).map_err(io::Error::other)
+        files.write(|tree| tree.apply_batch(batch).and_then(|()| tree.flush()).map(drop));
+        Ok(())
     }
 }
 
