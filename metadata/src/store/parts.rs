@@ -5,11 +5,11 @@
 //! than the other members have. So the parts count only until the machine starts again; then, or when they do not read
 //! back whole or are ahead of the log, they are removed, and snapshot and log make the state again.
 //!
-//! They are written once in some hundred entries, each time as one atomic batch with the position up to which they go:
+//! They are written once in some hundred entries, each time with the position up to which they go:
 //! one grant of space changes a volume and its drives, and these take megabytes where there are many terabytes.
 //!
 //! ```text
-//!  sled tree "state":  "applied"    position in the log, and membership
+//!  sled tree "state":  "applied"    position in the log, and membership; empty during a write
 //!                      "map"        cluster map and next identifiers
 //!                      "d" + id     chunks of a drive   (id big-endian: sled's order)
 //!                      "v" + id     layout of a volume
@@ -42,6 +42,9 @@ const PREFIX_VOLUME: u8 = b'v';
 
 /// Once in so many times the whole state is written to a new database, which frees what sled has leaked.
 const WRITES_PER_DATABASE: u64 = 32;
+
+/// Keys with their new values, or with `None` if they are removed.
+type Batch = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// The map with what belongs to no single drive or volume.
 #[derive(Serialize, Deserialize)]
@@ -210,7 +213,7 @@ impl Changes {
             mut state,
             ..
         } = self;
-        let mut batch = sled::Batch::default();
+        let mut batch = Batch::new();
         if touched.map {
             let part = MapPart {
                 map: std::mem::take(&mut state.map),
@@ -219,7 +222,7 @@ impl Changes {
                 security: std::mem::take(&mut state.security),
                 secrets: std::mem::take(&mut state.secrets),
             };
-            batch.insert(KEY_MAP, envelope::seal_at(level, Kind::PART, &part));
+            put(&mut batch, level, KEY_MAP.into(), Some(&part));
         }
         for drive in touched.drives {
             let key = key(PREFIX_DRIVE, &drive.0.to_be_bytes());
@@ -230,17 +233,14 @@ impl Changes {
             put(&mut batch, level, key, state.layouts.get(&volume));
         }
         if touched.history {
-            batch.insert(
-                KEY_HISTORY,
-                envelope::seal_at(level, Kind::PART, &state.history.head),
-            );
+            put(&mut batch, level, KEY_HISTORY.into(), Some(&state.history.head));
         }
         for sequence in touched.events {
             let key = key(PREFIX_EVENT, &sequence.to_be_bytes());
             put(&mut batch, level, key, state.history.get(sequence));
         }
-        batch.insert(KEY_APPLIED, envelope::seal_at(level, Kind::PART, &applied));
-        files.write(|tree| tree.apply_batch(batch).and_then(|()| tree.flush()).map(drop));
+        let applied = envelope::seal_at(level, Kind::PART, &applied);
+        files.write(|tree| write_batch(tree, batch, applied));
         Ok(())
     }
 }
@@ -249,11 +249,24 @@ fn key(prefix: u8, id: &[u8]) -> Vec<u8> {
     [&[prefix], id].concat()
 }
 
-fn put<T: Serialize>(batch: &mut sled::Batch, level: Level, key: Vec<u8>, part: Option<&T>) {
-    match part {
-        Some(part) => batch.insert(key, envelope::seal_at(level, Kind::PART, part)),
-        None => batch.remove(key),
+fn put<T: Serialize>(batch: &mut Batch, level: Level, key: Vec<u8>, part: Option<&T>) {
+    batch.push((key, part.map(|part| envelope::seal_at(level, Kind::PART, part))));
+}
+
+/// Writes the parts and then their position. The position is empty meanwhile, which every release takes for damage. A
+/// batch of sled 0.34.7 would not do: if it fails, what it has written so far is found at the next start.
+fn write_batch(tree: &sled::Tree, batch: Batch, applied: Vec<u8>) -> sled::Result<()> {
+    tree.insert(KEY_APPLIED, Vec::new())?;
+    tree.flush()?;
+    for (key, value) in batch {
+        match value {
+            Some(value) => tree.insert(key, value)?,
+            None => tree.remove(key)?,
+        };
     }
+    tree.flush()?;
+    tree.insert(KEY_APPLIED, applied)?;
+    tree.flush().map(drop)
 }
 
 /// The state as stored, if nothing in it is younger than the log. openraft applies what a majority has on disk; here
@@ -264,6 +277,12 @@ fn load(tree: &sled::Tree, log_end: Option<LogId>) -> io::Result<Inner> {
     let Some(applied) = tree.get(KEY_APPLIED).map_err(unreadable)? else {
         return Ok(Inner::default());
     };
+    if applied.is_empty() {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "its last write was interrupted",
+        ));
+    }
     let applied: Applied = envelope::open(Kind::PART, &applied)?;
     if applied.last > log_end {
         return Err(io::Error::new(
@@ -300,4 +319,39 @@ fn load(tree: &sled::Tree, log_end: Option<LogId>) -> io::Result<Inner> {
         state.history.insert(envelope::open(Kind::PART, &part)?);
     }
     Ok(Inner { state, applied })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn the_parts_of_a_failed_write_are_not_loaded() {
+        let (directory, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let files = Files::open(directory.path()).unwrap();
+        Changes::whole(&Inner::default()).write(&files).unwrap();
+        let database = fs::read_dir(directory.path()).unwrap().next().unwrap().unwrap();
+        fs::remove_dir(database.path().join("blobs")).unwrap();
+        let mut batch =
+            Batch::from_iter((0..2000_u32).map(|id| (key(b'x', &id.to_be_bytes()), Some(vec![1; 1000]))));
+        batch.push((b"large".into(), Some(vec![1; 200 << 10])));
+        files.write(|tree| {
+            let applied = tree.get(KEY_APPLIED).unwrap().unwrap().to_vec();
+            let error = write_batch(tree, batch, applied).unwrap_err();
+            // What the next start finds if the database cannot be removed.
+            let left = copy.path().join(database.file_name());
+            fs::create_dir(&left).unwrap();
+            fs::copy(database.path().join("db"), left.join("db")).unwrap();
+            Err(error)
+        });
+
+        let files = Files::open(copy.path()).unwrap();
+        let error = load(&files.tree().unwrap(), None).unwrap_err();
+        assert_eq!(error.to_string(), "its last write was interrupted");
+        drop(files);
+        let (parts, _) = Parts::open(copy.path(), None, 1).unwrap();
+        assert!(parts.files.tree().unwrap().is_empty());
+    }
 }
