@@ -80,7 +80,8 @@ impl Files {
         let mut current = self.current();
         let Some(database) = &*current else { return };
         let Err(error) = write(&database.tree) else { return };
-        let (names, number) = (&self.0.names, database.number);
+        let names = &self.0.names;
+        let number = database.number;
         tracing::warn!(
             %error,
             directory = %names.directory.display(),

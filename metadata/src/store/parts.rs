@@ -329,7 +329,8 @@ mod tests {
 
     #[test]
     fn the_parts_of_a_failed_write_are_not_loaded() {
-        let (directory, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let copy = tempfile::tempdir().unwrap();
         let files = Files::open(directory.path()).unwrap();
         Changes::whole(&Inner::default()).write(&files).unwrap();
         let database = fs::read_dir(directory.path()).unwrap().next().unwrap().unwrap();
