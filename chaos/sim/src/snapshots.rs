@@ -24,7 +24,7 @@ use super::command::{HostCommand, Operation};
 use super::host::{Host, volume_id};
 use super::resources::wrapped_key;
 use super::{HEALED, pass};
-use crate::history::{Action, Block, Outcome, Record, Value, observe};
+use weft_volume::testing::history::{Action, Block, Outcome, Record, Value, observe};
 
 /// Operators are hosts from this number on.
 const FIRST_OPERATOR: u16 = 200;

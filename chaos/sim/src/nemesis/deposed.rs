@@ -17,8 +17,8 @@ use weft_state::leader::{HEARTBEAT, SILENCE};
 use weft_volume::testing::rng::Rng;
 
 use super::Nemesis;
-use crate::sim::host::{Host, volume_id};
-use crate::sim::steps::{Fault, Step};
+use crate::host::{Host, volume_id};
+use crate::steps::{Fault, Step};
 
 /// The least that the leader waits for an owner: its last heartbeat may have been a while before it lost its way.
 const UNMISSED: Duration = SILENCE.saturating_sub(HEARTBEAT).saturating_sub(LOOK);

@@ -10,7 +10,7 @@
 //! - placement (`weft-placement`);
 //! - the reservations of a drive, with the drain of Preempt and Abort, and what a target makes of the silence of a host
 //!   (`weft-target`: `reservation`, `silence`);
-//! - the checker that judges the hosts' histories ([`crate::checker`]).
+//! - the checker that judges the hosts' histories ([`weft_volume::testing::checker`]).
 //!
 //! # What stands in
 //!
@@ -22,7 +22,7 @@
 //!   [`weft_volume::testing`].
 //!
 //! What it does not do: third-party drives; NVMe and Raft as bytes; a time of day that jumps, which nobody
-//! reads ("Clocks" at the top of the crate).
+//! reads (see "Clocks" below).
 //!
 //! # What is checked
 //!
@@ -32,6 +32,28 @@
 //! `recovery` takes all metadata away before that. `losses` then takes drives away for good, and checks that every band becomes whole.
 //! On a small cluster `outages` takes its place, and destroys as much as health says may fail. `filling` first writes
 //! as much as status says is free. `tiers` gives some runs a fast pool.
+//!
+//! # Clocks
+//!
+//! Every process of the simulator has one clock of its own, which goes wrong by up to half a percent and stands still
+//! for nobody, a stopped process included. It is the counterpart of `CLOCK_MONOTONIC`, which is what
+//! `std::time::Instant` and tokio's timers read on Linux: leases, time-outs, keep-alives and the leader's decisions
+//! know no other one. The kernel never sets it: not when an operator or an NTP daemon sets the time of day, not at a
+//! leap second.
+//!
+//! The time of day does jump, and there is no such fault here, because no safety rests on it. It dates events, scrub
+//! passes and the end of a maintenance. `clippy.toml` forbids `SystemTime::now` and `elapsed` everywhere else.
+//!
+//! What does break a lease that is counted by `CLOCK_MONOTONIC`, and is not simulated because no promise is made for
+//! it:
+//!
+//! - a machine that is suspended, or a guest that is: the clock does not count that time, so a lease outlasts what
+//!   others waited for;
+//! - a guest that is restored or moved: its monitor may set the clock forward, so a successor waits for too short a
+//!   time;
+//! - an NTP daemon that slews by more than the 1 % which leases allow. ntpd and systemd-timesyncd keep to half a part
+//!   in a thousand; chrony may go to one part in twelve unless `maxslewrate` says less (by their manuals, not tried
+//!   here).
 
 mod agent;
 mod association;
@@ -219,7 +241,11 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
     failures.extend(snapshots::check_points(&cluster, &history));
     failures.extend(cluster.watch.violations());
     failures.extend(world.violations());
-    failures.extend(crate::checker::check(&history).iter().map(ToString::to_string));
+    failures.extend(
+        weft_volume::testing::checker::check(&history)
+            .iter()
+            .map(ToString::to_string),
+    );
     let digest = history.iter().fold(world.digest(), |digest, record| {
         (digest ^ record.completed_ns ^ record.invoked_ns.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     });

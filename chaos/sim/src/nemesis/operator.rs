@@ -10,10 +10,10 @@ use weft_state::healing::HealCommand;
 use weft_state::map::Origin;
 
 use super::Nemesis;
-use crate::sim::client::Client;
-use crate::sim::plan::GEOMETRIES;
-use crate::sim::process::Process;
-use crate::sim::tiers::Tiers;
+use crate::client::Client;
+use crate::plan::GEOMETRIES;
+use crate::process::Process;
+use crate::tiers::Tiers;
 
 impl Nemesis {
     /// Lays out the interventions of the run. Some are refused, and some are undone halfway.

@@ -23,7 +23,7 @@ use super::connection::{Answered, Connection};
 use super::host::Host;
 use super::plan::LANE_BLOCKS;
 use super::steps::Step;
-use crate::history::Action;
+use weft_volume::testing::history::Action;
 
 /// Between two attempts of a command that was refused as not begun.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);

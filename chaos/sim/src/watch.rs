@@ -14,7 +14,7 @@
 //! - a zone is reset only by its holder, before its first write;
 //! - no block of an encrypted volume lands as plaintext.
 //!
-//! It keeps the history of the hosts as well, for [`crate::checker`].
+//! It keeps the history of the hosts as well, for [`weft_volume::testing::checker`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -34,7 +34,7 @@ use weft_volume::seams::Cipher as _;
 use weft_volume::testing::world::Landed;
 
 use super::resources::Scrambler;
-use crate::history::{Block, Outcome, Record, Value, named, observe};
+use weft_volume::testing::history::{Block, Outcome, Record, Value, named, observe};
 
 /// 4 KiB blocks in a MiB.
 pub(super) const BLOCKS_PER_MIB: u64 = MIB / BLOCK_BYTES as u64;
@@ -549,7 +549,7 @@ mod tests {
     use weft_proto::units::Lba;
 
     use super::*;
-    use crate::history::stamp_into;
+    use weft_volume::testing::history::stamp_into;
 
     /// An owner that was stopped and declared dead goes on when its volume has been deleted, and answers until it is
     /// fenced. Not by a seed: what a seed brings about changes with the engine.

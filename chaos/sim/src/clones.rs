@@ -13,7 +13,7 @@ use weft_state::services::ServiceCommand;
 use super::command::{HostCommand, Operation};
 use super::resources::wrapped_key;
 use super::snapshots::{Operator, Taken};
-use crate::history::{Block, stamp_into};
+use weft_volume::testing::history::{Block, stamp_into};
 
 /// Clones get their names and UUIDs from this number on.
 const FIRST_CLONE: u16 = 200;

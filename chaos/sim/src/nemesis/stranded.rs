@@ -15,8 +15,8 @@ use weft_volume::seams::Timestamp;
 use weft_volume::testing::rng::Rng;
 
 use super::Nemesis;
-use crate::sim::agent::Agent;
-use crate::sim::steps::Fault;
+use crate::agent::Agent;
+use crate::steps::Fault;
 
 /// Until when a workload goes on after the plan's length, see `super::super::run`.
 const OVERTIME: Duration = Duration::from_millis(200);

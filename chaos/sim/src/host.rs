@@ -17,7 +17,9 @@ use super::cluster::Cluster;
 use super::command::{HostCommand, Operation};
 use super::process::Process;
 use super::steps::Step;
-use crate::history::{Action, BLOCK_BYTES, Block, Outcome, Record, Value, observe, stamp_into};
+use weft_volume::testing::history::{
+    Action, BLOCK_BYTES, Block, Outcome, Record, Value, observe, stamp_into,
+};
 
 /// After this a host holds a command to be lost.
 const COMMAND_LIMIT: Duration = Duration::from_secs(2);

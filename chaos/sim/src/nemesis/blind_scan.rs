@@ -12,8 +12,8 @@ use weft_volume::testing::drive::Health;
 use weft_volume::testing::rng::Rng;
 
 use super::Nemesis;
-use crate::sim::process::Process;
-use crate::sim::steps::Fault;
+use crate::process::Process;
+use crate::steps::Fault;
 
 /// How long the drives are gone, in milliseconds: from a bus reset to longer than a failure takes to be reported.
 const ABSENCES: [u64; 4] = [1, 10, 100, 2_000];

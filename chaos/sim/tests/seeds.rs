@@ -1,6 +1,6 @@
 //! The simulator itself: a seed is one history, and the bugs that are planted are found.
 
-use weft_chaos::sim::{self, Fault};
+use weft_sim::{self as sim, Fault};
 
 /// The digest stands for the order of all polls and the time of every answer.
 #[test]
@@ -56,7 +56,7 @@ fn a_few_seeds_do_what_a_run_is_for_and_nothing_is_wrong() {
     assert_eq!(missing, [], "every kind of fault happens in a hundred seeds");
 }
 
-/// `cargo test --release -p weft-chaos --features deliberate-bugs --test faults`. All of them, over more seeds:
+/// `cargo test --release -p weft-sim --features deliberate-bugs --test seeds`. All of them, over more seeds:
 /// `sim --bug all`.
 #[cfg(feature = "deliberate-bugs")]
 #[test]

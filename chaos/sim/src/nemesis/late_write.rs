@@ -17,9 +17,9 @@ use weft_state::map::Origin;
 use weft_volume::testing::drive::Health;
 
 use super::Nemesis;
-use crate::sim::client::Client;
-use crate::sim::process::Process;
-use crate::sim::steps::Fault;
+use crate::client::Client;
+use crate::process::Process;
+use crate::steps::Fault;
 
 /// When the volumes are served.
 const START: Duration = Duration::from_secs(2);

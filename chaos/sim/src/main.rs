@@ -1,8 +1,8 @@
-//! `sim`: the deterministic simulator by seeds. See [`weft_chaos::sim`].
+//! `sim`: the deterministic simulator by seeds. See [`weft_sim`].
 //!
 //! ```sh
-//! cargo run --release -p weft-chaos --bin sim -- --seeds 1000
-//! cargo run --release -p weft-chaos --bin sim -- --seed 17 --trace
+//! .ci/sim --seeds 1000
+//! .ci/sim --seed 17 --trace
 //! ```
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,7 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use clap::Parser;
-use weft_chaos::sim::{self, Coverage, Outcome};
+use weft_sim::{self as sim, Coverage, Outcome};
 
 /// Runs a simulated cluster under faults, seed by seed.
 #[derive(Parser)]

@@ -10,7 +10,7 @@ use weft_state::ClusterState;
 use weft_state::map::{ClusterMap, DriveHome, Phase};
 use weft_state::recovery::Catalog;
 
-use crate::sim::cluster::Cluster;
+use crate::cluster::Cluster;
 
 /// Plans recoveries from the server `stale` alone, and without a few random drives. The labels of that server describe
 /// the map `before`.

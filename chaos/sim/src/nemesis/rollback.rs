@@ -13,7 +13,7 @@ use weft_proto::units::BLOCK_BYTES;
 use weft_volume::testing::drive::Image;
 
 use super::Nemesis;
-use crate::sim::steps::Fault;
+use crate::steps::Fault;
 
 /// Interval between two images of a drive.
 const IMAGE_INTERVAL: Duration = Duration::from_millis(1_300);
