@@ -277,7 +277,7 @@ impl MetadataClient {
     }
 
     async fn read_map(&self, without_volumes: bool) -> Result<ClusterMap, ClientError> {
-        match self.query_now(Query::Map, without_volumes).boxed().await? {
+        match self.query_with(Query::Map, without_volumes).await? {
             Answer::Map(map) => {
                 self.learn(&map);
                 Ok(*map)
@@ -471,7 +471,7 @@ impl MetadataClient {
         self.lock().leader.clone()
     }
 
-    /// In a box, as [`Self::query`]: what it takes to ask is compiled here, and not by everybody who does.
+    /// Returns a box for the same reason as [`Self::query_with`].
     fn send(&self, proposed: Proposed) -> BoxFuture<'_, Result<Reply, ClientError>> {
         self.send_now(proposed).boxed()
     }
@@ -497,7 +497,12 @@ impl MetadataClient {
     }
 
     fn query(&self, query: Query) -> BoxFuture<'_, Result<Answer, ClientError>> {
-        self.query_now(query, false).boxed()
+        self.query_with(query, false)
+    }
+
+    /// A plain function that returns a box, so that the decoder of every answer is compiled in this crate alone.
+    fn query_with(&self, query: Query, without_volumes: bool) -> BoxFuture<'_, Result<Answer, ClientError>> {
+        self.query_now(query, without_volumes).boxed()
     }
 
     async fn query_now(&self, query: Query, without_volumes: bool) -> Result<Answer, ClientError> {
