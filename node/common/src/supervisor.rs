@@ -12,6 +12,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use tokio::sync::SetOnce;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -83,14 +84,14 @@ pub fn supervised<F: Future>(name: &'static str, task: F) -> impl Future<Output 
     TASK.scope(name, task)
 }
 
-/// Spawns a [`supervised`] task.
+/// Spawns a [`supervised`] task. The task is boxed, because tokio compiles a hundred functions for each type of task.
 pub fn spawn<F: Future<Output: Send> + Send + 'static>(name: &'static str, task: F) -> JoinHandle<F::Output> {
-    tokio::spawn(supervised(name, task))
+    tokio::spawn(supervised(name, task.boxed()))
 }
 
 /// Spawns a [`supervised`] task on this thread.
 pub fn spawn_local<F: Future + 'static>(name: &'static str, task: F) -> JoinHandle<F::Output> {
-    tokio::task::spawn_local(supervised(name, task))
+    tokio::task::spawn_local(supervised(name, task.boxed_local()))
 }
 
 /// Reports that the vital task `name` cannot go on.
