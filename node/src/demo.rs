@@ -59,7 +59,10 @@ const PROBE_BLOCKS: u64 = 4;
 /// Runs the demo; prints a summary, or one JSON line. Returns the exit code.
 pub(crate) async fn run(args: DemoArgs, json: bool) -> u8 {
     let began = Instant::now();
-    let mut report = Report::default();
+    let mut report = Report {
+        optimised: !cfg!(debug_assertions),
+        ..Report::default()
+    };
     let outcome = demo(&args, &mut report, json).await;
     report.seconds = began.elapsed().as_secs_f64();
     if let Err(error) = &outcome {

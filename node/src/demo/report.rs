@@ -49,6 +49,8 @@ pub(crate) struct Report {
     /// Distinct series over all agents.
     pub(crate) metrics_series: usize,
     pub(crate) seconds: f64,
+    /// False for a build with the tests' profile, whose times say little about a release.
+    pub(crate) optimised: bool,
     pub(crate) loss: Loss,
     /// The counts of the tiered volume.
     pub(crate) tiers: Option<weft_client::PoolTiers>,
@@ -184,6 +186,11 @@ impl Report {
         }
         line("metric series", self.metrics_series.to_string());
         line("time", format!("{:.1} s", self.seconds));
+        if !self.optimised {
+            text.push_str(
+                "\n  These are the times of a test build. `cargo run --release -- demo` shows those of a release.\n",
+            );
+        }
         text
     }
 }
