@@ -8,10 +8,13 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Parser;
 use weft_sim::{self as sim, Coverage, Outcome};
+
+/// Seeds after which every fault has met every step. Measured.
+const SEEDS_FOR_EVERY_CELL: u64 = 1000;
 
 /// Runs a simulated cluster under faults, seed by seed.
 #[derive(Parser)]
@@ -19,7 +22,10 @@ struct Arguments {
     /// How many seeds to run.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
-    /// The first of them.
+    /// Starts seeds for this many minutes, instead of a number of them.
+    #[arg(long, conflicts_with_all = ["seeds", "seed"])]
+    minutes: Option<u32>,
+    /// The first seed.
     #[arg(long, default_value_t = 0)]
     seed_base: u64,
     /// Runs this one seed alone: the same events as before.
@@ -27,7 +33,7 @@ struct Arguments {
     seed: Option<u64>,
     /// Plants this bug, which the run is then expected to find; `list` names them all, `all` hunts one after the other.
     #[cfg(feature = "deliberate-bugs")]
-    #[arg(long)]
+    #[arg(long, conflicts_with = "minutes")]
     bug: Option<String>,
     /// Skips the seeds that are not of a small cluster with several drives in each server.
     #[arg(long)]
@@ -56,7 +62,7 @@ struct Arguments {
     /// How many seeds to run or bugs to hunt at once, each in a thread of its own.
     #[arg(long, default_value_t = 1)]
     threads: usize,
-    /// Fails if a fault has not met a step in the whole run.
+    /// Fails if a fault has not met a step in the whole run. With --minutes, only if enough seeds have run for that.
     #[arg(long)]
     no_empty_cell: bool,
 }
@@ -80,6 +86,7 @@ fn main() -> ExitCode {
     }
     let seeds = match arguments.seed {
         Some(seed) => seed..seed + 1,
+        None if arguments.minutes.is_some() => arguments.seed_base..u64::MAX,
         None => arguments.seed_base..arguments.seed_base + arguments.seeds,
     };
     #[cfg(feature = "deliberate-bugs")]
@@ -87,8 +94,12 @@ fn main() -> ExitCode {
         return hunt(&arguments, bug, &seeds);
     }
     let mut total = run(&arguments, seeds);
+    let is_too_short = arguments.minutes.is_some() && total.seeds < SEEDS_FOR_EVERY_CELL;
+    if arguments.no_empty_cell && is_too_short {
+        println!("empty cells are not judged: that needs {SEEDS_FOR_EVERY_CELL} seeds; give more --minutes");
+    }
     total.print();
-    let empty = arguments.no_empty_cell && !total.coverage.empty().is_empty();
+    let empty = arguments.no_empty_cell && !is_too_short && !total.coverage.empty().is_empty();
     if total.failed.is_empty() && !empty {
         ExitCode::SUCCESS
     } else {
@@ -100,7 +111,14 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments, seeds: std::ops::Range<u64>) -> Total {
     let seeds = Mutex::new(seeds.filter(|seed| arguments.selects(*seed)));
     let total = Mutex::new(Total::default());
+    let started = Instant::now();
+    let time_limit = arguments
+        .minutes
+        .map(|minutes| Duration::from_mins(minutes.into()));
     let next = || {
+        if time_limit.is_some_and(|limit| started.elapsed() >= limit) {
+            return None;
+        }
         let enough = total.lock().unwrap_or_else(PoisonError::into_inner).failed.len();
         let mut seeds = seeds.lock().unwrap_or_else(PoisonError::into_inner);
         (enough < arguments.failures_max).then(|| seeds.next()).flatten()

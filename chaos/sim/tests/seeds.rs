@@ -1,63 +1,72 @@
 //! The simulator itself: a seed is one history, and the bugs that are planted are found.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
+
 use weft_sim::{self as sim, Fault};
 
-/// The digest stands for the order of all polls and the time of every answer.
-#[test]
-fn a_seed_is_replayed_poll_by_poll() {
-    let runs = |seeds: std::ops::Range<u64>| -> Vec<_> {
-        seeds
-            .map(|seed| sim::run(seed, false))
-            .map(|run| {
-                (
-                    run.digest,
-                    run.events,
-                    run.operations,
-                    run.commands,
-                    run.simulated,
-                )
-            })
-            .collect()
+/// The digest stands for the order of all polls and the time of every completion.
+fn assert_replayed(seeds: Range<u64>) {
+    let runs = || -> Vec<_> {
+        let runs = seeds.clone().map(|seed| sim::run(seed, false));
+        runs.map(|run| {
+            (
+                run.digest,
+                run.events,
+                run.operations,
+                run.commands,
+                run.simulated,
+            )
+        })
+        .collect()
     };
-    let first = runs(0..12);
-    assert_eq!(first, runs(0..12));
-    let mut distinct = first.clone();
-    distinct.sort_unstable();
-    distinct.dedup();
+    let first = runs();
+    assert_eq!(first, runs());
+    let distinct = BTreeSet::from_iter(&first);
     assert_eq!(distinct.len(), first.len(), "every seed is a history of its own");
 }
 
-#[test]
-fn a_few_seeds_do_what_a_run_is_for_and_nothing_is_wrong() {
-    let run = |seeds: std::ops::Range<u64>| {
-        let mut coverage = sim::Coverage::default();
-        let mut operations = 0;
-        for seed in seeds {
-            let outcome = sim::run(seed, false);
-            assert_eq!(outcome.failures, Vec::<String>::new(), "seed {seed}");
-            coverage.merge(&outcome.coverage);
-            operations += outcome.operations;
-        }
-        (coverage, operations)
-    };
-    let ((mut coverage, mut operations), (more_coverage, more_operations)) = std::thread::scope(|scope| {
-        let other = scope.spawn(|| run(150..200));
-        (run(100..150), other.join().expect("no seed panics"))
-    });
-    coverage.merge(&more_coverage);
-    operations += more_operations;
+/// Asserts that the seeds pass, and that they have injected faults and checked operations.
+fn assert_passed(seeds: Range<u64>) -> sim::Coverage {
+    let mut coverage = sim::Coverage::default();
+    let mut operations = 0;
+    for seed in seeds {
+        let outcome = sim::run(seed, false);
+        assert_eq!(outcome.failures, Vec::<String>::new(), "seed {seed}");
+        coverage.merge(&outcome.coverage);
+        operations += outcome.operations;
+    }
     assert!(coverage.faults() > 40, "{coverage}");
     assert!(operations > 10_000, "{operations} operations");
-    let missing: Vec<Fault> = Fault::ALL
-        .iter()
-        .copied()
-        .filter(|fault| coverage.times(*fault) == 0)
-        .collect();
-    assert_eq!(missing, [], "every kind of fault happens in a hundred seeds");
+    coverage
 }
 
-/// `cargo test --release -p weft-sim --features deliberate-bugs --test seeds`. All of them, over more seeds:
-/// `sim --bug all`.
+#[test]
+fn a_seed_is_replayed_poll_by_poll() {
+    assert_replayed(0..3);
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn a_dozen_seeds_are_replayed_poll_by_poll() {
+    assert_replayed(0..12);
+}
+
+#[test]
+fn a_dozen_seeds_pass() {
+    assert_passed(100..112);
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn a_hundred_seeds_pass_and_have_every_kind_of_fault() {
+    let coverage = assert_passed(100..200);
+    let faults = Fault::ALL.iter().copied();
+    let missing = Vec::from_iter(faults.filter(|fault| coverage.times(*fault) == 0));
+    assert_eq!(missing, []);
+}
+
+/// A sample of the planted bugs. `.ci/full bugs` hunts all of them, over more seeds.
 #[cfg(feature = "deliberate-bugs")]
 #[test]
 fn bugs_of_every_crate_are_found() {
