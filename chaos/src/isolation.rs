@@ -57,10 +57,14 @@ impl Networks {
     /// Makes them for `nodes` nodes.
     ///
     /// # Errors
-    /// Not root, or no `ip`.
+    /// Not root, no `ip`, or no subnet that this machine does not use.
     pub fn new(nodes: usize) -> anyhow::Result<Self> {
         let id = std::process::id();
-        let subnet = [10, 128 + (id % 96) as u8, (id / 96 % 250) as u8];
+        let routes = Command::new("ip")
+            .args(["-4", "route", "show", "table", "all"])
+            .output();
+        let routes = String::from_utf8(routes.context("run ip")?.stdout)?;
+        let subnet = free_subnet(id, &routes).context("this machine has routes to all of 10.128.0.0/9")?;
         let mut networks = Self {
             bridge: format!("wf{id}"),
             subnet,
@@ -187,6 +191,31 @@ impl Drop for Networks {
     }
 }
 
+/// Returns the first three bytes of a /24 that overlaps none of `routes`, as `ip route` prints them, but the default route.
+/// The bridge would otherwise take traffic that is meant for real servers. The search starts at a subnet that `id` chooses.
+fn free_subnet(id: u32, routes: &str) -> Option<[u8; 3]> {
+    const FIRST: u32 = Ipv4Addr::new(10, 128, 0, 0).to_bits();
+    const SUBNETS: u32 = 1 << 15;
+    let destination = |line: &str| {
+        // The type of a route, such as `local`, may precede its destination.
+        line.split(' ').take(2).find_map(|word| {
+            let (address, length) = word.split_once('/').unwrap_or((word, "32"));
+            Some((
+                address.parse::<Ipv4Addr>().ok()?.to_bits(),
+                length.parse::<u32>().ok()?,
+            ))
+        })
+    };
+    let used = Vec::from_iter(routes.lines().filter_map(destination));
+    let is_free = |subnet: &u32| {
+        used.iter()
+            .all(|(address, length)| *length == 0 || (address ^ subnet).leading_zeros() < (*length).min(24))
+    };
+    let mut subnets = (0..SUBNETS).map(|step| FIRST + (((id + step) % SUBNETS) << 8));
+    let [a, b, c, _] = Ipv4Addr::from_bits(subnets.find(is_free)?).octets();
+    Some([a, b, c])
+}
+
 fn mac(index: usize) -> String {
     format!("02:00:00:00:00:{:02x}", index + 1)
 }
@@ -311,5 +340,21 @@ impl Drop for Throttle {
     fn drop(&mut self) {
         // Its processes have ended by now, or belong to the group above.
         let _ = fs::remove_dir(&self.group);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bridge_avoids_every_routed_subnet() {
+        let default = "default via 10.128.5.1 dev eth0\n";
+        assert_eq!(free_subnet(5, default), Some([10, 128, 5]));
+        let host = "local 10.128.5.9 dev eth0 table local\n10.128.6.128/25 dev eth1\n";
+        assert_eq!(free_subnet(5, host), Some([10, 128, 7]));
+        assert_eq!(free_subnet(5, "10.128.0.0/14 dev cni0\n"), Some([10, 132, 0]));
+        assert_eq!(free_subnet(32767, "10.255.0.0/16 dev eth1\n"), Some([10, 128, 0]));
+        assert_eq!(free_subnet(5, "10.0.0.0/8 via 192.168.1.1 dev eth0\n"), None);
     }
 }

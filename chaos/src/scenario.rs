@@ -9,7 +9,6 @@ mod drain;
 pub mod existing;
 mod expand;
 mod figures;
-mod interrupt;
 mod load;
 mod loss;
 mod observer;
@@ -25,8 +24,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use self::cluster::Cluster;
-use self::interrupt::Interrupts;
 pub use self::report::Report;
+use crate::interrupt::{Interrupted, Interrupts};
 
 /// Most bulk data of a run, in bytes.
 pub const DATA_BYTES_MAX: u64 = 1 << 40;
@@ -141,7 +140,7 @@ pub fn run(settings: &Settings, directory: &Path) -> anyhow::Result<Report> {
 /// Whether `error` only says that a signal ended the run.
 #[must_use]
 pub fn is_interruption(error: &anyhow::Error) -> bool {
-    error.is::<interrupt::Interrupted>()
+    error.is::<Interrupted>()
 }
 
 /// Prints a line of progress, with the time since `began`.

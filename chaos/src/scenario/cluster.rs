@@ -22,12 +22,12 @@ use weft_state::map::{Drive, DriveHome, Phase};
 use weft_state::report::REPORT_INTERVAL;
 
 use super::figures::{Figure, Round, mebibytes, milliseconds};
-use super::interrupt::Interrupts;
 use super::load::Load;
 use super::observer::{self, Observer};
 use super::report::Report;
 use super::shape::Shape;
 use super::{Scenario, Settings};
+use crate::interrupt::Interrupts;
 
 /// Nodes at the start: one more than a band of the default pool's 4+2 has columns.
 pub(super) const NODES: usize = 7;

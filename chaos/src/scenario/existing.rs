@@ -11,10 +11,10 @@ use weft_client::{ErrorKind, VolumeSpec, format_bytes};
 use weft_proto::units::MIB;
 
 use self::monitor::Monitor;
-use super::interrupt::Interrupts;
 use super::load::Load;
 use super::observer::Observer;
 use super::{LoadSettings, Report, say};
+use crate::interrupt::Interrupts;
 
 /// Longest run. Its history is kept in memory, and grows by about 2 GiB an hour.
 pub const DURATION_MAX: Duration = Duration::from_secs(60 * 60);
