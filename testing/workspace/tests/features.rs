@@ -1,5 +1,5 @@
-//! The demo, narrow tests and `cargo test --workspace` share one build only while they give each dependency the same
-//! features.
+//! The features of each build. The demo, narrow tests and `cargo test --workspace` share one build only while they give
+//! each dependency the same features, and a release must lack those that change behaviour for tests.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -39,4 +39,38 @@ fn the_demo_shares_the_test_build() {
 #[test]
 fn a_selection_with_this_package_shares_the_test_build() {
     assert_part_of_the_test_build("--package weft-workspace --edges normal,build");
+}
+
+/// Returns the features that `selection` gives the package `name`.
+fn features(selection: &str, name: &str) -> Vec<String> {
+    let packages = packages(selection);
+    let line = packages
+        .iter()
+        .find(|line| line.starts_with(&format!("{name} v")));
+    let (_, features) = line
+        .and_then(|line| line.rsplit_once(':'))
+        .expect("the package is listed");
+    features.split(',').map(str::to_owned).collect()
+}
+
+#[test]
+fn the_test_build_has_no_planted_bugs() {
+    let features = features("--workspace --edges normal,build,dev", "weft-proto");
+    assert!(features.contains(&"grpc".to_owned()));
+    assert!(!features.contains(&"deliberate-bugs".to_owned()));
+}
+
+/// `weft-volume` does have `testing` in a release: `weft bench` uses its models of drives, and `weft-chaos` its checker.
+#[test]
+fn the_package_has_no_hooks_for_tests() {
+    for (name, feature) in [
+        ("tokio", "test-util"),
+        ("weft-block", "testing"),
+        ("weft-node", "testing"),
+        ("weft-proto", "deliberate-bugs"),
+        ("weft-rdma", "testing"),
+    ] {
+        let features = features("--package weft-node --package weft-chaos --edges normal", name);
+        assert!(!features.contains(&feature.to_owned()), "{name} has {feature}");
+    }
 }
